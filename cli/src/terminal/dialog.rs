@@ -14,7 +14,8 @@ struct TerminalDialog {
     out: Output,
 }
 
-/// Opens a session for the operations of a command. Nothing is sent yet.
+/// Opens a session, and returns the context through which operations print messages and ask for confirmation on the
+/// terminal. Nothing is sent to the cluster yet.
 pub fn context(global: &Global, out: Output) -> Result<Context> {
     let terminal = TerminalDialog { global: global.clone(), out };
     Ok(Context::new(Session::open(global, out)?, global.clone(), Arc::new(terminal)))

@@ -45,7 +45,7 @@ pub struct Counts {
 }
 
 impl Ledger {
-    /// Records that message `number` is sent.
+    /// Records that message `number` was handed to the publisher at `now`, measured from the start of the check.
     pub fn sent(&mut self, number: u64, now: Duration) {
         // A gap counts only while a message awaits its acknowledgement, so idle time is excluded.
         if self.counts.sent == self.counts.acked + self.counts.failed {
@@ -57,7 +57,7 @@ impl Ledger {
 
     /// Records that message `number` was acknowledged.
     pub fn acked(&mut self, number: u64, now: Duration) {
-        self.end_gap(now);
+        self.end_ack_gap(now);
         self.counts.acked += 1;
         self.unsettled.entry(number).or_default().acked = true;
         self.forget_settled();
@@ -89,7 +89,7 @@ impl Ledger {
         took
     }
 
-    /// Extends the longest gap up to `now` if a message is still waiting for its acknowledgement.
+    /// Updates the longest time without an acknowledgement to include `now`, if a message is still waiting for one.
     pub fn tick(&mut self, now: Duration) {
         if self.counts.sent > self.counts.acked + self.counts.failed {
             self.counts.longest_gap = self.counts.longest_gap.max(now.saturating_sub(self.last_ack));
@@ -107,7 +107,7 @@ impl Ledger {
         self.unsettled.iter().filter(|(_, fate)| fate.acked && fate.received == 0).map(|(&number, _)| number).collect()
     }
 
-    fn end_gap(&mut self, now: Duration) {
+    fn end_ack_gap(&mut self, now: Duration) {
         self.tick(now);
         self.last_ack = now;
     }

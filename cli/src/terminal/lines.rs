@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, ReadBuf};
 use unibus_proto::input::text::Decoder;
 
 /// The size of an overlong line is counted only up to this many bytes.
-const COUNTED_BYTES_MAX: u64 = 1 << 30;
+const OVERLONG_LINE_COUNTED_BYTES_MAX: u64 = 1 << 30;
 /// Number of bytes that are read at a time when a file is scanned for overlong lines.
 const SCAN_CHUNK_BYTES: usize = 1 << 20;
 /// Bytes of UTF-16 that are decoded at a time.
@@ -129,7 +129,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
 
     /// Skips the rest of an overlong line to measure it, and returns the error for it. `bytes` is the size read so far.
     async fn measure_overlong_line(&mut self, mut bytes: u64) -> LineError {
-        while self.is_too_long && bytes < COUNTED_BYTES_MAX {
+        while self.is_too_long && bytes < OVERLONG_LINE_COUNTED_BYTES_MAX {
             match self.skip_buffered().await {
                 Ok(passed) => bytes += passed,
                 Err(error) => return LineError::Io(error),
@@ -151,7 +151,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
 
 /// Finds the first line of a file that has more than `limit` bytes, and returns its number and its size. Lines are
 /// counted from the file's position, which does not change; those before `from` are ignored.
-pub fn find_too_long(mut file: &File, limit: usize, from: u64) -> io::Result<Option<(u64, u64)>> {
+pub fn find_overlong_line(mut file: &File, limit: usize, from: u64) -> io::Result<Option<(u64, u64)>> {
     let (mut at, mut line, mut size) = (file.stream_position()?, 1, 0);
     let (mut chunk, mut decoder, mut decoded) = (vec![0; SCAN_CHUNK_BYTES], Decoder::default(), Vec::new());
     loop {
@@ -269,8 +269,8 @@ mod tests {
             let mut file = tempfile::tempfile().unwrap();
             io::Write::write_all(&mut file, &input).unwrap();
             file.rewind().unwrap();
-            assert_eq!(find_too_long(&file, 64, 1).unwrap(), None);
-            assert!(find_too_long(&file, 2, 1).unwrap().is_some());
+            assert_eq!(find_overlong_line(&file, 64, 1).unwrap(), None);
+            assert!(find_overlong_line(&file, 2, 1).unwrap().is_some());
         }
         let broken = [&utf16("a")[..], b"x"].concat();
         let mut lines = Lines::new(BufReader::new(Utf8Reader::new(&broken[..])), 64);
@@ -285,7 +285,7 @@ mod tests {
         write!(file, "12345678\nok\n{long}\nlast").unwrap();
         let mut find_after = |start, limit, from| {
             file.seek(SeekFrom::Start(start)).unwrap();
-            let found = find_too_long(&file, limit, from).unwrap();
+            let found = find_overlong_line(&file, limit, from).unwrap();
             assert_eq!(file.stream_position().unwrap(), start);
             found
         };

@@ -15,7 +15,7 @@ use rustix::io::ioctl_fionread;
 /// longer costs more than sleeping.
 const SPIN_DURATION: Duration = Duration::from_micros(200);
 /// Longest sleep between two checks whether the pipe is empty. The sleep grows with the time already waited.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+const DRAIN_POLL_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Interval between checks whether a pipe's reader has exited. It is short because a user may be waiting for the
 /// command to end.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,7 +49,7 @@ impl Reader {
     }
 
     /// Completes when the reader has closed the pipe. Cancel safe.
-    pub async fn gone(&self) {
+    pub async fn wait_until_closed(&self) {
         while !self.is_gone() {
             tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
@@ -87,16 +87,16 @@ impl Reader {
             if waited < SPIN_DURATION {
                 std::thread::yield_now();
             } else {
-                tokio::time::sleep((waited / 8).min(PAUSE_MAX)).await;
+                tokio::time::sleep((waited / 8).min(DRAIN_POLL_PAUSE_MAX)).await;
             }
         }
     }
 }
 
 /// Completes when `reader` has closed its pipe. Never completes if `reader` is `None`.
-pub async fn gone(reader: Option<&Reader>) {
+pub async fn wait_until_closed(reader: Option<&Reader>) {
     match reader {
-        Some(reader) => reader.gone().await,
+        Some(reader) => reader.wait_until_closed().await,
         None => pending().await,
     }
 }
@@ -154,12 +154,12 @@ mod tests {
     async fn notices_that_its_reader_is_gone_while_nothing_is_written() {
         let (input, _output, reader) = pipe();
         let pause = Duration::from_millis(50);
-        assert!(tokio::time::timeout(pause, reader.gone()).await.is_err(), "the reader still exists");
+        assert!(tokio::time::timeout(pause, reader.wait_until_closed()).await.is_err(), "the reader still exists");
         let closing = async {
             tokio::time::sleep(pause).await;
             drop(input);
         };
-        let both = async { tokio::join!(reader.gone(), closing) };
+        let both = async { tokio::join!(reader.wait_until_closed(), closing) };
         tokio::time::timeout(Duration::from_secs(20), both).await.expect("noticed");
     }
 

@@ -19,7 +19,7 @@ use crate::terminal::args::{InputArgs, KvPutArgs, PubArgs, RequestArgs, Schedule
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Number of bytes that `--trim` reads beyond the size limit. It exceeds the byte-order mark and line endings that
 /// trimming usually removes.
-const EXCESS_BYTES: usize = 16;
+const TRIM_ALLOWANCE_BYTES: usize = 16;
 
 /// A message body or a key's value as the command line specifies it: where to read it from, and its size limit.
 pub struct ValueInput<'a> {
@@ -94,10 +94,11 @@ pub async fn read<'a>(given: impl Into<ValueInput<'a>>, out: Output) -> Result<V
     let value = match given.source {
         Source::Argument(text) => given.read_from(text.as_bytes()).await?,
         Source::File(path) => {
-            let read = async { given.read_from(tokio::fs::File::open(path).await.map_err(unreadable)?).await };
+            let read =
+                async { given.read_from(tokio::fs::File::open(path).await.map_err(read_error_to_failure)?).await };
             read.await.map_err(|failure| failure.during(format!("read {}", path.display())))?
         }
-        Source::Pipe if !is_piped() => Vec::new(),
+        Source::Pipe if !is_stdin_redirected() => Vec::new(),
         Source::Stdin | Source::Pipe => given.read_from(tokio::io::stdin()).await?,
         Source::Empty => Vec::new(),
     };
@@ -106,7 +107,7 @@ pub async fn read<'a>(given: impl Into<ValueInput<'a>>, out: Output) -> Result<V
     if value.is_empty() && matches!(given.source, Source::Pipe) {
         let cause = match given.key.and_then(assigned_name) {
             Some(_) => ": the key looks like NAME=VALUE, expected two arguments",
-            None if is_piped() => ": standard input is empty",
+            None if is_stdin_redirected() => ": standard input is empty",
             None => "",
         };
         let remedy = format!("give the {noun} as the last argument or on standard input; for an empty one, write ''");
@@ -120,9 +121,10 @@ pub async fn read<'a>(given: impl Into<ValueInput<'a>>, out: Output) -> Result<V
 
 impl ValueInput<'_> {
     async fn read_from(&self, source: impl AsyncRead + Unpin) -> Result<Vec<u8>> {
-        let bytes_max = self.limit.bytes + if self.reading.trim { EXCESS_BYTES } else { 1 };
+        let bytes_max = self.limit.bytes + if self.reading.trim { TRIM_ALLOWANCE_BYTES } else { 1 };
         let mut value = Vec::new();
-        let is_whole = source.take(bytes_max as u64).read_to_end(&mut value).await.map_err(unreadable)? < bytes_max;
+        let is_whole =
+            source.take(bytes_max as u64).read_to_end(&mut value).await.map_err(read_error_to_failure)? < bytes_max;
         if self.reading.trim && is_whole {
             value = without_line_endings(value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&value)).to_vec();
         }
@@ -135,7 +137,7 @@ impl ValueInput<'_> {
         match self.source {
             Source::Stdin if value.is_empty() => Some(format!("the {noun} is empty, because standard input was empty")),
             Source::File(path) if value.is_empty() => Some(format!("the {noun} from {} is empty", path.display())),
-            Source::Empty if is_piped() => Some(format!(
+            Source::Empty if is_stdin_redirected() => Some(format!(
                 "standard input is ignored, and the {noun} is empty; give `-` as the {noun} to read it, or '' for an \
                  empty one"
             )),
@@ -170,7 +172,7 @@ impl ValueInput<'_> {
     }
 }
 
-fn unreadable(error: io::Error) -> Failure {
+fn read_error_to_failure(error: io::Error) -> Failure {
     Failure::local(error.to_string())
 }
 
@@ -178,11 +180,11 @@ fn unreadable(error: io::Error) -> Failure {
 fn has_unread_input() -> bool {
     let Ok(mut stdin) = stdin_file() else { return false };
     let is_own = stdin.stream_position().map_or_else(|_| os::has_own_stdin(), |position| position == 0);
-    is_piped() && is_own && rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0)
+    is_stdin_redirected() && is_own && rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0)
 }
 
 /// Returns whether standard input is a pipe, a socket, a file or a device, and neither a terminal nor /dev/null.
-pub fn is_piped() -> bool {
+pub fn is_stdin_redirected() -> bool {
     let Ok(stdin) = stdin_file().and_then(|file| file.metadata()) else { return false };
     if stdin.file_type().is_char_device() {
         return !io::stdin().is_terminal()

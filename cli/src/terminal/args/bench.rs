@@ -94,7 +94,7 @@ pub struct TimedBenchArgs {
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct BenchLoadArgs {
     /// Size of each message body in bytes
-    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size)]
+    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = parse_body_size)]
     pub size: usize,
 
     /// Number of rooms to spread the publishers over
@@ -185,7 +185,7 @@ pub struct BenchE2eArgs {
     pub rate: NonZeroU32,
 
     /// Size of each message body in bytes
-    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size_with_timestamp)]
+    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = parse_timestamped_body_size)]
     pub size: usize,
 
     /// Number of publishers; they take turns sending the messages
@@ -215,7 +215,7 @@ pub struct BenchE2eArgs {
 )]
 pub struct BenchReplayArgs {
     /// Size of each message body in bytes
-    #[arg(long, value_name = "BYTES", default_value = "128", conflicts_with = "room", value_parser = body_size)]
+    #[arg(long, value_name = "BYTES", default_value = "128", conflicts_with = "room", value_parser = parse_body_size)]
     pub size: usize,
 
     /// Number of messages in the new room
@@ -253,7 +253,7 @@ pub struct BenchFanoutArgs {
     pub subscribers: u32,
 
     /// Size of each message body in bytes
-    #[arg(long, value_name = "BYTES", default_value = "128", value_parser = body_size)]
+    #[arg(long, value_name = "BYTES", default_value = "128", value_parser = parse_body_size)]
     pub size: usize,
 
     /// Number of publishers that run concurrently
@@ -284,15 +284,15 @@ pub struct BenchFanoutArgs {
 /// Size in bytes of the timestamp at the start of a benchmark message's body, which holds its scheduled send time.
 pub const TIMESTAMP_BYTES: usize = 8;
 
-pub(super) fn body_size(text: &str) -> Result<usize, String> {
+pub(super) fn parse_body_size(text: &str) -> Result<usize, String> {
     match parse::size(text)? {
         size if size > BODY_BYTES_MAX => Err(format!("found {size} bytes, expected at most {BODY_BYTES_MAX}")),
         size => Ok(size),
     }
 }
 
-fn body_size_with_timestamp(text: &str) -> Result<usize, String> {
-    match body_size(text)? {
+fn parse_timestamped_body_size(text: &str) -> Result<usize, String> {
+    match parse_body_size(text)? {
         size if size < TIMESTAMP_BYTES => {
             Err(format!("found {size} bytes, expected at least {TIMESTAMP_BYTES} to hold a timestamp"))
         }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::TimedBenchArgs;
-use super::bench::body_size;
+use super::bench::parse_body_size;
 
 /// Measures the throughput of publishing over HTTP through `unibusctl gate`
 ///
@@ -31,7 +31,7 @@ pub struct BenchGateArgs {
     pub connections: u32,
 
     /// Size of each message body in bytes
-    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size)]
+    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = parse_body_size)]
     pub size: usize,
 
     #[command(flatten)]

@@ -2,7 +2,7 @@
 
 use unibus_proto::limits::UNACKED_MAX;
 
-use super::bench::{BenchCompareArgs, BenchDurationArgs, body_size};
+use super::bench::{BenchCompareArgs, BenchDurationArgs, parse_body_size};
 
 /// Measures the rate at which a worker takes and acknowledges jobs
 ///
@@ -72,7 +72,7 @@ pub struct BenchRequestArgs {
 #[derive(Clone, Debug, clap::Args)]
 pub struct BenchNewRoomArgs {
     /// Size of each message body in bytes
-    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = body_size)]
+    #[arg(long, value_name = "BYTES", default_value = "1024", value_parser = parse_body_size)]
     pub size: usize,
 
     /// Measure an encrypted room. This is the default where the cluster's policy forbids plaintext rooms

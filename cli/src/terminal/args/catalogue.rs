@@ -217,7 +217,8 @@ pub fn catalogue() -> Value {
     json!({ "commands": found, "errors": "unibus.cli.v1.error" })
 }
 
-/// Calls `seen` for each runnable command in the tree of `command`, with its full name, such as `room member add`.
+/// Calls `seen` for each runnable command in the tree below `command`, and passes the command's full name, such as
+/// `room member add`.
 fn for_each_command(command: &ClapCommand, path: &str, seen: &mut impl FnMut(&ClapCommand, &str)) {
     let children = command.get_subcommands().filter(|child| child.get_name() != "help");
     if !path.is_empty() && !command.is_subcommand_required_set() {

@@ -235,7 +235,7 @@ pub struct ConditionArgs {
     /// fails with LOCK_LOST
     ///
     /// In a command that `unibusctl lock` runs, write --fence "$UNIBUS_LOCK_NAME=$UNIBUS_LOCK_TOKEN".
-    #[arg(long, value_name = "LOCK=TOKEN", value_parser = fence)]
+    #[arg(long, value_name = "LOCK=TOKEN", value_parser = parse_fence_option)]
     pub fence: Option<Fence>,
 }
 
@@ -300,7 +300,7 @@ pub struct KvRunArgs {
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<String>,
     /// Set only these variables, separated by commas. All other keys and their changes are ignored
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = variable_name)]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = parse_variable_name)]
     pub only: Vec<String>,
     /// Stop the command and start it again when the values change
     ///
@@ -330,11 +330,11 @@ pub enum ReloadSignal {
     Usr2,
 }
 
-fn fence(text: &str) -> Result<Fence, String> {
+fn parse_fence_option(text: &str) -> Result<Fence, String> {
     parse_fence(text, "\"$UNIBUS_LOCK_NAME=$UNIBUS_LOCK_TOKEN\"")
 }
 
-fn variable_name(text: &str) -> Result<String, &'static str> {
+fn parse_variable_name(text: &str) -> Result<String, &'static str> {
     let name = text.trim();
     match parse::is_variable_name(name) {
         true => Ok(name.into()),

@@ -39,7 +39,7 @@ pub struct LockArgs {
     #[arg(value_name = "[ROOM/]NAME", required = true, value_parser = parse_place)]
     pub lock: Option<LockPlace>,
     /// Time to live: the lock is freed this long after its holder stops renewing it, from 10s to 5m
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = lock_ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_lock_ttl)]
     pub ttl: Duration,
     /// Give up after waiting this long for the lock; 0s tries once. By default the command waits indefinitely
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
@@ -111,7 +111,7 @@ pub enum LockCommand {
     },
 }
 
-fn lock_ttl(text: &str) -> Result<Duration, String> {
+fn parse_lock_ttl(text: &str) -> Result<Duration, String> {
     let ttl = parse::duration(text)?;
     match (LOCK_TTL_MIN..=LOCK_TTL_MAX).contains(&ttl) {
         true => Ok(ttl),

@@ -24,7 +24,7 @@ pub(super) fn redact_error(mut error: clap::Error) -> clap::Error {
             similar if similar.is_empty() => similar,
             similar => format!("  tip: a similar option exists: '{similar}'\n\n"),
         };
-        return unexpected_argument(&format!("{tip}{usage}\n\n"));
+        return unexpected_argument_error(&format!("{tip}{usage}\n\n"));
     }
 
     if is_credential(&value) || is_credential(&text(ContextKind::InvalidSubcommand)) {
@@ -44,7 +44,7 @@ pub(super) fn redact_error(mut error: clap::Error) -> clap::Error {
 
 /// Builds an "unexpected argument" error that does not quote the argument, which may be a secret. `advice` is inserted
 /// before the last line, and must be empty or end with a blank line.
-pub(super) fn unexpected_argument(advice: &str) -> clap::Error {
+pub(super) fn unexpected_argument_error(advice: &str) -> clap::Error {
     let message = format!(
         "unexpected argument, which is not shown because it may be a secret; check the options, quote a value with \
          spaces, and put -- before a value that begins with a dash\n\n{advice}For more information, try '--help'.\n"

@@ -60,7 +60,7 @@ pub(super) fn reparse_with_dashed_value(args: &[OsString], refused: clap::Error)
         replaced[at] = PLACEHOLDER.into();
         let Ok(mut cli) = Cli::parse(&replaced) else { continue };
         match value_argument(&mut cli.command) {
-            Some(_) if is_misread => return Err(quoting::unexpected_argument("")),
+            Some(_) if is_misread => return Err(quoting::unexpected_argument_error("")),
             Some((value, _)) if value.as_str() == PLACEHOLDER => {
                 text.clone_into(value);
                 return Ok(cli);

@@ -48,7 +48,7 @@ pub async fn run(cli: &Cli, out: Output) -> Result<u8> {
         Command::Join(args) => return Box::pin(join::run(args, global, out)).await,
         Command::Service(command) => return Box::pin(service::run(command, global, out)).await,
         Command::Grant(command) => return grant::run(command, global, out).await,
-        Command::Auth(command) => return grant::explain(command, global, out).await,
+        Command::Auth(command) => return grant::run_can_i(command, global, out).await,
         Command::Identity(command) => identity::run(command, out)?,
         Command::Device(command) => return device::run(command, global, out).await,
         Command::Key(command) => key::run(command, global, out).await?,
@@ -71,19 +71,19 @@ pub async fn run(cli: &Cli, out: Output) -> Result<u8> {
         Command::Profile(command) => profile::run(command, global, out)?,
         Command::SupportBundle(args) => return support_bundle::run(args, global, out).await,
         Command::Gate(_) | Command::Mcp(_) | Command::Console(_) => unreachable!("`main` starts the other front ends"),
-        Command::Completions(args) => completions(args, out)?,
-        Command::Man(args) => man(args)?,
+        Command::Completions(args) => print_completion_script(args, out)?,
+        Command::Man(args) => write_man_pages(args)?,
     }
     Ok(Exit::Done.number())
 }
 
-fn completions(args: &CompletionsArgs, out: Output) -> Result<()> {
+fn print_completion_script(args: &CompletionsArgs, out: Output) -> Result<()> {
     let mut script = Vec::new();
     generate(args.shell, &mut args::command(), "unibusctl", &mut script);
     out.line(String::from_utf8_lossy(&script).trim_end())
 }
 
-fn man(args: &ManArgs) -> Result<()> {
+fn write_man_pages(args: &ManArgs) -> Result<()> {
     let written = clap_mangen::generate_to(args::manual(), &args.dir);
     written.map_err(|error| {
         Failure::local(format!("write man pages to {}: {error}; the folder must exist", args.dir.display()))

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 
-/// Size of the control message for the four descriptors of [`Streams`].
+/// Size in bytes of the socket control message that passes the four file descriptors of [`Streams`].
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(4));
 
 /// A command that `unibusctl` sends to the watchdog of a user's program.
@@ -61,9 +61,9 @@ pub struct Streams {
     /// The write end of the input's pipe. The watchdog keeps it open until [`WatchdogCommand::EndInput`], so that the
     /// program cannot mistake the death of `unibusctl` for the end of its input.
     pub stdin_writer: OwnedFd,
-    /// Standard output.
+    /// The descriptor to which the program writes its standard output.
     pub stdout: OwnedFd,
-    /// Standard error.
+    /// The descriptor to which the program writes its standard error.
     pub stderr: OwnedFd,
 }
 

@@ -28,7 +28,7 @@ impl Environment {
         environment
     }
 
-    /// Sets a variable.
+    /// Sets the environment variable `name` to `value`, and replaces any earlier value.
     pub fn set(&mut self, name: &str, value: &impl ToString) {
         self.0.insert(name.into(), value.to_string());
     }
@@ -52,7 +52,7 @@ fn header_variables(headers: &[Header]) -> BTreeMap<String, String> {
     let last_values: BTreeMap<_, _> = headers.iter().map(|header| (&header.name, &header.value)).collect();
     let mut candidates = BTreeMap::<_, Vec<_>>::new();
     for (name, value) in last_values {
-        if let Some(variable) = variable_of(name) {
+        if let Some(variable) = header_variable_name(name) {
             candidates.entry(variable).or_default().push(value);
         }
     }
@@ -65,7 +65,7 @@ fn header_variables(headers: &[Header]) -> BTreeMap<String, String> {
 
 /// Returns the name of a header's environment variable: `trace-id` becomes `UNIBUS_HEADER_TRACE_ID`. Returns `None` if
 /// the header's name is not ASCII.
-fn variable_of(header: &str) -> Option<String> {
+fn header_variable_name(header: &str) -> Option<String> {
     let mapped = header.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' });
     header.is_ascii().then(|| HEADER_PREFIX.chars().chain(mapped).collect())
 }

@@ -79,10 +79,13 @@ pub struct ForegroundCommand {
 }
 
 impl ForegroundCommand {
-    /// Starts a program with its arguments.
+    /// Starts `command`, a program and its arguments, under a watchdog process. The program gets `variables` in
+    /// addition to the environment of this process.
     pub async fn start(command: &[String], variables: &Variables, grace: Duration) -> Result<Self> {
         let earlier_children = os::adopt_orphans().then(os::children);
-        let started = async { Process::start(watchdog_command()?, command, variables.clone(), &own_streams()?).await };
+        let started = async {
+            Process::start(watchdog_command()?, command, variables.clone(), &duplicate_standard_streams()?).await
+        };
         let process = started.await.map_err(|error| Failure::local(error.describe(&command[0])))?;
         Ok(Self { process, grace, earlier_children })
     }
@@ -128,7 +131,7 @@ impl ForegroundCommand {
 
     /// Passes on a signal that this process has received, unless the terminal has sent it to the command as well.
     fn forward(&mut self, signal: Signal) {
-        let is_typed = [Signal::INT, Signal::QUIT].contains(&signal) && has_terminal();
+        let is_typed = [Signal::INT, Signal::QUIT].contains(&signal) && is_in_terminal_foreground();
         if !is_typed {
             self.signal(signal);
         }
@@ -162,7 +165,7 @@ fn kill_orphans(earlier_children: &[Pid]) {
     }
 }
 
-fn own_streams() -> io::Result<Streams> {
+fn duplicate_standard_streams() -> io::Result<Streams> {
     Ok(Streams {
         stdin: io::stdin().as_fd().try_clone_to_owned()?,
         // This process does not feed the command.
@@ -173,6 +176,6 @@ fn own_streams() -> io::Result<Streams> {
 }
 
 /// Returns whether Ctrl-C on a terminal reaches the process group of this process.
-fn has_terminal() -> bool {
+fn is_in_terminal_foreground() -> bool {
     File::open("/dev/tty").is_ok_and(|terminal| rustix::termios::tcgetpgrp(terminal) == Ok(getpgrp()))
 }

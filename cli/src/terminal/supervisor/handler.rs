@@ -38,9 +38,9 @@ impl Input {
 /// Where a program's standard output and standard error go. With `None`, it shares the stream of this process.
 #[derive(Default)]
 pub struct Outputs {
-    /// Standard output.
+    /// The descriptor for the program's standard output, or `None` to inherit that of this process.
     pub stdout: Option<OwnedFd>,
-    /// Standard error.
+    /// The descriptor for the program's standard error, or `None` to inherit that of this process.
     pub stderr: Option<OwnedFd>,
 }
 
@@ -55,8 +55,8 @@ pub struct Handler {
     command: Vec<String>,
     /// Time between SIGTERM and SIGKILL. If it is zero, no SIGTERM is sent.
     grace: Duration,
-    /// Tells the background processes of finished runs to stop. Each run that has left processes behind holds a
-    /// receiver.
+    /// Signals that the worker is ending, so that the processes that finished commands have left in the background are
+    /// stopped. Each command that has left some holds a receiver.
     is_ending: watch::Sender<bool>,
 }
 
@@ -112,9 +112,9 @@ impl HandlerRun<'_> {
         let Self { handler, mut process, stdin } = self;
         let grace = handler.grace;
         let ended = tokio::select! {
-            ended = feed_until_end(&mut process, stdin, input) => ended?,
+            ended = write_input_until_exit(&mut process, stdin, input) => ended?,
             () = sleep(time_limit) => {
-                stop(process, grace).await;
+                stop_gracefully(process, grace).await;
                 return Err("the handler timed out".into());
             }
         };
@@ -124,14 +124,14 @@ impl HandlerRun<'_> {
         tokio::spawn(async move {
             tokio::select! {
                 _ = process.wait_for_all() => {}
-                _ = is_ending.changed() => stop(process, grace).await,
+                _ = is_ending.changed() => stop_gracefully(process, grace).await,
             }
         });
         Ok(status)
     }
 }
 
-async fn feed_until_end(
+async fn write_input_until_exit(
     process: &mut Process,
     mut stdin: pipe::Sender,
     mut input: Input,
@@ -157,7 +157,7 @@ async fn feed_until_end(
 
 /// Sends SIGTERM to the processes, waits at most `grace`, and then kills them. It does not wait for the kill, because a
 /// process of another user cannot be killed.
-async fn stop(mut process: Process, grace: Duration) {
+async fn stop_gracefully(mut process: Process, grace: Duration) {
     if !grace.is_zero() {
         process.stop(grace);
         timeout(grace, process.wait_for_all()).await.ok();

@@ -21,12 +21,12 @@ const DEFAULT_PATH: &str = "/usr/local/bin:/bin:/usr/bin";
 const SHEBANG_BYTES: u64 = 256;
 /// Bytes of the system's limit on arguments and variables that are reserved for the paths of the program and its
 /// interpreter, and for variables that a shell adds.
-const RESERVE_BYTES: usize = 8 << 10;
+const ARGUMENT_RESERVE_BYTES: usize = 8 << 10;
 
 /// Fails if the program or its interpreter is missing, if the program is incomplete, or if the variables are too large.
-pub fn check(command: &[String], variables: &Variables) -> Result<()> {
+pub fn check_command_can_start(command: &[String], variables: &Variables) -> Result<()> {
     let name = &command[0];
-    let checked = check_program(name, variables).and_then(|()| check_size(command, variables));
+    let checked = check_program(name, variables).and_then(|()| check_argument_size_limit(command, variables));
     checked.map_err(|failure| failure.during(format!("run {name:?}")))
 }
 
@@ -34,18 +34,18 @@ fn check_program(name: &str, variables: &Variables) -> Result<()> {
     let program = find_executable(name, variables)?;
     let mut head = Vec::new();
     File::open(&program).and_then(|file| file.take(SHEBANG_BYTES).read_to_end(&mut head)).ok();
-    if program.metadata().is_ok_and(|file| file.len() < elf_bytes_min(&head).unwrap_or(1)) {
+    if program.metadata().is_ok_and(|file| file.len() < minimum_elf_file_size(&head).unwrap_or(1)) {
         return Err(Failure::local("the file is empty or cut short"));
     }
     if is_being_written(&program) {
         return Err(Failure::local("the file is open for writing"));
     }
-    interpreters(&head).iter().try_for_each(|interpreter| find_executable(interpreter, variables).map(drop))
+    shebang_interpreters(&head).iter().try_for_each(|interpreter| find_executable(interpreter, variables).map(drop))
 }
 
 /// Returns the minimum size of a complete 64-bit little-endian ELF file that starts with `head`: the offset of its
 /// section table, which comes last. Returns `None` for other formats.
-fn elf_bytes_min(head: &[u8]) -> Option<u64> {
+fn minimum_elf_file_size(head: &[u8]) -> Option<u64> {
     const E_SHOFF: usize = 0x28;
     let offset = head.get(E_SHOFF..).and_then(|rest| rest.first_chunk::<8>());
     head.starts_with(b"\x7fELF\x02\x01").then(|| offset.map_or(u64::MAX, |bytes| u64::from_le_bytes(*bytes)))
@@ -81,7 +81,7 @@ fn find_executable(name: &str, variables: &Variables) -> Result<PathBuf> {
 }
 
 /// Returns the programs that a script's `#!` line names. `#!/usr/bin/env python3` names two.
-fn interpreters(head: &[u8]) -> Vec<String> {
+fn shebang_interpreters(head: &[u8]) -> Vec<String> {
     let head = String::from_utf8_lossy(head);
     let line = head.strip_prefix("#!").and_then(|rest| rest.split_once('\n')).map_or("", |(line, _)| line);
     match line.split([' ', '\t']).filter(|word| !word.is_empty()).collect::<Vec<_>>()[..] {
@@ -94,9 +94,10 @@ fn interpreters(head: &[u8]) -> Vec<String> {
 /// Checks that the arguments and variables fit the system's size limit, which depends on the system and on `ulimit -s`.
 /// Both share that limit, so the check starts this executable with filler arguments of the same sizes, which reveal no
 /// values.
-fn check_size(command: &[String], variables: &Variables) -> Result<()> {
+fn check_argument_size_limit(command: &[String], variables: &Variables) -> Result<()> {
     let sizes = || variables.iter().map(|(name, value)| name.len() + 1 + value.len());
-    let fillers = sizes().chain(command.iter().map(String::len)).chain([RESERVE_BYTES]).map(|size| "x".repeat(size));
+    let fillers =
+        sizes().chain(command.iter().map(String::len)).chain([ARGUMENT_RESERVE_BYTES]).map(|size| "x".repeat(size));
     let mut trial = Command::new(os::own_executable()?);
     trial.arg("--version").args(fillers).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
 

@@ -21,12 +21,13 @@ const MEMORY_BYTES_MAX: usize = 1 << 20;
 /// without line ends.
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// Number of bytes read from a pipe at a time, which is a pipe's usual capacity.
-const READ_BYTES: usize = 64 << 10;
+const READ_CHUNK_BYTES: usize = 64 << 10;
 
 /// Creates an output relay for each program, and tracks whether any relay still has output to print.
 #[derive(Default)]
 pub struct Relays {
-    /// Each stream holds a read lock until its program's output is printed.
+    /// A lock by which `flush` waits for pending output: each relayed stream holds a read guard until its program's
+    /// output is printed.
     unprinted: Arc<RwLock<()>>,
 }
 
@@ -52,7 +53,7 @@ impl Relays {
         let (pipe, far_end) = output_pipe()?;
         let (running, ended) = oneshot::channel();
         let (report, printed) = oneshot::channel();
-        tokio::spawn(relay(pipe, held, ended, report, self.unprinted.clone().read_owned().await));
+        tokio::spawn(relay_stream(pipe, held, ended, report, self.unprinted.clone().read_owned().await));
         Ok((RelayedStream { running, printed }, far_end))
     }
 
@@ -75,26 +76,26 @@ impl Relay {
 
 /// Relays one output stream of a program until `ended` fires, and sends the result to `report`. It then keeps relaying
 /// for the processes that the program has left in the background.
-async fn relay(
+async fn relay_stream(
     mut pipe: pipe::Receiver,
     mut held: OutputBuffer,
     ended: oneshot::Receiver<()>,
     report: oneshot::Sender<io::Result<()>>,
     unprinted: OwnedRwLockReadGuard<()>,
 ) {
-    let printed = copy_until(&mut pipe, &mut held, ended).await;
+    let printed = copy_output_until(&mut pipe, &mut held, ended).await;
     let has_failed = printed.is_err();
     drop(report.send(printed));
     drop(unprinted);
     if !has_failed {
-        drop(copy_until(&mut pipe, &mut held, std::future::pending::<()>()).await);
+        drop(copy_output_until(&mut pipe, &mut held, std::future::pending::<()>()).await);
     }
 }
 
 /// Reads a pipe until it is closed, or until `ended` completes and the pipe's content is read. Then prints the rest.
-async fn copy_until(pipe: &mut pipe::Receiver, held: &mut OutputBuffer, ended: impl Future) -> io::Result<()> {
+async fn copy_output_until(pipe: &mut pipe::Receiver, held: &mut OutputBuffer, ended: impl Future) -> io::Result<()> {
     let mut ended = std::pin::pin!(ended);
-    let mut piece = vec![0; READ_BYTES];
+    let mut piece = vec![0; READ_CHUNK_BYTES];
     loop {
         tokio::select! {
             biased;

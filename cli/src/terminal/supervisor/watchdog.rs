@@ -34,14 +34,14 @@ const GROUP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub fn main() -> ExitCode {
     os::set_process_name(NAME);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.and_then(|runtime| runtime.block_on(watch())) {
+    match runtime.and_then(|runtime| runtime.block_on(supervise_program())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
 }
 
 /// Starts the program, and returns when it and its descendants have ended or were killed.
-async fn watch() -> io::Result<()> {
+async fn supervise_program() -> io::Result<()> {
     let parent = parent_id();
     let mut stop_signals = Signals::listen();
     let mut child_signals = signal(SignalKind::child())?;
@@ -70,7 +70,7 @@ async fn watch() -> io::Result<()> {
             // The program may have signalled just before its end. Yielding lets the runtime notice that.
             tokio::task::yield_now().await;
             if stop_signals.next().now_or_never().is_some() {
-                ask_to_stop(parent);
+                ask_parent_to_stop(parent);
             }
             channel.send(&WatchdogEvent::Ended { status }).await?;
         }
@@ -103,13 +103,13 @@ async fn watch() -> io::Result<()> {
             _ = child_signals.recv() => {}
             () = sleep(GROUP_CHECK_INTERVAL), if tree.scope == KillScope::Group => {}
             // A program that signals its parent intends the signal for `unibusctl`.
-            () = stop_signals.next() => ask_to_stop(parent),
+            () = stop_signals.next() => ask_parent_to_stop(parent),
         }
     }
 }
 
 /// Sends SIGTERM to the parent, unless it has ended and another process has adopted this one.
-fn ask_to_stop(parent: u32) {
+fn ask_parent_to_stop(parent: u32) {
     if let Some(pid) = Pid::from_raw(parent.cast_signed()).filter(|_| parent_id() == parent) {
         kill_process(pid, Signal::TERM).ok();
     }

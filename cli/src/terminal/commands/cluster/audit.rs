@@ -22,17 +22,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COLUMNS: [Column<'_>; 7] =
     [("entry", 3), ("time", 1), ("who", 0), ("did", 0), ("to", 0), ("result", 2), ("through", 4)];
 
-/// Runs a command of `audit`.
+/// Runs an `audit` subcommand, which prints or verifies the log of admin actions.
 pub async fn run(command: &AuditCommand, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     match command {
-        AuditCommand::Tail { count, follow: false } => tail(&client, *count, out).await.map(drop),
+        AuditCommand::Tail { count, follow: false } => print_newest_entries(&client, *count, out).await.map(drop),
         AuditCommand::Tail { count, follow: true } => {
             let reader = Reader::of_stdout();
             tokio::select! {
-                followed = follow(&client, *count, out) => followed,
+                followed = follow_audit_log(&client, *count, out) => followed,
                 () = interrupted() => Err(Failure::interrupted()),
-                () = reader::gone(reader.as_ref()) => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
+                () = reader::wait_until_closed(reader.as_ref()) => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
             }
         }
         AuditCommand::Verify => {
@@ -43,19 +43,19 @@ pub async fn run(command: &AuditCommand, global: &Global, out: Output) -> Result
     }
 }
 
-/// Prints the newest entries, and returns the last one.
-async fn tail(client: &Client, count: u32, out: Output) -> Result<Option<AuditEntry>> {
+/// Prints the newest `count` entries of the audit log. Returns the last one, or `None` if there were none.
+async fn print_newest_entries(client: &Client, count: u32, out: Output) -> Result<Option<AuditEntry>> {
     let head = client.audit(u64::MAX, 1).await.during("read the audit log")?.head_sequence;
     let from = (head + 1).saturating_sub(u64::from(count));
     let entries = client.audit(from, count).await.during("read the audit log")?.entries;
-    print(&entries, out)?;
+    print_entries(&entries, out)?;
     Ok(entries.last().cloned())
 }
 
-async fn follow(client: &Client, count: u32, out: Output) -> Result<()> {
+async fn follow_audit_log(client: &Client, count: u32, out: Output) -> Result<()> {
     // The columns of a table would change with each batch.
     let out = Output { out_tty: false, ..out };
-    let mut last = tail(client, count, out).await?;
+    let mut last = print_newest_entries(client, count, out).await?;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let entries = match client.audit(last.as_ref().map_or(0, |last| last.sequence), PAGE_MAX).await {
@@ -64,17 +64,17 @@ async fn follow(client: &Client, count: u32, out: Output) -> Result<()> {
         };
         let Some(new) = entries.strip_prefix(last.as_slice()) else {
             out.notify("warning: the log has lost the last printed entry, as after a restore; continuing with its newest entries");
-            last = tail(client, count, out).await?;
+            last = print_newest_entries(client, count, out).await?;
             continue;
         };
         if !new.is_empty() {
-            print(new, out)?;
+            print_entries(new, out)?;
             last = new.last().cloned();
         }
     }
 }
 
-fn print(entries: &[AuditEntry], out: Output) -> Result<()> {
+fn print_entries(entries: &[AuditEntry], out: Output) -> Result<()> {
     if out.json {
         return out.object("audit", json!({ "entries": entries.iter().map(entry_json).collect::<Vec<_>>() }));
     }

@@ -33,10 +33,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Runs a `cert` command, and returns the exit code.
 pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<u8> {
     if let CertCommand::SignRestore(args) = command {
-        return super::restore_notice::sign(args, global, out).await.map(|()| Exit::Done.number());
+        return super::restore_notice::sign_restore_notice(args, global, out).await.map(|()| Exit::Done.number());
     }
     if let CertCommand::Rotate(args) = command {
-        signer::check_plan(&args.plan)?;
+        signer::require_plan_folder(&args.plan)?;
         if uses_environment(global) {
             let message = "cert rotate: the command updates the certificate authority file of a profile, but the \
                            credentials come from the environment";
@@ -45,7 +45,7 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
         let profile = ProfileStore::of_user()?.choose(global.profile.as_deref())?.profile;
         trust_new_authorities(&args.plan, &profile.ca, out)?;
         let client = Session::open(global, out)?.client;
-        let code = rotate(args, &client, out).await?;
+        let code = rotate_certificates(args, &client, out).await?;
         // A node that was left out may still have a certificate from a retired authority.
         if code == Exit::Done.number() && args.nodes.is_empty() {
             drop_retired_authorities(&args.plan, &profile.ca, client.cluster_id(), out).map_err(Failure::partly)?;
@@ -61,7 +61,7 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
             json!({ "certificates": all.map(certificate_json).collect::<Vec<_>>(), "renew": soon }),
         )?;
     } else {
-        let rows: Vec<_> = all.map(row).collect();
+        let rows: Vec<_> = all.map(certificate_row).collect();
         out.table(&[("node", 0), ("port", 0), ("ends", 1), ("days left", 0), ("fingerprint", 2)], &rows)?;
     }
     for node in nodes.iter().filter(|node| node.certificates.is_empty()) {
@@ -82,17 +82,17 @@ pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<
 
 /// Renews the certificates of one node after another, and returns the exit code. If a node fails, the others are still
 /// renewed.
-async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u8> {
+async fn rotate_certificates(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u8> {
     let nodes = client.list_nodes().await.during("cert rotate")?.nodes;
     let present: Vec<&str> = nodes.iter().filter(|node| is_member(node)).map(|node| node.name.as_str()).collect();
     if let Some(unknown) = args.nodes.iter().find(|node| !present.contains(&node.as_str())) {
         return Err(Failure::usage(format!("there is no node {unknown:?}; the cluster has {}", present.join(", "))));
     }
     let chosen = |name: &&&str| args.nodes.is_empty() || args.nodes.iter().any(|node| node == **name);
-    check_hosts(&args.plan, nodes.iter().filter(|node| is_member(node) && chosen(&&node.name.as_str())))?;
+    require_current_hosts(&args.plan, nodes.iter().filter(|node| is_member(node) && chosen(&&node.name.as_str())))?;
     let (mut done, mut failed) = (Vec::new(), None);
     for name in present.iter().filter(chosen) {
-        match renew(name, args, client, out).await {
+        match renew_node_certificates(name, args, client, out).await {
             Ok(certificates) => done.extend(certificates.into_iter().map(|it| (*name, it))),
             Err(failure) => {
                 out.notify(format!("{name}: {}", failure.message));
@@ -118,8 +118,9 @@ async fn rotate(args: &CertRotateArgs, client: &Client, out: Output) -> Result<u
     }
 }
 
-/// Fails if the plan has an outdated host for a node. Certificates for that host would lock clients out of the node.
-fn check_hosts<'a>(plan: &Path, nodes: impl Iterator<Item = &'a NodeInfo>) -> Result<()> {
+/// Fails if the plan folder lists another host for a node than the cluster does. Certificates for that outdated host
+/// would lock clients out of the node.
+fn require_current_hosts<'a>(plan: &Path, nodes: impl Iterator<Item = &'a NodeInfo>) -> Result<()> {
     let planned = signer::read_inventory(plan)?.nodes;
     let host = |address| address::split(address).map(|(host, _)| host);
     for node in nodes {
@@ -145,7 +146,7 @@ fn check_hosts<'a>(plan: &Path, nodes: impl Iterator<Item = &'a NodeInfo>) -> Re
 fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
     let trusted = read_pem(ca)?;
     let (known, new): (Vec<String>, Vec<String>) =
-        authorities(plan)?.into_iter().partition(|authority| trusted.contains(authority.trim()));
+        read_client_authorities(plan)?.into_iter().partition(|authority| trusted.contains(authority.trim()));
     if known.is_empty() || new.is_empty() {
         return Ok(());
     }
@@ -162,7 +163,7 @@ fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
 /// invitations copy. Other certificates in the file stay.
 fn drop_retired_authorities(plan: &Path, ca: &Path, cluster: ClusterId, out: Output) -> Result<()> {
     let decode = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).ok();
-    let current: Vec<_> = authorities(plan)?.iter().filter_map(|pem| decode(pem)).collect();
+    let current: Vec<_> = read_client_authorities(plan)?.iter().filter_map(|pem| decode(pem)).collect();
     let name = format!("unibus client CA {cluster}");
     let is_retired = |pem: &&str| {
         decode(pem).is_some_and(|found| String::from_utf8_lossy(&found).contains(&name) && !current.contains(&found))
@@ -185,8 +186,9 @@ fn drop_retired_authorities(plan: &Path, ca: &Path, cluster: ClusterId, out: Out
     Ok(())
 }
 
-/// The certificates of a plan's client authorities, in PEM.
-fn authorities(plan: &Path) -> Result<Vec<String>> {
+/// Reads the PEM certificates of the authorities that clients trust from the plan folder, which `unibus-node plan` has
+/// written.
+fn read_client_authorities(plan: &Path) -> Result<Vec<String>> {
     let dir = plan.join("ca");
     let names = fs::read_dir(&dir).map_err(|error| file_error(&dir, error))?;
     let is_authority = |name: &str| name.starts_with("client-ca.") && name.ends_with(".crt");
@@ -207,15 +209,20 @@ fn file_error(path: &Path, error: io::Error) -> Failure {
 
 /// Renews the certificates of the node `name`, with new keys unless `--keep-keys` is set. Waits until the node uses the
 /// new certificates, and returns them.
-async fn renew(name: &str, args: &CertRotateArgs, client: &Client, out: Output) -> Result<Vec<NodeCertificate>> {
+async fn renew_node_certificates(
+    name: &str,
+    args: &CertRotateArgs,
+    client: &Client,
+    out: Output,
+) -> Result<Vec<NodeCertificate>> {
     let step = format!("renew the certificates of {name}");
-    let old = current_certificates(name, client).await?;
+    let old = fetch_node_certificates(name, client).await?;
     let send = |files| async move {
         if args.keep_keys { client.renew_certificates(name, files).await } else { client.renew_keys(name, files).await }
     };
     let RenewCertificatesResponse { peer_request, client_request, .. } = send(Vec::new()).await.during(&step)?;
     let keys = NodeApplication { peer_request, client_request, ..NodeApplication::default() };
-    let signed = signer::sign(&args.plan, &["--renew", name], &keys).await?;
+    let signed = signer::sign_node_keys(&args.plan, &["--renew", name], &keys).await?;
     if !send(signed.files).await.during(&step)?.has_new_keys && !args.keep_keys {
         out.notify(format!(
             "warning: {name} has not replaced all its keys, because a node runs an earlier version of unibus; upgrade \
@@ -224,7 +231,7 @@ async fn renew(name: &str, args: &CertRotateArgs, client: &Client, out: Output) 
     }
     let begun = Instant::now();
     loop {
-        let new = current_certificates(name, client).await?;
+        let new = fetch_node_certificates(name, client).await?;
         if new.iter().all(|certificate| !old.contains(certificate)) {
             return Ok(new);
         }
@@ -237,13 +244,13 @@ async fn renew(name: &str, args: &CertRotateArgs, client: &Client, out: Output) 
     }
 }
 
-async fn current_certificates(name: &str, client: &Client) -> Result<Vec<NodeCertificate>> {
+async fn fetch_node_certificates(name: &str, client: &Client) -> Result<Vec<NodeCertificate>> {
     let status = client.status(Some(name)).await.during(format!("ask {name} for its certificates"))?;
     let own = status.nodes.into_iter().find(|node| node.name == name);
     Ok(own.map(|node| node.certificates).unwrap_or_default())
 }
 
-fn row((node, certificate): (&NodeStatus, &NodeCertificate)) -> Vec<String> {
+fn certificate_row((node, certificate): (&NodeStatus, &NodeCertificate)) -> Vec<String> {
     let (ends, left) = (rfc3339(certificate.expires_ms), days_left(certificate).to_string());
     vec![node.name.clone(), certificate.port.clone(), ends, left, hex(&certificate.fingerprint)]
 }

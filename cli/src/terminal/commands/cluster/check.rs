@@ -99,7 +99,7 @@ pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
             // Monitoring systems read the first line of standard output. A failure to write it does not change the
             // verdict.
             let _ = out.json_or_text(
-                args.probe.as_ref().map_or("check", probe::schema),
+                args.probe.as_ref().map_or("check", probe::json_schema_name),
                 || json!({ "status": verdict.json(), "message": failure.message }),
                 || format!("{}: {}", verdict.word(), failure.message),
             );
@@ -109,7 +109,7 @@ pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
     }
 }
 
-/// The finished steps of a check, with their durations.
+/// The steps that a check has completed so far, each with its name and duration.
 #[derive(Default)]
 struct StepTimings {
     done: Vec<(&'static str, Duration)>,
@@ -147,11 +147,11 @@ async fn check_once(args: &CheckArgs, global: &Global, out: Output) -> Result<Ve
     let latencies = latencies?;
     let slowest = latencies.iter().max().copied().unwrap_or_default();
     let verdict = Verdict::of(slowest, args.warn.unwrap_or(DEFAULT_WARNING_LATENCY), args.critical);
-    report(&steps, &latencies, slowest, verdict, out)?;
+    print_check_result(&steps, &latencies, slowest, verdict, out)?;
     Ok(verdict)
 }
 
-/// Returns whether the room of the check was removed.
+/// Returns whether `failure` means that the check's test room was removed.
 fn is_room_removed(failure: &Failure) -> bool {
     [ErrorCode::RoomClosed, ErrorCode::RoomNotFound].iter().any(|code| failure.code == code.as_str())
 }
@@ -164,14 +164,14 @@ async fn run_steps(args: &CheckArgs, global: &Global, out: Output, steps: &mut S
     // The first publisher of a room prepares the device's keys, so the second one shows the cost of opening alone.
     steps.time("keys", publisher(&client, &subject, |publisher| publisher)).await?;
     let publisher = steps.time("publisher", publisher(&client, &subject, |publisher| publisher)).await?;
-    let mut messages = steps.time("subscribe", subscribe(&bus(client.clone())?, &subject)).await?;
+    let mut messages = steps.time("subscribe", subscribe_until_live(&bus(client.clone())?, &subject)).await?;
     let mut latencies = Vec::new();
     let (mut stored, mut received) = (Duration::ZERO, Duration::ZERO);
     let run = publisher.resume_point().producer().to_string();
     for number in 0..u64::from(args.count) {
         let started = Instant::now();
         let step = format!("check, message {number}");
-        publisher.send(body(&run, number)).await.during(&step)?;
+        publisher.send(test_message_body(&run, number)).await.during(&step)?;
         let acked = started.elapsed();
         wait_for_message(&mut messages, &run, number).await?;
         let back = started.elapsed();
@@ -189,7 +189,7 @@ async fn run_steps(args: &CheckArgs, global: &Global, out: Output, steps: &mut S
 /// Finds or creates this device's test room, and returns its subject and kind. The room is of the `wanted` kind, or
 /// encrypted if the cluster forbids plaintext.
 pub async fn ensure_room(client: &Client, wanted: CheckRoom) -> Result<(Subject, CheckRoom)> {
-    let failure = match create_or_limit_room(client, wanted).await {
+    let failure = match ensure_room_with_retention(client, wanted).await {
         Ok(subject) => return Ok((subject, wanted)),
         Err(failure) => failure,
     };
@@ -199,11 +199,11 @@ pub async fn ensure_room(client: &Client, wanted: CheckRoom) -> Result<(Subject,
         return Err(failure);
     }
     let encrypted = CheckRoom { is_encrypted: true, ..wanted };
-    Ok((create_or_limit_room(client, encrypted).await?, encrypted))
+    Ok((ensure_room_with_retention(client, encrypted).await?, encrypted))
 }
 
 /// Creates this device's test room if it is missing. If it exists without retention limits, sets them.
-async fn create_or_limit_room(client: &Client, room: CheckRoom) -> Result<Subject> {
+async fn ensure_room_with_retention(client: &Client, room: CheckRoom) -> Result<Subject> {
     let subject = room.subject(client.identity().device_id());
     let settings = RoomSettings::new(room.policy()).private(true);
     match client.room(&subject).await {
@@ -224,7 +224,7 @@ async fn create_or_limit_room(client: &Client, room: CheckRoom) -> Result<Subjec
 }
 
 /// Subscribes from now on, and waits until the subscription is live.
-pub async fn subscribe(bus: &Unibus, subject: &Subject) -> Result<Messages> {
+pub async fn subscribe_until_live(bus: &Unibus, subject: &Subject) -> Result<Messages> {
     let mut messages = bus.subscribe(subject.as_str()).await?;
     loop {
         match messages.next_item().await {
@@ -237,20 +237,20 @@ pub async fn subscribe(bus: &Unibus, subject: &Subject) -> Result<Messages> {
 }
 
 /// Returns the body of test message `number`. `run` identifies this run of the check.
-pub fn body(run: &str, number: u64) -> String {
+pub fn test_message_body(run: &str, number: u64) -> String {
     format!("unibus check {run} {number}\n")
 }
 
 /// Parses the number from the body of a test message. Returns `None` unless the message belongs to the check run `run`.
-pub fn number_of(body: &[u8], run: &str) -> Option<u64> {
+pub fn parse_message_number(body: &[u8], run: &str) -> Option<u64> {
     let text = std::str::from_utf8(body).ok()?.strip_prefix("unibus check ")?;
     text.strip_prefix(run)?.strip_prefix(' ')?.strip_suffix('\n')?.parse().ok()
 }
 
 async fn wait_for_message(messages: &mut Messages, run: &str, number: u64) -> Result<()> {
     loop {
-        match next(messages).await {
-            Some(Ok(Item::Message(message))) => match number_of(&message.body, run) {
+        match next_readable_item(messages).await {
+            Some(Ok(Item::Message(message))) => match parse_message_number(&message.body, run) {
                 Some(found) if found == number => return Ok(()),
                 Some(found) => {
                     let message = format!("check: received message {found}, expected {number}");
@@ -267,7 +267,7 @@ async fn wait_for_message(messages: &mut Messages, run: &str, number: u64) -> Re
 }
 
 /// Returns the subscription's next item, decrypted if necessary. An unreadable message is returned as an error.
-pub async fn next(messages: &mut Messages) -> Option<std::result::Result<Item, Error>> {
+pub async fn next_readable_item(messages: &mut Messages) -> Option<std::result::Result<Item, Error>> {
     Some(messages.next_item().await?.and_then(|opened| match opened {
         (item, None) => Ok(item),
         (Item::Message(message), Some(refusal)) => Err(Error::unreadable(&message, refusal)),
@@ -275,7 +275,13 @@ pub async fn next(messages: &mut Messages) -> Option<std::result::Result<Item, E
     }))
 }
 
-fn report(steps: &StepTimings, latencies: &[Duration], slowest: Duration, verdict: Verdict, out: Output) -> Result<()> {
+fn print_check_result(
+    steps: &StepTimings,
+    latencies: &[Duration],
+    slowest: Duration,
+    verdict: Verdict,
+    out: Output,
+) -> Result<()> {
     let count = latencies.len();
     if out.json {
         let list: Vec<_> = steps
@@ -314,9 +320,9 @@ mod tests {
 
     #[test]
     fn bodies_are_told_apart_by_run() {
-        assert_eq!(number_of(body("aa", 7).as_bytes(), "aa"), Some(7));
-        assert_eq!(number_of(body("aa", 7).as_bytes(), "bb"), None);
-        assert_eq!(number_of(b"unibus check aa 7", "aa"), None, "cut short");
-        assert_eq!(number_of(b"\xff", "aa"), None);
+        assert_eq!(parse_message_number(test_message_body("aa", 7).as_bytes(), "aa"), Some(7));
+        assert_eq!(parse_message_number(test_message_body("aa", 7).as_bytes(), "bb"), None);
+        assert_eq!(parse_message_number(b"unibus check aa 7", "aa"), None, "cut short");
+        assert_eq!(parse_message_number(b"\xff", "aa"), None);
     }
 }

@@ -10,7 +10,9 @@ use tokio::time::MissedTickBehavior;
 use unibus_client::{Ack, Client, ClientEvent, Error, Item, Messages, RoomPublisher, Unibus};
 use unibus_proto::subject::Subject;
 
-use super::check::{Verdict, body, ensure_room, next, number_of, subscribe};
+use super::check::{
+    Verdict, ensure_room, next_readable_item, parse_message_number, subscribe_until_live, test_message_body,
+};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::stop::interrupted;
@@ -32,7 +34,8 @@ const INBOX_CAPACITY: usize = 1_024;
 
 type NumberedAck = (u64, std::result::Result<Ack, Error>);
 
-/// Runs until `--for` has passed or Ctrl-C, then waits for outstanding messages.
+/// Publishes and receives test messages until the time of `--for` has passed or the user presses Ctrl-C. Then waits for
+/// the outstanding messages, and returns the verdict.
 pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> Result<Verdict> {
     let session = Session::prepare(global)?;
     let mut watch = LoopCheck::start(session.client, args.encrypted, global.timeout, out).await?;
@@ -50,10 +53,10 @@ pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> Result<Verdi
             item = watch.inbox.recv() => watch.on_received(item)?,
             Some(answer) = watch.pending_acks.next() => watch.on_ack(answer)?,
             _ = told.tick() => watch.print_progress()?,
-            _ = publish.tick() => watch.publish().await?,
+            _ = publish.tick() => watch.publish_next_message().await?,
         }
     }
-    watch.drain(global.timeout).await?;
+    watch.wait_for_outstanding(global.timeout).await?;
     watch.report_verdict(args)
 }
 
@@ -87,9 +90,9 @@ impl LoopCheck {
         let publisher = publisher(&client, &subject, |publisher| publisher.patience(timeout)).await?;
         let run = publisher.resume_point().producer().to_string();
         let bus = bus(client)?;
-        let messages = subscribe(&bus, &subject).await?;
+        let messages = subscribe_until_live(&bus, &subject).await?;
         let (sender, inbox) = mpsc::channel(INBOX_CAPACITY);
-        tokio::spawn(receive(messages, run.clone(), sender));
+        tokio::spawn(forward_received_numbers(messages, run.clone(), sender));
         Ok(Self {
             bus,
             subject,
@@ -107,14 +110,14 @@ impl LoopCheck {
         })
     }
 
-    fn now(&self) -> Duration {
+    fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Prints a line on standard error, or an object on standard output under `--json`.
+    /// Reports an event of the check: prints `text` on standard error or, with `--json`, `value` on standard output.
     fn print_event(&self, event: &str, text: impl FnOnce() -> String, value: impl FnOnce() -> Value) -> Result<()> {
         if !self.out.json {
-            self.out.notify(format!("{:>8}  {}", format_duration(self.now()), text()));
+            self.out.notify(format!("{:>8}  {}", format_duration(self.elapsed()), text()));
             return Ok(());
         }
         let mut value = value();
@@ -123,11 +126,11 @@ impl LoopCheck {
         self.out.object("check_event", value)
     }
 
-    async fn publish(&mut self) -> Result<()> {
-        self.ledger.tick(self.now());
+    async fn publish_next_message(&mut self) -> Result<()> {
+        self.ledger.tick(self.elapsed());
         let number = self.next_number;
         self.next_number += 1;
-        self.ledger.sent(number, self.now());
+        self.ledger.sent(number, self.elapsed());
         match self.enqueue(number).await {
             Ok(answer) => {
                 self.pending_acks.push(answer);
@@ -142,13 +145,13 @@ impl LoopCheck {
             Some(publisher) => publisher,
             None => self.bus.publisher(self.subject.as_str()).await?,
         };
-        let answer = publisher.enqueue(vec![body(&self.run, number).into()]).await?.swap_remove(0);
+        let answer = publisher.enqueue(vec![test_message_body(&self.run, number).into()]).await?.swap_remove(0);
         self.publisher = Some(publisher);
         Ok(answer.map(move |answer| (number, answer)).boxed())
     }
 
     fn on_ack(&mut self, (number, answer): NumberedAck) -> Result<()> {
-        let now = self.now();
+        let now = self.elapsed();
         match answer {
             Ok(_) => {
                 let gap = now.saturating_sub(self.last_ack);
@@ -179,7 +182,7 @@ impl LoopCheck {
     fn on_received(&mut self, item: Option<std::result::Result<u64, Error>>) -> Result<()> {
         match item {
             Some(Ok(number)) => {
-                let now = self.now();
+                let now = self.elapsed();
                 self.ledger.received(number, now);
                 Ok(())
             }
@@ -207,8 +210,9 @@ impl LoopCheck {
         )
     }
 
-    /// Waits until every message is answered, and every acknowledged one received.
-    async fn drain(&mut self, timeout: Duration) -> Result<()> {
+    /// Waits up to `timeout` until every published message is acknowledged or has failed, and every acknowledged one is
+    /// received.
+    async fn wait_for_outstanding(&mut self, timeout: Duration) -> Result<()> {
         let ends = Instant::now() + timeout;
         while !(self.pending_acks.is_empty() && self.ledger.missing().is_empty()) {
             tokio::select! {
@@ -223,11 +227,11 @@ impl LoopCheck {
     }
 
     fn report_verdict(mut self, args: &CheckArgs) -> Result<Verdict> {
-        let now = self.now();
+        let now = self.elapsed();
         self.ledger.tick(now);
         let (counts, lost) = (self.ledger.counts(), self.ledger.missing().len() as u64);
         let verdict = verdict_of_run(&counts, lost, args.warn.unwrap_or(DEFAULT_WARNING_GAP), args.critical);
-        let text = || summary(&counts, lost, self.failovers, now, verdict);
+        let text = || summary_text(&counts, lost, self.failovers, now, verdict);
         self.out.json_or_text("check_loop", || result_json(&counts, lost, self.failovers, now, verdict), text)?;
         Ok(verdict)
     }
@@ -240,7 +244,7 @@ fn verdict_of_run(counts: &Counts, lost: u64, warn: Duration, critical: Duration
     if broken { Verdict::Critical } else { Verdict::of(counts.longest_gap, warn, critical) }
 }
 
-fn summary(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdict: Verdict) -> String {
+fn summary_text(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdict: Verdict) -> String {
     format!(
         "{}: lost {lost}, duplicates {}, out of order {}, failed {}\n\
          published {}, acknowledged {}, received {} in {}\n\
@@ -277,10 +281,14 @@ fn result_json(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdi
 
 /// Forwards the numbers of this run's messages to `inbox`. It runs as a separate task, so that a silent stream is
 /// noticed even while the main loop is busy.
-async fn receive(mut messages: Messages, run: String, inbox: mpsc::Sender<std::result::Result<u64, Error>>) {
-    while let Some(item) = next(&mut messages).await {
+async fn forward_received_numbers(
+    mut messages: Messages,
+    run: String,
+    inbox: mpsc::Sender<std::result::Result<u64, Error>>,
+) {
+    while let Some(item) = next_readable_item(&mut messages).await {
         let told = match item {
-            Ok(Item::Message(message)) => match number_of(&message.body, &run) {
+            Ok(Item::Message(message)) => match parse_message_number(&message.body, &run) {
                 Some(number) => inbox.send(Ok(number)).await,
                 None => continue,
             },
@@ -319,7 +327,7 @@ mod tests {
 
     #[test]
     fn summary_and_shape_say_the_same() {
-        let text = summary(&counts(), 0, 2, Duration::from_secs(45), Verdict::Ok);
+        let text = summary_text(&counts(), 0, 2, Duration::from_secs(45), Verdict::Ok);
         assert!(text.starts_with("OK: lost 0, duplicates 0"), "{text}");
         assert!(text.contains("longest time without an acknowledgement 800.0ms"), "{text}");
         let value = result_json(&counts(), 0, 2, Duration::from_secs(45), Verdict::Ok);

@@ -8,7 +8,7 @@ use crate::base::output::Output;
 use crate::session::{During, Session};
 use crate::terminal::args::{ConfigCommand, Global};
 
-/// Runs a command of `config`.
+/// Runs `config effective`, which prints a node's settings and where each value comes from.
 pub async fn run(command: &ConfigCommand, global: &Global, out: Output) -> Result<()> {
     let ConfigCommand::Effective = command;
     let client = Session::open(global, out)?.client;

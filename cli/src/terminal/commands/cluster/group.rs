@@ -13,12 +13,12 @@ use crate::base::time::format_duration;
 use crate::session::{During, Session};
 use crate::terminal::args::{Global, GroupCommand};
 
-/// Runs a command of `group`.
+/// Runs a `group` subcommand, which lists the Raft groups or transfers the leadership of one.
 pub async fn run(command: &GroupCommand, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     match command {
-        GroupCommand::List => list(&client, out).await,
-        GroupCommand::Transfer { group, which } => transfer(&client, *group, which, out).await,
+        GroupCommand::List => list_groups(&client, out).await,
+        GroupCommand::Transfer { group, which } => transfer_leadership(&client, *group, which, out).await,
     }
 }
 
@@ -32,12 +32,12 @@ const COLUMNS: [Column<'_>; 7] = [
     ("log/snapshot", 5),
 ];
 
-async fn list(client: &Client, out: Output) -> Result<()> {
+async fn list_groups(client: &Client, out: Output) -> Result<()> {
     let found = client.groups(None).await.during("list groups")?;
     if out.json {
-        return out.object("group_list", describe(&found));
+        return out.object("group_list", groups_json(&found));
     }
-    out.table(&COLUMNS, &found.groups.iter().map(row).collect::<Vec<_>>())?;
+    out.table(&COLUMNS, &found.groups.iter().map(group_row).collect::<Vec<_>>())?;
     let astray = found.groups.iter().filter(|group| group.leader != group.preferred && group.preferred != 0).count();
     if astray > 0 {
         out.hint(format!("{astray} of {} groups are not led by the preferred node", found.groups.len()));
@@ -54,7 +54,7 @@ fn node_name(group: &GroupInfo, node: u64) -> String {
     }
 }
 
-fn row(group: &GroupInfo) -> Vec<String> {
+fn group_row(group: &GroupInfo) -> Vec<String> {
     let of_members = |text: &dyn Fn(&GroupMember) -> String| {
         let silent = |member: &GroupMember| if member.reachable { text(member) } else { "?".into() };
         group.members.iter().map(silent).collect::<Vec<_>>().join(" ")
@@ -78,7 +78,7 @@ fn row(group: &GroupInfo) -> Vec<String> {
     ]
 }
 
-pub fn describe(found: &ListGroupsResponse) -> Value {
+pub fn groups_json(found: &ListGroupsResponse) -> Value {
     let known = |id: u64| if id == 0 { Value::Null } else { id.into() };
     json!({
         "answered_by": found.node_id,
@@ -102,7 +102,7 @@ pub fn describe(found: &ListGroupsResponse) -> Value {
     })
 }
 
-async fn transfer(client: &Client, group: GroupId, wanted: &str, out: Output) -> Result<()> {
+async fn transfer_leadership(client: &Client, group: GroupId, wanted: &str, out: Output) -> Result<()> {
     let step = format!("transfer group {group} to {wanted}");
     let topology = client.topology().await.during(&step)?;
     let found = topology.nodes.iter().find(|node| node.name == wanted || node.node_id.to_string() == wanted);
@@ -160,15 +160,15 @@ mod tests {
     #[test]
     fn a_row_tells_leader_preference_and_lag() {
         let expected = ["s4", "n2", "n3", "9", "n1 (97) n2 (100) n3 (UNREACHABLE)", "3 0 ?", "2.0KiB/7 2.0KiB/7 ?"];
-        assert_eq!(row(&group()), expected);
+        assert_eq!(group_row(&group()), expected);
         let leaderless = GroupInfo { leader: 0, ..group() };
-        assert_eq!(row(&leaderless)[1], "NONE");
+        assert_eq!(group_row(&leaderless)[1], "NONE");
     }
 
     #[test]
     fn json_has_every_member_and_null_for_no_leader() {
         let found = ListGroupsResponse { groups: vec![GroupInfo { leader: 0, ..group() }], node_id: 1 };
-        let value = describe(&found);
+        let value = groups_json(&found);
         assert_eq!(value["groups"][0]["leader"], Value::Null);
         assert_eq!(value["groups"][0]["preferred"], 3);
         assert_eq!(value["groups"][0]["members"][2]["reachable"], false);

@@ -10,7 +10,7 @@ use unibus_proto::files::JoinToken;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{Letter, NodeAdmission, NodeApplication, NodeInfo};
 
-use super::node::show;
+use super::node::print_changed_node;
 use super::signer;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
@@ -28,19 +28,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// problem is on the host.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Runs `node join-token create`.
+/// Runs `node join-token create`: issues a token, waits for a new host to present it, and adds that host as a node.
 pub async fn create(cx: &Context, args: &JoinTokenArgs, out: Output) -> Result<()> {
     let client = &cx.client;
     let ca = cx.credentials.ca();
-    signer::check_plan(&args.plan)?;
+    signer::require_plan_folder(&args.plan)?;
     let nodes = client.list_nodes().await.during("make a join token")?.nodes;
     let members = nodes.into_iter().filter(node::is_member);
     let token = JoinToken::generate(ca.into(), members.map(|node| node.client_address).collect(), fill);
     // The token is valid from now on.
     client.attend_enrollment(token.id, None).await.during("make a join token")?;
-    output_token(&token, args, out)?;
+    save_or_print_token(&token, args, out)?;
     tokio::select! {
-        admitted = admit_host(&token, args, client, out) => show(&node::wait(cx, admitted?).await?, out),
+        admitted = admit_host(&token, args, client, out) => print_changed_node(&node::wait(cx, admitted?).await?, out),
         () = interrupted() => {
             out.hint("the token is no longer valid");
             Err(Failure::interrupted())
@@ -48,7 +48,7 @@ pub async fn create(cx: &Context, args: &JoinTokenArgs, out: Output) -> Result<(
     }
 }
 
-fn output_token(token: &JoinToken, args: &JoinTokenArgs, out: Output) -> Result<()> {
+fn save_or_print_token(token: &JoinToken, args: &JoinTokenArgs, out: Output) -> Result<()> {
     let file = match &args.out {
         Some(path) => {
             token.save(path).map_err(|error| creation_failure(&error))?;
@@ -70,22 +70,22 @@ fn output_token(token: &JoinToken, args: &JoinTokenArgs, out: Output) -> Result<
 /// Waits for a host to apply with `token`, sends it its certificates, and adds it to the cluster once it runs as a
 /// node.
 async fn admit_host(token: &JoinToken, args: &JoinTokenArgs, client: &Client, out: Output) -> Result<NodeInfo> {
-    let application = await_host(token, args.expires, client).await?;
+    let application = wait_for_host_application(token, args.expires, client).await?;
     out.hint(format!("{} uses the token", application.host));
     let application_hash = Bytes::copy_from_slice(&sha256(&application.encode_to_vec()));
-    let healed = healed_ids(args, client).await?;
+    let healed = fetch_spare_ids_in_use(args, client).await?;
     let mut options: Vec<&str> = healed.iter().flat_map(|id| ["--healed", id]).collect();
     options.extend(args.name.iter().flat_map(|name| ["--name", name]));
     options.extend(args.replaces.iter().flat_map(|node| ["--replaces", node]));
-    let admission = match signer::sign(&args.plan, &options, &application).await {
+    let admission = match signer::sign_node_keys(&args.plan, &options, &application).await {
         Ok(admission) => NodeAdmission { application_hash, ..admission },
         Err(failure) => {
             let refusal = NodeAdmission { refusal: failure.message.clone(), application_hash, ..Default::default() };
-            repeat_answer(Duration::from_secs(2), token.write(&refusal), token, client).await?;
+            resend_answer_for(Duration::from_secs(2), token.write(&refusal), token, client).await?;
             return Err(failure);
         }
     };
-    await_node(token.write(&admission), token, client, &admission, out).await?;
+    wait_for_node_to_start(token.write(&admission), token, client, &admission, out).await?;
     let (name, id) = (&admission.name, admission.node_id.to_string());
     match &args.replaces {
         Some(old) => client.replace_node(old, &id).await.during(format!("replace node {old} with {name}")),
@@ -93,16 +93,16 @@ async fn admit_host(token: &JoinToken, args: &JoinTokenArgs, client: &Client, ou
     }
 }
 
-/// Returns the ids of the spare identities that nodes are running under. The new host needs them to reach those nodes,
-/// and the plan does not record which spares are in use.
-async fn healed_ids(args: &JoinTokenArgs, client: &Client) -> Result<Vec<String>> {
+/// Returns the ids under which nodes run that have taken a spare identity after losing their disk. The new host needs
+/// these ids to reach those nodes, and the plan folder does not record which spares are in use.
+async fn fetch_spare_ids_in_use(args: &JoinTokenArgs, client: &Client) -> Result<Vec<String>> {
     let members = client.topology().await.during("answer the new host")?.nodes;
     let spares = signer::read_inventory(&args.plan)?.nodes.into_iter().flat_map(|node| node.spares);
     let in_use = spares.filter(|spare| members.iter().any(|member| member.node_id == spare.node_id));
     Ok(in_use.map(|spare| spare.node_id.to_string()).collect())
 }
 
-async fn await_host(token: &JoinToken, duration: Duration, client: &Client) -> Result<NodeApplication> {
+async fn wait_for_host_application(token: &JoinToken, duration: Duration, client: &Client) -> Result<NodeApplication> {
     let begun = Instant::now();
     while begun.elapsed() < duration {
         let letter = client.attend_enrollment(token.id, None).await.during("wait for the new host")?;
@@ -115,7 +115,7 @@ async fn await_host(token: &JoinToken, duration: Duration, client: &Client) -> R
         .remedy("create another token"))
 }
 
-async fn repeat_answer(duration: Duration, answer: Letter, token: &JoinToken, client: &Client) -> Result<()> {
+async fn resend_answer_for(duration: Duration, answer: Letter, token: &JoinToken, client: &Client) -> Result<()> {
     let begun = Instant::now();
     while begun.elapsed() < duration {
         client.attend_enrollment(token.id, Some(answer.clone())).await.during("answer the new host")?;
@@ -125,7 +125,7 @@ async fn repeat_answer(duration: Duration, answer: Letter, token: &JoinToken, cl
 }
 
 /// Resends `answer` to the host until the host runs as a node and asks to join the cluster.
-async fn await_node(
+async fn wait_for_node_to_start(
     answer: Letter,
     token: &JoinToken,
     client: &Client,
@@ -135,7 +135,7 @@ async fn await_node(
     let NodeAdmission { name, node_id, .. } = admission;
     let (begun, mut told) = (Instant::now(), false);
     loop {
-        repeat_answer(POLL_INTERVAL, answer.clone(), token, client).await?;
+        resend_answer_for(POLL_INTERVAL, answer.clone(), token, client).await?;
         let nodes = client.list_nodes().await.during(format!("wait for node {name}"))?.nodes;
         if nodes.iter().any(|node| node.node_id == *node_id) {
             return Ok(());

@@ -26,21 +26,21 @@ const COLUMNS: [Column<'_>; 10] = [
     ("spares", 3),
 ];
 
-/// Runs a `node` command.
+/// Runs a `node` subcommand, which lists, adds, drains, moves, removes or replaces nodes.
 pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<()> {
     let cx = &context(global, out)?;
     let Context { client, credentials, .. } = cx;
     match command {
-        NodeCommand::List { all } => list(&client.list_nodes().await.during("list nodes")?, *all, out),
-        NodeCommand::Add(args) => change(cx, args, Change::Add, out).await,
+        NodeCommand::List { all } => print_node_list(&client.list_nodes().await.during("list nodes")?, *all, out),
+        NodeCommand::Add(args) => apply_node_change(cx, args, Change::Add, out).await,
         NodeCommand::JoinToken(JoinTokenCommand::Create(args)) => join_token::create(cx, args, out).await,
-        NodeCommand::Drain(args) => change(cx, args, Change::Drain, out).await,
-        NodeCommand::Undrain(args) => change(cx, args, Change::Undrain, out).await,
+        NodeCommand::Drain(args) => apply_node_change(cx, args, Change::Drain, out).await,
+        NodeCommand::Undrain(args) => apply_node_change(cx, args, Change::Undrain, out).await,
         NodeCommand::Move(args) => {
-            for (at, planned) in node_move::prepare(args, credentials).await?.into_iter().enumerate() {
+            for (at, planned) in node_move::prepare_moves(args, credentials).await?.into_iter().enumerate() {
                 let moved = node_move::run(planned, &args.plan, credentials, global, out).await;
                 let moved = moved.map_err(|failure| if at > 0 { failure.partly() } else { failure })?;
-                show(&ChangedNode { node: moved, outcome: "it is ready at its new addresses" }, out)?;
+                print_changed_node(&ChangedNode { node: moved, outcome: "it is ready at its new addresses" }, out)?;
             }
             out.notify(
                 "note: credential bundles keep the former addresses; update them with `unibusctl service refresh`",
@@ -49,15 +49,15 @@ pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<
             Ok(())
         }
         NodeCommand::Spares(args) => node_spares::run(client, args, out).await,
-        NodeCommand::Remove(args) => change(cx, args, Change::Remove, out).await,
-        NodeCommand::Replace { node, with } => change(cx, node, Change::ReplaceWith(with), out).await,
+        NodeCommand::Remove(args) => apply_node_change(cx, args, Change::Remove, out).await,
+        NodeCommand::Replace { node, with } => apply_node_change(cx, node, Change::ReplaceWith(with), out).await,
     }
 }
 
-fn list(nodes: &ListNodesResponse, all: bool, out: Output) -> Result<()> {
+fn print_node_list(nodes: &ListNodesResponse, all: bool, out: Output) -> Result<()> {
     let shown = nodes.nodes.iter().filter(|node| all || node.state() != NodeState::Removed);
     if out.json {
-        let list: Vec<Value> = shown.map(describe).collect();
+        let list: Vec<Value> = shown.map(node_json).collect();
         return out.object("node_list", json!({ "nodes": list, "moving": nodes.moving }));
     }
     let row = |node: &NodeInfo| {
@@ -89,19 +89,19 @@ fn list(nodes: &ListNodesResponse, all: bool, out: Output) -> Result<()> {
     Ok(())
 }
 
-async fn change(cx: &Context, args: &NodeArgs, change: Change<'_>, out: Output) -> Result<()> {
+async fn apply_node_change(cx: &Context, args: &NodeArgs, change: Change<'_>, out: Output) -> Result<()> {
     let recorded = node::record(cx, &args.which, change).await?;
     let changed = if args.no_wait { recorded } else { node::wait(cx, recorded.node).await? };
-    show(&changed, out)
+    print_changed_node(&changed, out)
 }
 
-/// Prints a node after a change.
-pub fn show(changed: &ChangedNode, out: Output) -> Result<()> {
-    out.report("node", || describe(&changed.node), &changed.summary())
+/// Prints the state of a node that a command has just changed, as text or JSON.
+pub fn print_changed_node(changed: &ChangedNode, out: Output) -> Result<()> {
+    out.report("node", || node_json(&changed.node), &changed.summary())
 }
 
-/// The JSON shape of a node.
-pub fn describe(node: &NodeInfo) -> Value {
+/// Converts a node's state and addresses to the JSON object that `--json` prints.
+pub fn node_json(node: &NodeInfo) -> Value {
     let id = |id: u64| (id != 0).then_some(id);
     json!({
         "name": node.name,
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn a_node_is_described_with_its_state() {
         let leaving = NodeInfo { state: NodeState::Removing.into(), ..NodeInfo::default() };
-        assert_eq!(describe(&leaving)["state"], "removing");
-        assert_eq!(describe(&leaving)["replaces"], Value::Null);
+        assert_eq!(node_json(&leaving)["state"], "removing");
+        assert_eq!(node_json(&leaving)["replaces"], Value::Null);
     }
 }

@@ -29,17 +29,17 @@ pub struct PreparedMove {
     node: PlannedNode,
     /// Makes connections that accept the node's current certificate, which may still name the old host.
     platform: TokioPlatform,
-    has_certificate: bool,
+    has_certificate_for_new_host: bool,
     names_peer_address: bool,
     changes_client_address: bool,
 }
 
 /// Checks the arguments, and that each node answers at its new address. Changes nothing.
-pub async fn prepare(args: &NodeMoveArgs, credentials: &Credentials) -> Result<Vec<PreparedMove>> {
-    let wanted = args.which.iter().map(|word| parse_move(word, args)).collect::<Result<Vec<_>>>()?;
+pub async fn prepare_moves(args: &NodeMoveArgs, credentials: &Credentials) -> Result<Vec<PreparedMove>> {
+    let wanted = args.which.iter().map(|word| parse_move_argument(word, args)).collect::<Result<Vec<_>>>()?;
     let mut moves: Vec<PreparedMove> = Vec::new();
     for (which, hosts) in wanted {
-        let former = find_in_plan(&args.plan, which)?;
+        let former = find_planned_node(&args.plan, which)?;
         let node = with_new_addresses(&former, &hosts, args);
         let step = format!("move node {}", node.name);
         if moves.iter().any(|other| other.node.id == node.id || other.node.client == node.client) {
@@ -47,8 +47,9 @@ pub async fn prepare(args: &NodeMoveArgs, credentials: &Credentials) -> Result<V
         }
 
         let usual = TokioPlatform::new(credentials.ca());
-        let has_certificate = usual.handshake(&node.client).await.is_ok();
-        let platform = if has_certificate { usual } else { usual.moved_from(host(&former), &node.client) };
+        let has_certificate_for_new_host = usual.handshake(&node.client).await.is_ok();
+        let platform =
+            if has_certificate_for_new_host { usual } else { usual.moved_from(client_host(&former), &node.client) };
         platform.handshake(&node.client).await.during(&step).map_err(|failure| {
             failure.remedy(format!(
                 "start {} at its new address, check [listen] in its node.toml and its firewall, and run this command again",
@@ -57,7 +58,13 @@ pub async fn prepare(args: &NodeMoveArgs, credentials: &Credentials) -> Result<V
         })?;
         let names_peer_address = hosts.peer.is_some() || args.peer_port.is_some();
         let changes_client_address = node.client != former.client;
-        moves.push(PreparedMove { node, platform, has_certificate, names_peer_address, changes_client_address });
+        moves.push(PreparedMove {
+            node,
+            platform,
+            has_certificate_for_new_host,
+            names_peer_address,
+            changes_client_address,
+        });
     }
     Ok(moves)
 }
@@ -69,7 +76,7 @@ struct NewHosts {
 }
 
 /// Splits `NODE=HOST,PEER_HOST`. A node without `=` takes its hosts from the options.
-fn parse_move<'a>(word: &'a str, args: &NodeMoveArgs) -> Result<(&'a str, NewHosts)> {
+fn parse_move_argument<'a>(word: &'a str, args: &NodeMoveArgs) -> Result<(&'a str, NewHosts)> {
     let has_host = args.host.is_some() || args.peer_host.is_some();
     let has_port = args.client_port.is_some() || args.peer_port.is_some();
     let checked = |text| address::host(text).map_err(|why| Failure::usage(format!("move node {word}: {why}")));
@@ -96,7 +103,8 @@ pub async fn run(
     global: &Global,
     out: Output,
 ) -> Result<NodeInfo> {
-    let PreparedMove { node, platform, has_certificate, names_peer_address, changes_client_address } = planned;
+    let PreparedMove { node, platform, has_certificate_for_new_host, names_peer_address, changes_client_address } =
+        planned;
     let step = format!("move node {}", node.name);
     let config = ClientConfig::new(credentials.nodes()).patience(global.timeout);
     let client = Client::unconnected(platform, config, credentials.identity().clone());
@@ -104,15 +112,15 @@ pub async fn run(
         known.complete(&client);
     }
     client.add_nodes(std::slice::from_ref(&node.client));
-    if !has_certificate {
-        check_renewable(&node, &client).await?;
+    if !has_certificate_for_new_host {
+        require_renewable_certificate(&node, &client).await?;
     }
     let recorded = client.move_node(&node.name, &node.peer, &node.client).await.during(&step)?;
     out.hint(format!("the cluster now has {} at {} for clients and {} for nodes", node.name, node.client, node.peer));
 
     let rest = async {
-        if !has_certificate {
-            certify(&node, plan, &client).await?;
+        if !has_certificate_for_new_host {
+            issue_certificates_for_new_host(&node, plan, &client).await?;
             wait_for_certificate(&node, &TokioPlatform::new(credentials.ca())).await?;
         }
         signer::record_move(plan, &node).await?;
@@ -143,27 +151,27 @@ pub async fn run(
     Ok(recorded)
 }
 
-fn find_in_plan(plan: &Path, which: &str) -> Result<PlannedNode> {
+fn find_planned_node(plan: &Path, which: &str) -> Result<PlannedNode> {
     let nodes = signer::read_inventory(plan)?.nodes;
     let names = nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
     let found = nodes.into_iter().find(|node| node.name == which || which.parse().is_ok_and(|id| node.has_id(id)));
     found.ok_or_else(|| Failure::usage(format!("move node: there is no node {which:?}; the plan has {names}")))
 }
 
-fn split(address: &str) -> (&str, u16) {
+fn split_host_and_port(address: &str) -> (&str, u16) {
     address::split(address).unwrap_or((address, 0))
 }
 
-/// The host at which clients reach a node.
-fn host(node: &PlannedNode) -> &str {
-    split(&node.client).0
+/// Returns the host part of the address at which clients reach `node`.
+fn client_host(node: &PlannedNode) -> &str {
+    split_host_and_port(&node.client).0
 }
 
 /// Returns `former` with its new addresses. The peer address moves to the new client host too, unless the node has a
 /// separate host for its peers.
 fn with_new_addresses(former: &PlannedNode, hosts: &NewHosts, args: &NodeMoveArgs) -> PlannedNode {
-    let (former_host, client_port) = split(&former.client);
-    let (former_peer_host, peer_port) = split(&former.peer);
+    let (former_host, client_port) = split_host_and_port(&former.client);
+    let (former_peer_host, peer_port) = split_host_and_port(&former.peer);
     let host = hosts.client.as_deref().unwrap_or(former_host);
     let usual_peer_host = if former_peer_host == former_host { host } else { former_peer_host };
     let peer_host = hosts.peer.as_deref().unwrap_or(usual_peer_host);
@@ -176,10 +184,10 @@ fn with_new_addresses(former: &PlannedNode, hosts: &NewHosts, args: &NodeMoveArg
 
 /// Fails if the node does not accept certificates from this command, because the move would then lock clients out of
 /// it.
-async fn check_renewable(node: &PlannedNode, client: &Client) -> Result<()> {
+async fn require_renewable_certificate(node: &PlannedNode, client: &Client) -> Result<()> {
     match tokio::time::timeout(PREFLIGHT_TIMEOUT, client.renew_certificates(&node.client, Vec::new())).await {
         Ok(Err(error)) if error.code == ErrorCode::Invalid => {
-            let host = host(node);
+            let host = client_host(node);
             let message = format!("move node {}: its certificate does not name {host}: {}", node.name, error.message);
             Err(Failure::local(message).remedy(format!(
                 "for a node that runs from a bundle, add {host} to also_known_as in cluster.toml, run `unibus-node plan \
@@ -190,8 +198,8 @@ async fn check_renewable(node: &PlannedNode, client: &Client) -> Result<()> {
     }
 }
 
-/// Certifies the node's keys for its new host, and sends the certificates to the node.
-async fn certify(node: &PlannedNode, plan: &Path, client: &Client) -> Result<()> {
+/// Issues certificates that are valid for the node's new host, and sends them to the node.
+async fn issue_certificates_for_new_host(node: &PlannedNode, plan: &Path, client: &Client) -> Result<()> {
     let step = format!("renew the certificates of {}", node.name);
     let RenewCertificatesResponse { node_id, peer_request, client_request, .. } =
         client.renew_certificates(&node.client, Vec::new()).await.during(&step)?;
@@ -199,8 +207,9 @@ async fn certify(node: &PlannedNode, plan: &Path, client: &Client) -> Result<()>
         let message = format!("{step}: found node {node_id} at {}, expected node {}", node.client, node.id);
         return Err(Failure::local(message).remedy(format!("run this command again with the address of {}", node.name)));
     }
-    let keys = NodeApplication { host: host(node).into(), peer_request, client_request, ..NodeApplication::default() };
-    let signed = signer::sign(plan, &["--renew", &node.name], &keys).await?;
+    let keys =
+        NodeApplication { host: client_host(node).into(), peer_request, client_request, ..NodeApplication::default() };
+    let signed = signer::sign_node_keys(plan, &["--renew", &node.name], &keys).await?;
     client.renew_certificates(&node.client, signed.files).await.during(&step).map(drop)
 }
 

@@ -1,4 +1,5 @@
-//! `node spares`: registers the spare identities of a plan with the cluster.
+//! The command `node spares`, which registers the nodes' spare identities with the cluster. A node that loses its disk
+//! rejoins under a spare identity.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +16,16 @@ use crate::terminal::args::NodeSparesArgs;
 
 const STEP: &str = "register the spares";
 
-/// Runs `node spares`.
+/// Runs `node spares`: registers the spare identities under which nodes rejoin after losing a disk, and prints how many
+/// each node has left.
 pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<()> {
     // Withdrawing is urgent after a leak, and the plan may be offline.
     let inventory = (args.newest != Some(0)).then(|| signer::read_inventory(&args.plan)).transpose()?;
-    let nodes = latest_rows(client.list_nodes().await.during(STEP)?.nodes);
+    let nodes = latest_record_per_name(client.list_nodes().await.during(STEP)?.nodes);
     let lists = match &inventory {
         Some(inventory) => spares_to_register(client, inventory, &nodes, args)?,
         // A node that a recovery has removed must remain able to get new spares.
-        None => nodes.iter().map(|node| spare_list(node, Vec::new(), !is_member(node))).collect(),
+        None => nodes.iter().map(|node| build_spare_list(node, Vec::new(), !is_member(node))).collect(),
     };
     let registered = client.set_spares(lists).await.during(STEP)?.nodes;
 
@@ -49,16 +51,18 @@ pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<
     Ok(())
 }
 
-/// Returns the most recent node record for each name. Removed nodes are included, because a node that a recovery has
-/// removed returns under a spare. The cluster ignores spares for other removed nodes.
-fn latest_rows(mut nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
+/// Returns the most recent node record for each name. Removed nodes are included, because a node that was removed when
+/// the cluster was recovered from one survivor rejoins under a spare identity. The cluster ignores spares for other
+/// removed nodes.
+fn latest_record_per_name(mut nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
     nodes.retain(|node| node.state() != NodeState::Waiting && node.replaced_by == 0);
     nodes.sort_by_key(|node| (is_member(node), node.node_id));
     let by_name: BTreeMap<_, _> = nodes.into_iter().map(|node| (node.name.clone(), node)).collect();
     by_name.into_values().collect()
 }
 
-/// The spares to register for each node that has some in the plan.
+/// Returns the spare identities to register, for each node that has some in the plan folder. Fails if the plan is
+/// outdated, belongs to another cluster, or has no spares.
 fn spares_to_register(
     client: &Client,
     inventory: &signer::PlanInventory,
@@ -82,7 +86,7 @@ fn spares_to_register(
         }
         if !planned.spares.is_empty() {
             let older = args.newest.map_or(0, |newest| planned.spares.len().saturating_sub(newest));
-            lists.push(spare_list(node, planned.spares[older..].to_vec(), true));
+            lists.push(build_spare_list(node, planned.spares[older..].to_vec(), true));
         }
     }
     if lists.is_empty() {
@@ -91,9 +95,10 @@ fn spares_to_register(
     Ok(lists)
 }
 
-/// Builds the list of spares to register for `node`. An empty list means that the node should have no spares, so if it
-/// `expects_spares` but has none, the list holds only the node's own, used id.
-fn spare_list(node: &NodeInfo, mut spares: Vec<Spare>, expects_spares: bool) -> NodeSpares {
+/// Builds the list of spare identities to register for `node`. To the cluster, an empty list means that the node is not
+/// meant to have spares. So if `expects_spares` is set and `spares` is empty, the list gets the node's current id,
+/// which counts as a used spare.
+fn build_spare_list(node: &NodeInfo, mut spares: Vec<Spare>, expects_spares: bool) -> NodeSpares {
     if spares.is_empty() && expects_spares {
         spares.push(Spare { node_id: node.node_id, ..Spare::default() });
     }

@@ -14,7 +14,7 @@ use crate::session::Global;
 use crate::terminal::args::ApplyArgs;
 use crate::terminal::context;
 
-/// Runs `export`.
+/// Runs `export`, which prints the cluster's users, grants and rooms as TOML or JSON.
 pub async fn export(all_settings: bool, with_bodies: bool, global: &Global, out: Output) -> Result<()> {
     let cx = &context(global, out)?;
     let exported = org::export(cx, ExportOptions { all_settings, with_bodies }).await?;
@@ -30,17 +30,17 @@ pub async fn export(all_settings: bool, with_bodies: bool, global: &Global, out:
     Ok(())
 }
 
-/// Runs `apply`, and returns the exit code.
+/// Runs `apply`, which updates the cluster's users, grants and rooms to match a file. Returns the exit code.
 pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8> {
     let name = args.file.display().to_string();
-    let content = read(args.file.clone()).await.map_err(|error| org::unreadable(&name, error))?;
+    let content = read_file_or_stdin(args.file.clone()).await.map_err(|error| org::unreadable(&name, error))?;
     let wanted = OrgFile::parse(&name, &content, args.reinstate.clone())?;
     let input = ApplyInput { wanted, remove: args.remove.clone(), dry_run: args.dry_run, plan: args.plan.clone() };
 
     let cx = &context(global, out)?;
     let applied = org::apply(cx, input, |change| if out.json { Ok(()) } else { out.line(change) }).await?;
     let summary = applied.summary();
-    out.report("apply", || describe(&applied, args.dry_run), &summary)?;
+    out.report("apply", || apply_result_json(&applied, args.dry_run), &summary)?;
     if args.dry_run && !applied.done.is_empty() {
         out.hint(format!("next: {}", cx.again().without_flag("--dry-run").with("--plan", applied.id.as_str()).line()));
     }
@@ -48,7 +48,7 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
 }
 
 /// Reads a file, or standard input for `-`.
-async fn read(path: PathBuf) -> io::Result<Vec<u8>> {
+async fn read_file_or_stdin(path: PathBuf) -> io::Result<Vec<u8>> {
     let read = move || match path.as_os_str() == "-" {
         true => read_at_most(io::stdin(), FILE_BYTES_MAX),
         false => read_file(&path),
@@ -56,7 +56,7 @@ async fn read(path: PathBuf) -> io::Result<Vec<u8>> {
     tokio::task::spawn_blocking(read).await?
 }
 
-fn describe(Applied { done, plan, id, .. }: &Applied, dry_run: bool) -> Value {
+fn apply_result_json(Applied { done, plan, id, .. }: &Applied, dry_run: bool) -> Value {
     let kept = plan.kept.iter().map(|(kind, what)| json!({ "what": what, "remove": kind.to_string() }));
     json!({
         "dry_run": dry_run,

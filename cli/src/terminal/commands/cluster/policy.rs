@@ -11,11 +11,11 @@ use crate::session::During;
 use crate::terminal::args::{Global, PlaintextCommand, PolicyCommand};
 use crate::terminal::context;
 
-/// Runs a command of `policy`.
+/// Runs a `policy` subcommand, which shows or changes the quotas, or whether plaintext rooms are allowed.
 pub async fn run(command: &PolicyCommand, global: &Global, out: Output) -> Result<()> {
     let cx = &context(global, out)?;
     let policy = match command {
-        PolicyCommand::Show => return show_all(&cx.client, out).await,
+        PolicyCommand::Show => return print_policy_and_quotas(&cx.client, out).await,
         PolicyCommand::Quota { filter, room_bytes, rooms_per_user } => {
             let change = match filter {
                 Some(filter) => QuotaChange::room(filter, room_bytes.unwrap_or_default()),
@@ -27,13 +27,13 @@ pub async fn run(command: &PolicyCommand, global: &Global, out: Output) -> Resul
         PolicyCommand::Plaintext(PlaintextCommand::Forbid { except }) => policy::forbidding(except),
     };
     let in_force = policy::set(cx, policy).await?;
-    out.report("policy", || describe(&in_force.policy), &in_force.summary())
+    out.report("policy", || plaintext_policy_json(&in_force.policy), &in_force.summary())
 }
 
-async fn show_all(client: &Client, out: Output) -> Result<()> {
+async fn print_policy_and_quotas(client: &Client, out: Output) -> Result<()> {
     let (policy, quotas) = futures::try_join!(client.policy(), client.quotas()).during("read the policy")?;
-    let mut value = describe(&policy);
-    value["quotas"] = describe_quotas(&quotas);
+    let mut value = plaintext_policy_json(&policy);
+    value["quotas"] = quotas_json(&quotas);
     out.json_or_text("policy", || value, || [vec![describe_policy(&policy)], quota_lines(&quotas)].concat().join("\n"))
 }
 
@@ -42,7 +42,7 @@ async fn set_quota(client: &Client, change: QuotaChange, out: Output) -> Result<
     let quotas = client.quotas().await.during("the change is in force; read the quotas")?;
     let lines = quota_lines(&quotas);
     let words = || if lines.is_empty() { "there are no quotas".into() } else { lines.join("\n") };
-    out.json_or_text("quotas", || describe_quotas(&quotas), words)?;
+    out.json_or_text("quotas", || quotas_json(&quotas), words)?;
     out.hint("next: unibusctl room list --all");
     Ok(())
 }
@@ -53,14 +53,14 @@ fn quota_lines(quotas: &Quotas) -> Vec<String> {
     sizes.chain(rooms.map(|rooms| format!("quota for each user: {}", count(rooms, "room")))).collect()
 }
 
-fn describe_quotas(quotas: &Quotas) -> Value {
+fn quotas_json(quotas: &Quotas) -> Value {
     let rooms: Vec<_> =
         quotas.rooms.iter().map(|it| json!({ "filter": it.filter, "room_bytes": it.size_bytes })).collect();
     json!({ "rooms": rooms, "rooms_per_user": quotas.rooms_per_user })
 }
 
 /// Returns the plaintext policy as JSON.
-pub fn describe(policy: &ClusterPolicy) -> Value {
+pub fn plaintext_policy_json(policy: &ClusterPolicy) -> Value {
     let plaintext = if policy.forbids_plaintext { "forbid" } else { "allow" };
     json!({ "plaintext": plaintext, "except": policy.plaintext_exceptions })
 }

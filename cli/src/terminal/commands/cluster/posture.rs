@@ -23,13 +23,14 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 /// A node's name with its test result: whether it refuses unauthenticated clients, or why it could not be tested.
 type NodeTestResult = (String, std::result::Result<bool, String>);
 
-/// Tests all nodes, and reads the policy and the plaintext rooms.
+/// Runs `check posture`: tests that every node refuses unauthenticated clients, and compares the plaintext rooms with
+/// the cluster's policy.
 pub(super) async fn run(client: &Client) -> Result<ProbeResult> {
     let rooms = client.plaintext_rooms().await.during(STEP)?;
     let policy = client.policy().await.during(STEP)?;
     let nodes = client.topology().await.during(STEP)?.nodes;
     let tested = join_all(nodes.into_iter().map(|node| test_node(client, node))).await;
-    Ok(evaluate(&tested, &policy, &rooms))
+    Ok(rate_security_posture(&tested, &policy, &rooms))
 }
 
 async fn test_node(client: &Client, node: NodeEndpoint) -> NodeTestResult {
@@ -38,7 +39,7 @@ async fn test_node(client: &Client, node: NodeEndpoint) -> NodeTestResult {
     (node.name, refuses)
 }
 
-fn evaluate(nodes: &[NodeTestResult], policy: &ClusterPolicy, rooms: &[PlaintextRoom]) -> ProbeResult {
+fn rate_security_posture(nodes: &[NodeTestResult], policy: &ClusterPolicy, rooms: &[PlaintextRoom]) -> ProbeResult {
     let mut findings: Vec<(Verdict, String)> = Vec::new();
     for (name, refuses) in nodes {
         match refuses {
@@ -77,7 +78,7 @@ fn evaluate(nodes: &[NodeTestResult], policy: &ClusterPolicy, rooms: &[Plaintext
         ],
         value: json!({
             "nodes": nodes.iter().map(describe_node).collect::<Vec<Value>>(),
-            "policy": super::policy::describe(policy),
+            "policy": super::policy::plaintext_policy_json(policy),
             "plaintext_rooms": rooms.iter().map(describe_room).collect::<Vec<Value>>(),
         }),
         details: rooms.iter().map(line).collect(),
@@ -91,7 +92,11 @@ mod tests {
     #[test]
     fn an_open_node_is_critical_and_a_silent_one_is_no_proof() {
         let of = |second: std::result::Result<bool, String>| {
-            let found = evaluate(&[("n1".into(), Ok(true)), ("n2".into(), second)], &ClusterPolicy::default(), &[]);
+            let found = rate_security_posture(
+                &[("n1".into(), Ok(true)), ("n2".into(), second)],
+                &ClusterPolicy::default(),
+                &[],
+            );
             (found.verdict, found.message.split("; plaintext").next().unwrap().to_owned())
         };
         assert_eq!(of(Ok(true)), (Verdict::Ok, "2 of 2 nodes refuse strangers".into()));

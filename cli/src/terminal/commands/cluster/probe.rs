@@ -22,7 +22,7 @@ use crate::operations::cluster::status::{days_left, is_ready};
 use crate::session::{During, Session};
 use crate::terminal::args::{CheckCommand, Global};
 
-/// Runs a probe, prints its result, and returns its verdict.
+/// Runs a monitoring check such as `check room`, prints its result, and returns its verdict.
 pub async fn run(probe: &CheckCommand, global: &Global, out: Output) -> Result<Verdict> {
     let client = Session::open(global, out)?.client;
     let found = match probe {
@@ -45,16 +45,16 @@ pub async fn run(probe: &CheckCommand, global: &Global, out: Output) -> Result<V
     if out.json {
         value["status"] = verdict.json();
         value["message"] = message.into();
-        out.object(schema(probe), value)?;
+        out.object(json_schema_name(probe), value)?;
     } else {
-        out.line(&format!("{}: {message}{}", verdict.word(), performance_data(&metrics)))?;
+        out.line(&format!("{}: {message}{}", verdict.word(), format_performance_data(&metrics)))?;
         details.iter().try_for_each(|line| out.line(line))?;
     }
     Ok(verdict)
 }
 
 /// Returns the name of the JSON schema of a probe's output.
-pub fn schema(probe: &CheckCommand) -> &'static str {
+pub fn json_schema_name(probe: &CheckCommand) -> &'static str {
     match probe {
         CheckCommand::Room { .. } => "check_room",
         CheckCommand::Consumer { .. } => "check_consumer",
@@ -64,7 +64,7 @@ pub fn schema(probe: &CheckCommand) -> &'static str {
     }
 }
 
-/// The verdict, message and metrics with which a monitoring probe ends.
+/// The result of a monitoring check such as `check room`: its verdict, message and metrics.
 pub(super) struct ProbeResult {
     pub verdict: Verdict,
     pub message: String,
@@ -102,7 +102,7 @@ impl Metric {
     }
 }
 
-fn performance_data(metrics: &[Metric]) -> String {
+fn format_performance_data(metrics: &[Metric]) -> String {
     let mut text = String::new();
     for Metric { label, value, unit, bounds } in metrics {
         let before = if text.is_empty() { " | " } else { " " };
@@ -115,7 +115,7 @@ fn performance_data(metrics: &[Metric]) -> String {
     text
 }
 
-fn seconds(bounds: Thresholds<Duration>) -> Thresholds<u64> {
+fn thresholds_in_seconds(bounds: Thresholds<Duration>) -> Thresholds<u64> {
     Thresholds { warning: bounds.warning.map(|it| it.as_secs()), critical: bounds.critical.as_secs() }
 }
 
@@ -130,7 +130,7 @@ async fn check_room(client: &Client, subject: &Subject, silent_for: Thresholds<D
         return Err(Failure::local(message).remedy("check a room that stores its messages"));
     }
     let last = last_message_ms(client, subject).await.during(&step)?;
-    Ok(rate_silence(&room, last, client.node_time_ms().await.during(&step)?, silent_for))
+    Ok(rate_time_since_last_message(&room, last, client.node_time_ms().await.during(&step)?, silent_for))
 }
 
 /// Returns when a room's last message was stored, in Unix milliseconds, even if it has since been erased or has
@@ -155,7 +155,12 @@ async fn last_message_ms(client: &Client, subject: &Subject) -> std::result::Res
 
 /// Rates how long a room has been without a message. `last` is the time of its last message; for a room that never had
 /// one, the creation time counts.
-fn rate_silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Thresholds<Duration>) -> ProbeResult {
+fn rate_time_since_last_message(
+    room: &Room,
+    last: Option<u64>,
+    now_ms: u64,
+    silent_for: Thresholds<Duration>,
+) -> ProbeResult {
     let subject = &room.subject;
     let since = last.or((room.floor == 0).then_some(room.created_ms));
     let value = json!({
@@ -175,7 +180,7 @@ fn rate_silence(room: &Room, last: Option<u64>, now_ms: u64, silent_for: Thresho
         Some(last) => format!("{subject} got its last message {} ago, at {}", format_duration(silent), rfc3339(last)),
         None => format!("{subject} has had no message since it was created {} ago", format_duration(silent)),
     };
-    let figure = Metric::new("silent", silent.as_secs(), "s").with_thresholds(Some(seconds(silent_for)));
+    let figure = Metric::new("silent", silent.as_secs(), "s").with_thresholds(Some(thresholds_in_seconds(silent_for)));
     ProbeResult { verdict, message, metrics: vec![figure], value, details: Vec::new() }
 }
 
@@ -262,7 +267,7 @@ fn rate_backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Consume
     let in_hand = u64::from(consumer.unacked.saturating_sub(consumer.waiting));
     let metrics = vec![
         Metric::new("waiting", waiting, "").with_thresholds(limits.waiting),
-        Metric::new("oldest", age.as_secs(), "s").with_thresholds(limits.oldest.map(seconds)),
+        Metric::new("oldest", age.as_secs(), "s").with_thresholds(limits.oldest.map(thresholds_in_seconds)),
         Metric::new("dead", dead, "").with_thresholds(limits.dead),
         Metric::new("with workers", in_hand, ""),
         Metric::new("missed", consumer.missed, ""),
@@ -397,10 +402,12 @@ mod tests {
     fn a_room_is_silent_since_its_last_message_or_its_creation() {
         let room = |floor| Room { subject: "ops.backup".into(), floor, created_ms: 0, ..Room::default() };
         let hours = |hours: u64| Duration::from_secs(hours * 3_600);
-        let of = |floor, last| rate_silence(&room(floor), last, 30 * HOUR_MS, bounds(Some(hours(10)), hours(26)));
+        let of = |floor, last| {
+            rate_time_since_last_message(&room(floor), last, 30 * HOUR_MS, bounds(Some(hours(10)), hours(26)))
+        };
         let verdicts = [of(0, Some(29 * HOUR_MS)), of(0, Some(15 * HOUR_MS)), of(0, Some(HOUR_MS)), of(0, None)];
         assert_eq!(verdicts.each_ref().map(|found| found.verdict as u8), [0, 1, 2, 2]);
-        assert_eq!(performance_data(&verdicts[1].metrics), " | 'silent'=54000s;36000;93600");
+        assert_eq!(format_performance_data(&verdicts[1].metrics), " | 'silent'=54000s;36000;93600");
         let removed = of(7, None);
         assert!(removed.verdict == Verdict::Critical && removed.message.contains("retention"), "{}", removed.message);
     }

@@ -21,9 +21,10 @@ use crate::terminal::args::{CertSignRestoreArgs, Global};
 
 const STEP: &str = "sign the notice of the restore";
 
-/// Signs the notice of the cluster's last restore, and stores it on the nodes.
-pub async fn sign(args: &CertSignRestoreArgs, global: &Global, out: Output) -> Result<()> {
-    signer::check_plan(&args.plan)?;
+/// Signs a notice that states in which period the cluster's last restore has lost changes, and stores it on the nodes.
+/// Devices need the notice to accept that loss.
+pub async fn sign_restore_notice(args: &CertSignRestoreArgs, global: &Global, out: Output) -> Result<()> {
+    signer::require_plan_folder(&args.plan)?;
     // The period goes by the clock of this machine, so that no node can widen it.
     let lost_until_ms = now_ms();
     let since = args.since.resolve(lost_until_ms, Disambiguation::First);
@@ -42,7 +43,7 @@ pub async fn sign(args: &CertSignRestoreArgs, global: &Global, out: Output) -> R
     }
 
     let mut notice = RestoreNotice { history, lost_from_ms, lost_until_ms, signatures: Vec::new() };
-    notice.signatures = signatures(&args.plan.join("ca"), &notice.signed_bytes(client.cluster_id()))?;
+    notice.signatures = sign_with_client_authorities(&args.plan.join("ca"), &notice.signed_bytes(client.cluster_id()))?;
     client.put_restore_notice(notice).await.during(STEP)?;
     out.json_or_text(
         "restore_notice",
@@ -53,7 +54,7 @@ pub async fn sign(args: &CertSignRestoreArgs, global: &Global, out: Output) -> R
 
 /// Signs `notice` with every client certificate authority in the folder `ca`. While an authority is being replaced,
 /// some devices trust only one of them.
-fn signatures(ca: &Path, notice: &[u8]) -> Result<Vec<bytes::Bytes>> {
+fn sign_with_client_authorities(ca: &Path, notice: &[u8]) -> Result<Vec<bytes::Bytes>> {
     let unreadable = |path: &Path, why: &dyn std::fmt::Display| {
         Failure::local(format!("{STEP}: read {}: {why}", path.display())).remedy(
             "give the folder that `unibus-node plan` has written with --plan DIR, and run this command as its owner",

@@ -1,4 +1,5 @@
-//! Reads the plan, and signs node keys with its certificate authorities by running `unibus-node admit`.
+//! Reads the plan folder that `unibus-node plan` has written, and signs node keys with the folder's certificate
+//! authorities by running `unibus-node admit`.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ const SIGNER_PROGRAM: &str = "unibus-node";
 const NODES_FILE: &str = "ca/nodes.toml";
 
 /// Fails if `plan` is not a plan folder. Commands call this before they request anything from the cluster.
-pub fn check_plan(plan: &Path) -> Result<()> {
+pub fn require_plan_folder(plan: &Path) -> Result<()> {
     if plan.join(NODES_FILE).exists() {
         return Ok(());
     }
@@ -31,10 +32,11 @@ pub fn check_plan(plan: &Path) -> Result<()> {
     ))
 }
 
-/// A node as the plan records it.
+/// A node's id, name and addresses, as recorded in the folder that `unibus-node plan` has written.
 #[derive(Clone, Debug, Deserialize)]
 pub struct PlannedNode {
-    /// The node's original id. After healing a lost disk, the node runs under the id of a spare instead.
+    /// The node's original id. A node that has rejoined after losing its disk runs under the id of a spare identity
+    /// instead.
     pub id: u64,
     /// The node's name.
     pub name: String,
@@ -44,7 +46,7 @@ pub struct PlannedNode {
     pub client: String,
     #[serde(default)]
     replaced: bool,
-    /// The node's spare identities, used or not, oldest first.
+    /// The identities under which the node can rejoin after losing its disk, used or not, oldest first.
     #[serde(skip)]
     pub spares: Vec<Spare>,
 }
@@ -56,11 +58,11 @@ impl PlannedNode {
     }
 }
 
-/// The cluster's id and nodes, as the plan records them.
+/// The cluster's id and nodes, as recorded in the folder that `unibus-node plan` has written.
 pub struct PlanInventory {
     /// The cluster's id.
     pub cluster: String,
-    /// The nodes that were not replaced.
+    /// The plan's nodes, except those that another node has replaced.
     pub nodes: Vec<PlannedNode>,
 }
 
@@ -80,7 +82,7 @@ pub fn read_inventory(plan: &Path) -> Result<PlanInventory> {
         sign_key: String,
     }
 
-    check_plan(plan)?;
+    require_plan_folder(plan)?;
     let path = plan.join(NODES_FILE);
     let failed = |why: String| Failure::local(format!("read {}: {why}", path.display()));
     let bytes = std::fs::read(&path).map_err(|error| failed(error.to_string()))?;
@@ -99,19 +101,21 @@ pub fn read_inventory(plan: &Path) -> Result<PlanInventory> {
 
 /// Records the new addresses of a node in the plan.
 pub async fn record_move(plan: &Path, node: &PlannedNode) -> Result<()> {
-    run_admit("update the plan", plan, &["--moved", &node.name, &node.peer, &node.client], &[]).await.map(drop)
+    run_admit_subcommand("update the plan", plan, &["--moved", &node.name, &node.peer, &node.client], &[])
+        .await
+        .map(drop)
 }
 
 /// Signs the keys in a node's `application` with the plan's certificate authorities, and returns the certificates.
-pub async fn sign(plan: &Path, options: &[&str], application: &NodeApplication) -> Result<NodeAdmission> {
-    let admission = run_admit("sign the keys", plan, options, &application.encode_to_vec()).await?;
+pub async fn sign_node_keys(plan: &Path, options: &[&str], application: &NodeApplication) -> Result<NodeAdmission> {
+    let admission = run_admit_subcommand("sign the keys", plan, options, &application.encode_to_vec()).await?;
     NodeAdmission::decode(&*admission).map_err(|_| {
         Failure::local(format!("{}: its version differs from the version of unibusctl", signer_path().display()))
     })
 }
 
 /// Runs `unibus-node admit`, and returns its output.
-async fn run_admit(step: &str, plan: &Path, options: &[&str], input: &[u8]) -> Result<Vec<u8>> {
+async fn run_admit_subcommand(step: &str, plan: &Path, options: &[&str], input: &[u8]) -> Result<Vec<u8>> {
     let program = signer_path();
     let failed = |error: std::io::Error| {
         let failure = Failure::local(format!("{step}: run {}: {error}", program.display()));

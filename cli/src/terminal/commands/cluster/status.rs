@@ -27,28 +27,29 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for listing the plaintext rooms, which must not hold up the status.
 const ROOM_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs `status`.
+/// Runs `status`, which prints the cluster's health: once, repeatedly with `--watch`, or as soon as it is healthy with
+/// `--wait`.
 pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     if args.wait {
         return tokio::select! {
-            healthy = wait(&client, global.timeout, out) => print(&healthy?, &Attention::fetch(&client).await, args, out),
+            healthy = wait_until_healthy(&client, global.timeout, out) => print_status(&healthy?, &Attention::fetch(&client).await, args, out),
             () = interrupted() => Err(Failure::interrupted()),
         };
     }
     if !args.watch {
-        let status = fetch(&client).await?;
-        print(&status, &Attention::fetch(&client).await, args, out)?;
+        let status = fetch_status(&client).await?;
+        print_status(&status, &Attention::fetch(&client).await, args, out)?;
         report_plaintext_rooms(&client, &status, out).await;
         return Ok(());
     }
     tokio::select! {
-        ended = watch(&client, args, out) => ended,
+        ended = watch_status(&client, args, out) => ended,
         () = interrupted() => Err(Failure::interrupted()),
     }
 }
 
-async fn fetch(client: &Client) -> Result<GetStatusResponse> {
+async fn fetch_status(client: &Client) -> Result<GetStatusResponse> {
     client.status(None).await.during("status")
 }
 
@@ -63,18 +64,18 @@ async fn report_plaintext_rooms(client: &Client, status: &GetStatusResponse, out
     }
 }
 
-/// The cluster's policy, if it forbids anything.
+/// Returns the cluster's policy if it forbids plaintext rooms, and `None` otherwise.
 fn restrictive_policy(status: &GetStatusResponse) -> Option<&ClusterPolicy> {
     status.policy.as_ref().filter(|policy| policy.forbids_plaintext)
 }
 
 /// Waits up to `timeout` for the cluster to become healthy. Retries while the cluster is unavailable, and fails at once
 /// on any other error.
-async fn wait(client: &Client, timeout: Duration, out: Output) -> Result<GetStatusResponse> {
+async fn wait_until_healthy(client: &Client, timeout: Duration, out: Output) -> Result<GetStatusResponse> {
     let ends = Instant::now() + timeout;
     let (mut lacks, mut told) = ("no node has answered".to_owned(), None::<(Instant, String)>);
     while Instant::now() < ends {
-        match tokio::time::timeout_at(ends.into(), fetch(client)).await {
+        match tokio::time::timeout_at(ends.into(), fetch_status(client)).await {
             Ok(Ok(status)) if is_healthy(&status) => return Ok(status),
             Ok(Ok(status)) => {
                 lacks = unhealthy_reason(&status);
@@ -104,18 +105,19 @@ fn unhealthy_reason(status: &GetStatusResponse) -> String {
     status.problems.first().cloned().or_else(not_ready).unwrap_or_default()
 }
 
-async fn watch(client: &Client, args: &StatusArgs, out: Output) -> Result<()> {
+async fn watch_status(client: &Client, args: &StatusArgs, out: Output) -> Result<()> {
     loop {
-        match fetch(client).await {
+        match fetch_status(client).await {
             Ok(status) if out.out_tty && !out.json => {
-                let text = screen(&status, &Attention::fetch(client).await, args.groups, terminal_width());
+                let text =
+                    render_status_screen(&status, &Attention::fetch(client).await, args.groups, terminal_width());
                 out.line(&format!(
                     "\x1b[H\x1b[2J{}  every {}, Ctrl-C to stop\n{text}",
                     rfc3339(now_ms()),
                     format_duration(args.every)
                 ))?;
             }
-            Ok(status) => print(&status, &Attention::fetch(client).await, args, out)?,
+            Ok(status) => print_status(&status, &Attention::fetch(client).await, args, out)?,
             // The watcher continues while the cluster is unreachable.
             Err(failure) => out.failure(&failure),
         }
@@ -123,14 +125,14 @@ async fn watch(client: &Client, args: &StatusArgs, out: Output) -> Result<()> {
     }
 }
 
-fn print(status: &GetStatusResponse, attention: &Attention, args: &StatusArgs, out: Output) -> Result<()> {
+fn print_status(status: &GetStatusResponse, attention: &Attention, args: &StatusArgs, out: Output) -> Result<()> {
     if out.json {
-        let mut value = describe(status);
-        value["attention"] = describe_attention(attention);
+        let mut value = status_json(status);
+        value["attention"] = attention_json(attention);
         return out.object("status", value);
     }
     if out.out_tty {
-        return out.line(&screen(status, attention, args.groups, terminal_width()));
+        return out.line(&render_status_screen(status, attention, args.groups, terminal_width()));
     }
     out.notify(headline(status));
     if let Some(forbidding) = restrictive_policy(status) {
@@ -140,9 +142,9 @@ fn print(status: &GetStatusResponse, attention: &Attention, args: &StatusArgs, o
         out.notify(format!("problem: {problem}"));
     }
     for item in attention.items() {
-        out.notify(without_controls(&format!("needs attention: {}; next: {}", item.problem, item.remedy)));
+        out.notify(replace_control_characters(&format!("needs attention: {}; next: {}", item.problem, item.remedy)));
     }
-    attention.notes().iter().for_each(|note| out.notify(without_controls(note)));
+    attention.notes().iter().for_each(|note| out.notify(replace_control_characters(note)));
     for row in link_rows(status) {
         out.notify(format!("link {}: round trip {}, loss {}", row[0], row[1], row[2]));
     }
@@ -174,7 +176,7 @@ const GROUP_COLUMNS: [Column<'_>; 8] = [
 ];
 
 /// Renders the whole status as text for a terminal that is `width` columns wide.
-fn screen(status: &GetStatusResponse, attention: &Attention, groups: bool, width: Option<u16>) -> String {
+fn render_status_screen(status: &GetStatusResponse, attention: &Attention, groups: bool, width: Option<u16>) -> String {
     let mut text = wrap_words(&headline(status), width);
     if let Some(forbidding) = restrictive_policy(status) {
         text.push_str(&format!("\npolicy: {}", policy::describe_policy(forbidding)));
@@ -182,7 +184,7 @@ fn screen(status: &GetStatusResponse, attention: &Attention, groups: bool, width
     for problem in &status.problems {
         text.push_str(&format!("\n  ! {problem}"));
     }
-    text.push_str(&attention_section(attention, width));
+    text.push_str(&render_attention_section(attention, width));
     let nodes = render(&NODE_COLUMNS, &node_rows(status), width);
     text.push_str(&format!("\n\n{}", nodes.text));
     let links = link_rows(status);
@@ -200,9 +202,10 @@ fn screen(status: &GetStatusResponse, attention: &Attention, groups: bool, width
 }
 
 /// Renders the section "Needs attention" for a terminal. Consecutive items with the same remedy show it only once.
-fn attention_section(attention: &Attention, width: Option<u16>) -> String {
+fn render_attention_section(attention: &Attention, width: Option<u16>) -> String {
     let indented = |text: &str| {
-        wrap_words(&without_controls(text), width.map(|width| width.saturating_sub(4))).replace('\n', "\n    ")
+        wrap_words(&replace_control_characters(text), width.map(|width| width.saturating_sub(4)))
+            .replace('\n', "\n    ")
     };
     let mut text = if attention.items().is_empty() { String::new() } else { "\n\nNeeds attention".into() };
     for items in attention.items().chunk_by(|item, next| item.remedy == next.remedy) {
@@ -214,7 +217,7 @@ fn attention_section(attention: &Attention, width: Option<u16>) -> String {
 }
 
 /// Replaces the control characters in a text from a node with spaces.
-fn without_controls(text: &str) -> String {
+fn replace_control_characters(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
@@ -245,8 +248,8 @@ fn node_row(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Vec<String> {
     ]
 }
 
-/// The JSON shape of the status.
-pub fn describe(status: &GetStatusResponse) -> Value {
+/// Converts the cluster's status, with its nodes and Raft groups, to the JSON object that `--json` prints.
+pub fn status_json(status: &GetStatusResponse) -> Value {
     let groups = groups(status);
     json!({
         "time": rfc3339(now_ms()),
@@ -254,8 +257,8 @@ pub fn describe(status: &GetStatusResponse) -> Value {
         "answered_by": status.node_id,
         "ok": is_healthy(status),
         "problems": status.problems,
-        "policy": super::policy::describe(&status.policy.clone().unwrap_or_default()),
-        "nodes": status.nodes.iter().map(|node| describe_node(node, &groups)).collect::<Vec<_>>(),
+        "policy": super::policy::plaintext_policy_json(&status.policy.clone().unwrap_or_default()),
+        "nodes": status.nodes.iter().map(|node| node_status_json(node, &groups)).collect::<Vec<_>>(),
         "groups": groups.iter().map(|(&id, group)| json!({
             "group": id,
             "name": GroupId(id).to_string(),
@@ -272,8 +275,8 @@ pub fn describe(status: &GetStatusResponse) -> Value {
     })
 }
 
-/// The JSON shape of the list "Needs attention"; null if there is none.
-fn describe_attention(attention: &Attention) -> Value {
+/// Converts the problems under "Needs attention" to JSON. Returns null if the cluster has not provided that list.
+fn attention_json(attention: &Attention) -> Value {
     let Attention::Listed(list) = attention else { return Value::Null };
     let item = |AttentionItem { kind, object, problem, remedy }: &AttentionItem| json!({ "kind": kind, "object": object, "problem": problem, "remedy": remedy });
     let totals = list.totals.iter().filter(|total| total.count > 0);
@@ -286,7 +289,7 @@ fn describe_attention(attention: &Attention) -> Value {
     })
 }
 
-fn describe_node(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Value {
+fn node_status_json(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Value {
     json!({
         "node_id": node.node_id,
         "name": node.name,

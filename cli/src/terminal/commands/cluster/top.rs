@@ -40,22 +40,23 @@ const CONSUMER_COLUMNS: [Column<'_>; 6] =
     [("consumer", 0), ("of room", 0), ("user", 1), ("waiting", 0), ("with workers", 3), ("dead", 2)];
 const USER_COLUMNS: [Column<'_>; 4] = [("user", 0), ("connections", 1), ("subscriptions", 0), ("at nodes", 2)];
 
-/// Runs `top`.
+/// Runs `top`, which shows the nodes and the busiest rooms, consumers and users until Ctrl-C, or one time with
+/// `--once`.
 pub async fn run(args: &TopArgs, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     tokio::select! {
-        ended = watch(&client, args, out) => ended,
+        ended = sample_and_display(&client, args, out) => ended,
         () = interrupted() => Err(Failure::interrupted()),
     }
 }
 
-async fn watch(client: &Client, args: &TopArgs, out: Output) -> Result<()> {
+async fn sample_and_display(client: &Client, args: &TopArgs, out: Output) -> Result<()> {
     let is_screen = out.out_tty && !out.json && !args.once;
     let mut before = Sample::take_all(client, args.filter.as_ref()).await?;
     if is_screen {
         // Rates need two samples; all else is known at once.
         out.line("\x1b[2J")?;
-        draw(&Frame::of(&before, None, args.by), args, out)?;
+        draw_frame(&Frame::of(&before, None, args.by), args, out)?;
     }
     loop {
         tokio::time::sleep(args.every).await;
@@ -70,9 +71,9 @@ async fn watch(client: &Client, args: &TopArgs, out: Output) -> Result<()> {
         };
         let frame = Frame::of(&now, Some(&before), args.by);
         match () {
-            () if out.json => out.object("top", describe(&frame, args.rows.unwrap_or(DEFAULT_ROWS)))?,
-            () if is_screen => draw(&frame, args, out)?,
-            () => print(&frame, args.rows.unwrap_or(DEFAULT_ROWS), out)?,
+            () if out.json => out.object("top", frame_json(&frame, args.rows.unwrap_or(DEFAULT_ROWS)))?,
+            () if is_screen => draw_frame(&frame, args, out)?,
+            () => print_frame(&frame, args.rows.unwrap_or(DEFAULT_ROWS), out)?,
         }
         if args.once {
             return Ok(());
@@ -82,12 +83,12 @@ async fn watch(client: &Client, args: &TopArgs, out: Output) -> Result<()> {
 }
 
 /// Draws `frame` over the previous one. It does not clear the screen first, because that would flicker.
-fn draw(frame: &Frame, args: &TopArgs, out: Output) -> Result<()> {
+fn draw_frame(frame: &Frame, args: &TopArgs, out: Output) -> Result<()> {
     let height = tcgetwinsize(std::io::stdout()).map_or(0, |size| usize::from(size.ws_row));
     let height = if height == 0 { usize::MAX } else { height };
     let free = height.saturating_sub(NON_ROW_LINES + frame.nodes.len()) / 3;
     let rows = args.rows.unwrap_or(free.clamp(ROWS_MIN, DEFAULT_ROWS));
-    let text = screen(frame, rows, terminal_width());
+    let text = render_screen(frame, rows, terminal_width());
     let lines: Vec<&str> = text.lines().take(height.saturating_sub(1)).collect();
     // Lines that are too long are cut, as the rows below them would move.
     out.line(&format!("\x1b[?7l\x1b[H{}\x1b[K\x1b[J\x1b[?7h", lines.join("\x1b[K\n")))
@@ -140,7 +141,7 @@ fn consumer_rows(frame: &Frame, count: usize) -> Vec<Vec<String>> {
 
 /// Renders the four tables for a terminal, with `count` rows at most in each list. One note below them says if columns
 /// did not fit.
-fn screen(frame: &Frame, count: usize, width: Option<u16>) -> String {
+fn render_screen(frame: &Frame, count: usize, width: Option<u16>) -> String {
     let mut text = format!("{}\n{}", rfc3339(now_ms()), wrap_words(&frame.headline, width));
     for problem in &frame.problems {
         text.push_str(&format!("\n  ! {problem}"));
@@ -165,9 +166,9 @@ fn screen(frame: &Frame, count: usize, width: Option<u16>) -> String {
 }
 
 /// Prints the tables once: on a terminal as a screen, in a pipe as records that begin with their kind.
-fn print(frame: &Frame, count: usize, out: Output) -> Result<()> {
+fn print_frame(frame: &Frame, count: usize, out: Output) -> Result<()> {
     if out.out_tty {
-        return out.line(&screen(frame, count, terminal_width()));
+        return out.line(&render_screen(frame, count, terminal_width()));
     }
     let kinds = [
         ("node", node_rows(frame)),
@@ -184,7 +185,7 @@ fn print(frame: &Frame, count: usize, out: Output) -> Result<()> {
     Ok(())
 }
 
-fn describe(frame: &Frame, count: usize) -> Value {
+fn frame_json(frame: &Frame, count: usize) -> Value {
     let node = |NodeRow { status, published, delivered, users }: &NodeRow| {
         json!({
             "name": status.name,
@@ -273,7 +274,7 @@ mod tests {
         let later = begun + Duration::from_secs(2);
         let now = sample(later, Some(300), vec![room("busy", 50, 9), room("large", 12, 500), room("new", 7, 1)]);
         let frame = Frame::of(&now, Some(&before), TopOrder::Rate);
-        let value = describe(&frame, 2);
+        let value = frame_json(&frame, 2);
         assert_eq!(value["nodes"][0]["published_per_s"], 100.0);
         assert_eq!(
             (&value["rooms"][0]["subject"], &value["rooms"][0]["messages_per_s"]),
@@ -286,7 +287,7 @@ mod tests {
         assert_eq!(Frame::of(&now, Some(&before), TopOrder::Size).rooms[0].0.subject, "large");
         let first = Frame::of(&before, None, TopOrder::Rate);
         assert!(first.nodes[0].published.is_none() && first.rooms.iter().all(|(_, rate)| rate.is_none()));
-        let screen = screen(&frame, 5, Some(60));
+        let screen = render_screen(&frame, 5, Some(60));
         assert!(screen.lines().all(|line| line.chars().count() <= 60), "{screen}");
         assert!(screen.contains("busy") && screen.contains("bob"), "{screen}");
     }

@@ -14,12 +14,12 @@ use crate::terminal::context;
 const COLUMNS: [Column<'_>; 6] =
     [("group", 0), ("index", 3), ("replicas", 1), ("segments", 4), ("hash", 2), ("verdict", 0)];
 
-/// Runs `verify`; the exit code is the verdict.
+/// Runs `verify`, which compares the data of all replicas. Returns an exit code that tells whether they agree.
 pub async fn run(global: &Global, out: Output) -> Result<u8> {
     let found = compare(&context(global, out)?).await?;
     let exit = verdict(&found);
     if out.json {
-        out.object("verify", describe(&found, exit))?;
+        out.object("verify", verification_json(&found, exit))?;
         return Ok(exit.number());
     }
     out.table(&COLUMNS, &rows(&found))?;
@@ -27,7 +27,7 @@ pub async fn run(global: &Global, out: Output) -> Result<u8> {
     Ok(exit.number())
 }
 
-fn describe(found: &VerifyResponse, exit: Exit) -> Value {
+fn verification_json(found: &VerifyResponse, exit: Exit) -> Value {
     let segments = |replica: &ReplicaContent| -> Vec<Value> {
         let segments = replica.segments.iter();
         segments.map(|it| json!({ "id": it.id, "length": it.length, "hash": hex(&it.hash) })).collect()
@@ -91,7 +91,7 @@ mod tests {
     fn a_row_tells_index_replicas_and_hash() {
         let found = VerifyResponse { groups: vec![group(&["x"], &[])] };
         assert_eq!(rows(&found)[0], ["s1", "300", "2 of 3", "0", "abababababababab", "DIFFERS"]);
-        let value = describe(&found, Exit::Failed);
+        let value = verification_json(&found, Exit::Failed);
         assert_eq!((&value["same"], &value["differs"]), (&false.into(), &true.into()));
         assert_eq!(value["groups"][0]["replicas"][2]["missing"], "silent");
         assert_eq!(value["groups"][0]["replicas"][0]["missing"], Value::Null);

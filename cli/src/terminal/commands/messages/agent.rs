@@ -11,24 +11,24 @@ use crate::session::{Global, bus};
 use crate::terminal::args::AgentCommand;
 use crate::terminal::{context, value};
 
-/// Runs a command of `agent`.
+/// Runs an `agent` subcommand, which creates an agent, sends it a task, or lists the agents.
 pub async fn run(command: &AgentCommand, global: &Global, out: Output) -> Result<()> {
     let cx = context(global, out)?;
     match command {
         AgentCommand::New { name, out: dir, plaintext } => {
             let created = Box::pin(agents::create(&cx, name, dir, *plaintext)).await?;
-            out.report("agent", || describe(&created), &created.summary())
+            out.report("agent", || created_agent_json(&created), &created.summary())
         }
         AgentCommand::Ask { name, task, wait } => {
             let task =
                 value::read(task.as_str(), out).await.map_err(|failure| failure.during(format!("ask {name}")))?;
             print_answer(Box::pin(agents::ask(&cx, name, task, *wait)).await?, out)
         }
-        AgentCommand::List => list(&bus(cx.client)?, out).await,
+        AgentCommand::List => list_agents(&bus(cx.client)?, out).await,
     }
 }
 
-fn describe(agent: &CreatedAgent) -> Value {
+fn created_agent_json(agent: &CreatedAgent) -> Value {
     let name = agent.name.as_str();
     json!({
         "name": name,
@@ -54,7 +54,7 @@ fn print_answer(answer: Answer, out: Output) -> Result<()> {
     outcome
 }
 
-async fn list(bus: &Unibus, out: Output) -> Result<()> {
+async fn list_agents(bus: &Unibus, out: Output) -> Result<()> {
     let found = agents::list(bus).await?.into_iter().map(async |(name, announcements)| {
         let told_ms = last_message_ms(bus.client(), announcements.as_ref()).await;
         let is_there = is_running(bus, &name).await;

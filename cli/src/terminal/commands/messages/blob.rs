@@ -26,15 +26,15 @@ use crate::terminal::reader::{self, Reader};
 /// Time after which a progress bar appears.
 const PROGRESS_BAR_DELAY: Duration = Duration::from_millis(500);
 
-/// Runs a command of `blob`.
+/// Runs a `blob` subcommand, which uploads a file to a room or downloads one.
 pub async fn run(command: &BlobCommand, global: &Global, out: Output) -> Result<()> {
     let bus = bus(Session::open(global, out)?.client)?;
     let work = async {
         match command {
             BlobCommand::Put { subject, file, name, id } => {
-                put(&bus, subject, file, name.as_deref(), id.as_deref(), out).await
+                upload_file(&bus, subject, file, name.as_deref(), id.as_deref(), out).await
             }
-            BlobCommand::Get { id, out: to } => get(&bus, id, to.as_deref(), out).await,
+            BlobCommand::Get { id, out: to } => download_file(&bus, id, to.as_deref(), out).await,
         }
     };
     let is_written_out = matches!(command, BlobCommand::Get { out: Some(to), .. } if to == Path::new("-"));
@@ -42,11 +42,11 @@ pub async fn run(command: &BlobCommand, global: &Global, out: Output) -> Result<
     tokio::select! {
         done = work => done,
         () = interrupted() => Err(Failure::interrupted()),
-        () = reader::gone(reader.as_ref()) => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
+        () = reader::wait_until_closed(reader.as_ref()) => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
     }
 }
 
-async fn put(
+async fn upload_file(
     bus: &Unibus,
     subject: &Subject,
     path: &Path,
@@ -62,7 +62,7 @@ async fn put(
     files::check_name(&name).map_err(|why| Failure::usage(format!("{step}: {why}; add --name NAME")))?;
     // The SDK does not open the file itself, because Ctrl-C must end the command even while it waits for slow input.
     let (file, size): (Box<dyn AsyncRead + Unpin + Send>, _) = if is_stdin {
-        (Box::new(tokio::io::stdin()), stdin_size())
+        (Box::new(tokio::io::stdin()), remaining_stdin_bytes())
     } else {
         let file = tokio::fs::File::open(path).await.map_err(|error| Failure::local(format!("{step}: {error}")))?;
         let metadata = file.metadata().await?;
@@ -78,16 +78,16 @@ async fn put(
     let input = FileUpload { subject, name: &name, id, size, step: &step };
     let stored = files::put(bus, &publisher, input, file, |read| bar.add(read)).await?;
     bar.end();
-    out.report("blob", || describe(&stored, None), &stored.summary())
+    out.report("blob", || stored_file_json(&stored, None), &stored.summary())
 }
 
 /// The number of bytes that standard input has left; `None` for a pipe or a device.
-fn stdin_size() -> Option<u64> {
+fn remaining_stdin_bytes() -> Option<u64> {
     let size = u64::try_from(rustix::fs::fstat(io::stdin()).ok()?.st_size).ok()?;
     size.checked_sub(rustix::fs::tell(io::stdin()).ok()?).filter(|left| *left > 0)
 }
 
-async fn get(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: Output) -> Result<()> {
+async fn download_file(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: Output) -> Result<()> {
     let step = format!("get blob {id}");
     let found = stored::message(bus, id, &step).await?;
     if let Some(refusal) = found.refusal {
@@ -105,25 +105,25 @@ async fn get(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: Output) ->
     let mut target = DownloadTarget::open(to, reader.name(), &step)?;
     let mut bar = TransferProgress::new(Some(reader.size()), out);
     while let Some(part) = reader.next().await.during(&step)? {
-        target.write(&part).map_err(|error| write_failure(error, &step))?;
+        target.write(&part).map_err(|error| write_error_to_failure(error, &step))?;
         bar.add(part.len());
     }
     bar.end();
-    let Some(path) = target.finish().map_err(|error| write_failure(error, &step))? else { return Ok(()) };
+    let Some(path) = target.finish().map_err(|error| write_error_to_failure(error, &step))? else { return Ok(()) };
     let path = path.display().to_string();
     let stored = StoredFile { place: id.clone(), name: reader.name().into(), size: reader.size(), duplicate: None };
-    out.json_or_text("blob", || describe(&stored, Some(&path)), || path.clone())
+    out.json_or_text("blob", || stored_file_json(&stored, Some(&path)), || path.clone())
 }
 
 /// Converts a write error to a failure. A broken pipe ends the command quietly, because the reader may stop early.
-fn write_failure(error: io::Error, step: &str) -> Failure {
+fn write_error_to_failure(error: io::Error, step: &str) -> Failure {
     match error.kind() {
         io::ErrorKind::BrokenPipe => error.into(),
         _ => Failure::local(format!("{step}: {error}")),
     }
 }
 
-fn describe(StoredFile { place, name, size, duplicate }: &StoredFile, file: Option<&str>) -> Value {
+fn stored_file_json(StoredFile { place, name, size, duplicate }: &StoredFile, file: Option<&str>) -> Value {
     let is_this_file = *duplicate != Some(Comparison::Different);
     json!({
         "id": place.to_string(),
@@ -136,7 +136,7 @@ fn describe(StoredFile { place, name, size, duplicate }: &StoredFile, file: Opti
     })
 }
 
-/// The destination of a blob: a file that appears when it is complete, or standard output.
+/// The destination of a download: standard output, or a file that gets its final name only when it is complete.
 enum DownloadTarget {
     File { path: PathBuf, partial: PathBuf, file: File },
     Stdout,

@@ -24,15 +24,15 @@ use crate::terminal::lines::{LineError, Lines, Utf8Reader};
 
 const COMMANDS_HELP: &str = "/reply NUMBER TEXT, /react NUMBER TEXT, /thread [NAME] or /quit";
 
-/// Runs `chat`.
+/// Runs `chat`, which prints a room's messages and publishes the lines that the user types.
 pub async fn run(args: &ChatArgs, global: &Global, out: Output) -> Result<()> {
     let (client, _waits) = OutageReporter::open(global, out)?;
     let bus = bus(client)?;
     let screen = ChatPrinter { out, thread: args.thread.as_deref() };
     let step = format!("chat in {}", args.subject);
-    let subscribe = subscribe(&bus, args, out).await.map_err(|failure| failure.during(&step))?;
+    let subscribe = prepare_subscription(&bus, args, out).await.map_err(|failure| failure.during(&step))?;
     let mut messages = subscribe.await.during(&step)?;
-    show_earlier(&mut messages, &screen).await.map_err(|failure| failure.during(&step))?;
+    print_stored_messages(&mut messages, &screen).await.map_err(|failure| failure.during(&step))?;
     if std::io::stdin().is_terminal() {
         out.hint(format!("type a message, or {COMMANDS_HELP}"));
     }
@@ -52,7 +52,7 @@ pub async fn run(args: &ChatArgs, global: &Global, out: Output) -> Result<()> {
         Ok(())
     };
     let ended = tokio::select! {
-        ended = show_new(&mut messages, &screen, &shown) => ended.map_err(|failure| failure.during(&step)),
+        ended = print_live_messages(&mut messages, &screen, &shown) => ended.map_err(|failure| failure.during(&step)),
         ended = write => ended,
         () = interrupted() => Err(Failure::interrupted()),
     };
@@ -64,7 +64,7 @@ pub async fn run(args: &ChatArgs, global: &Global, out: Output) -> Result<()> {
 }
 
 /// Prepares a subscription that starts with the room's last `--last` messages.
-async fn subscribe(bus: &Unibus, args: &ChatArgs, out: Output) -> Result<Subscribe> {
+async fn prepare_subscription(bus: &Unibus, args: &ChatArgs, out: Output) -> Result<Subscribe> {
     let room = bus.room(args.subject.as_str()).await.during("read the room")?;
     let subscribe = bus.subscribe(args.subject.as_str());
     let last = args.last.into();
@@ -77,11 +77,11 @@ async fn subscribe(bus: &Unibus, args: &ChatArgs, out: Output) -> Result<Subscri
     Ok(subscribe.from_last(last))
 }
 
-/// Shows the messages that were stored before the subscription.
-async fn show_earlier(messages: &mut Messages, screen: &ChatPrinter<'_>) -> Result<()> {
+/// Prints the messages that the room had already stored when the chat began, and returns once the subscription is live.
+async fn print_stored_messages(messages: &mut Messages, screen: &ChatPrinter<'_>) -> Result<()> {
     loop {
         match messages.next_item().await.transpose().during("read the room")? {
-            Some((Item::Message(message), refusal)) => screen.show(&message, refusal)?,
+            Some((Item::Message(message), refusal)) => screen.print_message(&message, refusal)?,
             Some((Item::Roster(_), _)) => {}
             Some((Item::CaughtUp, _)) | None => return Ok(()),
         }
@@ -90,11 +90,15 @@ async fn show_earlier(messages: &mut Messages, screen: &ChatPrinter<'_>) -> Resu
 
 /// Prints messages as they arrive, and sends the sequence of each to `shown`.
 #[allow(clippy::disallowed_types, reason = "the CLI is not simulated")]
-async fn show_new(messages: &mut Messages, screen: &ChatPrinter<'_>, shown: &watch::Sender<u64>) -> Result<()> {
+async fn print_live_messages(
+    messages: &mut Messages,
+    screen: &ChatPrinter<'_>,
+    shown: &watch::Sender<u64>,
+) -> Result<()> {
     while let Some(item) = messages.next_item().await {
         match item {
             Ok((Item::Message(message), refusal)) => {
-                screen.show(&message, refusal)?;
+                screen.print_message(&message, refusal)?;
                 shown.send_replace(message.sequence.0);
             }
             Ok(_) => {}
@@ -114,7 +118,7 @@ struct ChatPrinter<'a> {
 }
 
 impl ChatPrinter<'_> {
-    fn show(&self, message: &Received, refusal: Option<Refusal>) -> Result<()> {
+    fn print_message(&self, message: &Received, refusal: Option<Refusal>) -> Result<()> {
         let envelope = Envelope::of(message);
         if self.thread.is_some_and(|thread| envelope.thread.as_deref() != Some(thread)) {
             return Ok(());
@@ -122,7 +126,7 @@ impl ChatPrinter<'_> {
         match self.out.json_or_text(
             "chat_message",
             || describe(message, refusal),
-            || self.line(message, &envelope, refusal),
+            || self.format_line(message, &envelope, refusal),
         ) {
             // The output was closed, but lines that are piped in must still be sent.
             Err(failure) if failure.exit == Exit::Done && !std::io::stdin().is_terminal() => Ok(()),
@@ -130,7 +134,7 @@ impl ChatPrinter<'_> {
         }
     }
 
-    fn line(&self, message: &Received, envelope: &Envelope, refusal: Option<Refusal>) -> String {
+    fn format_line(&self, message: &Received, envelope: &Envelope, refusal: Option<Refusal>) -> String {
         let time = in_local_zone(message.time_ms, "%b %d %H:%M");
         let number = if message.ephemeral { String::new() } else { format!("#{} ", message.sequence.0) };
         let mut line = format!("{time} {number}{}", message.user);
@@ -145,13 +149,13 @@ impl ChatPrinter<'_> {
             (None, Some(other)) => line.push_str(&format!(" replies to #{}", other.0)),
             (None, None) => {}
         }
-        format!("{line}: {}", content(message, envelope, refusal))
+        format!("{line}: {}", format_message_content(message, envelope, refusal))
     }
 }
 
 /// Formats the content of a message. Continuation lines are indented and control characters are escaped, so that a
 /// sender cannot imitate another user's message.
-fn content(message: &Received, envelope: &Envelope, refusal: Option<Refusal>) -> String {
+fn format_message_content(message: &Received, envelope: &Envelope, refusal: Option<Refusal>) -> String {
     if let Some(refusal) = refusal {
         return format!("* cannot be read: {refusal}");
     }
@@ -253,10 +257,14 @@ impl ChatSender<'_> {
                 None => Message::new(text.to_owned()),
             },
             InputLine::Reply(MessageRef::Position(position), text) => {
-                Message::new(text.to_owned()).replying_at(&self.message(position.into()).await?, position)
+                Message::new(text.to_owned()).replying_at(&self.fetch_message(position.into()).await?, position)
             }
-            InputLine::Reply(number, text) => Message::new(text.to_owned()).replying_to(&self.message(number).await?),
-            InputLine::React(number, text) => Message::new(text.to_owned()).reacting_to(&self.message(number).await?),
+            InputLine::Reply(number, text) => {
+                Message::new(text.to_owned()).replying_to(&self.fetch_message(number).await?)
+            }
+            InputLine::React(number, text) => {
+                Message::new(text.to_owned()).reacting_to(&self.fetch_message(number).await?)
+            }
         };
 
         // A publisher that has failed sends nothing more, so the next line opens another.
@@ -269,7 +277,7 @@ impl ChatSender<'_> {
         Ok(())
     }
 
-    async fn message(&self, sequence: MessageRef) -> Result<Received> {
+    async fn fetch_message(&self, sequence: MessageRef) -> Result<Received> {
         let place = MessagePlace { subject: self.subject.clone(), sequence };
         Ok(stored::message(self.bus, &place, &format!("find message #{sequence}")).await?.message)
     }

@@ -39,16 +39,16 @@ use crate::terminal::supervisor::handler::{self, Handler, Input, Outputs};
 use crate::terminal::supervisor::relay::Relays;
 
 /// Number of messages that are fetched ahead of the one being printed, which makes batches of 128.
-const PREFETCH: usize = 127;
+const PREFETCH_MESSAGES: usize = 127;
 /// Time that a pipe's reader still gets to read the current message after a stop was requested.
 const SHUTDOWN_WRITE_GRACE: Duration = Duration::from_secs(1);
 
-/// The result of one job.
+/// The result of handling one job. `Ok` acknowledges the job, and an error tells the worker what to do with it instead.
 type JobResult = std::result::Result<(), JobError>;
 
-/// Runs `consume`.
+/// Runs `consume`: a worker that prints each job of a consumer, or runs a command for it.
 pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()> {
-    let (client, waits) = OutageReporter::open(global, out)?;
+    let (client, outage_reporter) = OutageReporter::open(global, out)?;
     let client = of_owner(client, args.owner.as_ref());
     match args.rooms.as_subject() {
         Some(subject) => drop(find(&client, &subject, &args.name).await?),
@@ -61,7 +61,7 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
         handler: Handler::new(&args.command, args.grace),
         time_limit: args.job_timeout.unwrap_or(Duration::MAX),
         out,
-        waits,
+        outage_reporter,
         stop: ShutdownSignal::listen(),
         reader: Reader::of_stdout(),
         sink: tokio::sync::Mutex::new(Sink::new(MessageForm::of(args.raw, args.lines), out)?),
@@ -70,7 +70,7 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
         aborted: SetOnce::new(),
     });
 
-    let end = worker(&bus, args, &work).run(|job| work.clone().handle(job)).await;
+    let end = build_worker(&bus, args, &work).run(|job| work.clone().handle_job(job)).await;
     if let Some(handler) = &work.handler {
         handler.stop_background().await;
     }
@@ -93,22 +93,22 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
     });
     match end.map_err(|failure| failure.during(format!("consume {} of {}", args.name, args.rooms)))? {
         WorkerEnd::Counted => Ok(()),
-        WorkerEnd::Empty => work.check_unfinished(&args.rooms).await,
+        WorkerEnd::Empty => work.require_all_finished(&args.rooms).await,
         _ => Err(Failure::interrupted()),
     }
 }
 
 /// Builds an SDK worker from the arguments of `consume`.
-fn worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<ConsumeRun>) -> Worker {
+fn build_worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<ConsumeRun>) -> Worker {
     let observer = work.clone();
     let worker = bus
         .worker(args.rooms.as_str(), args.name.as_str())
-        .prefetch(if args.command.is_empty() { PREFETCH } else { 0 })
+        .prefetch(if args.command.is_empty() { PREFETCH_MESSAGES } else { 0 })
         .count(args.count.unwrap_or(u64::MAX))
         .parallel(args.parallel.into())
         .job_timeout(work.time_limit.saturating_add(args.grace))
-        .shutdown_on(work.clone().shutdown())
-        .on_event(move |event| observer.report(event));
+        .shutdown_on(work.clone().wait_for_shutdown())
+        .on_event(move |event| observer.report_worker_event(event));
     if args.until_empty { worker.until_empty().fail_on_outage() } else { worker }
 }
 
@@ -129,34 +129,34 @@ struct ConsumeRun {
     /// Time after which a command is stopped.
     time_limit: Duration,
     out: Output,
-    waits: OutageReporter,
+    outage_reporter: OutageReporter,
     stop: ShutdownSignal,
     reader: Option<Reader>,
     sink: tokio::sync::Mutex<Sink>,
     /// Relays the output of commands that run in parallel. `None` if only one runs at a time, because it then writes
     /// directly to this process's streams.
     relays: Option<Relays>,
-    tally: Mutex<Tally>,
+    tally: Mutex<OutcomeCounts>,
     aborted: SetOnce<AbortReason>,
 }
 
 /// Counts the processed messages by outcome, for the summary at the end.
 #[derive(Default)]
-struct Tally {
+struct OutcomeCounts {
     acked: u64,
     awaiting_retry: BTreeSet<(RoomId, Sequence)>,
     dead: u64,
     undecryptable: BTreeSet<(RoomId, Sequence)>,
 }
 
-impl Tally {
-    fn ack(&mut self, place: (RoomId, Sequence)) {
+impl OutcomeCounts {
+    fn record_ack(&mut self, place: (RoomId, Sequence)) {
         self.acked += 1;
         self.awaiting_retry.remove(&place);
         self.undecryptable.remove(&place);
     }
 
-    fn fail(&mut self, failed: &FailedJob) {
+    fn record_failure(&mut self, failed: &FailedJob) {
         let place = (failed.room_id, failed.sequence);
         if failed.is_dead {
             self.awaiting_retry.remove(&place);
@@ -181,14 +181,14 @@ impl Tally {
 impl ConsumeRun {
     /// Completes when the worker should stop: after an abort, on a stop signal, or when nobody reads the printed
     /// messages.
-    async fn shutdown(self: Arc<Self>) {
+    async fn wait_for_shutdown(self: Arc<Self>) {
         // Commands may not use standard output.
         let reader = self.reader.as_ref().filter(|_| self.handler.is_none());
         tokio::select! {
             biased;
             _ = self.aborted.wait() => {}
             () = self.stop.requested() => {}
-            () = reader::gone(reader) => drop(self.abort(AbortReason::OutputClosed)),
+            () = reader::wait_until_closed(reader) => drop(self.abort(AbortReason::OutputClosed)),
         }
     }
 
@@ -199,17 +199,17 @@ impl ConsumeRun {
         JobError::shutdown()
     }
 
-    async fn handle(self: Arc<Self>, job: Job) -> JobResult {
-        self.waits.end_outage();
+    async fn handle_job(self: Arc<Self>, job: Job) -> JobResult {
+        self.outage_reporter.end_outage();
         match &self.handler {
-            None => self.print(job).await,
-            Some(handler) => self.execute(handler, job).await,
+            None => self.print_job(job).await,
+            Some(handler) => self.run_command_for_job(handler, job).await,
         }
     }
 
     /// Prints a job's message. The job succeeds once the message is written or, with a pipe, once the reader has read
     /// it.
-    async fn print(&self, job: Job) -> JobResult {
+    async fn print_job(&self, job: Job) -> JobResult {
         let last_chance = async {
             // A write to a regular file never waits for a reader, so it needs no time limit.
             match self.reader {
@@ -220,17 +220,17 @@ impl ConsumeRun {
         };
         tokio::select! {
             biased;
-            written = self.write(job) => written,
+            written = self.write_job_output(job) => written,
             () = last_chance => Err(JobError::shutdown()),
         }
     }
 
-    async fn write(&self, Job { message, position, .. }: Job) -> JobResult {
+    async fn write_job_output(&self, Job { message, position, .. }: Job) -> JobResult {
         let mut sink = self.sink.lock().await;
-        let file = if sink.is_raw() { self.file_of(&message)? } else { None };
+        let file = if sink.is_raw() { self.open_referenced_file(&message)? } else { None };
         let Some(mut file) = file else {
             sink.set_position(Some(position));
-            let bytes = sink.render(&Item::Message(message)).map_err(|error| self.output_failed(error))?;
+            let bytes = sink.render(&Item::Message(message)).map_err(|error| self.abort_on_output_error(error))?;
             return self.write_and_wait(&mut sink, &bytes).await;
         };
 
@@ -258,26 +258,27 @@ impl ConsumeRun {
         }
     }
 
-    /// Returns the file that a message names. A malformed file fails the job.
-    fn file_of(&self, message: &Received) -> std::result::Result<Option<FileReader>, JobError> {
+    /// Opens a reader for the uploaded file that `message` refers to, or returns `None` for an ordinary message. A
+    /// malformed file fails the job.
+    fn open_referenced_file(&self, message: &Received) -> std::result::Result<Option<FileReader>, JobError> {
         self.bus.file_of(message).map_err(|error| JobError::retry(error.message))
     }
 
     async fn write_and_wait(&self, sink: &mut Sink, bytes: &[u8]) -> JobResult {
         match sink.write_and_wait(bytes, self.reader.as_ref()).await {
-            Ok(true) => sink.flush().map_err(|error| self.output_failed(error)),
+            Ok(true) => sink.flush().map_err(|error| self.abort_on_output_error(error)),
             Ok(false) => Err(self.abort(AbortReason::OutputClosed)),
-            Err(error) => Err(self.output_failed(error)),
+            Err(error) => Err(self.abort_on_output_error(error)),
         }
     }
 
-    fn output_failed(&self, error: impl Into<Failure>) -> JobError {
+    fn abort_on_output_error(&self, error: impl Into<Failure>) -> JobError {
         self.abort(AbortReason::Failed(error.into()))
     }
 
     /// Runs the external command for a job. Failure reasons must not quote the message, because the nodes can read
     /// them.
-    async fn execute(&self, handler: &Handler, job: Job) -> JobResult {
+    async fn run_command_for_job(&self, handler: &Handler, job: Job) -> JobResult {
         let name = handler.name();
         let Job { message, deliveries, position, .. } = job;
         let mut environment = Environment::of(&message);
@@ -286,7 +287,7 @@ impl ConsumeRun {
         environment.set("UNIBUS_DELIVERIES", &deliveries);
         let retry_file = RetryFile::new();
         environment.set("UNIBUS_RETRY_FILE", &retry_file.path().display());
-        let input = match self.file_of(&message)? {
+        let input = match self.open_referenced_file(&message)? {
             None => Input::Body(message.body),
             Some(file) => {
                 // A script may use the name without checking it.
@@ -297,17 +298,19 @@ impl ConsumeRun {
 
         let (relay, outputs) = match &self.relays {
             Some(relays) => {
-                let (relay, outputs) = relays.open().await.map_err(|error| self.not_started(name, error.into()))?;
+                let (relay, outputs) =
+                    relays.open().await.map_err(|error| self.abort_on_start_error(name, error.into()))?;
                 (Some(relay), outputs)
             }
             None => (None, Outputs::default()),
         };
         let started = handler.start(&environment, outputs).await;
-        let ended = started.map_err(|error| self.not_started(name, error))?.finish(input, self.time_limit).await;
+        let ended =
+            started.map_err(|error| self.abort_on_start_error(name, error))?.finish(input, self.time_limit).await;
         if let Some(relay) = relay {
             relay.finish().await.map_err(|error| match error.kind() {
-                io::ErrorKind::BrokenPipe => self.output_closed(),
-                _ => self.output_failed(error),
+                io::ErrorKind::BrokenPipe => self.abort_on_closed_output(),
+                _ => self.abort_on_output_error(error),
             })?;
         }
 
@@ -319,7 +322,7 @@ impl ConsumeRun {
             Err(reason) => reason,
         };
         if self.reader.as_ref().is_some_and(Reader::is_gone) {
-            return Err(self.output_closed());
+            return Err(self.abort_on_closed_output());
         }
         let delay = retry_file.delay().unwrap_or_else(|why| {
             self.out.hint(format!("warning: UNIBUS_RETRY_FILE: {why}; the consumer's own retry delay applies"));
@@ -332,7 +335,7 @@ impl ConsumeRun {
     }
 
     /// Ends the worker because its command cannot be started.
-    fn not_started(&self, name: &str, error: StartError) -> JobError {
+    fn abort_on_start_error(&self, name: &str, error: StartError) -> JobError {
         let failure = match error {
             StartError::Program(why) => {
                 Failure::usage(format!("cannot run {name:?}: {why}; expected an executable program"))
@@ -345,8 +348,9 @@ impl ConsumeRun {
         self.abort(AbortReason::Failed(failure))
     }
 
-    /// Ends the worker because nobody reads the command's output. The reader of the next run gets the message.
-    fn output_closed(&self) -> JobError {
+    /// Ends the worker because nobody reads the command's output. The job is released, so that a later run gets it
+    /// again.
+    fn abort_on_closed_output(&self) -> JobError {
         if !self.aborted.initialized() {
             self.out.hint("stopped, because the program reading the command's output has exited");
         }
@@ -354,10 +358,10 @@ impl ConsumeRun {
     }
 
     /// Counts the outcome of a delivery, and tells the user unless it is a success.
-    fn report(&self, event: WorkerEvent) {
-        self.waits.end_outage();
+    fn report_worker_event(&self, event: WorkerEvent) {
+        self.outage_reporter.end_outage();
         match event {
-            WorkerEvent::Acknowledged { room_id, sequence, .. } => self.tally.lock().ack((room_id, sequence)),
+            WorkerEvent::Acknowledged { room_id, sequence, .. } => self.tally.lock().record_ack((room_id, sequence)),
             WorkerEvent::Failed(failed) => self.report_failed(&failed),
             WorkerEvent::Deferred { message, refusal, .. } => self.report_deferred(&message, refusal),
             WorkerEvent::Notice(notice) => self.report_notice(&notice),
@@ -390,7 +394,7 @@ impl ConsumeRun {
             let _stdout = io::stdout().lock();
             sink.set_position(None);
             if let Err(error) = sink.write_unreadable(message, refusal).and_then(|()| sink.flush()) {
-                self.output_failed(error);
+                self.abort_on_output_error(error);
             }
         }
         self.out.hint(format!(
@@ -401,7 +405,7 @@ impl ConsumeRun {
     }
 
     fn report_failed(&self, failed: &FailedJob) {
-        self.tally.lock().fail(failed);
+        self.tally.lock().record_failure(failed);
         let FailedJob { subject, sequence, reason, deliveries, deliveries_max, is_dead, .. } = failed;
         if self.out.json {
             let value = json!({
@@ -437,17 +441,17 @@ impl ConsumeRun {
     }
 
     /// Fails if the consumer still has unfinished messages in one of `rooms`, although none can be delivered now.
-    async fn check_unfinished(&self, rooms: &SubjectFilter) -> Result<()> {
+    async fn require_all_finished(&self, rooms: &SubjectFilter) -> Result<()> {
         if let Some(subject) = rooms.as_subject() {
-            return self.check_unfinished_in(&subject).await;
+            return self.require_all_finished_in(&subject).await;
         }
         for subject in rooms_with(self.bus.client(), rooms, &self.name).await? {
-            self.check_unfinished_in(&subject).await?;
+            self.require_all_finished_in(&subject).await?;
         }
         Ok(())
     }
 
-    async fn check_unfinished_in(&self, subject: &Subject) -> Result<()> {
+    async fn require_all_finished_in(&self, subject: &Subject) -> Result<()> {
         let name = &self.name;
         let state = find(self.bus.client(), subject, name).await?;
         let in_hand = state.unacked.saturating_sub(state.waiting);

@@ -28,7 +28,7 @@ use crate::session::{During, Global};
 use crate::terminal::args::{ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadLetterCommand};
 use crate::terminal::context;
 
-/// Runs a command of `consumer`.
+/// Runs a `consumer` subcommand, which creates, lists, changes or removes consumers, or handles their dead letters.
 pub async fn run(args: &ConsumerArgs, global: &Global, out: Output) -> Result<()> {
     let cx = &context(global, out)?;
     let client = &of_owner(cx.client.clone(), args.owner.as_ref());
@@ -37,10 +37,10 @@ pub async fn run(args: &ConsumerArgs, global: &Global, out: Output) -> Result<()
         rooms: rooms.clone(),
         name: name.clone(),
     };
-    let each: OnRoomChanged<'_> = &|changed| print(&changed, out);
+    let each: OnRoomChanged<'_> = &|changed| print_consumer_change(&changed, out);
     match &args.command {
         ConsumerCommand::Put(args) => put(cx, &select(&args.rooms, &args.name), &PutConsumer::from(args), each).await,
-        ConsumerCommand::List { rooms, all } => list(client, rooms, *all, out).await,
+        ConsumerCommand::List { rooms, all } => list_consumers(client, rooms, *all, out).await,
         ConsumerCommand::Retry { rooms, name, sequences, waiting: true } => {
             hasten(&select(rooms, name), sequences, each).await
         }
@@ -49,7 +49,9 @@ pub async fn run(args: &ConsumerArgs, global: &Global, out: Output) -> Result<()
             retry(&select(rooms, name), sequences, each).await
         }
         ConsumerCommand::Reset { rooms, name, to } => reset(cx, &select(rooms, name), *to, each).await,
-        ConsumerCommand::Skip { subject, name, before } => skip(cx, client, subject, name, *before, out).await,
+        ConsumerCommand::Skip { subject, name, before } => {
+            skip_messages_before(cx, client, subject, name, *before, out).await
+        }
         ConsumerCommand::Pause { rooms, name } => pause(cx, &select(rooms, name), true, each).await,
         ConsumerCommand::Resume { rooms, name } => pause(cx, &select(rooms, name), false, each).await,
         ConsumerCommand::Dead(DeadLetterCommand::List { rooms, name }) => dead::list(client, rooms, name, out).await,
@@ -79,22 +81,22 @@ impl From<&ConsumerPutArgs> for PutConsumer {
     }
 }
 
-fn print(changed: &ChangedConsumer<'_>, out: Output) -> Result<()> {
+fn print_consumer_change(changed: &ChangedConsumer<'_>, out: Output) -> Result<()> {
     let subject = changed.subject.as_str();
     let (thing, value) = match changed.change {
         Change::Put { consumer, created, moved_from, .. } => {
-            let mut value = describe(consumer);
+            let mut value = consumer_json(consumer);
             value["created"] = created.into();
             value["moved_from"] = moved_from.into();
             ("consumer", value)
         }
         Change::Reset { consumer, from, undo_to } => {
-            let mut value = describe(consumer);
+            let mut value = consumer_json(consumer);
             value["moved_from"] = from.into();
             value["undo_to"] = undo_to.into();
             ("consumer", value)
         }
-        Change::Paused(consumer) | Change::Resumed(consumer) => ("consumer", describe(consumer)),
+        Change::Paused(consumer) | Change::Resumed(consumer) => ("consumer", consumer_json(consumer)),
         Change::Retried(count) | Change::Hastened(count) => {
             ("consumer_retry", json!({ "subject": subject, "retried": count }))
         }
@@ -106,7 +108,7 @@ fn print(changed: &ChangedConsumer<'_>, out: Output) -> Result<()> {
     out.json_or_text(thing, || value, || changed.line())
 }
 
-async fn skip(
+async fn skip_messages_before(
     cx: &Context,
     client: &Client,
     subject: &Subject,
@@ -124,10 +126,14 @@ async fn skip(
     }
     let consumer = client.skip_consumer(subject, name, Sequence(before)).await.during(step)?;
     explain_skipped_jobs(cx, subject).await;
-    out.json_or_text("consumer", || describe(&consumer), || format!("{name}\tskipped\tall before sequence {before}"))
+    out.json_or_text(
+        "consumer",
+        || consumer_json(&consumer),
+        || format!("{name}\tskipped\tall before sequence {before}"),
+    )
 }
 
-fn state(consumer: &Consumer) -> &'static str {
+fn consumer_state_name(consumer: &Consumer) -> &'static str {
     match consumer {
         Consumer { paused: true, .. } => "paused",
         Consumer { owner_lacks_access: true, workers: None | Some(0), .. } => "no access",
@@ -135,7 +141,7 @@ fn state(consumer: &Consumer) -> &'static str {
     }
 }
 
-async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output) -> Result<()> {
+async fn list_consumers(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output) -> Result<()> {
     let mut found = Vec::new();
     let is_one = rooms.as_subject().is_some();
     for subject in &subjects(client, rooms).await? {
@@ -149,7 +155,7 @@ async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output)
             json!({ "filter": it.filter, "name": it.name, "paused": it.paused, "rate": rate })
         };
         let listed = |consumer: &Consumer| {
-            let mut value = describe(consumer);
+            let mut value = consumer_json(consumer);
             value["workers"] = consumer.workers.into();
             value["owner_lacks_access"] = consumer.owner_lacks_access.into();
             value
@@ -171,7 +177,7 @@ async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output)
             thousands(consumer.waiting.into()),
             thousands(consumer.undelivered),
             if consumer.oldest_ms == 0 { "-".into() } else { format_duration(oldest_message_age(consumer)) },
-            state(consumer).into(),
+            consumer_state_name(consumer).into(),
             if consumer.key_header.is_empty() { "-".into() } else { consumer.key_header.clone() },
             consumer.rate.map_or_else(|| "-".into(), |rate| rate.to_string()),
             thousands(consumer.set_aside),
@@ -210,7 +216,7 @@ async fn list(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output)
     Ok(())
 }
 
-fn describe(consumer: &Consumer) -> Value {
+fn consumer_json(consumer: &Consumer) -> Value {
     let settings = consumer.settings.unwrap_or_default();
     json!({
         "name": consumer.name,

@@ -20,7 +20,7 @@ use crate::terminal::supervisor::handler::{Handler, Input, Outputs, output_pipe}
 /// With `--stream`, the program's output is collected for this long before it is sent as one part of the reply.
 const STREAM_PART_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs `reply`.
+/// Runs `reply`, which answers each request in a room with the output of the user's command.
 pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
     let (client, waits) = OutageReporter::open(global, out)?;
     let step = format!("reply in {}", args.subject);
@@ -38,7 +38,11 @@ pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
     let handle = |request| {
         waits.end_outage();
         let handler = handler.clone();
-        async move { answer(&handler, streams, &request).await.inspect_err(|why| out.hint(format!("failed: {why}"))) }
+        async move {
+            run_handler_for_request(&handler, streams, &request)
+                .await
+                .inspect_err(|why| out.hint(format!("failed: {why}")))
+        }
     };
     // A request that was taken is finished even after Ctrl-C, because no other replier has it.
     let serving = service.limit(args.count.unwrap_or(u64::MAX)).run_until(stop.requested(), handle);
@@ -51,7 +55,11 @@ pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
 
 /// Runs the handler's program for a request, and returns its output or the reason for its failure. With `streams`, the
 /// output is also sent in parts as it appears.
-async fn answer(handler: &Handler, streams: bool, asked: &Request) -> std::result::Result<Vec<u8>, String> {
+async fn run_handler_for_request(
+    handler: &Handler,
+    streams: bool,
+    asked: &Request,
+) -> std::result::Result<Vec<u8>, String> {
     let name = handler.name();
     let (mut output, stdout) = output_pipe().map_err(|error| format!("run {name:?}: {error}"))?;
     let outputs = Outputs { stdout: Some(stdout), stderr: None };

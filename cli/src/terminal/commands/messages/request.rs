@@ -12,7 +12,7 @@ use crate::session::Global;
 use crate::terminal::args::RequestArgs;
 use crate::terminal::{context, value};
 
-/// Runs `request`.
+/// Runs `request`, which sends one request to a room and prints the reply.
 pub async fn request(args: &RequestArgs, global: &Global, out: Output) -> Result<()> {
     let cx = context(global, out)?;
     let question =

@@ -71,7 +71,8 @@ pub struct Sink {
     messages: u64,
     bytes: u64,
     last_sequence: Option<u64>,
-    /// The position of the next message, which only JSON output includes.
+    /// The position (a reference that stays unique after a restore) of the next message to write. Only JSON output
+    /// includes it.
     position: Option<Position>,
     undecryptable: SkippedMessages,
     files: SkippedMessages,
@@ -86,7 +87,7 @@ struct SkippedMessages {
 }
 
 impl SkippedMessages {
-    fn note(&mut self, message: &Received) {
+    fn record_skipped(&mut self, message: &Received) {
         self.count += 1;
         self.first.get_or_insert_with(|| (message.subject.clone(), message.sequence.0));
     }
@@ -129,7 +130,7 @@ impl Sink {
         self.style.terminator_after(last_byte)
     }
 
-    /// Sets the position of the message that is written next.
+    /// Sets the position (a reference that stays unique after a restore) that JSON output shows for the next message.
     pub fn set_position(&mut self, position: Option<Position>) {
         self.position = position;
     }
@@ -141,7 +142,7 @@ impl Sink {
             self.bytes += message.body.len() as u64;
             self.last_sequence = stored_sequence(message).or(self.last_sequence);
             if self.is_raw() && message.blob().is_some() {
-                self.files.note(message);
+                self.files.record_skipped(message);
             }
         }
         write_item(&mut self.writer, item, self.position, self.style)
@@ -166,11 +167,11 @@ impl Sink {
     pub fn write_unreadable(&mut self, message: &Received, refusal: Refusal) -> io::Result<()> {
         self.messages += 1;
         self.last_sequence = stored_sequence(message).or(self.last_sequence);
-        self.undecryptable.note(message);
+        self.undecryptable.record_skipped(message);
         match self.style {
             OutputStyle::Raw | OutputStyle::Lines => Ok(()),
             OutputStyle::Json => {
-                let mut value = describe(message, self.position);
+                let mut value = message_json(message, self.position);
                 value["body"] = Value::Null;
                 value["unreadable"] = refusal.as_str().into();
                 writeln!(self.writer, "{}", with_schema("message", value))
@@ -193,7 +194,7 @@ impl Sink {
         match self.style {
             OutputStyle::Raw | OutputStyle::Lines => Ok(()),
             OutputStyle::Json => {
-                let mut value = describe_roster(change);
+                let mut value = roster_change_json(change);
                 value["refused"] = refusal.as_str().into();
                 writeln!(self.writer, "{}", with_schema("roster_event", value))
             }
@@ -211,7 +212,7 @@ impl Sink {
 
     /// Warns about the first undecryptable message that `--raw` or `--lines` skips. The warning cannot wait for the
     /// summary, because a live subscription may never end.
-    pub fn warn_of_gap(&self, message: &Received, refusal: Refusal) {
+    pub fn warn_of_first_undecryptable(&self, message: &Received, refusal: Refusal) {
         if self.is_raw() && self.undecryptable.count == 0 {
             self.out.hint(format!(
                 "warning: the message with sequence {} in room {} cannot be decrypted [{}] and is left out of the \
@@ -255,7 +256,7 @@ impl Sink {
         self.messages
     }
 
-    /// The summary of the received messages.
+    /// Returns a line that states how many messages and bytes were received, and the last sequence.
     pub fn summary(&self) -> String {
         let last = self.last_sequence.map(|last| format!(", the last is sequence {last}")).unwrap_or_default();
         let unreadable = match self.undecryptable.count {
@@ -275,10 +276,10 @@ fn write_item(writer: &mut impl Write, item: &Item, position: Option<Position>, 
             writer.write_all(style.terminator_after(message.body.last().copied()))
         }
         (OutputStyle::Json, Item::Message(message)) => {
-            writeln!(writer, "{}", with_schema("message", describe(message, position)))
+            writeln!(writer, "{}", with_schema("message", message_json(message, position)))
         }
         (OutputStyle::Json, Item::Roster(change)) => {
-            writeln!(writer, "{}", with_schema("roster_event", describe_roster(change)))
+            writeln!(writer, "{}", with_schema("roster_event", roster_change_json(change)))
         }
         (OutputStyle::Text { width }, Item::Message(message)) => {
             let named = |blob: Blob| {
@@ -294,14 +295,14 @@ fn write_item(writer: &mut impl Write, item: &Item, position: Option<Position>, 
         (OutputStyle::Text { .. }, Item::Roster(change)) => {
             let (time, event) = (rfc3339(change.time_ms), change.event.as_ref());
             let actor = event.map_or("-", |event| event.actor_user.as_str());
-            let words = event.map_or_else(|| "roster event that cannot be decoded".into(), roster_words);
+            let words = event.map_or_else(|| "roster event that cannot be decoded".into(), describe_roster_event);
             writeln!(writer, "{time}\t{}\t{}\t{actor}\t* {words}", change.subject, change.sequence)
         }
     }
 }
 
 /// Describes a roster event in words, such as "added bob as member", without naming who made the change.
-pub fn roster_words(event: &RosterEvent) -> String {
+pub fn describe_roster_event(event: &RosterEvent) -> String {
     let (user, role) = (&event.subject_user, role_name(event.role()));
     match event.op() {
         RosterOp::Unspecified => "unknown roster event".into(),
@@ -325,8 +326,8 @@ fn sequence_text(message: &Received) -> String {
     stored_sequence(message).map_or_else(|| "-".into(), |sequence| sequence.to_string())
 }
 
-/// The JSON shape of a message.
-fn describe(message: &Received, position: Option<Position>) -> Value {
+/// Converts a message to the JSON object that `--json` prints, with its body in base64.
+fn message_json(message: &Received, position: Option<Position>) -> Value {
     let headers: Vec<_> =
         message.headers.iter().map(|header| json!({ "name": header.name, "value": header.value })).collect();
     // The body of such a message has the blob's key, and printed output is often kept.
@@ -348,7 +349,7 @@ fn describe(message: &Received, position: Option<Position>) -> Value {
     })
 }
 
-fn describe_roster(change: &RosterChange) -> Value {
+fn roster_change_json(change: &RosterChange) -> Value {
     let event = change.event.as_ref();
     json!({
         "room_id": change.room_id.to_string(),

@@ -25,13 +25,13 @@ use crate::terminal::reader::{self, Reader};
 /// and report the reason.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(300);
 
-/// Runs `sub`.
+/// Runs `sub`, which subscribes to the rooms that match a filter and prints their messages.
 pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
     if (args.raw || args.lines) && out.json {
         let flag = if args.lines { "--lines" } else { "--raw" };
         return Err(Failure::usage(format!("sub: found both {flag} and --json, expected one of them")));
     }
-    let (client, waits) = OutageReporter::open(global, out)?;
+    let (client, outage_reporter) = OutageReporter::open(global, out)?;
     let step = format!("subscribe to {}", args.filter);
     let bus = bus(client.clone())?;
     let reader = Reader::of_stdout();
@@ -56,25 +56,25 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
         opened = Box::pin(opening) => opened.map_err(|failure| with_range_remedy(failure, args))?,
         () = tokio::time::sleep(global.timeout + TIMEOUT_MARGIN) => {
             let silence = format!("no answer within {}", format_duration(global.timeout));
-            let why = waits.reason().unwrap_or_else(|| Failure::of_code(ErrorCode::Unreachable, silence));
+            let why = outage_reporter.reason().unwrap_or_else(|| Failure::of_code(ErrorCode::Unreachable, silence));
             return Err(why.during(&step));
         }
         () = &mut stop => return Err(Failure::interrupted()),
-        () = reader::gone(reader.as_ref()) => return Err(output_closed()),
+        () = reader::wait_until_closed(reader.as_ref()) => return Err(broken_pipe_failure()),
     };
     let sink = Sink::new(MessageForm::of(args.raw, args.lines), out)?;
     let per_room_max = args.last.filter(|_| range.until_end);
-    let mut printer = SubscriptionPrinter { messages, sink, waits, until_ms: range.until_ms, per_room_max };
+    let mut printer = SubscriptionPrinter { messages, sink, outage_reporter, until_ms: range.until_ms, per_room_max };
     // Messages may arrive at any time, so the wait is limited only on request.
-    let is_bounded = args.count.is_some() && is_given("--timeout", std::env::args_os());
+    let is_bounded = args.count.is_some() && is_option_given("--timeout", std::env::args_os());
     let ended = tokio::select! {
         ended = printer.run(args, out) => ended,
         () = sleep_or_forever(is_bounded.then_some(global.timeout)) => {
-            Err(too_few_messages(&printer.sink, args, global))
+            Err(too_few_messages_error(&printer.sink, args, global))
         }
         () = sleep_or_forever(range.stop_after) => Ok(()),
         () = &mut stop => Err(Failure::interrupted()),
-        () = reader::gone(reader.as_ref()) => Err(output_closed()),
+        () = reader::wait_until_closed(reader.as_ref()) => Err(broken_pipe_failure()),
     };
     let SubscriptionPrinter { messages, mut sink, .. } = printer;
     sink.flush()?;
@@ -98,8 +98,8 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
     }
 }
 
-/// Warns if `--from` names the first message that a restore has lost. The subscription itself reports a loss only if it
-/// began before the start position.
+/// Warns if `--from` names exactly the first message that was lost when the cluster was restored. The subscription
+/// itself reports only losses that begin before its start position.
 async fn warn_of_lost_start(client: &Client, args: &SubArgs, out: Output) -> std::result::Result<(), Error> {
     let (Some(StartAt::Message(first)), Some(subject)) = (args.from, args.filter.as_subject()) else { return Ok(()) };
     match client.resolve(subject, first).await {
@@ -111,7 +111,7 @@ async fn warn_of_lost_start(client: &Client, args: &SubArgs, out: Output) -> std
 }
 
 /// Returns the broken-pipe failure with which the command ends quietly when the reader closes its output.
-fn output_closed() -> Failure {
+fn broken_pipe_failure() -> Failure {
     std::io::Error::from(std::io::ErrorKind::BrokenPipe).into()
 }
 
@@ -124,14 +124,14 @@ async fn sleep_or_forever(time: Option<Duration>) {
 }
 
 /// Returns whether an option was given on the command line.
-fn is_given(option: &str, arguments: impl Iterator<Item = OsString>) -> bool {
+fn is_option_given(option: &str, arguments: impl Iterator<Item = OsString>) -> bool {
     let named = |argument: &OsString| {
         argument.to_str()?.strip_prefix(option).map(|rest| rest.is_empty() || rest.starts_with('='))
     };
     arguments.take_while(|argument| argument != "--").any(|argument| named(&argument) == Some(true))
 }
 
-fn too_few_messages(sink: &Sink, args: &SubArgs, global: &Global) -> Failure {
+fn too_few_messages_error(sink: &Sink, args: &SubArgs, global: &Global) -> Failure {
     let wanted = count(args.count.unwrap_or(0), "message");
     let message = format!("received {} of {wanted} within {}", sink.messages(), format_duration(global.timeout));
     Failure { code: "TOO_FEW".into(), ..Failure::local(message).partly() }
@@ -149,7 +149,7 @@ fn with_range_remedy(failure: Failure, args: &SubArgs) -> Failure {
 struct SubscriptionPrinter {
     messages: Messages,
     sink: Sink,
-    waits: OutageReporter,
+    outage_reporter: OutageReporter,
     /// If set, messages stored at this time or later are omitted. In milliseconds since the Unix epoch.
     until_ms: Option<u64>,
     /// Maximum number of messages to print per room. Any further ones were stored while the subscription was starting.
@@ -168,7 +168,7 @@ impl SubscriptionPrinter {
             }
             let next = self.messages.next_item().await;
             if is_waiting {
-                self.waits.end_outage();
+                self.outage_reporter.end_outage();
             }
             let (item, refusal) = match next {
                 None => return Ok(()),
@@ -179,7 +179,7 @@ impl SubscriptionPrinter {
                 }
                 Some(next) => next?,
             };
-            if self.until_ms.is_some_and(|until| time_ms(&item) >= until) {
+            if self.until_ms.is_some_and(|until| item_time_ms(&item) >= until) {
                 // Log time never decreases in a room; other rooms may still have messages to show.
                 if args.filter.as_subject().is_some() {
                     return Ok(());
@@ -200,7 +200,7 @@ impl SubscriptionPrinter {
                     if error.has(Reason::NotCertified) && uncertified.insert(message.room_id) {
                         out.hint(format!("warning: {}", error.message));
                     }
-                    self.sink.warn_of_gap(&message, refusal);
+                    self.sink.warn_of_first_undecryptable(&message, refusal);
                     self.sink.write_unreadable(&message, refusal)?;
                 }
                 (Item::Roster(change), Some(refusal)) => self.sink.write_unverified_change(&change, refusal)?,
@@ -214,7 +214,7 @@ impl SubscriptionPrinter {
 }
 
 /// Returns when an item was stored, in milliseconds since the Unix epoch, or 0 for an item without a time.
-fn time_ms(item: &Item) -> u64 {
+fn item_time_ms(item: &Item) -> u64 {
     match item {
         Item::Message(message) => message.time_ms,
         Item::Roster(change) => change.time_ms,
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn a_default_is_not_given() {
-        let is_given = |line: &str| is_given("--timeout", line.split(' ').map(Into::into));
+        let is_given = |line: &str| is_option_given("--timeout", line.split(' ').map(Into::into));
         assert!(is_given("sub a --count 1 --timeout 3s") && is_given("sub a --timeout=3s"));
         assert!(!is_given("sub a --count 1") && !is_given("sub a -- --timeout"));
     }

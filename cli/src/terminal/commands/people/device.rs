@@ -8,7 +8,7 @@ use unibus_proto::files::root_path;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::{DeviceBundle, DeviceEnd};
 
-use super::identity::{check, creation_failure, describe};
+use super::identity::{apply_device_details, creation_failure, validate_device_details};
 use super::key;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Output, hex};
@@ -27,23 +27,23 @@ pub async fn run(command: &DeviceCommand, global: &Global, out: Output) -> Resul
         DeviceCommand::List { user } => {
             let client = Session::open(global, out)?.client;
             let (found, trust) = look_up(&client, user.as_ref().unwrap_or(&client.identity().handle)).await?;
-            list(&found, &trust, out)?;
+            print_devices(&found, &trust, out)?;
         }
-        DeviceCommand::Verify { device, user } => verify(*device, user.as_ref(), global, out).await?,
+        DeviceCommand::Verify { device, user } => verify_device(*device, user.as_ref(), global, out).await?,
         DeviceCommand::Add { out: path, about } => {
-            check(about)?;
-            add(&context(global, out)?, path, about, out).await?;
+            validate_device_details(about)?;
+            add_device(&context(global, out)?, path, about, out).await?;
         }
-        DeviceCommand::Retire(args) => return end_device(args, DeviceEnd::Retired, global, out).await,
-        DeviceCommand::Revoke(args) => return end_device(args, DeviceEnd::Revoked, global, out).await,
+        DeviceCommand::Retire(args) => return retire_or_revoke_device(args, DeviceEnd::Retired, global, out).await,
+        DeviceCommand::Revoke(args) => return retire_or_revoke_device(args, DeviceEnd::Revoked, global, out).await,
     }
     Ok(Exit::Done.number())
 }
 
-fn list(devices: &[Device], trust: &KeyTrust<'_>, out: Output) -> Result<()> {
+fn print_devices(devices: &[Device], trust: &KeyTrust<'_>, out: Output) -> Result<()> {
     let (user, fingerprint, (kind_of_trust, why)) = (trust.user, hex(&trust.fingerprint), trust.reason());
     if out.json {
-        let all: Vec<Value> = devices.iter().map(to_json).collect();
+        let all: Vec<Value> = devices.iter().map(device_json).collect();
         let user = user.as_str();
         let value = json!({ "user": user, "key_fingerprint": fingerprint, "trust": kind_of_trust, "devices": all });
         return out.object("devices", value);
@@ -66,7 +66,7 @@ fn list(devices: &[Device], trust: &KeyTrust<'_>, out: Output) -> Result<()> {
     )
 }
 
-fn to_json(device: &Device) -> Value {
+fn device_json(device: &Device) -> Value {
     let mut value = json!({ "device": device.id.to_string(), "state": device.state });
     if let Some(bundle) = &device.bundle {
         value["kind"] = kind(bundle).into();
@@ -76,12 +76,12 @@ fn to_json(device: &Device) -> Value {
     value
 }
 
-async fn add(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: Output) -> Result<()> {
+async fn add_device(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: Output) -> Result<()> {
     let client = &cx.client;
     // The cluster's id is known after the first sign-in.
     client.who_am_i().await.during("add a device")?;
     let identity = client.identity();
-    let device = identity.add_device(client.cluster_id(), now_ms(), fill, |device| describe(about, device));
+    let device = identity.add_device(client.cluster_id(), now_ms(), fill, |device| apply_device_details(about, device));
     let device = device.ok_or_else(|| {
         Failure::of_code(
             ErrorCode::Forbidden,
@@ -119,7 +119,7 @@ async fn add(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: Output) 
     };
     out.json_or_text("device", value, || id.clone())?;
     if let Some(shared) = shared.as_ref().ok().filter(|shared| shared.keyrings + shared.unreadable > 0) {
-        out.hint(key::shared_in_words(shared, device.device_id()));
+        out.hint(key::describe_shared_keyrings(shared, device.device_id()));
     }
     let written: String = trust_file.iter().chain(&root_file).map(|file| format!(" and {file}")).collect();
     let files = if written.is_empty() { "the file to" } else { "these files into one directory of" };
@@ -133,14 +133,14 @@ async fn add(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: Output) 
     })
 }
 
-async fn verify(id: DeviceId, user: Option<&Handle>, global: &Global, out: Output) -> Result<()> {
+async fn verify_device(id: DeviceId, user: Option<&Handle>, global: &Global, out: Output) -> Result<()> {
     let verified = device::verify(&context(global, out)?, id, user).await?;
     let value =
         json!({ "user": verified.user.as_str(), "device": id.to_string(), "key_fingerprint": verified.fingerprint });
     out.report("verified_device", || value, &verified.summary())
 }
 
-async fn end_device(args: &DeviceArgs, reason: DeviceEnd, global: &Global, out: Output) -> Result<u8> {
+async fn retire_or_revoke_device(args: &DeviceArgs, reason: DeviceEnd, global: &Global, out: Output) -> Result<u8> {
     let ended = device::end(&context(global, out)?, &args.device, reason).await?;
     let value = json!({ "device": ended.device.to_string(), "state": ended.state, "missing": ended.missing });
     let summary = ended.summary();

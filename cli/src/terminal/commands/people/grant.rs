@@ -14,26 +14,26 @@ use crate::terminal::context;
 pub async fn run(command: &GrantCommand, global: &Global, out: Output) -> Result<u8> {
     let cx = &context(global, out)?;
     let changed = match command {
-        GrantCommand::Add(args) => grant::add(cx, change(args)).await?,
-        GrantCommand::Remove(args) => grant::remove(cx, change(args)).await?,
+        GrantCommand::Add(args) => grant::add(cx, grant_change_from_args(args)).await?,
+        GrantCommand::Remove(args) => grant::remove(cx, grant_change_from_args(args)).await?,
         GrantCommand::List { principal } => {
             let found = cx.client.list_grants(principal.as_ref()).await.during("list grants")?;
-            return list(&found, out).map(|()| Exit::Done.number());
+            return print_grants(&found, out).map(|()| Exit::Done.number());
         }
     };
-    let grants: Vec<_> = changed.grants.iter().map(describe).collect();
+    let grants: Vec<_> = changed.grants.iter().map(grant_json).collect();
     let value = json!({ "principal": changed.principal.to_string(), "grants": grants, "missing": changed.missing });
     let summary = changed.summary();
     out.report("grant", || value, &summary).map(|()| summary.exit)
 }
 
-fn change(args: &GrantArgs) -> GrantChange {
+fn grant_change_from_args(args: &GrantArgs) -> GrantChange {
     GrantChange { principal: args.principal.clone(), rights: args.rights.clone(), filter: args.filter.clone() }
 }
 
-fn list(found: &[PrincipalGrants], out: Output) -> Result<()> {
+fn print_grants(found: &[PrincipalGrants], out: Output) -> Result<()> {
     if out.json {
-        let describe = |of: &PrincipalGrants| json!({ "principal": of.principal, "grants": of.grants.iter().map(describe).collect::<Vec<_>>() });
+        let describe = |of: &PrincipalGrants| json!({ "principal": of.principal, "grants": of.grants.iter().map(grant_json).collect::<Vec<_>>() });
         return out.object("grant_list", json!({ "principals": found.iter().map(describe).collect::<Vec<_>>() }));
     }
     let rows: Vec<_> = found.iter().flat_map(|of| grant::rows(&of.principal, &of.grants)).collect();
@@ -41,16 +41,16 @@ fn list(found: &[PrincipalGrants], out: Output) -> Result<()> {
 }
 
 /// Formats a grant's rights and filter as `grant add` takes them.
-pub fn in_words(grant: &Grant) -> String {
+pub fn format_grant(grant: &Grant) -> String {
     format!("{} {}", names(grant).join(","), grant.filter)
 }
 
-fn describe(grant: &Grant) -> Value {
+fn grant_json(grant: &Grant) -> Value {
     json!({ "filter": grant.filter, "rights": names(grant) })
 }
 
 /// Runs `auth can-i`, and returns the exit code, which is 0 if the right is granted.
-pub async fn explain(command: &AuthCommand, global: &Global, out: Output) -> Result<u8> {
+pub async fn run_can_i(command: &AuthCommand, global: &Global, out: Output) -> Result<u8> {
     let AuthCommand::CanI { user, right, subject } = command;
     let client = Session::open(global, out)?.client;
     let (answer, next) = check(&client, user.as_ref(), *right, subject).await?;

@@ -13,17 +13,17 @@ use crate::base::time;
 use crate::session::passphrase;
 use crate::terminal::args::{DeviceDetailsArgs, IdentityCommand, IdentityNewArgs};
 
-/// Runs a command of `identity`.
+/// Runs an `identity` subcommand, which creates an identity file, or sets or removes its passphrase.
 pub fn run(command: &IdentityCommand, out: Output) -> Result<()> {
     match command {
-        IdentityCommand::New(args) => new(args, out),
-        IdentityCommand::Seal { file } => seal(file, true, out),
-        IdentityCommand::Unseal { file } => seal(file, false, out),
+        IdentityCommand::New(args) => create_identity(args, out),
+        IdentityCommand::Seal { file } => set_or_remove_passphrase(file, true, out),
+        IdentityCommand::Unseal { file } => set_or_remove_passphrase(file, false, out),
     }
 }
 
-fn new(args: &IdentityNewArgs, out: Output) -> Result<()> {
-    check(&args.about)?;
+fn create_identity(args: &IdentityNewArgs, out: Output) -> Result<()> {
+    validate_device_details(&args.about)?;
     let (handle, kind, now_ms) = (args.handle.clone(), args.about.kind.into(), time::now_ms());
     let mut identity = match &args.from {
         Some(old) => {
@@ -32,7 +32,7 @@ fn new(args: &IdentityNewArgs, out: Output) -> Result<()> {
         }
         None => Identity::generate(handle, kind, now_ms, fill),
     };
-    describe(&args.about, &mut identity);
+    apply_device_details(&args.about, &mut identity);
     let card = identity.public_card();
     let (secret_path, card_path) =
         (args.out.join(format!("{}.identity", args.handle)), args.out.join(format!("{}.pub", args.handle)));
@@ -67,7 +67,7 @@ fn new(args: &IdentityNewArgs, out: Output) -> Result<()> {
 }
 
 /// If `seals` is set, encrypts an identity file with a new passphrase. Otherwise removes the file's passphrase.
-fn seal(file: &Path, seals: bool, out: Output) -> Result<()> {
+fn set_or_remove_passphrase(file: &Path, seals: bool, out: Output) -> Result<()> {
     let step = if seals { "seal" } else { "unseal" };
     let failed = |error: FileError| Failure::local(format!("{step}: {error}")).remedy(passphrase::remedy(&error));
     let identity = Identity::load_with(file, || passphrase::read_existing(file)).map_err(failed)?;
@@ -78,7 +78,7 @@ fn seal(file: &Path, seals: bool, out: Output) -> Result<()> {
 }
 
 /// Rejects `--owner` for a device that is not an agent, because no node would let such a device sign in.
-pub fn check(about: &DeviceDetailsArgs) -> Result<()> {
+pub fn validate_device_details(about: &DeviceDetailsArgs) -> Result<()> {
     if about.owner.is_some() && DeviceKind::from(about.kind) != DeviceKind::Agent {
         return Err(Failure::usage("--owner: only agents have an owner; add --kind agent, or omit --owner"));
     }
@@ -86,7 +86,7 @@ pub fn check(about: &DeviceDetailsArgs) -> Result<()> {
 }
 
 /// Sets the kind, owner and expiry of `identity` from the command-line options.
-pub fn describe(about: &DeviceDetailsArgs, identity: &mut Identity) {
+pub fn apply_device_details(about: &DeviceDetailsArgs, identity: &mut Identity) {
     identity.kind = about.kind.into();
     identity.owner = about.owner.clone();
     identity.expires_ms = about.expires.map_or(0, |after| identity.created_ms + after.as_millis() as u64);
@@ -117,15 +117,15 @@ mod tests {
         let line = ["unibusctl", "identity", "new", "bob", "--kind", "service", "--out", dir.path().to_str().unwrap()];
         let Command::Identity(IdentityCommand::New(args)) = Cli::parse_from(line).command else { panic!("another") };
         let out = Output { json: true, out_tty: false, err_tty: false };
-        new(&args, out).unwrap();
+        create_identity(&args, out).unwrap();
         let secret = dir.path().join("bob.identity");
         assert_eq!(secret.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         let identity = Identity::load(&secret).unwrap();
         assert_eq!(PublicCard::load(&dir.path().join("bob.pub")).unwrap(), identity.public_card());
-        let failure = new(&args, out).unwrap_err();
+        let failure = create_identity(&args, out).unwrap_err();
         assert!(failure.message.contains("not overwritten"), "{}", failure.message);
         std::fs::remove_file(&secret).unwrap();
-        assert!(new(&args, out).is_err(), "the card belongs to other keys");
+        assert!(create_identity(&args, out).is_err(), "the card belongs to other keys");
         assert!(!secret.exists());
     }
 }

@@ -12,7 +12,7 @@ use crate::operations::rooms::role_name;
 use crate::terminal::args::{Global, InvitationCommand, InviteArgs};
 use crate::terminal::context;
 
-/// Runs `user invite`.
+/// Runs `user invite`, which creates an invitation and prints its token.
 pub async fn invite(args: &InviteArgs, global: &Global, out: Output) -> Result<()> {
     let input = NewInvitation {
         handle: args.handle.clone(),
@@ -27,11 +27,11 @@ pub async fn invite(args: &InviteArgs, global: &Global, out: Output) -> Result<(
     out.report("invitation", value, &invited.summary())
 }
 
-/// Runs a command of `user invitation`.
+/// Runs a `user invitation` subcommand, which lists the invitations or withdraws one.
 pub async fn run(command: &InvitationCommand, global: &Global, out: Output) -> Result<()> {
     let cx = &context(global, out)?;
     match command {
-        InvitationCommand::List => list(&cx.client, out).await,
+        InvitationCommand::List => list_invitations(&cx.client, out).await,
         InvitationCommand::Withdraw { handle } => {
             let summary = invitation::withdraw(cx, handle).await?;
             out.report("invitation_withdraw", || json!({ "handle": handle.as_str() }), &summary)
@@ -39,17 +39,17 @@ pub async fn run(command: &InvitationCommand, global: &Global, out: Output) -> R
     }
 }
 
-async fn list(client: &Client, out: Output) -> Result<()> {
+async fn list_invitations(client: &Client, out: Output) -> Result<()> {
     let listed = invitation::listed(client).await?;
     if out.json {
-        let invitations: Vec<Value> = listed.iter().map(describe).collect();
+        let invitations: Vec<Value> = listed.iter().map(invitation_json).collect();
         return out.object("invitation_list", json!({ "invitations": invitations }));
     }
     let head = [("handle", 0), ("state", 0), ("invited by", 2), ("expires", 1), ("rooms", 3)];
-    out.table(&head, &listed.iter().map(row).collect::<Vec<_>>())
+    out.table(&head, &listed.iter().map(invitation_row).collect::<Vec<_>>())
 }
 
-fn describe(listed: &ListedInvitation) -> Value {
+fn invitation_json(listed: &ListedInvitation) -> Value {
     let room = |room: &RoomInvitation| json!({ "subject": room.subject, "role": role_name(room.role()) });
     json!({
         "handle": listed.invitation.user,
@@ -61,7 +61,7 @@ fn describe(listed: &ListedInvitation) -> Value {
     })
 }
 
-fn row(listed: &ListedInvitation) -> Vec<String> {
+fn invitation_row(listed: &ListedInvitation) -> Vec<String> {
     let rooms: Vec<String> =
         listed.rooms.iter().map(|room| format!("{}:{}", room.subject, role_name(room.role()))).collect();
     let Invitation { user, actor_user, expires_ms, .. } = &listed.invitation;

@@ -39,14 +39,14 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     let path = folder.join(format!("{}.identity", token.user));
     let has_profile = has_profile(&profiles, &name, &path)?;
 
-    let (identity, is_new) = load_or_create(&token, &folder, &path)?;
+    let (identity, is_new) = load_or_create_identity(&token, &folder, &path)?;
     let mut config = ClientConfig::new(&token.nodes).patience(global.timeout);
     config.cluster_id = Some(token.cluster);
     let client = Client::unconnected(TokioPlatform::new(&token.ca), config, identity);
-    accept(&client, &token, is_new.then_some(&path)).await?;
+    accept_invitation(&client, &token, is_new.then_some(&path)).await?;
 
     let bus = Unibus::from_client(client).keys_in_memory().trusting(Credentials::trust_beside(&path)?);
-    let joined = bus.keys().join_rooms(&token).await.map_err(failure_of)?;
+    let joined = bus.keys().join_rooms(&token).await.map_err(to_join_failure)?;
     trust::write(&trust_path(&path), &joined.trust.to_text())?;
     // A repeated run keeps a root that was replaced since.
     save_beside(&path, bus.client().root().or(joined.root))?;
@@ -61,11 +61,11 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
         out.hint(format!("warning: before using a forward-secret room, run `unibusctl whoami`: {}", error.message));
     }
 
-    root::warn_if_outdated(bus.client(), bus.client().root().or(joined.root), out).await;
+    root::warn_if_root_outdated(bus.client(), bus.client().root().or(joined.root), out).await;
 
     let entered = joined.rooms.iter().filter(|(_, role)| role.is_ok());
     for (subject, _) in entered {
-        if Box::pin(lacks_keys(&bus, subject)).await {
+        if Box::pin(lacks_state_keyrings(&bus, subject)).await {
             out.hint(format!(
                 "note: some values or schedules of {subject} report KEY_PENDING until a member has given you their \
                  encryption keys; ask {} to run: unibusctl kv share {subject}",
@@ -75,12 +75,12 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     }
 
     let is_chosen = profiles.choose_name(None)?.is_some_and(|(chosen, _)| chosen == name);
-    report(&joined, bus.identity(), &name, &path, is_chosen, out)
+    print_join_result(&joined, bus.identity(), &name, &path, is_chosen, out)
 }
 
-/// Returns whether this device cannot decrypt some keyrings of a room's keys, locks and schedules. Older clients do not
-/// share those keyrings with invited users.
-async fn lacks_keys(bus: &Unibus, room: &str) -> bool {
+/// Returns whether this device lacks some of the encryption keys for a room's stored values, locks and schedules. Older
+/// clients do not share those keys with invited users.
+async fn lacks_state_keyrings(bus: &Unibus, room: &str) -> bool {
     let Ok(state) = bus.state(room).await else { return false };
     state.share().await.is_ok_and(|shared| shared.unreadable > 0)
 }
@@ -120,7 +120,7 @@ fn has_profile(profiles: &ProfileStore, name: &str, identity: &Path) -> Result<b
 }
 
 /// Loads the identity that an earlier run has saved, or creates and saves a new one. Also returns whether it is new.
-fn load_or_create(token: &InvitationToken, folder: &Path, path: &Path) -> Result<(Identity, bool)> {
+fn load_or_create_identity(token: &InvitationToken, folder: &Path, path: &Path) -> Result<(Identity, bool)> {
     let failed = |error: FileError| Failure::local(format!("{STEP}: {error}"));
     let created: io::Result<()> = DirBuilder::new().recursive(true).mode(0o700).create(folder);
     created.map_err(|error| Failure::local(format!("{STEP}: {}: {error}", folder.display())))?;
@@ -136,10 +136,10 @@ fn load_or_create(token: &InvitationToken, folder: &Path, path: &Path) -> Result
 
 /// Accepts the invitation. If the cluster has definitely refused it, deletes `created`, the identity file that this run
 /// has created.
-async fn accept(client: &Client, token: &InvitationToken, created: Option<&PathBuf>) -> Result<()> {
+async fn accept_invitation(client: &Client, token: &InvitationToken, created: Option<&PathBuf>) -> Result<()> {
     let Err(error) = client.accept_invitation(token).await else { return Ok(()) };
     if !matches!(error.code, ErrorCode::Forbidden | ErrorCode::AlreadyExists) {
-        return Err(failure_of(error));
+        return Err(to_join_failure(error));
     }
     if let Some(path) = created.filter(|_| error.outcome == Outcome::None) {
         // A file that stays does no harm.
@@ -149,7 +149,7 @@ async fn accept(client: &Client, token: &InvitationToken, created: Option<&PathB
 }
 
 /// Converts an SDK error to a failure. If simply retrying can help, the remedy is to run the command again.
-fn failure_of(error: Error) -> Failure {
+fn to_join_failure(error: Error) -> Failure {
     let has_wrong_clock = error.situation == Situation::WrongTime;
     let failure = Failure::from(error).during_once(STEP);
     let may_pass = matches!(failure.exit, Exit::Unavailable | Exit::Unknown) && !has_wrong_clock;
@@ -167,7 +167,14 @@ fn save_profile(profiles: &ProfileStore, name: &str, profile: &Profile) -> Resul
     }
 }
 
-fn report(joined: &Joined, identity: &Identity, name: &str, path: &Path, is_chosen: bool, out: Output) -> Result<u8> {
+fn print_join_result(
+    joined: &Joined,
+    identity: &Identity,
+    name: &str,
+    path: &Path,
+    is_chosen: bool,
+    out: Output,
+) -> Result<u8> {
     let handle = identity.handle.as_str();
     if out.json {
         let rooms = joined.rooms.iter().map(|(subject, role)| match role {
@@ -214,7 +221,7 @@ mod tests {
     #[test]
     fn a_wrong_clock_is_named_in_the_remedy() {
         let remedy =
-            |situation| failure_of(Error { situation, ..Error::new(ErrorCode::Unreachable, "x") }).remedy.unwrap();
+            |situation| to_join_failure(Error { situation, ..Error::new(ErrorCode::Unreachable, "x") }).remedy.unwrap();
         assert!(remedy(Situation::WrongTime).starts_with("set the clock of this machine, which shows 2"));
         assert_eq!(remedy(Situation::Plain), RETRY_REMEDY);
     }

@@ -12,15 +12,16 @@ use crate::operations::people::device::own_device;
 use crate::session::{During, Session, passphrase, sealer};
 use crate::terminal::args::{Global, KeyBackupCommand, KeyCommand};
 
-/// Runs a command of `key`.
+/// Runs a `key` subcommand, which backs up the user's encryption keys, or shares them with another of the user's
+/// devices.
 pub async fn run(command: &KeyCommand, global: &Global, out: Output) -> Result<()> {
     match command {
-        KeyCommand::Backup(command) => backup(command, global, out).await,
-        KeyCommand::Share(args) => share(Session::open(global, out)?.client, &args.device, out).await,
+        KeyCommand::Backup(command) => run_backup_command(command, global, out).await,
+        KeyCommand::Share(args) => share_keys_with_device(Session::open(global, out)?.client, &args.device, out).await,
     }
 }
 
-async fn share(client: Client, prefix: &str, out: Output) -> Result<()> {
+async fn share_keys_with_device(client: Client, prefix: &str, out: Output) -> Result<()> {
     let step = "share keys with";
     let device = own_device(&client, prefix, step).await?;
     let shared = sealer(client)?.share_keyrings(device).await.during(format!("{step} device {device}"))?;
@@ -33,12 +34,13 @@ async fn share(client: Client, prefix: &str, out: Output) -> Result<()> {
         })
     };
     out.json_or_text("shared_keyrings", value, || format!("{device}\t{}", shared.keyrings))?;
-    out.hint(shared_in_words(&shared, device));
+    out.hint(describe_shared_keyrings(&shared, device));
     Ok(())
 }
 
-/// Describes the keyrings that a device of the same user was given.
-pub fn shared_in_words(shared: &SharedKeyrings, device: DeviceId) -> String {
+/// Returns a sentence that tells how many keyrings (secrets that decrypt a room's messages) were shared with `device`,
+/// and how many could not be.
+pub fn describe_shared_keyrings(shared: &SharedKeyrings, device: DeviceId) -> String {
     let keyrings = count(shared.keyrings as u64, "keyring");
     let given = format!("shared {keyrings} of {} with the device", count(shared.rooms as u64, "room"));
     if shared.unreadable == 0 {
@@ -51,21 +53,21 @@ pub fn shared_in_words(shared: &SharedKeyrings, device: DeviceId) -> String {
     )
 }
 
-async fn backup(command: &KeyBackupCommand, global: &Global, out: Output) -> Result<()> {
+async fn run_backup_command(command: &KeyBackupCommand, global: &Global, out: Output) -> Result<()> {
     let open = || Session::open(global, out).and_then(|session| sealer(session.client));
     match command {
-        KeyBackupCommand::Create { replace } => create(&open()?, *replace, out).await,
+        KeyBackupCommand::Create { replace } => create_key_backup(&open()?, *replace, out).await,
         KeyBackupCommand::Restore => {
             // Read first, so that a typing error is reported without waiting for a cluster.
-            let key = recovery_key()?;
-            restore(&open()?, &key, out).await
+            let key = read_recovery_key()?;
+            restore_key_backup(&open()?, &key, out).await
         }
-        KeyBackupCommand::Update => update(&open()?, out).await,
-        KeyBackupCommand::Status => status(&open()?, out).await,
+        KeyBackupCommand::Update => update_key_backup(&open()?, out).await,
+        KeyBackupCommand::Status => print_backup_status(&open()?, out).await,
     }
 }
 
-async fn create(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> Result<()> {
+async fn create_key_backup(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> Result<()> {
     let step = "create a backup";
     if let Some(before) = sealer.backup().await.during(step)?.filter(|_| !replace) {
         let message = format!("{step}: a key backup already exists, created at {}", rfc3339(before.created_ms));
@@ -85,7 +87,7 @@ async fn create(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> R
     Ok(())
 }
 
-fn recovery_key() -> Result<RecoveryKey> {
+fn read_recovery_key() -> Result<RecoveryKey> {
     let step = "restore the backup: read the recovery key from standard input";
     // A recovery key is long enough for mail programs to wrap it, so it may span several lines.
     let text = passphrase::prompt_secret("recovery key: ", |text| text.parse::<RecoveryKey>().is_ok())?;
@@ -95,7 +97,7 @@ fn recovery_key() -> Result<RecoveryKey> {
     text.parse().map_err(|error| Failure::usage(format!("{step}: {error}")))
 }
 
-async fn restore(sealer: &Sealer<TokioPlatform>, key: &RecoveryKey, out: Output) -> Result<()> {
+async fn restore_key_backup(sealer: &Sealer<TokioPlatform>, key: &RecoveryKey, out: Output) -> Result<()> {
     let restored = sealer.restore_backup(key).await.during("restore the backup")?;
     let (new, known, refused) = (restored.new, restored.known, restored.refused);
     let words = format!("{} restored, {known} known before", count(new.into(), "key"));
@@ -114,7 +116,7 @@ async fn restore(sealer: &Sealer<TokioPlatform>, key: &RecoveryKey, out: Output)
     Ok(())
 }
 
-async fn update(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
+async fn update_key_backup(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
     let step = "update the backup";
     match sealer.backup().await.during(step)? {
         Some(backup) if backup.missing.is_some() => {}
@@ -125,15 +127,15 @@ async fn update(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
         None => return Err(Failure::local(format!("{step}: there is none")).remedy("unibusctl key backup create")),
     }
     sealer.update_backup().await.during(step)?;
-    status(sealer, out).await
+    print_backup_status(sealer, out).await
 }
 
-async fn status(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
+async fn print_backup_status(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
     let found = sealer.backup().await.during("read the backup")?;
-    out.json_or_text("key_backup", || describe(found.as_ref()), || in_words(found.as_ref()))
+    out.json_or_text("key_backup", || backup_status_json(found.as_ref()), || backup_status_text(found.as_ref()))
 }
 
-fn describe(backup: Option<&BackupStatus>) -> serde_json::Value {
+fn backup_status_json(backup: Option<&BackupStatus>) -> serde_json::Value {
     json!({
         "exists": backup.is_some(),
         "version": backup.map(|backup| backup.version),
@@ -145,7 +147,7 @@ fn describe(backup: Option<&BackupStatus>) -> serde_json::Value {
     })
 }
 
-fn in_words(backup: Option<&BackupStatus>) -> String {
+fn backup_status_text(backup: Option<&BackupStatus>) -> String {
     let Some(backup) = backup else { return "no backup: unibusctl key backup create".into() };
     let keys = count(backup.keys.into(), "key");
     let own = match (backup.missing, &backup.trouble) {
@@ -172,11 +174,11 @@ mod tests {
     fn a_backup_says_whether_this_device_is_in_it() {
         let backup =
             BackupStatus { version: 2, created_ms: 0, keys: 1, missing: None, trouble: None, of_earlier_key: false };
-        assert!(in_words(Some(&backup)).ends_with(
+        assert!(backup_status_text(Some(&backup)).ends_with(
             ": 1 key; this device does not add its keys; to enable that, run: unibusctl key backup restore"
         ));
         let late = BackupStatus { missing: Some(3), trouble: Some("no leader".into()), ..backup };
-        assert!(in_words(Some(&late)).ends_with("3 keys of this device not in it yet (no leader)"));
-        assert_eq!(describe(None)["exists"], false);
+        assert!(backup_status_text(Some(&late)).ends_with("3 keys of this device not in it yet (no leader)"));
+        assert_eq!(backup_status_json(None)["exists"], false);
     }
 }

@@ -19,7 +19,7 @@ use crate::terminal::context;
 pub async fn run(command: &ServiceCommand, global: &Global, out: Output) -> Result<u8> {
     let cx = &context(global, out)?;
     match command {
-        ServiceCommand::New(args) => new(cx, args, out).await.map(|()| Exit::Done.number()),
+        ServiceCommand::New(args) => create_service(cx, args, out).await.map(|()| Exit::Done.number()),
         ServiceCommand::Rotate(args) => {
             let rotated = Box::pin(rotate::run(cx, args, out)).await;
             rotated.map_err(|failure| failure.during(format!("rotate {}", args.name)))
@@ -28,7 +28,7 @@ pub async fn run(command: &ServiceCommand, global: &Global, out: Output) -> Resu
     }
 }
 
-async fn new(cx: &Context, args: &ServiceNewArgs, out: Output) -> Result<()> {
+async fn create_service(cx: &Context, args: &ServiceNewArgs, out: Output) -> Result<()> {
     let name = &args.name;
     let input = NewService {
         name: name.clone(),
@@ -42,7 +42,7 @@ async fn new(cx: &Context, args: &ServiceNewArgs, out: Output) -> Result<()> {
     };
     let created = service::create(cx, &input, &rescue).await?;
 
-    if let Err(failure) = out.report("service", || describe(&input, &created), &created.summary()) {
+    if let Err(failure) = out.report("service", || created_service_json(&input, &created), &created.summary()) {
         if input.file.is_none() {
             out.notify(format!(
                 "warning: the service {name} was created, but its bundle could not be printed and is lost; run: \
@@ -55,7 +55,7 @@ async fn new(cx: &Context, args: &ServiceNewArgs, out: Output) -> Result<()> {
     Ok(())
 }
 
-fn describe(input: &NewService, created: &CreatedService<'_>) -> Value {
+fn created_service_json(input: &NewService, created: &CreatedService<'_>) -> Value {
     let bundle = &created.bundle;
     let line = bundle.to_text();
     let rooms = input.rooms.iter().zip(&created.roles);

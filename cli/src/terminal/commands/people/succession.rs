@@ -12,7 +12,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, matches};
 use unibus_proto::v1::{Dependency, RekeyUserResponse, RoomRole, UserRole, UserStatus};
 
-use super::user::{load_card, print_change};
+use super::user::{load_public_key_file, print_changed_user};
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Output, count};
 use crate::operations::Summary;
@@ -26,7 +26,7 @@ use crate::session::{During, bus, passphrase, sealer};
 use crate::terminal::args::{Global, HandOverArgs, RekeyArgs};
 use crate::terminal::context;
 
-/// Runs `user revoke`.
+/// Runs `user revoke`, which ends a user's access. With `dry_run`, it only lists the rooms that would be affected.
 pub async fn revoke(user: &Handle, dry_run: bool, global: &Global, out: Output) -> Result<u8> {
     let cx = &context(global, out)?;
     let client = &cx.client;
@@ -34,11 +34,11 @@ pub async fn revoke(user: &Handle, dry_run: bool, global: &Global, out: Output) 
         return print_dry_run(user, &list(client, user).await?, out);
     }
     let revoked = succession::revoke(cx, user).await?;
-    let more = json!({ "missing": revoked.missing, "rooms": revoked.rooms.as_deref().map(describe_rooms) });
-    print_change(&revoked.user, more, &revoked.summary(), out)
+    let more = json!({ "missing": revoked.missing, "rooms": revoked.rooms.as_deref().map(dependent_rooms_json) });
+    print_changed_user(&revoked.user, more, &revoked.summary(), out)
 }
 
-/// Runs `user hand-over`.
+/// Runs `user hand-over`, which lets a successor take a user's place in that user's rooms.
 pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Result<u8> {
     let HandOverArgs { handle: user, to, .. } = args;
     let cx = &context(global, out)?;
@@ -50,7 +50,7 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
     rooms.retain(|room| {
         let is_selected = args.room.as_ref().is_none_or(|filter| matches(filter.as_str(), &room.subject));
         // The caller's own rooms are visited again, because an interrupted run may not have given the keys.
-        let is_done = is_admin(room, to) && !has_work(room) && !is_admin(room, caller) && caller != user;
+        let is_done = is_other_admin(room, to) && !has_work(room) && !is_other_admin(room, caller) && caller != user;
         is_selected && needs_successor(room) && !is_done
     });
     if client.user(caller).await.during(&step)?.role() != UserRole::Admin {
@@ -82,7 +82,7 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
 
     for (subject, error) in &mut done.left {
         let is_refused = matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden);
-        let room = rooms.iter().find(|room| room.subject == subject.as_str() && !is_admin(room, caller));
+        let room = rooms.iter().find(|room| room.subject == subject.as_str() && !is_other_admin(room, caller));
         if let Some(room) = room.filter(|_| is_refused) {
             error.message = ask_admins_advice(room, user, &format!("unibusctl user hand-over {user} --to {to}"));
         }
@@ -92,7 +92,7 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
             "the schedules now publish as {caller}; to become their author, {to} runs: unibusctl schedule resume SUBJECT NAME"
         ));
     }
-    report(&done, out).map(|()| Exit::Done.number())
+    print_handover(&done, out).map(|()| Exit::Done.number())
 }
 
 /// Returns those `rooms` that the caller administers and in which `to` would not get the keys to all unfinished jobs of
@@ -106,7 +106,7 @@ async fn rooms_with_unreadable_jobs(
     let caller = &client.identity().handle;
     let mut found = Vec::new();
     for room in rooms.iter().filter(|room| room.is_encrypted && !room.consumers.is_empty()) {
-        let manages = is_admin(room, caller) || (caller == from && room.role() == RoomRole::Admin);
+        let manages = is_other_admin(room, caller) || (caller == from && room.role() == RoomRole::Admin);
         let Some(subject) = room.subject.parse::<Subject>().ok().filter(|_| manages) else { continue };
         let keys = sealer(client.clone())?;
         match Box::pin(keys.has_outside_jobs(&subject, from, to)).await {
@@ -136,20 +136,20 @@ pub async fn record_unreadable_jobs(
     Ok(())
 }
 
-/// Runs `user reinstate`.
+/// Runs `user reinstate`, which gives a revoked user access again.
 pub async fn reinstate(user: &Handle, global: &Global, out: Output) -> Result<u8> {
     let done = succession::reinstate(&context(global, out)?, user).await?;
     let left: Value =
         done.left.iter().map(|(subject, message)| json!({ "subject": subject, "message": message })).collect();
     let more = json!({ "missing": done.missing, "shared": done.shared, "left": left });
-    print_change(&done.user, more, &done.summary(), out)
+    print_changed_user(&done.user, more, &done.summary(), out)
 }
 
-/// Runs `user rekey`.
+/// Runs `user rekey`, which replaces a user's key, so that all of the user's earlier devices lose access.
 pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8> {
     let user = &args.handle;
     let identity = args.identity.as_deref().map(|file| load_identity(user, file)).transpose()?;
-    let card = args.key.as_deref().map(|file| load_card("rekey", user, file)).transpose()?;
+    let card = args.key.as_deref().map(|file| load_public_key_file("rekey", user, file)).transpose()?;
     let card = card.or(identity.as_ref().map(Identity::public_card));
     let cx = &context(global, out)?;
     let client = &cx.client;
@@ -168,8 +168,11 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
     pin_key(cx, &card).await?;
     root::warn_if_missing(cx).await;
 
-    let mut done =
-        if readmits { readmit_card(client, &card).await.map_err(Failure::partly)? } else { Handover::default() };
+    let mut done = if readmits {
+        readmit_with_new_key(client, &card).await.map_err(Failure::partly)?
+    } else {
+        Handover::default()
+    };
     if let Some((identity, file)) = identity.zip(args.identity.as_deref()) {
         Box::pin(resume_schedules_as(client, identity, file, &mut done)).await.map_err(Failure::partly)?;
     }
@@ -177,8 +180,8 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
     let rooms = try_list(cx, user).await;
     let more = json!({
         "missing": answer.missing,
-        "rooms": rooms.as_deref().map(describe_rooms),
-        "handover": readmits.then(|| describe(&done)),
+        "rooms": rooms.as_deref().map(dependent_rooms_json),
+        "handover": readmits.then(|| handover_json(&done)),
     });
     let changed = answer.user.unwrap_or_default();
     let mut summary = Summary::line(record(&changed)).hint(format!(
@@ -198,8 +201,8 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
              `unibusctl schedule resume`"
         ),
     };
-    let exit = print_change(&changed, more, &with_confirmation_status(summary, &answer.missing, &next), out)?;
-    report_summary(&done, out).map(|()| exit)
+    let exit = print_changed_user(&changed, more, &with_confirmation_status(summary, &answer.missing, &next), out)?;
+    print_handover_summary(&done, out).map(|()| exit)
 }
 
 /// Replaces a user's key with the one on `card`. With `may_continue`, the call also succeeds if an interrupted run has
@@ -241,7 +244,8 @@ fn load_identity(user: &Handle, file: &Path) -> Result<Identity> {
     Ok(identity)
 }
 
-/// Saves the caller's root beside a new identity's file, and signs the user's schedules again with that identity.
+/// Saves the caller's root of trust beside the `file` of a user's new `identity`, and signs the user's schedules again
+/// with that identity.
 async fn resume_schedules_as(client: &Client, identity: Identity, file: &Path, done: &mut Handover) -> Result<()> {
     if let Some(root) = client.root() {
         root.save_beside(file).map_err(|error| Failure::local(format!("save the root: {error}")))?;
@@ -254,9 +258,9 @@ async fn resume_schedules_as(client: &Client, identity: Identity, file: &Path, d
     Ok(())
 }
 
-/// Runs `user readmit`.
+/// Runs `user readmit`, which adds a user whose key was replaced to the caller's rooms again.
 pub async fn readmit(user: &Handle, key: &Path, global: &Global, out: Output) -> Result<u8> {
-    let card = load_card("readmit", user, key)?;
+    let card = load_public_key_file("readmit", user, key)?;
     let cx = &context(global, out)?;
     let client = &cx.client;
     let step = format!("readmit {user}");
@@ -267,14 +271,14 @@ pub async fn readmit(user: &Handle, key: &Path, global: &Global, out: Output) ->
     let consequence = format!("the key {} will read all that {user} could read in your rooms", card.fingerprint());
     cx.confirm(&consequence, user.as_str())?;
     pin_key(cx, &card).await?;
-    report(&readmit_card(client, &card).await?, out)?;
+    print_handover(&readmit_with_new_key(client, &card).await?, out)?;
     out.hint(format!("next: ask {user} to run: unibusctl schedule resume"));
     Ok(Exit::Done.number())
 }
 
 /// Readmits a user with a new key to the rooms that the caller administers. Rooms of other admins are reported as
 /// unfinished.
-async fn readmit_card(client: &Client, card: &PublicCard) -> Result<Handover> {
+async fn readmit_with_new_key(client: &Client, card: &PublicCard) -> Result<Handover> {
     let user = &card.handle;
     let readmitted = Box::pin(bus(client.clone())?.readmit(user, sha256(&card.user_key))).await;
     let mut done = with_retry_remedy(readmitted, &format!("readmit {user}"))?;
@@ -304,11 +308,11 @@ fn with_retry_remedy(done: std::result::Result<Handover, Error>, step: &str) -> 
     }
 }
 
-fn is_admin(room: &Dependency, user: &Handle) -> bool {
+fn is_other_admin(room: &Dependency, user: &Handle) -> bool {
     room.other_admins.iter().any(|admin| admin == user.as_str())
 }
 
-fn describe_rooms(rooms: &[Dependency]) -> Value {
+fn dependent_rooms_json(rooms: &[Dependency]) -> Value {
     let describe = |room: &Dependency| {
         json!({
             "subject": room.subject,
@@ -332,7 +336,7 @@ fn print_dry_run(user: &Handle, rooms: &[Dependency], out: Output) -> Result<u8>
         cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).to_vec()
     };
     if out.json {
-        out.object("user_rooms", json!({ "handle": user.as_str(), "rooms": describe_rooms(rooms) }))?;
+        out.object("user_rooms", json!({ "handle": user.as_str(), "rooms": dependent_rooms_json(rooms) }))?;
     } else {
         let head = [("room", 0), ("role", 0), ("other admins", 0), ("schedules", 0), ("consumers", 0)];
         out.table(&head, &rooms.iter().map(row).collect::<Vec<_>>())?;
@@ -341,7 +345,7 @@ fn print_dry_run(user: &Handle, rooms: &[Dependency], out: Output) -> Result<u8>
     Ok(Exit::Done.number())
 }
 
-fn describe(done: &Handover) -> Value {
+fn handover_json(done: &Handover) -> Value {
     let subjects = |rooms: &[Subject]| rooms.iter().map(Subject::to_string).collect::<Value>();
     let named = |(room, name): &(Subject, String)| json!({ "subject": room.as_str(), "name": name });
     let left = |(room, error): &(Subject, Error)| json!({ "subject": room.as_str(), "message": error.message });
@@ -355,16 +359,16 @@ fn describe(done: &Handover) -> Value {
 }
 
 /// Prints the result of a hand-over. Fails as partly done if some rooms are unfinished.
-pub fn report(done: &Handover, out: Output) -> Result<()> {
+pub fn print_handover(done: &Handover, out: Output) -> Result<()> {
     if out.json {
-        out.object("handover", describe(done))?;
+        out.object("handover", handover_json(done))?;
     }
-    report_summary(done, out)
+    print_handover_summary(done, out)
 }
 
 /// Prints the summary of a hand-over without JSON, which the command has already printed. Fails if some rooms are
 /// unfinished.
-fn report_summary(done: &Handover, out: Output) -> Result<()> {
+fn print_handover_summary(done: &Handover, out: Output) -> Result<()> {
     out.summary(&succession::handover_summary(done))?;
     succession::check_none_left(done)
 }

@@ -20,14 +20,14 @@ use crate::terminal::args::{Global, TrustCommand, TrustExportArgs};
 pub async fn run(command: &TrustCommand, global: &Global, out: Output) -> Result<u8> {
     let exit = match command {
         TrustCommand::Init(args) => Box::pin(root::init(args, global, out)).await?,
-        TrustCommand::Root(args) => Box::pin(root::adopt(args, global, out)).await?,
+        TrustCommand::Root(args) => Box::pin(root::adopt_or_print_root(args, global, out)).await?,
         TrustCommand::Room(args) => Box::pin(root::certify_rooms(args, global, out)).await?,
-        TrustCommand::Export(args) => Box::pin(export(args, global, out)).await.map(|()| Exit::Done)?,
+        TrustCommand::Export(args) => Box::pin(export_trust_file(args, global, out)).await.map(|()| Exit::Done)?,
     };
     Ok(exit.number())
 }
 
-async fn export(args: &TrustExportArgs, global: &Global, out: Output) -> Result<()> {
+async fn export_trust_file(args: &TrustExportArgs, global: &Global, out: Output) -> Result<()> {
     let session = Session::open(global, out)?;
     let client = &session.client;
     let replaced = args.out.as_deref().map(load_existing_trust).transpose()?.unwrap_or_default();

@@ -29,7 +29,7 @@ pub async fn run(command: &UserCommand, global: &Global, out: Output) -> Result<
     match command {
         UserCommand::Role { handle, role } => {
             let changed = set_role(&context(global, out)?, handle, *role).await?;
-            print_change(&changed.user, json!({ "missing": changed.missing }), &changed.summary(), out)
+            print_changed_user(&changed.user, json!({ "missing": changed.missing }), &changed.summary(), out)
         }
         UserCommand::Revoke { handle, dry_run } => succession::revoke(handle, *dry_run, global, out).await,
         UserCommand::HandOver(args) => Box::pin(succession::hand_over(args, global, out)).await,
@@ -38,27 +38,27 @@ pub async fn run(command: &UserCommand, global: &Global, out: Output) -> Result<
         UserCommand::Readmit { handle, key } => Box::pin(succession::readmit(handle, key, global, out)).await,
         UserCommand::Invite(args) => invitation::invite(args, global, out).await.map(|()| Exit::Done.number()),
         UserCommand::Invitation(command) => invitation::run(command, global, out).await.map(|()| Exit::Done.number()),
-        _ => show_or_add(command, global, out).await.map(|()| Exit::Done.number()),
+        _ => add_list_or_show_user(command, global, out).await.map(|()| Exit::Done.number()),
     }
 }
 
-async fn show_or_add(command: &UserCommand, global: &Global, out: Output) -> Result<()> {
+async fn add_list_or_show_user(command: &UserCommand, global: &Global, out: Output) -> Result<()> {
     if let UserCommand::Add(args) = command {
-        return add(args, global, out).await;
+        return add_user(args, global, out).await;
     }
     let client = Session::open(global, out)?.client;
     match command {
-        UserCommand::List { limit } => list(&client, *limit as usize, out).await,
+        UserCommand::List { limit } => list_users(&client, *limit as usize, out).await,
         UserCommand::Info { handle } => {
             let user = client.user(handle).await.during(format!("user {handle}"))?;
-            show(&user, out)
+            print_user(&user, out)
         }
         _ => Ok(()),
     }
 }
 
-/// Builds a user's public card from a public key in hexadecimal `digits`.
-fn parse_card(handle: &Handle, digits: &str) -> Result<PublicCard> {
+/// Parses a public key from hexadecimal `digits`, and pairs it with the user name `handle`.
+fn parse_public_key(handle: &Handle, digits: &str) -> Result<PublicCard> {
     let mut user_key = [0; 32];
     // The value is not repeated, as it may be a secret key that was given by mistake.
     ::hex::decode_to_slice(digits.trim(), &mut user_key).map_err(|_| {
@@ -72,7 +72,7 @@ fn parse_card(handle: &Handle, digits: &str) -> Result<PublicCard> {
 }
 
 /// Loads the public key file `key`, and checks that it belongs to `handle`. `verb` names the `user` command in errors.
-pub(super) fn load_card(verb: &str, handle: &Handle, key: &Path) -> Result<PublicCard> {
+pub(super) fn load_public_key_file(verb: &str, handle: &Handle, key: &Path) -> Result<PublicCard> {
     let card = PublicCard::load(key).map_err(|error| {
         Failure::local(format!("{verb} user {handle}: --key {error}"))
             .remedy(format!("ask the user to run `unibusctl identity new {handle}` and send you {handle}.pub"))
@@ -88,11 +88,11 @@ pub(super) fn load_card(verb: &str, handle: &Handle, key: &Path) -> Result<Publi
     Ok(card)
 }
 
-async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
+async fn add_user(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
     let key = args.key.as_deref().unwrap_or(Path::new("FILE"));
     let card = match &args.sign_pub {
-        Some(digits) => parse_card(&args.handle, digits)?,
-        None => load_card("add", &args.handle, key)?,
+        Some(digits) => parse_public_key(&args.handle, digits)?,
+        None => load_public_key_file("add", &args.handle, key)?,
     };
     let cx = &context(global, out)?;
     let client = &cx.client;
@@ -121,7 +121,7 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
     out.json_or_text(
         "user_add",
         || {
-            let mut value = describe(&user);
+            let mut value = user_json(&user);
             value["created_now"] = answer.created.into();
             value["applied_index"] = answer.applied_index.into();
             value
@@ -149,12 +149,12 @@ async fn add(args: &UserAddArgs, global: &Global, out: Output) -> Result<()> {
     Ok(())
 }
 
-async fn list(client: &Client, limit: usize, out: Output) -> Result<()> {
+async fn list_users(client: &Client, limit: usize, out: Output) -> Result<()> {
     let mut users = client.list_users().await.during("list users")?;
     let total = users.len();
     users.truncate(limit);
     if out.json {
-        let list: Vec<_> = users.iter().map(describe).collect();
+        let list: Vec<_> = users.iter().map(user_json).collect();
         return out.object("user_list", json!({ "users": list, "more": total > limit }));
     }
     let row = |user: &User| {
@@ -178,9 +178,9 @@ async fn list(client: &Client, limit: usize, out: Output) -> Result<()> {
     Ok(())
 }
 
-fn show(user: &User, out: Output) -> Result<()> {
+fn print_user(user: &User, out: Output) -> Result<()> {
     if out.json {
-        return out.object("user", describe(user));
+        return out.object("user", user_json(user));
     }
     let row = |name: &str, value: String| vec![name.to_owned(), value];
     let mut rows = vec![
@@ -199,8 +199,8 @@ fn key_change_text(change: &KeyChange) -> String {
 }
 
 /// Prints a user after a change, and returns the exit code. JSON output also includes the fields of the object `more`.
-pub(super) fn print_change(user: &User, more: Value, summary: &Summary, out: Output) -> Result<u8> {
-    let mut value = describe(user);
+pub(super) fn print_changed_user(user: &User, more: Value, summary: &Summary, out: Output) -> Result<u8> {
+    let mut value = user_json(user);
     for (name, field) in more.as_object().into_iter().flatten() {
         value[name] = field.clone();
     }
@@ -239,7 +239,7 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
         true => cx.client.list_grants(Some(&Principal::User(identity.handle.clone()))).await.during("whoami")?,
         false => Vec::new(),
     };
-    let grants: Vec<String> = grants.iter().flat_map(|of| &of.grants).map(grant::in_words).collect();
+    let grants: Vec<String> = grants.iter().flat_map(|of| &of.grants).map(grant::format_grant).collect();
     if out.json {
         return out.object(
             "whoami",
@@ -298,8 +298,8 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     out.table(&FIELD_VALUE_COLUMNS, &rows)
 }
 
-/// The JSON shape of a user.
-fn describe(user: &User) -> Value {
+/// Converts a user's name, role, status and key details to the JSON object that `--json` prints.
+fn user_json(user: &User) -> Value {
     let change = key_change(user);
     json!({
         "handle": user.handle,
@@ -326,14 +326,14 @@ mod tests {
         let key = dir.path().join("bob.pub");
         let bob = Identity::generate("bob".parse().unwrap(), DeviceKind::Person, 1, |bytes| bytes.fill(3));
         bob.public_card().save(&key).unwrap();
-        assert_eq!(load_card("add", &bob.handle, &key).unwrap(), bob.public_card());
+        assert_eq!(load_public_key_file("add", &bob.handle, &key).unwrap(), bob.public_card());
         let rob = "rob".parse().unwrap();
-        let failure = load_card("add", &rob, &key).unwrap_err();
+        let failure = load_public_key_file("add", &rob, &key).unwrap_err();
         assert!(failure.message.contains("the public key file of bob"), "{}", failure.message);
         assert!(failure.remedy.is_some_and(|remedy| remedy.starts_with("unibusctl user add bob --key")));
         let none = dir.path().join("none.pub");
         assert!(
-            load_card("rekey", &rob, &none)
+            load_public_key_file("rekey", &rob, &none)
                 .unwrap_err()
                 .remedy
                 .is_some_and(|remedy| remedy.contains("identity new rob"))
@@ -350,7 +350,7 @@ mod tests {
             status: UserStatus::Active.into(),
             ..User::default()
         };
-        let value = describe(&user);
+        let value = user_json(&user);
         assert_eq!(value["key_fingerprint"], bob.public_card().fingerprint());
         assert_eq!((value["role"].as_str(), value["status"].as_str()), (Some("admin"), Some("active")));
     }

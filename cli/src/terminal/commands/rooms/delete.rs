@@ -7,7 +7,7 @@ use serde_json::json;
 use unibus_client::{Client, Error};
 use unibus_proto::v1::Wipe;
 
-use super::room::describe;
+use super::room::room_json;
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::Output;
 use crate::operations::rooms::delete::{Deleted, DeletedPart};
@@ -16,7 +16,7 @@ use crate::operations::rooms::delete::{Deleted, DeletedPart};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Prints what was deleted. With `wait`, it then waits until the nodes have wiped the bytes from their files.
-pub async fn report(client: &Client, deleted: Deleted, wait: bool, out: Output) -> Result<()> {
+pub async fn report_deletion(client: &Client, deleted: Deleted, wait: bool, out: Output) -> Result<()> {
     let Deleted { subject, room_id, part } = &deleted;
     let (thing, value, done) = match part {
         DeletedPart::Room(_) => (
@@ -25,7 +25,7 @@ pub async fn report(client: &Client, deleted: Deleted, wait: bool, out: Output) 
             format!("room {subject} is removed and cannot be read"),
         ),
         DeletedPart::Entries { room, .. } => {
-            ("room", describe(room), format!("the purged part of room {subject} cannot be read"))
+            ("room", room_json(room), format!("the purged part of room {subject} cannot be read"))
         }
         DeletedPart::Message { sequence, .. } => (
             "message_erased",
@@ -40,7 +40,7 @@ pub async fn report(client: &Client, deleted: Deleted, wait: bool, out: Output) 
             DeletedPart::Message { wipe, .. } => Ok(*wipe),
             _ => client.begin_wipe(*room_id).await,
         };
-        confirm_wipe(client, wipe, &done, out).await?;
+        require_wipe_on_all_nodes(client, wipe, &done, out).await?;
     }
     out.hint(deleted.hint(wait));
     Ok(())
@@ -48,9 +48,14 @@ pub async fn report(client: &Client, deleted: Deleted, wait: bool, out: Output) 
 
 /// Waits until all nodes have wiped the deleted bytes, and fails as partly done if that is not confirmed. `done`
 /// describes the deletion for the error message.
-async fn confirm_wipe(client: &Client, wipe: std::result::Result<Wipe, Error>, done: &str, out: Output) -> Result<()> {
+async fn require_wipe_on_all_nodes(
+    client: &Client,
+    wipe: std::result::Result<Wipe, Error>,
+    done: &str,
+    out: Output,
+) -> Result<()> {
     let unreachable = match wipe {
-        Ok(wipe) => wait_with_progress(client, wipe, out).await,
+        Ok(wipe) => wait_for_wipe_with_progress(client, wipe, out).await,
         Err(error) => Err(error),
     };
     let (code, problem) = match unreachable {
@@ -63,7 +68,11 @@ async fn confirm_wipe(client: &Client, wipe: std::result::Result<Wipe, Error>, d
     Err(failure.remedy("bring back the nodes that `unibusctl status` shows as down; each removes the bytes by itself"))
 }
 
-async fn wait_with_progress(client: &Client, wipe: Wipe, out: Output) -> std::result::Result<Vec<String>, Error> {
+async fn wait_for_wipe_with_progress(
+    client: &Client,
+    wipe: Wipe,
+    out: Output,
+) -> std::result::Result<Vec<String>, Error> {
     let mut wiped = pin!(client.wait_for_wipe(wipe));
     loop {
         if let Ok(ended) = tokio::time::timeout(PROGRESS_INTERVAL, &mut wiped).await {

@@ -15,20 +15,22 @@ use crate::operations::rooms::role_name;
 use crate::session::{During, bus};
 use crate::terminal::args::MemberCommand;
 
-/// Runs a command of `room member`.
+/// Runs a `room member` subcommand, which lists or changes a room's members, or shares earlier messages with one.
 pub async fn run(cx: &Context, command: &MemberCommand, out: Output) -> Result<()> {
     let named = |subject: &Subject, user: &Handle| Member { subject: subject.clone(), user: user.clone() };
     match command {
         MemberCommand::List { subject } => list_members(&cx.client, subject, out).await,
         MemberCommand::Add { subject, user, role } => {
-            report(member::add(cx, named(subject, user), (*role).into()).await?, out)
+            print_member_change(member::add(cx, named(subject, user), (*role).into()).await?, out)
         }
         MemberCommand::Role { subject, user, role } => {
-            report(member::set_role(cx, named(subject, user), (*role).into()).await?, out)
+            print_member_change(member::set_role(cx, named(subject, user), (*role).into()).await?, out)
         }
-        MemberCommand::Remove { subject, user } => report(member::remove(cx, named(subject, user)).await?, out),
+        MemberCommand::Remove { subject, user } => {
+            print_member_change(member::remove(cx, named(subject, user)).await?, out)
+        }
         MemberCommand::Share { subject, user, all_history: true, .. } => {
-            share_all(&cx.client, subject, user, out).await
+            share_all_history(&cx.client, subject, user, out).await
         }
         MemberCommand::Share { subject, user, earlier_key, .. } => {
             let shared = member::share(cx, named(subject, user), *earlier_key).await?;
@@ -45,7 +47,7 @@ pub async fn run(cx: &Context, command: &MemberCommand, out: Output) -> Result<(
     }
 }
 
-fn report(changed: ChangedMember, out: Output) -> Result<()> {
+fn print_member_change(changed: ChangedMember, out: Output) -> Result<()> {
     let value = json!({
         "subject": changed.member.subject.as_str(),
         "user": changed.member.user.as_str(),
@@ -56,8 +58,8 @@ fn report(changed: ChangedMember, out: Output) -> Result<()> {
     changed.history.map(drop)
 }
 
-/// Runs `room member share --all-history`.
-async fn share_all(client: &Client, subject: &Subject, user: &Handle, out: Output) -> Result<()> {
+/// Runs `room member share --all-history`, which gives `user` the keys of all of the room's earlier messages.
+async fn share_all_history(client: &Client, subject: &Subject, user: &Handle, out: Output) -> Result<()> {
     let keys = bus(client.clone())?.keys();
     let is_complete = Box::pin(keys.share_all_history(subject, user)).await.during(sharing_step(subject, user))?;
     let value = || json!({ "subject": subject.as_str(), "user": user.as_str(), "complete": is_complete });
@@ -78,7 +80,7 @@ async fn share_all(client: &Client, subject: &Subject, user: &Handle, out: Outpu
 async fn list_members(client: &Client, subject: &Subject, out: Output) -> Result<()> {
     let members = bus(client.clone())?.members(subject.as_str()).await.during(format!("members of room {subject}"))?;
     if out.json {
-        let list: Vec<_> = members.iter().map(describe_member).collect();
+        let list: Vec<_> = members.iter().map(member_json).collect();
         return out.object("member_list", json!({ "subject": subject.as_str(), "members": list }));
     }
     let row = |member: &RoomMember| {
@@ -91,7 +93,7 @@ async fn list_members(client: &Client, subject: &Subject, out: Output) -> Result
     )
 }
 
-fn describe_member(member: &RoomMember) -> Value {
+fn member_json(member: &RoomMember) -> Value {
     json!({
         "user": member.user,
         "role": role_name(member.role()),

@@ -1,5 +1,5 @@
-//! Finds out whether the caller is a room's only admin, or has lost the role with a replaced key. This is only advice
-//! from the nodes' unverified member lists, so it pins no room.
+//! Finds out whether the caller is a room's only admin, or has lost that role because their key was replaced. This is
+//! only advice from the nodes' unverified member lists, so the device remembers (pins) nothing about the rooms.
 
 use futures::{StreamExt, stream};
 use unibus_client::{Client, RoomSettings};
@@ -20,7 +20,7 @@ const LOOKUP_CONCURRENCY: usize = 16;
 pub enum AdminWarning {
     /// The caller is the only admin who can still act.
     OnlyAdmin,
-    /// The roster has an earlier key of the caller, who therefore cannot administer the room.
+    /// The room's member list still has the caller's previous key, so the caller cannot administer the room.
     ReplacedKey,
 }
 
@@ -69,7 +69,7 @@ pub fn role_text(room: &Room, mark: Option<AdminWarning>, out: Output) -> String
 }
 
 /// Prints a hint that lists the rooms whose only admin is the caller, with the remedy.
-pub fn advise(rooms: &[Room], marks: &[Option<AdminWarning>], out: Output) {
+pub fn warn_if_only_admin(rooms: &[Room], marks: &[Option<AdminWarning>], out: Output) {
     let marked = rooms.iter().zip(marks).filter(|(_, mark)| **mark == Some(AdminWarning::OnlyAdmin));
     let names = abbreviated_names(marked.map(|(room, _)| &room.subject), "unibusctl room list --json");
     if !names.is_empty() {

@@ -6,7 +6,7 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomRole, RoomUsage};
 
-use super::delete::report;
+use super::delete::report_deletion;
 use super::member;
 use super::own_role::{self, AdminWarning};
 use crate::base::exit::Result;
@@ -23,7 +23,7 @@ use crate::terminal::context;
 const COLUMNS: [Column<'_>; 7] =
     [("subject", 0), ("your role", 2), ("head", 1), ("members", 4), ("size", 1), ("shard", 5), ("policy", 3)];
 
-/// Runs a command of `room`.
+/// Runs a `room` subcommand, which creates, lists, changes or removes rooms, or manages their members.
 pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<()> {
     let open = || context(global, out);
     match *command {
@@ -43,30 +43,30 @@ pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<
             let input =
                 NewRoom { subject, plaintext, sign, ephemeral, share_history, forward_secret, guests, private, retain };
             let created = Box::pin(settings::create(&open()?, input)).await?;
-            out.report("room", || describe(&created.room), &created.summary())
+            out.report("room", || room_json(&created.room), &created.summary())
         }
         RoomCommand::Update { ref subject, share_history, keyrings, forward_secret, guests, retain } => {
             let input = RoomUpdate { share_history, keyrings, forward_secret, guests, retain: retain.into() };
             input.check()?;
             let updated = settings::update(&open()?, subject, input).await?;
-            out.report("room", || describe(&updated.room), &updated.summary())
+            out.report("room", || room_json(&updated.room), &updated.summary())
         }
-        RoomCommand::List { ref filter, limit, all } => list(&open()?, filter.as_ref(), limit, all, out).await,
-        RoomCommand::Info { ref subject } => info(&open()?.client, subject, out).await,
+        RoomCommand::List { ref filter, limit, all } => list_rooms(&open()?, filter.as_ref(), limit, all, out).await,
+        RoomCommand::Info { ref subject } => print_room_info(&open()?.client, subject, out).await,
         RoomCommand::AcceptRestore { ref subject } => accept_restore(&open()?, subject, out).await,
         RoomCommand::AcceptPlaintext { ref subject } => accept_plaintext(&open()?, subject, out).await,
-        RoomCommand::AcceptNew { ref subject } => Box::pin(accept_new(&open()?, subject, out)).await,
+        RoomCommand::AcceptNew { ref subject } => Box::pin(accept_recreated_room(&open()?, subject, out)).await,
         RoomCommand::Remove { ref subject, force, wipe } => {
             let cx = open()?;
-            report(&cx.client, delete::remove(&cx, subject, force).await?, wipe.wait, out).await
+            report_deletion(&cx.client, delete::remove(&cx, subject, force).await?, wipe.wait, out).await
         }
         RoomCommand::Erase { ref subject, sequence, wipe } => {
             let cx = open()?;
-            report(&cx.client, delete::erase(&cx, subject, sequence).await?, wipe.wait, out).await
+            report_deletion(&cx.client, delete::erase(&cx, subject, sequence).await?, wipe.wait, out).await
         }
         RoomCommand::Purge { ref subject, before, wipe } => {
             let cx = open()?;
-            report(&cx.client, delete::purge(&cx, subject, before).await?, wipe.wait, out).await
+            report_deletion(&cx.client, delete::purge(&cx, subject, before).await?, wipe.wait, out).await
         }
         RoomCommand::Member(ref command) => Box::pin(member::run(&open()?, command, out)).await,
     }
@@ -106,7 +106,7 @@ async fn accept_restore(cx: &Context, subject: &Subject, out: Output) -> Result<
     out.json_or_text("restore_accepted", || value, || words.unwrap_or_else(unchanged))
 }
 
-async fn accept_new(cx: &Context, subject: &Subject, out: Output) -> Result<()> {
+async fn accept_recreated_room(cx: &Context, subject: &Subject, out: Output) -> Result<()> {
     let sealer = sealer(cx.client.clone())?;
     let step = format!("accept the new room {subject}");
     let found = sealer.replacement(subject).await.during(&step)?;
@@ -141,21 +141,21 @@ async fn accept_plaintext(cx: &Context, subject: &Subject, out: Output) -> Resul
     out.json_or_text("plaintext_accepted", || json!({ "subject": subject.as_str(), "changed": changed }), words)
 }
 
-async fn list(cx: &Context, filter: Option<&SubjectFilter>, limit: u32, all: bool, out: Output) -> Result<()> {
+async fn list_rooms(cx: &Context, filter: Option<&SubjectFilter>, limit: u32, all: bool, out: Output) -> Result<()> {
     let client = &cx.client;
     if all && let Some((rooms, has_more)) = usage::list(client, filter, limit as usize).await.during("list rooms")? {
-        return list_all(client, &rooms, has_more, out).await;
+        return print_rooms_of_all_users(client, &rooms, has_more, out).await;
     }
     let RoomPage { rooms, token, left_out } = page(client, filter, String::new(), limit, all).await?;
     succession::warn_of_earlier_key(cx).await;
     let marks = own_role::admin_warnings(client, &rooms).await;
     let marked = rooms.iter().zip(marks.iter().copied());
     if out.json {
-        let list: Vec<_> = marked.map(|(room, mark)| describe_with_warnings(room, mark)).collect();
+        let list: Vec<_> = marked.map(|(room, mark)| room_json_with_warnings(room, mark)).collect();
         return out.object("room_list", json!({ "rooms": list, "more": !token.is_empty(), "left_out": left_out }));
     }
-    out.table(&COLUMNS, &marked.map(|(room, mark)| cells(room, mark, out)).collect::<Vec<_>>())?;
-    own_role::advise(&rooms, &marks, out);
+    out.table(&COLUMNS, &marked.map(|(room, mark)| room_row(room, mark, out)).collect::<Vec<_>>())?;
+    own_role::warn_if_only_admin(&rooms, &marks, out);
     if left_out > 0 {
         out.hint(format!(
             "not shown: {} created by `unibusctl check` or `unibusctl bench`; use --all to include such test rooms",
@@ -167,13 +167,13 @@ async fn list(cx: &Context, filter: Option<&SubjectFilter>, limit: u32, all: boo
 }
 
 /// Prints the rooms of all users for an admin of the cluster.
-async fn list_all(client: &Client, usages: &[RoomUsage], has_more: bool, out: Output) -> Result<()> {
+async fn print_rooms_of_all_users(client: &Client, usages: &[RoomUsage], has_more: bool, out: Output) -> Result<()> {
     let rooms: Vec<Room> = usages.iter().map(|usage| usage.room.clone().unwrap_or_default()).collect();
     let marks = own_role::admin_warnings(client, &rooms).await;
     let found = rooms.iter().zip(marks.iter().copied()).zip(usages);
     if out.json {
         let list = found.map(|((room, mark), usage)| {
-            let mut value = describe_with_warnings(room, mark);
+            let mut value = room_json_with_warnings(room, mark);
             value["admins"] = json!(usage.admins);
             value["creator"] = json!(Some(&usage.creator).filter(|creator| !creator.is_empty()));
             value
@@ -181,21 +181,21 @@ async fn list_all(client: &Client, usages: &[RoomUsage], has_more: bool, out: Ou
         return out.object("room_list", json!({ "rooms": list.collect::<Vec<_>>(), "more": has_more, "left_out": 0 }));
     }
     let rows: Vec<_> =
-        found.map(|((room, mark), usage)| [cells(room, mark, out), vec![usage.admins.join(",")]].concat()).collect();
+        found.map(|((room, mark), usage)| [room_row(room, mark, out), vec![usage.admins.join(",")]].concat()).collect();
     out.table(&[&COLUMNS[..], &[("admins", 1)]].concat(), &rows)?;
-    own_role::advise(&rooms, &marks, out);
+    own_role::warn_if_only_admin(&rooms, &marks, out);
     print_list_footer(rows.len(), has_more, out);
     Ok(())
 }
 
-fn describe_with_warnings(room: &Room, mark: Option<AdminWarning>) -> Value {
-    let mut value = describe(room);
+fn room_json_with_warnings(room: &Room, mark: Option<AdminWarning>) -> Value {
+    let mut value = room_json(room);
     value["only_admin"] = (mark == Some(AdminWarning::OnlyAdmin)).into();
     value["admin_key_replaced"] = (mark == Some(AdminWarning::ReplacedKey)).into();
     value
 }
 
-fn cells(room: &Room, mark: Option<AdminWarning>, out: Output) -> Vec<String> {
+fn room_row(room: &Room, mark: Option<AdminWarning>, out: Output) -> Vec<String> {
     vec![
         room.subject.clone(),
         own_role::role_text(room, mark, out),
@@ -203,7 +203,7 @@ fn cells(room: &Room, mark: Option<AdminWarning>, out: Output) -> Vec<String> {
         room.members.to_string(),
         bytes(room.size_bytes),
         format!("s{}", room.shard),
-        policy_words(room),
+        format_room_policy(room),
     ]
 }
 
@@ -215,17 +215,17 @@ fn print_list_footer(shown: usize, has_more: bool, out: Output) {
     }
 }
 
-async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
+async fn print_room_info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
     let found = futures::try_join!(usage::find(client, subject), client.quotas());
     let ((room, admins), quotas) = found.during(format!("room {subject}"))?;
     let quota = quotas.of_room(subject.as_str());
     let is_full = quotas.limit(subject.as_str(), room.policy).is_some_and(|limit| room.size_bytes > limit);
     let mark = own_role::admin_warning(client, &room).await;
-    let letter_readers = letter_readers(client, subject, &room, out).await?;
+    let letter_readers = list_devices_without_keyrings(client, subject, &room, out).await?;
     if out.json {
         let reader =
             |(user, device): &(Handle, DeviceId)| json!({ "user": user.as_str(), "device": device.to_string() });
-        let mut value = describe_with_warnings(&room, mark);
+        let mut value = room_json_with_warnings(&room, mark);
         value["letter_readers"] = letter_readers.map(|readers| readers.iter().map(reader).collect::<Vec<_>>()).into();
         value["quota"] =
             quota.map(|it| json!({ "filter": it.filter, "room_bytes": it.size_bytes, "full": is_full })).into();
@@ -238,7 +238,7 @@ async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
     let mut rows = vec![
         row("subject", room.subject.clone()),
         row("id", room_id(&room)),
-        row("policy", policy_words(&room)),
+        row("policy", format_room_policy(&room)),
         row("your role", own_role::role_text(&room, mark, out)),
         row("kept", describe_retention(&room.policy.unwrap_or_default(), room.until_acked)),
         row("floor", room.floor.to_string()),
@@ -260,9 +260,10 @@ async fn info(client: &Client, subject: &Subject, out: Output) -> Result<()> {
     out.table(&FIELD_VALUE_COLUMNS, &rows)
 }
 
-/// Lists the devices in a room with keyrings that still receive session keys as letters, because their client lacks
-/// keyrings. Returns `None` for other rooms, or if the lookup fails.
-async fn letter_readers(
+/// Lists the devices whose client does not support keyrings (the room's stored encryption secrets), so that publishers
+/// must send each session key to them individually, as a "letter". Returns `None` if the room has no keyrings, the
+/// caller is no member, or the lookup fails.
+async fn list_devices_without_keyrings(
     client: &Client,
     subject: &Subject,
     room: &Room,
@@ -276,8 +277,8 @@ async fn letter_readers(
     Ok(found.inspect_err(|error| out.hint(format!("cannot list the devices that get letters: {}", error.message))).ok())
 }
 
-/// The JSON shape of a room.
-pub(super) fn describe(room: &Room) -> Value {
+/// Converts a room's settings and state to the JSON object that `--json` prints.
+pub(super) fn room_json(room: &Room) -> Value {
     let policy = room.policy.unwrap_or_default();
     let retention = policy.retention.unwrap_or_default();
     json!({
@@ -311,7 +312,7 @@ pub(super) fn describe(room: &Room) -> Value {
     })
 }
 
-fn policy_words(room: &Room) -> String {
+fn format_room_policy(room: &Room) -> String {
     let policy = room.policy.unwrap_or_default();
     let words = [
         if policy.encrypt { "encrypted" } else { "plaintext" },
@@ -339,12 +340,12 @@ mod tests {
             own_role: RoomRole::Reader.into(),
             ..Room::default()
         };
-        let value = describe(&room);
+        let value = room_json(&room);
         assert_eq!(value["id"], "ab".repeat(16));
         assert_eq!(value["head"], 4711);
         assert_eq!(value["own_role"], "reader");
         assert_eq!(value["created"], "1970-01-01T00:00:00.000Z");
-        assert_eq!(policy_words(&room), "plaintext,stored");
+        assert_eq!(format_room_policy(&room), "plaintext,stored");
         assert_eq!(value["policy"]["retention"]["max_bytes"], 0);
     }
 }

@@ -17,7 +17,7 @@ use crate::terminal::args::WatchArgs;
 use crate::terminal::reader::{self, Reader};
 
 /// Returns a key, lock or schedule as JSON, without its value.
-pub fn describe(entry: &Entry) -> Value {
+pub fn entry_json(entry: &Entry) -> Value {
     let due = if entry.kind() == StateKind::Schedule { "next" } else { "expires" };
     json!({
         "name": entry.name,
@@ -29,9 +29,9 @@ pub fn describe(entry: &Entry) -> Value {
     })
 }
 
-/// The JSON shape of a key or a lock, with its value.
-pub fn describe_with_value(entry: &Entry) -> Value {
-    let mut described = describe(entry);
+/// Converts a key or a lock to a JSON object that includes its value in base64.
+pub fn entry_json_with_value(entry: &Entry) -> Value {
+    let mut described = entry_json(entry);
     described["value"] = value_as_base64(entry);
     described
 }
@@ -59,14 +59,14 @@ pub fn due_text(entry: &Entry) -> String {
     entry.due_ms.map_or_else(|| "never".into(), rfc3339)
 }
 
-/// Runs `kv watch` or `lock watch`.
+/// Runs `kv watch` or `lock watch`, which print the changes of a room's keys or locks as they happen.
 pub async fn watch(state: &RoomState, kind: StateKind, range: &WatchArgs, out: Output) -> Result<()> {
     let reader = Reader::of_stdout();
     let printer = WatchPrinter { kind, subject: state.subject().as_str(), out };
     tokio::select! {
-        done = Box::pin(printer.follow(state, range)) => done,
+        done = Box::pin(printer.print_changes(state, range)) => done,
         () = interrupted() => Err(Failure::interrupted()),
-        () = reader::gone(reader.as_ref()) => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
+        () = reader::wait_until_closed(reader.as_ref()) => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
     }
 }
 
@@ -78,7 +78,7 @@ struct WatchPrinter<'a> {
 }
 
 impl WatchPrinter<'_> {
-    async fn follow(&self, state: &RoomState, range: &WatchArgs) -> Result<()> {
+    async fn print_changes(&self, state: &RoomState, range: &WatchArgs) -> Result<()> {
         let step = format!("watch the {}s of {}", self.kind.noun(), self.subject);
         if range.after.is_some() && range.count == Some(0) {
             let message = format!("{step}: --count 0 prints only the first snapshot, but --after leaves that out");
@@ -95,27 +95,27 @@ impl WatchPrinter<'_> {
             let change = watch.next().await.during(&step)?;
             has_position = true;
             changes += u64::from(!matches!(change, Change::Snapshot(_)));
-            self.change(&change)?;
+            self.print_change(&change)?;
         }
         Ok(())
     }
 
-    fn change(&self, change: &Change) -> Result<()> {
+    fn print_change(&self, change: &Change) -> Result<()> {
         match change {
             Change::Snapshot(snapshot) => {
-                let mark = |event| self.event(event, json!({ "revision": snapshot.revision }), &[]);
+                let mark = |event| self.print_event(event, json!({ "revision": snapshot.revision }), &[]);
                 mark("snapshot")?;
-                snapshot.entries.iter().try_for_each(|entry| self.put(entry))?;
+                snapshot.entries.iter().try_for_each(|entry| self.print_entry(entry))?;
                 mark("ready")
             }
-            Change::Put(entry) => self.put(entry),
+            Change::Put(entry) => self.print_entry(entry),
             Change::Removed { name, revision, user } => {
                 let event = match (user, self.kind) {
                     (None, _) => "expire",
                     (Some(_), StateKind::Lock) => "release",
                     (Some(_), _) => "delete",
                 };
-                self.event(
+                self.print_event(
                     event,
                     json!({ "name": name, "revision": revision, "user": user }),
                     &[escape_for_display(name)],
@@ -125,18 +125,22 @@ impl WatchPrinter<'_> {
         }
     }
 
-    fn put(&self, entry: &Entry) -> Result<()> {
+    fn print_entry(&self, entry: &Entry) -> Result<()> {
         let event = match (entry.value(), self.kind) {
             (Err(_), _) => "unreadable",
             (Ok(_), StateKind::Lock) => "acquire",
             (Ok(_), _) => "put",
         };
-        self.event(event, describe_with_value(entry), &[escape_for_display(&entry.name), value_text(entry, self.out)])
+        self.print_event(
+            event,
+            entry_json_with_value(entry),
+            &[escape_for_display(&entry.name), value_text(entry, self.out)],
+        )
     }
 
     /// Prints one event of a watch. With `--json` it prints `object`, and otherwise the event's name, the revision and
     /// `fields`, separated by tabs.
-    fn event(&self, event: &str, mut object: Value, fields: &[String]) -> Result<()> {
+    fn print_event(&self, event: &str, mut object: Value, fields: &[String]) -> Result<()> {
         if !self.out.json {
             let head = [event.to_owned(), object["revision"].to_string()];
             return self.out.line(&[&head[..], fields].concat().join("\t"));

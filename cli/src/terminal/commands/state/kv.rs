@@ -9,7 +9,7 @@ use unibus_client::state::{Entry, RoomState, StateKind};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::subject::Subject;
 
-use super::entries::{self, describe, describe_with_value, due_text, value_text};
+use super::entries::{self, due_text, entry_json, entry_json_with_value, value_text};
 use super::{kv_file, kv_run, open, require_readable};
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::input::assigned_name;
@@ -23,11 +23,11 @@ use crate::terminal::value;
 /// Runs a `kv` command, and returns the exit code.
 pub async fn run(command: &KvCommand, global: &Global, out: Output) -> Result<u8> {
     match command {
-        KvCommand::Get(args) => get(args, global, out).await?,
-        KvCommand::Put(args) => put(args, global, out).await?,
-        KvCommand::Delete { subject, key, conditions } => delete(subject, key, conditions, global, out).await?,
+        KvCommand::Get(args) => get_key(args, global, out).await?,
+        KvCommand::Put(args) => put_key(args, global, out).await?,
+        KvCommand::Delete { subject, key, conditions } => delete_key(subject, key, conditions, global, out).await?,
         KvCommand::List { subject, prefix, values } => {
-            list(subject, prefix.as_deref().unwrap_or_default(), *values, global, out).await?;
+            list_keys(subject, prefix.as_deref().unwrap_or_default(), *values, global, out).await?;
         }
         KvCommand::Import(args) => Box::pin(kv_file::import(args, global, out)).await?,
         KvCommand::Export(args) => Box::pin(kv_file::export(args, global, out)).await?,
@@ -37,25 +37,25 @@ pub async fn run(command: &KvCommand, global: &Global, out: Output) -> Result<u8
         KvCommand::Run(args) => {
             return Box::pin(kv_run::run(&Session::open(global, out)?.client, args, out)).await;
         }
-        KvCommand::Reseal { subject } => reseal(&open(subject, global, out).await?, out).await?,
+        KvCommand::Reseal { subject } => reencrypt_values(&open(subject, global, out).await?, out).await?,
         KvCommand::Accept { subject } => {
             let state = open(subject, global, out).await?;
             state.accept_older().await.during(format!("accept older values of {subject}"))?;
             let text = || format!("this device accepts the current values of {subject}");
             out.json_or_text("keys_accepted", || json!({ "subject": subject.as_str() }), text)?;
         }
-        KvCommand::Share { subject } => share(&open(subject, global, out).await?, out).await?,
+        KvCommand::Share { subject } => share_encryption_keys(&open(subject, global, out).await?, out).await?,
     }
     Ok(Exit::Done.number())
 }
 
-async fn get(args: &KvGetArgs, global: &Global, out: Output) -> Result<()> {
+async fn get_key(args: &KvGetArgs, global: &Global, out: Output) -> Result<()> {
     let KvGetArgs { subject, key, .. } = args;
     let step = format!("get {key:?} from {subject}");
     let client = Session::open(global, out)?.client;
     let entry = keys::get(StateSource::Direct(&client, subject), key).await?;
     let (mut object, value) = match (&entry, &args.default) {
-        (Some(entry), _) => (describe(entry), &entry.value().map_err(Into::into).map_err(super::failure)?[..]),
+        (Some(entry), _) => (entry_json(entry), &entry.value().map_err(Into::into).map_err(super::failure)?[..]),
         (None, Some(default)) => (json!({ "name": key, "revision": 0 }), default.as_bytes()),
         (None, None) => {
             let absent = Failure::named("KEY_NOT_FOUND", "the key does not exist").during(step);
@@ -77,7 +77,7 @@ async fn get(args: &KvGetArgs, global: &Global, out: Output) -> Result<()> {
     Ok(stdout.flush()?)
 }
 
-async fn put(args: &KvPutArgs, global: &Global, out: Output) -> Result<()> {
+async fn put_key(args: &KvPutArgs, global: &Global, out: Output) -> Result<()> {
     let KvPutArgs { subject, key, .. } = args;
     let named = assigned_name(key).map_or_else(|| key.clone(), |name| format!("{name}=..."));
     let value =
@@ -100,7 +100,13 @@ async fn put(args: &KvPutArgs, global: &Global, out: Output) -> Result<()> {
     )
 }
 
-async fn delete(subject: &Subject, key: &str, conditions: &ConditionArgs, global: &Global, out: Output) -> Result<()> {
+async fn delete_key(
+    subject: &Subject,
+    key: &str,
+    conditions: &ConditionArgs,
+    global: &Global,
+    out: Output,
+) -> Result<()> {
     let client = Session::open(global, out)?.client;
     let deleted = keys::delete(StateSource::Direct(&client, subject), key, conditions_of(conditions)).await;
     let deleted = deleted.map_err(|refused| with_fence_remedy(refused, subject))?;
@@ -129,12 +135,12 @@ fn with_fence_remedy(refused: StateFailure, subject: &Subject) -> Failure {
     ))
 }
 
-async fn list(subject: &Subject, prefix: &str, with_values: bool, global: &Global, out: Output) -> Result<()> {
+async fn list_keys(subject: &Subject, prefix: &str, with_values: bool, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     let snapshot = state::list(StateSource::Direct(&client, subject), StateKind::Key, prefix).await?;
     if out.json {
         let keys: Vec<_> =
-            snapshot.entries.iter().map(if with_values { describe_with_value } else { describe }).collect();
+            snapshot.entries.iter().map(if with_values { entry_json_with_value } else { entry_json }).collect();
         out.object("key_list", json!({ "subject": subject.as_str(), "revision": snapshot.revision, "keys": keys }))?;
     } else {
         let mut head = vec![("key", 0), ("revision", 1), ("user", 3), ("expires", 2)];
@@ -154,7 +160,7 @@ async fn list(subject: &Subject, prefix: &str, with_values: bool, global: &Globa
     require_readable(snapshot.entries.iter().filter(|_| with_values).filter_map(|entry| entry.value().err()))
 }
 
-async fn reseal(state: &RoomState, out: Output) -> Result<()> {
+async fn reencrypt_values(state: &RoomState, out: Output) -> Result<()> {
     let subject = state.subject().as_str();
     let resealed = Box::pin(state.reseal()).await.during(format!("encrypt the values of {subject} again"))?;
     let unreadable: Vec<_> = resealed.unreadable.iter().map(|unreadable| &unreadable.name).collect();
@@ -183,7 +189,7 @@ async fn reseal(state: &RoomState, out: Output) -> Result<()> {
     require_readable(resealed.unreadable)
 }
 
-async fn share(state: &RoomState, out: Output) -> Result<()> {
+async fn share_encryption_keys(state: &RoomState, out: Output) -> Result<()> {
     let subject = state.subject().as_str();
     let step = format!("share the values of {subject}");
     // Opening the room shares too, but does not report what is left.

@@ -39,17 +39,17 @@ const UNSAFE_VARIABLES: &str = "BASH_ENV BASHOPTS CDPATH CLASSPATH DOTNET_STARTU
     _JAVA_OPTIONS";
 /// Prefixes of the variables of the dynamic loaders of Linux and macOS.
 const LOADER_PREFIXES: [&str; 2] = ["LD_", "DYLD_"];
-const KEEPS_VALUES_NOTE: &str = "the command keeps its earlier values";
+const UNCHANGED_VALUES_NOTE: &str = "the command keeps its earlier values";
 
 /// Runs `kv run`, and returns the exit code of the user's command.
 pub async fn run(client: &Client, args: &KvRunArgs, out: Output) -> Result<u8> {
     let mut values = VariableWatch::new(client, state_of(client, &args.subject).await?, args);
-    values.advance().await?;
+    values.apply_next_change().await?;
     let wanted = values.variables()?;
     if wanted.is_empty() {
         out.hint(format!("note: room {} has no keys for the command", args.subject));
     }
-    warnings(&wanted, args).iter().for_each(|warning| out.hint(warning));
+    variable_warnings(&wanted, args).iter().for_each(|warning| out.hint(warning));
 
     let signals = ForwardedSignals::listen();
     if let Some(reload) = args.signal {
@@ -58,9 +58,10 @@ pub async fn run(client: &Client, args: &KvRunArgs, out: Output) -> Result<u8> {
     }
     let started = ForegroundCommand::start(&args.command, &wanted, args.grace).await;
     // The check explains more than the system's error does.
-    let command = started.map_err(|failure| preflight::check(&args.command, &wanted).err().unwrap_or(failure))?;
+    let command = started
+        .map_err(|failure| preflight::check_command_can_start(&args.command, &wanted).err().unwrap_or(failure))?;
     SupervisedCommand { args, out, command, signals, wanted, outdated_variables: None, last_failure: None }
-        .follow(&mut values)
+        .supervise_until_exit(&mut values)
         .await
 }
 
@@ -80,12 +81,12 @@ struct SupervisedCommand<'a> {
 
 impl SupervisedCommand<'_> {
     /// Reacts to changed values until the command exits and is not to be restarted. Returns its exit code.
-    async fn follow(&mut self, values: &mut VariableWatch<'_>) -> Result<u8> {
+    async fn supervise_until_exit(&mut self, values: &mut VariableWatch<'_>) -> Result<u8> {
         let reacts = self.args.restart || self.args.signal.is_some();
         loop {
             let ended = tokio::select! {
                 ended = self.command.wait(&mut self.signals) => ended,
-                changed = values.changed(), if reacts => {
+                changed = values.wait_for_changed_variables(), if reacts => {
                     self.on_change(changed, values);
                     continue;
                 }
@@ -93,7 +94,7 @@ impl SupervisedCommand<'_> {
             self.command.warn_if_killed(self.out);
 
             if self.outdated_variables.is_some() && values.report_at.is_some() {
-                let changed = values.changed().await;
+                let changed = values.wait_for_changed_variables().await;
                 self.on_change(changed, values);
             }
             self.signals.drain();
@@ -113,11 +114,11 @@ impl SupervisedCommand<'_> {
             Ok(Err(failure)) => {
                 values.retry_at = Some(Instant::now() + RESTART_RETRY_PAUSE);
                 if self.last_failure.replace(failure.clone()).as_ref() != Some(&failure) {
-                    self.out.failure(&failure.during(KEEPS_VALUES_NOTE));
+                    self.out.failure(&failure.during(UNCHANGED_VALUES_NOTE));
                 }
             }
             Err(failure) => {
-                self.out.failure(&failure.during(KEEPS_VALUES_NOTE));
+                self.out.failure(&failure.during(UNCHANGED_VALUES_NOTE));
             }
         }
     }
@@ -141,8 +142,10 @@ impl SupervisedCommand<'_> {
             return Err(Failure::named("KEY_NOT_FOUND", format!("--only names {name}, but its key is gone"))
                 .remedy("put the key again, or start `kv run` again to do without it"));
         }
-        preflight::check(&args.command, &changed)?;
-        warnings(&changed, args).difference(&warnings(&self.wanted, args)).for_each(|warning| self.out.hint(warning));
+        preflight::check_command_can_start(&args.command, &changed)?;
+        variable_warnings(&changed, args)
+            .difference(&variable_warnings(&self.wanted, args))
+            .for_each(|warning| self.out.hint(warning));
         let earlier = std::mem::replace(&mut self.wanted, changed);
         if self.outdated_variables.is_none() {
             self.outdated_variables = Some(earlier);
@@ -178,7 +181,7 @@ impl SupervisedCommand<'_> {
             Ok(started) => started,
             Err(failure) => {
                 let started = ForegroundCommand::start(command, earlier, *grace).await?;
-                self.out.failure(&failure.during(KEEPS_VALUES_NOTE));
+                self.out.failure(&failure.during(UNCHANGED_VALUES_NOTE));
                 self.wanted.clone_from(earlier);
                 started
             }
@@ -188,7 +191,7 @@ impl SupervisedCommand<'_> {
 }
 
 /// The warnings about variables that are missing, dangerous or probably wrong.
-fn warnings(variables: &Variables, args: &KvRunArgs) -> BTreeSet<String> {
+fn variable_warnings(variables: &Variables, args: &KvRunArgs) -> BTreeSet<String> {
     let subject = &args.subject;
     let key = |name: &str| format!("{}{name}", args.prefix.as_deref().unwrap_or_default());
     let mut warnings = BTreeSet::new();
@@ -196,7 +199,7 @@ fn warnings(variables: &Variables, args: &KvRunArgs) -> BTreeSet<String> {
         warnings.insert(format!("warning: --only names {name}, but room {subject} has no key {:?}", key(name)));
     }
     for (name, value) in variables {
-        if args.only.is_empty() && can_run_code(name) {
+        if args.only.is_empty() && is_unsafe_variable(name) {
             warnings.insert(format!(
                 "warning: the variable {name} lets the writers of room {subject} run code on this machine; name the \
                  variables that the command needs with --only"
@@ -212,7 +215,7 @@ fn warnings(variables: &Variables, args: &KvRunArgs) -> BTreeSet<String> {
     warnings
 }
 
-fn can_run_code(name: &str) -> bool {
+fn is_unsafe_variable(name: &str) -> bool {
     UNSAFE_VARIABLES.split(' ').any(|known| known == name) || LOADER_PREFIXES.iter().any(|it| name.starts_with(it))
 }
 
@@ -261,12 +264,12 @@ impl<'a> VariableWatch<'a> {
         }
     }
 
-    /// Applies the next item of the watch. Cancel safe.
-    async fn advance(&mut self) -> Result<()> {
+    /// Waits for the next change or snapshot of the room's keys, and applies it to the cached entries. Cancel safe.
+    async fn apply_next_change(&mut self) -> Result<()> {
         sleep_until(self.resume_at).await;
         let mut change = Box::pin(self.watch.next()).await;
         if change.is_err() {
-            match Box::pin(self.follow_new_room()).await {
+            match Box::pin(self.switch_to_recreated_room()).await {
                 Ok(true) => change = Box::pin(self.watch.next()).await,
                 Ok(false) => {}
                 Err(refusal) => change = Err(refusal.into()),
@@ -289,7 +292,7 @@ impl<'a> VariableWatch<'a> {
     /// Switches to a new room that has replaced the watched one under the same subject, and returns whether it did.
     /// Fails if a plaintext room has replaced an encrypted one. Does not switch while the new room is still being
     /// filled, as by `backup extract`.
-    async fn follow_new_room(&mut self) -> std::result::Result<bool, Error> {
+    async fn switch_to_recreated_room(&mut self) -> std::result::Result<bool, Error> {
         let Ok(new) = state_of(self.client, self.state.subject()).await else { return Ok(false) };
         if new.room_id() == self.state.room_id() {
             return Ok(false);
@@ -307,7 +310,8 @@ impl<'a> VariableWatch<'a> {
         Ok(true)
     }
 
-    /// Returns whether a room has keys with the prefix, and their number has not grown after a short pause.
+    /// Returns whether a new room seems completely filled: it has keys with the prefix, and their number has not grown
+    /// after a short pause.
     async fn is_filled(&self, state: &RoomState) -> bool {
         let count = || async { state.list(self.prefix).await.map_or(0, |snapshot| snapshot.entries.len()) };
         let before = count().await;
@@ -316,7 +320,7 @@ impl<'a> VariableWatch<'a> {
     }
 
     /// Waits for changes, and returns the variables after them. Cancel safe.
-    async fn changed(&mut self) -> Result<Variables> {
+    async fn wait_for_changed_variables(&mut self) -> Result<Variables> {
         loop {
             let report_at = self.report_at.or(self.retry_at);
             let settled = async {
@@ -326,7 +330,7 @@ impl<'a> VariableWatch<'a> {
                 }
             };
             tokio::select! {
-                advanced = self.advance() => advanced?,
+                advanced = self.apply_next_change() => advanced?,
                 () = settled => break,
             }
             self.report_at.get_or_insert_with(|| Instant::now() + DEBOUNCE_DELAY);
@@ -341,10 +345,10 @@ impl<'a> VariableWatch<'a> {
             self.only.is_empty()
                 || self.only.iter().any(|name| entry.name.strip_prefix(self.prefix) == Some(name.as_str()))
         };
-        self.entries.values().filter(is_wanted).map(|entry| self.variable(entry)).collect()
+        self.entries.values().filter(is_wanted).map(|entry| self.entry_to_variable(entry)).collect()
     }
 
-    fn variable(&self, entry: &Entry) -> Result<(String, Vec<u8>)> {
+    fn entry_to_variable(&self, entry: &Entry) -> Result<(String, Vec<u8>)> {
         let key = &entry.name;
         let refuse = |why: String| {
             let remedy = "change or delete the key, or select other keys with --prefix or --only";

@@ -4,7 +4,7 @@ use serde_json::json;
 use unibus_client::state::{Entry, RoomState, StateKind};
 use unibus_proto::subject::Subject;
 
-use super::entries::{self, describe_with_value, due_text, value_text};
+use super::entries::{self, due_text, entry_json_with_value, value_text};
 use super::lock_run;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
@@ -24,10 +24,10 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     }
     match &args.subcommand {
         Some(LockCommand::List { subject, prefix }) => {
-            list(subject, prefix.as_deref().unwrap_or_default(), global, out).await?;
+            list_locks(subject, prefix.as_deref().unwrap_or_default(), global, out).await?;
         }
         Some(LockCommand::Watch { subject, range }) => {
-            entries::watch(&open(subject, global, out).await?, StateKind::Lock, range, out).await?;
+            entries::watch(&open_lock_room(subject, global, out).await?, StateKind::Lock, range, out).await?;
         }
         Some(LockCommand::Break { lock, if_revision }) => break_lock(lock, *if_revision, global, out).await?,
         None => return Box::pin(lock_run::run(args, global, out)).await,
@@ -36,16 +36,16 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
 }
 
 /// Signs in, and opens the state of a lock's room.
-async fn open(subject: &Subject, global: &Global, out: Output) -> Result<RoomState> {
+async fn open_lock_room(subject: &Subject, global: &Global, out: Output) -> Result<RoomState> {
     locks::open(&Session::open(global, out)?.client, subject).await
 }
 
-async fn list(subject: &Subject, prefix: &str, global: &Global, out: Output) -> Result<()> {
+async fn list_locks(subject: &Subject, prefix: &str, global: &Global, out: Output) -> Result<()> {
     let client = Session::open(global, out)?.client;
     let held = state::list(StateSource::Direct(&client, subject), StateKind::Lock, prefix).await;
     let held = held.map_err(|refused| locks::with_room_remedy(refused.into(), subject))?;
     if out.json {
-        let locks: Vec<_> = held.entries.iter().map(describe_with_value).collect();
+        let locks: Vec<_> = held.entries.iter().map(entry_json_with_value).collect();
         return out
             .object("lock_list", json!({ "subject": subject.as_str(), "revision": held.revision, "locks": locks }));
     }

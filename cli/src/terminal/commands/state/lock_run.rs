@@ -13,14 +13,14 @@ use crate::terminal::context;
 use crate::terminal::supervisor::foreground::{ForegroundCommand, ForwardedSignals};
 use crate::terminal::supervisor::{CommandEnd, Variables};
 
-/// The command is told to stop when only the lock's time to live divided by this number remains. A renewal is sent
-/// after a third of that time, so even with the shortest time to live it has three seconds to succeed.
-const GRACE_DIVISOR: u32 = 6;
+/// Fraction of the lock's time to live, as a divisor, that the command gets for stopping if the lock cannot be renewed.
+/// A renewal is sent after a third of the time to live, so even with the shortest one it has three seconds to succeed.
+const TTL_TO_GRACE_PERIOD_DIVISOR: u32 = 6;
 /// Grace period for a command whose lock is already lost. It also limits the wait for the lock's release after a
 /// signal.
-const SHORT_GRACE: Duration = Duration::from_secs(1);
+const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Interval at which the watchdog is told how much longer the lock is certain to be held.
-const DEADLINE_INTERVAL: Duration = Duration::from_millis(500);
+const DEADLINE_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Acquires the lock, runs the command and releases the lock.
 pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
@@ -28,7 +28,7 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     let state = locks::open(&context(global, out)?.client, &place.subject).await?;
     let mut signals = ForwardedSignals::listen();
     let lock = tokio::select! {
-        lock = acquire(&state, place, args, out) => lock?,
+        lock = acquire_lock(&state, place, args, out) => lock?,
         _ = signals.next() => return Err(Failure::interrupted()),
     };
 
@@ -39,7 +39,9 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     ];
     let variables = Variables::from(variables.map(|(name, value)| (name.into(), value.into_bytes())));
     let ended = match ForegroundCommand::start(&args.command, &variables, args.grace).await {
-        Ok(command) => supervise(command, &lock, args.ttl / GRACE_DIVISOR, &mut signals, out).await,
+        Ok(command) => {
+            supervise_while_locked(command, &lock, args.ttl / TTL_TO_GRACE_PERIOD_DIVISOR, &mut signals, out).await
+        }
         Err(failure) => {
             lock.release().await.ok();
             return Err(failure);
@@ -51,16 +53,16 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     // The signal that has ended the command may still be pending, and must not prevent the release.
     let hurried = async {
         signals.next().await;
-        tokio::time::sleep(SHORT_GRACE).await;
+        tokio::time::sleep(SHORT_GRACE_PERIOD).await;
     };
     let released = tokio::select! {
         released = tokio::time::timeout(patience, lock.release()) => released.ok(),
         () = hurried => None,
     };
     match (ended, released) {
-        (CommandEnd::Overdue, _) => Err(lock_lost(place, "the command was stopped")),
+        (CommandEnd::Overdue, _) => Err(lock_lost_error(place, "the command was stopped")),
         (ended, Some(Ok(()))) => ended.exit_code(),
-        (ended, Some(Err(StateError::LockLost { .. }))) => Err(lock_lost(
+        (ended, Some(Err(StateError::LockLost { .. }))) => Err(lock_lost_error(
             place,
             &format!("the command has ended with exit code {}, perhaps without the lock", ended.exit_code()?),
         )),
@@ -71,7 +73,7 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     }
 }
 
-async fn acquire(state: &RoomState, place: &LockPlace, args: &LockArgs, out: Output) -> Result<Lock> {
+async fn acquire_lock(state: &RoomState, place: &LockPlace, args: &LockArgs, out: Output) -> Result<Lock> {
     let request = || state.lock(&place.name).ttl(args.ttl).value(args.value.clone().unwrap_or_default());
     let may_wait = args.wait != Some(Duration::ZERO);
     let acquired = match request().wait(Duration::ZERO).await {
@@ -98,7 +100,7 @@ async fn acquire(state: &RoomState, place: &LockPlace, args: &LockArgs, out: Out
 
 /// Runs the command until it exits, or stops it once only `notice` remains of the lock's time. None of its processes is
 /// left afterwards.
-async fn supervise(
+async fn supervise_while_locked(
     mut command: ForegroundCommand,
     lock: &Lock,
     notice: Duration,
@@ -116,13 +118,13 @@ async fn supervise(
                 return ended;
             }
             () = lock.remains_at_most(notice) => break,
-            () = tokio::time::sleep(DEADLINE_INTERVAL) => {}
+            () = tokio::time::sleep(DEADLINE_UPDATE_INTERVAL) => {}
         }
     }
 
     let had_ended = command.has_ended();
     let remaining = lock.remaining();
-    command.stop(if remaining.is_zero() { SHORT_GRACE } else { remaining });
+    command.stop(if remaining.is_zero() { SHORT_GRACE_PERIOD } else { remaining });
     let ended = command.wait(signals).await;
     match ended {
         _ if had_ended && !command.was_killed() => ended,
@@ -135,7 +137,7 @@ async fn supervise(
     }
 }
 
-fn lock_lost(place: &LockPlace, consequence: &str) -> Failure {
+fn lock_lost_error(place: &LockPlace, consequence: &str) -> Failure {
     let message = format!("lock {place} was broken, or could not be renewed in time; {consequence}");
     Failure {
         exit: Exit::Unknown,

@@ -6,7 +6,7 @@ use unibus_client::{Comparison, ErrorCode};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 
-use super::entries::{describe, due_text, value_as_base64, value_text};
+use super::entries::{due_text, entry_json, value_as_base64, value_text};
 use super::require_readable;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
@@ -19,23 +19,23 @@ use crate::terminal::args::{IdScope, PubArgs, ScheduleCommand, SchedulePutArgs};
 use crate::terminal::commands::people::succession;
 use crate::terminal::{context, value};
 
-/// Runs a command of `schedule`.
+/// Runs a `schedule` subcommand, which creates, lists, resumes or removes scheduled messages.
 pub async fn run(command: &ScheduleCommand, global: &Global, out: Output) -> Result<()> {
     match command {
-        ScheduleCommand::Put(args) => put(args, global, out).await,
+        ScheduleCommand::Put(args) => put_schedule(args, global, out).await,
         ScheduleCommand::List { subject, prefix, bodies } => {
-            list(subject, prefix.as_deref().unwrap_or_default(), *bodies, global, out).await
+            list_schedules(subject, prefix.as_deref().unwrap_or_default(), *bodies, global, out).await
         }
         ScheduleCommand::Resume { subject, names } => {
-            succession::report(&schedules::resume(&context(global, out)?, subject.as_ref(), names).await?, out)
+            succession::print_handover(&schedules::resume(&context(global, out)?, subject.as_ref(), names).await?, out)
         }
         ScheduleCommand::Remove { subject, name, if_revision } => {
-            remove(subject, name, *if_revision, global, out).await
+            remove_schedule(subject, name, *if_revision, global, out).await
         }
     }
 }
 
-/// Runs `pub` with `--in` or `--at`.
+/// Runs `pub` with `--in` or `--at`, which creates a schedule that publishes the message once, at that time.
 pub async fn publish_later(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     let subject = &args.subject;
     let rule = Timing { delay: args.once.delay, at: args.once.at, ..Timing::default() }.compile(&CLI_FIELD_NAMES)?;
@@ -58,13 +58,13 @@ pub async fn publish_later(args: &PubArgs, global: &Global, out: Output) -> Resu
             let failure = Failure::of_code(ErrorCode::IdReused, format!("put schedule {name:?} into {subject}: {why}"));
             return Err(failure.remedy(format!("use another --id, or cancel it: {cancel}")));
         }
-        scheduled => report(subject, &scheduled?, out)?,
+        scheduled => print_stored_schedule(subject, &scheduled?, out)?,
     }
     out.hint(format!("to cancel it: {cancel}"));
     Ok(())
 }
 
-async fn put(args: &SchedulePutArgs, global: &Global, out: Output) -> Result<()> {
+async fn put_schedule(args: &SchedulePutArgs, global: &Global, out: Output) -> Result<()> {
     let SchedulePutArgs { subject, name, once, every, cron, zone, .. } = args;
     let during_put = |failure: Failure| failure.during(format!("put schedule {name:?} into {subject}"));
     let timing = Timing { delay: once.delay, at: once.at, every: *every, cron: cron.clone(), zone: zone.clone() };
@@ -73,10 +73,10 @@ async fn put(args: &SchedulePutArgs, global: &Global, out: Output) -> Result<()>
 
     let client = Session::open(global, out)?.client;
     let put = PutSchedule { headers: args.header.clone(), ..PutSchedule::new(name, rule, body) };
-    report(subject, &schedules::put(StateSource::Direct(&client, subject), put).await?, out)
+    print_stored_schedule(subject, &schedules::put(StateSource::Direct(&client, subject), put).await?, out)
 }
 
-fn report(subject: &Subject, scheduled: &Scheduled, out: Output) -> Result<()> {
+fn print_stored_schedule(subject: &Subject, scheduled: &Scheduled, out: Output) -> Result<()> {
     let object = json!({
         "subject": subject.as_str(),
         "name": scheduled.name,
@@ -86,16 +86,22 @@ fn report(subject: &Subject, scheduled: &Scheduled, out: Output) -> Result<()> {
     out.report("schedule_put", || scheduled.with_times(object), &scheduled.summary())
 }
 
-async fn list(subject: &Subject, prefix: &str, with_bodies: bool, global: &Global, out: Output) -> Result<()> {
+async fn list_schedules(
+    subject: &Subject,
+    prefix: &str,
+    with_bodies: bool,
+    global: &Global,
+    out: Output,
+) -> Result<()> {
     let client = Session::open(global, out)?.client;
     let found = state::list(StateSource::Direct(&client, subject), StateKind::Schedule, prefix).await?;
     if out.json {
-        let schedules: Vec<_> = found.entries.iter().map(|entry| describe_schedule(entry, with_bodies)).collect();
+        let schedules: Vec<_> = found.entries.iter().map(|entry| schedule_json(entry, with_bodies)).collect();
         out.object("schedule_list", json!({ "subject": subject.as_str(), "schedules": schedules }))?;
     } else {
         let mut head = vec![("schedule", 0), ("times", 0), ("next", 1), ("published", 3), ("user", 2), ("state", 0)];
         head.extend(with_bodies.then_some(("body", 0)));
-        out.table(&head, &found.entries.iter().map(|entry| row(entry, with_bodies, out)).collect::<Vec<_>>())?;
+        out.table(&head, &found.entries.iter().map(|entry| schedule_row(entry, with_bodies, out)).collect::<Vec<_>>())?;
     }
     if found.entries.iter().any(|entry| entry.suspended().is_some()) {
         out.hint(format!("to resume a suspended schedule, run: unibusctl schedule resume {subject} NAME"));
@@ -115,7 +121,7 @@ async fn list(subject: &Subject, prefix: &str, with_bodies: bool, global: &Globa
     require_readable(found.entries.iter().filter(|_| with_bodies).filter_map(|entry| entry.value().err()))
 }
 
-fn row(entry: &Entry, with_body: bool, out: Output) -> Vec<String> {
+fn schedule_row(entry: &Entry, with_body: bool, out: Output) -> Vec<String> {
     let state = match (entry.suspended(), entry.value()) {
         (Some(reason), _) => format!("suspended: {}", escape_for_display(reason)),
         (None, Err(unreadable)) => format!("active, but unreadable: {}", unreadable.refusal.as_str()),
@@ -134,8 +140,8 @@ fn row(entry: &Entry, with_body: bool, out: Output) -> Vec<String> {
     row
 }
 
-fn describe_schedule(entry: &Entry, with_body: bool) -> Value {
-    let mut object = describe(entry);
+fn schedule_json(entry: &Entry, with_body: bool) -> Value {
+    let mut object = entry_json(entry);
     schedules::add_fields(entry, &mut object);
     object["headers"] = entry.headers().iter().map(|it| json!({ "name": it.name, "value": it.value })).collect();
     if with_body {
@@ -144,7 +150,13 @@ fn describe_schedule(entry: &Entry, with_body: bool) -> Value {
     object
 }
 
-async fn remove(subject: &Subject, name: &str, if_revision: Option<u64>, global: &Global, out: Output) -> Result<()> {
+async fn remove_schedule(
+    subject: &Subject,
+    name: &str,
+    if_revision: Option<u64>,
+    global: &Global,
+    out: Output,
+) -> Result<()> {
     let client = Session::open(global, out)?.client;
     let conditions = Conditions { if_revision, fence: None };
     let removed = schedules::remove(StateSource::Direct(&client, subject), name, conditions).await?.require_found()?;

@@ -15,22 +15,22 @@ use crate::session::profile::{ProfileStore, absolute};
 use crate::session::{Session, passphrase, uses_environment};
 use crate::terminal::args::{Global, ProfileAddArgs, ProfileCommand};
 
-/// Runs a command of `profile`.
+/// Runs a `profile` subcommand, which adds, lists, selects, shows or removes saved connection settings.
 pub fn run(command: &ProfileCommand, global: &Global, out: Output) -> Result<()> {
     if matches!(command, ProfileCommand::Show { name: None }) && uses_environment(global) {
-        return show_environment(Session::prepare(global)?.credentials, out);
+        return print_environment_credentials(Session::prepare(global)?.credentials, out);
     }
     let store = ProfileStore::of_user()?;
     match command {
-        ProfileCommand::Add(args) => add(&store, args, out),
-        ProfileCommand::List => list(&store, global, out),
+        ProfileCommand::Add(args) => add_profile(&store, args, out),
+        ProfileCommand::List => list_profiles(&store, global, out),
         ProfileCommand::Use { name } => {
             store.set_current(name)?;
             out.json_or_text("profile_use", || json!({ "name": name }), || name.clone())?;
             out.hint(format!("profile {name} is used from now on\nnext: unibusctl whoami"));
             Ok(())
         }
-        ProfileCommand::Show { name } => show(&store, name.as_deref(), global, out),
+        ProfileCommand::Show { name } => print_profile(&store, name.as_deref(), global, out),
         ProfileCommand::Rm { name } => {
             store.remove(name)?;
             out.json_or_text("profile_rm", || json!({ "name": name }), || name.clone())?;
@@ -40,16 +40,16 @@ pub fn run(command: &ProfileCommand, global: &Global, out: Output) -> Result<()>
     }
 }
 
-fn add(store: &ProfileStore, args: &ProfileAddArgs, out: Output) -> Result<()> {
+fn add_profile(store: &ProfileStore, args: &ProfileAddArgs, out: Output) -> Result<()> {
     let nodes = args.node.iter().map(|node| address::host_port(node)).collect::<std::result::Result<Vec<_>, _>>();
     let nodes = nodes.map_err(|why| Failure::usage(format!("--node: {why}")))?;
     let handle = whose(&args.identity)
         .map_err(|error| Failure::local(format!("--identity: {error}")).remedy(passphrase::remedy(&error)))?;
-    check_authority(&args.ca)?;
+    validate_ca_file(&args.ca)?;
     let (identity_path, ca) = (absolute(&args.identity)?, absolute(&args.ca)?);
     let profile = Profile::new(identity_path, ca, nodes);
     let replaced = store.save(&args.name, &profile)?;
-    out.json_or_text("profile", || describe(&args.name, &profile), || args.name.clone())?;
+    out.json_or_text("profile", || profile_json(&args.name, &profile), || args.name.clone())?;
     out.hint(format!(
         "profile {} {}: it signs in as user {} and connects to {}\nnext: unibusctl --profile {} whoami",
         args.name,
@@ -61,7 +61,7 @@ fn add(store: &ProfileStore, args: &ProfileAddArgs, out: Output) -> Result<()> {
     Ok(())
 }
 
-fn check_authority(path: &Path) -> Result<()> {
+fn validate_ca_file(path: &Path) -> Result<()> {
     let refused = |found: String| {
         let remedy =
             "ask the cluster's operator for client-ca.crt, which is in each folder written by `unibus-node plan`";
@@ -74,7 +74,7 @@ fn check_authority(path: &Path) -> Result<()> {
     }
 }
 
-fn list(store: &ProfileStore, global: &Global, out: Output) -> Result<()> {
+fn list_profiles(store: &ProfileStore, global: &Global, out: Output) -> Result<()> {
     let used = store.choose_name(global.profile.as_deref())?.map(|(name, _)| name);
     let used = used.filter(|_| !uses_environment(global));
     let mut rows = Vec::new();
@@ -82,7 +82,7 @@ fn list(store: &ProfileStore, global: &Global, out: Output) -> Result<()> {
     for name in store.names()? {
         let in_use = used.as_ref() == Some(&name);
         let profile = store.load(&name)?;
-        let mut object = describe(&name, &profile);
+        let mut object = profile_json(&name, &profile);
         object["in_use"] = in_use.into();
         objects.push(object);
         let mark = if in_use { "*" } else { "" };
@@ -97,7 +97,7 @@ fn list(store: &ProfileStore, global: &Global, out: Output) -> Result<()> {
     out.table(&[("", 0), ("name", 0), ("nodes", 1), ("identity", 2)], &rows)
 }
 
-fn show(store: &ProfileStore, name: Option<&str>, global: &Global, out: Output) -> Result<()> {
+fn print_profile(store: &ProfileStore, name: Option<&str>, global: &Global, out: Output) -> Result<()> {
     let chosen = store.choose(name.or(global.profile.as_deref()))?;
     let source = if name.is_some() { "argument" } else { chosen.source.as_str() };
     let known = ProfileNodes::of(&store.path(&chosen.name), &chosen.profile.nodes);
@@ -105,7 +105,7 @@ fn show(store: &ProfileStore, name: Option<&str>, global: &Global, out: Output) 
     let who = whose(&chosen.profile.identity);
     let root = Root::load_beside(&chosen.profile.identity).map(|root| root.map(|root| root.to_string()));
     if out.json {
-        let mut object = describe(&chosen.name, &chosen.profile);
+        let mut object = profile_json(&chosen.name, &chosen.profile);
         object["learnt_nodes"] = learnt.into();
         object["source"] = source.into();
         object["root"] = root.ok().flatten().into();
@@ -130,7 +130,7 @@ fn show(store: &ProfileStore, name: Option<&str>, global: &Global, out: Output) 
 }
 
 /// Shows the credentials from the environment, which take the place of a profile.
-fn show_environment(credentials: &Credentials, out: Output) -> Result<()> {
+fn print_environment_credentials(credentials: &Credentials, out: Output) -> Result<()> {
     let handle = credentials.identity().handle.as_str();
     let root = credentials.identity().root().map(|root| root.to_string());
     let key_store = credentials.key_store().map_or_else(|| "memory".into(), |dir| dir.display().to_string());
@@ -159,7 +159,7 @@ fn show_environment(credentials: &Credentials, out: Output) -> Result<()> {
     )
 }
 
-fn describe(name: &str, profile: &Profile) -> Value {
+fn profile_json(name: &str, profile: &Profile) -> Value {
     json!({
         "name": name,
         "nodes": profile.nodes,
@@ -182,7 +182,7 @@ mod tests {
         std::fs::write(&ca, "not PEM").unwrap();
         let mut args =
             ProfileAddArgs { name: "bob".into(), identity: identity.clone(), ca, node: vec!["127.0.0.1:1".into()] };
-        let failure = add(&store, &args, out).unwrap_err();
+        let failure = add_profile(&store, &args, out).unwrap_err();
         assert!(failure.remedy.is_some_and(|remedy| remedy.contains("identity new")));
         let bob = unibus_proto::files::Identity::generate(
             "bob".parse().unwrap(),
@@ -191,13 +191,13 @@ mod tests {
             |b| b.fill(1),
         );
         bob.save(&identity).unwrap();
-        let failure = add(&store, &args, out).unwrap_err();
+        let failure = add_profile(&store, &args, out).unwrap_err();
         assert!(failure.message.contains("found no certificate"), "{}", failure.message);
         std::fs::write(&args.ca, "-----BEGIN CERTIFICATE-----").unwrap();
-        add(&store, &args, out).unwrap();
+        add_profile(&store, &args, out).unwrap();
         let saved = store.load("bob").unwrap();
         assert!(saved.identity.is_absolute() && !saved.identity.to_string_lossy().contains(".."));
         args.node = vec!["nowhere".into()];
-        assert_eq!(add(&store, &args, out).unwrap_err().exit, crate::base::exit::Exit::Usage);
+        assert_eq!(add_profile(&store, &args, out).unwrap_err().exit, crate::base::exit::Exit::Usage);
     }
 }

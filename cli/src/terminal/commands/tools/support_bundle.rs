@@ -23,7 +23,7 @@ use crate::terminal::commands::cluster::node;
 use crate::terminal::commands::cluster::status;
 
 /// Number of the newest audit log entries that a support bundle includes.
-const AUDIT_ENTRIES: u32 = 500;
+const AUDIT_ENTRY_COUNT: u32 = 500;
 /// Maximum number of bytes that are read from the end of a log file.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 /// The systemd units whose journals a support bundle includes.
@@ -61,7 +61,7 @@ pub async fn run(args: &SupportBundleArgs, global: &Global, out: Output) -> Resu
     })?;
     let collected = async {
         let mut bundle = SupportBundle::default();
-        collect(&mut bundle, &time, global, out).await;
+        collect_cluster_diagnostics(&mut bundle, &time, global, out).await;
         bundle.add_logs(args);
         bundle.write(&name, file).map_err(|error| Failure::local(format!("write {}: {error}", path.display())))
     };
@@ -93,7 +93,7 @@ struct SupportBundle {
     missing: Vec<String>,
 }
 
-async fn collect(bundle: &mut SupportBundle, time: &str, global: &Global, out: Output) {
+async fn collect_cluster_diagnostics(bundle: &mut SupportBundle, time: &str, global: &Global, out: Output) {
     let mut about = json!({
         "time": time,
         "unibusctl": unibus_proto::version::VERSION,
@@ -121,16 +121,20 @@ async fn collect(bundle: &mut SupportBundle, time: &str, global: &Global, out: O
     let version = |node: &unibus_proto::v1::NodeStatus| json!({ "node": node.name, "version": node.version, "feature_level": node.feature_level });
     about["nodes"] = found.nodes.iter().map(version).collect();
     bundle.add_json("about.json", "about", about);
-    bundle.add_json("status.json", "status", status::describe(&found));
-    bundle.add_result("topology.json", "topology", client.topology().await.during("topology").map(|it| topology(&it)));
+    bundle.add_json("status.json", "status", status::status_json(&found));
+    bundle.add_result(
+        "topology.json",
+        "topology",
+        client.topology().await.during("topology").map(|it| topology_json(&it)),
+    );
     bundle.add_result(
         "groups.json",
         "group_list",
-        client.groups(None).await.during("groups").map(|it| group::describe(&it)),
+        client.groups(None).await.during("groups").map(|it| group::groups_json(&it)),
     );
     let nodes = client.list_nodes().await.during("nodes");
     let nodes = nodes
-        .map(|it| json!({ "nodes": it.nodes.iter().map(node::describe).collect::<Vec<_>>(), "moving": it.moving }));
+        .map(|it| json!({ "nodes": it.nodes.iter().map(node::node_json).collect::<Vec<_>>(), "moving": it.moving }));
     bundle.add_result("nodes.json", "node_list", nodes);
     for node in &found.nodes {
         let (name, step) = (format!("config/{}.json", node.name), format!("configuration of {}", node.name));
@@ -138,16 +142,16 @@ async fn collect(bundle: &mut SupportBundle, time: &str, global: &Global, out: O
             bundle.add_result(
                 &name,
                 "config",
-                config(&client, &node.client_address).await.map_err(|it| it.during(step)),
+                fetch_redacted_config(&client, &node.client_address).await.map_err(|it| it.during(step)),
             );
         } else {
             bundle.missing.push(format!("{step}: it does not answer"));
         }
     }
-    bundle.add_result("audit.json", "audit", audit(&client).await);
+    bundle.add_result("audit.json", "audit", fetch_anonymized_audit_log(&client).await);
 }
 
-fn topology(found: &GetTopologyResponse) -> Value {
+fn topology_json(found: &GetTopologyResponse) -> Value {
     let node = |node: &unibus_proto::v1::NodeEndpoint| json!({ "node_id": node.node_id, "name": node.name, "client_address": node.client_address });
     let leader = |it: &unibus_proto::v1::GroupLeader| json!({ "group": it.group, "leader": it.leader });
     json!({
@@ -160,7 +164,7 @@ fn topology(found: &GetTopologyResponse) -> Value {
 
 /// Fetches a node's configuration as JSON. It should hold no secrets, but is redacted in case an operator has put one
 /// in the wrong place.
-async fn config(client: &Client, address: &str) -> Result<Value> {
+async fn fetch_redacted_config(client: &Client, address: &str) -> Result<Value> {
     let found = client.node_config(Some(address)).await?;
     let value =
         |it: &unibus_proto::v1::ConfigValue| json!({ "key": it.key, "value": redact(&it.value), "origin": it.origin });
@@ -169,10 +173,10 @@ async fn config(client: &Client, address: &str) -> Result<Value> {
     )
 }
 
-async fn audit(client: &Client) -> Result<Value> {
+async fn fetch_anonymized_audit_log(client: &Client) -> Result<Value> {
     let head = client.audit(u64::MAX, 1).await.during("audit log")?.head_sequence;
-    let from = (head + 1).saturating_sub(AUDIT_ENTRIES.into());
-    let found = client.audit(from, AUDIT_ENTRIES).await.during("audit log")?;
+    let from = (head + 1).saturating_sub(AUDIT_ENTRY_COUNT.into());
+    let found = client.audit(from, AUDIT_ENTRY_COUNT).await.during("audit log")?;
     Ok(json!({ "head_sequence": head, "entries": found.entries.iter().map(anonymized_entry).collect::<Vec<_>>() }))
 }
 
@@ -212,13 +216,13 @@ impl SupportBundle {
     fn add_logs(&mut self, args: &SupportBundleArgs) {
         for (number, path) in (1..).zip(&args.log) {
             let name = path.file_name().map_or_else(|| "log".into(), |name| name.to_string_lossy());
-            match last_lines(path, args.lines) {
+            match read_last_lines(path, args.lines) {
                 Ok(text) => self.parts.push((format!("log/{number}-{name}"), redact(&text))),
                 Err(error) => self.missing.push(format!("log {}: {error}", path.display())),
             }
         }
         for unit in SYSTEMD_UNITS {
-            if let Some(text) = journal(unit, args.lines) {
+            if let Some(text) = read_journal_tail(unit, args.lines) {
                 self.parts.push((format!("log/{unit}.txt"), redact(&text)));
             }
         }
@@ -246,7 +250,7 @@ impl SupportBundle {
 }
 
 /// The last lines of a file. The first one may be cut if the lines are very long.
-fn last_lines(path: &PathBuf, count: u32) -> io::Result<String> {
+fn read_last_lines(path: &PathBuf, count: u32) -> io::Result<String> {
     let mut file = File::open(path)?;
     let start = file.metadata()?.len().saturating_sub(LOG_BYTES_MAX);
     file.seek(SeekFrom::Start(start))?;
@@ -260,7 +264,7 @@ fn last_lines(path: &PathBuf, count: u32) -> io::Result<String> {
 }
 
 /// The end of a unit's journal; `None` if this host has none.
-fn journal(unit: &str, lines: u32) -> Option<String> {
+fn read_journal_tail(unit: &str, lines: u32) -> Option<String> {
     let mut journalctl = Command::new("journalctl");
     journalctl.args(["--quiet", "--no-pager", "--output", "short-iso", "--unit", unit, "--lines", &lines.to_string()]);
     let found = journalctl.output().ok().filter(|found| found.status.success())?;
@@ -292,7 +296,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         fs::write(&path, "one\ntwo\nthree\n").unwrap();
-        assert_eq!(last_lines(&path, 2).unwrap(), "two\nthree\n");
-        assert_eq!(last_lines(&path, 9).unwrap(), "one\ntwo\nthree\n");
+        assert_eq!(read_last_lines(&path, 2).unwrap(), "two\nthree\n");
+        assert_eq!(read_last_lines(&path, 9).unwrap(), "one\ntwo\nthree\n");
     }
 }

@@ -18,7 +18,7 @@ use crate::operations::origin::place;
 use crate::session::During;
 
 /// Formats a consumer's name for output, as `USER/NAME`.
-pub fn name(consumer: &SavedConsumer) -> String {
+pub fn qualified_name(consumer: &SavedConsumer) -> String {
     format!("{}/{}", consumer.user, consumer.name)
 }
 
@@ -34,7 +34,7 @@ pub async fn create_paused<'a>(
     let level = client.room(copy).await.during("look up the new room")?.feature_level;
     let mut held = Vec::new();
     for consumer in &saved.consumers {
-        let name = name(consumer);
+        let name = qualified_name(consumer);
         if level < JOBS_LEVEL {
             omissions.note(
                 "consumer",
@@ -54,7 +54,7 @@ pub async fn create_paused<'a>(
 }
 
 /// Restores the positions and jobs of the paused consumers in `held`. Call it once the room `copy` has all messages.
-pub async fn restore(
+pub async fn restore_positions(
     client: &Client,
     saved: &SavedRoom,
     unreadable: &BTreeSet<u64>,
@@ -66,8 +66,8 @@ pub async fn restore(
     }
     let places = SequenceMapping::read(client, saved, unreadable, copy).await?;
     for consumer in held {
-        let restored = client.restore_consumer(copy, &places.translate(consumer)).await;
-        restored.during(format!("restore consumer {}", name(consumer)))?;
+        let restored = client.restore_consumer(copy, &places.translate_consumer(consumer)).await;
+        restored.during(format!("restore consumer {}", qualified_name(consumer)))?;
     }
     Ok(())
 }
@@ -76,8 +76,8 @@ pub async fn restore(
 #[derive(Default)]
 struct SequenceMapping {
     copied: SequenceMap,
-    /// Sequences of messages that running programs have published to the new room between the copied ones.
-    others: Vec<u64>,
+    /// Sequences of the messages in the new room that are not copies: running programs published them during the copy.
+    foreign_sequences: Vec<u64>,
 }
 
 impl SequenceMapping {
@@ -111,7 +111,7 @@ impl SequenceMapping {
                     places.copied.push(sequence, found.sequence);
                     break;
                 }
-                places.others.push(found.sequence);
+                places.foreign_sequences.push(found.sequence);
             }
         }
         Ok(places)
@@ -119,13 +119,13 @@ impl SequenceMapping {
 
     /// Returns `consumer` with its sequences translated to those of the new room. Messages of other publishers before
     /// its new position become waiting jobs.
-    fn translate(&self, consumer: &SavedConsumer) -> SavedConsumer {
+    fn translate_consumer(&self, consumer: &SavedConsumer) -> SavedConsumer {
         let next_sequence = self.copied.last_below(consumer.next_sequence).map_or(0, |(_, new)| new + 1);
         let copied = consumer.jobs.iter().filter_map(|job| {
             let (old, sequence) = self.copied.last_below(job.sequence + 1)?;
             (old == job.sequence).then(|| SavedJob { sequence, ..job.clone() })
         });
-        let passed = self.others.iter().filter(|sequence| **sequence < next_sequence);
+        let passed = self.foreign_sequences.iter().filter(|sequence| **sequence < next_sequence);
         let mut jobs: Vec<_> =
             copied.chain(passed.map(|&sequence| SavedJob { sequence, ..SavedJob::default() })).collect();
         jobs.sort_by_key(|job| job.sequence);

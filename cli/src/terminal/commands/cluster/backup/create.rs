@@ -11,7 +11,7 @@ use unibus_proto::v1::BackupRecord;
 
 use super::kept::backups_to_keep;
 use super::place::BackupDestination;
-use super::{PROGRESS_INTERVAL, is_stream};
+use super::{PROGRESS_INTERVAL, is_standard_stream};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, count, with_schema};
 use crate::base::time::rfc3339;
@@ -25,9 +25,10 @@ const PREFETCH_FILES: usize = 8;
 /// Timeout for telling the cluster that the backup is complete. It is long enough for a failover.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Writes one backup.
+/// Runs `backup create`: downloads a backup of the cluster to a folder or to standard output. In a folder, it then
+/// removes the old backups that the `--keep` options do not retain.
 pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Result<()> {
-    let to_stream = is_stream(&args.dir);
+    let to_stream = is_standard_stream(&args.dir);
     let step = match to_stream {
         true => "back up to standard output".into(),
         false => format!("back up to {}", args.dir.display()),
@@ -35,7 +36,7 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
     let mut place = BackupDestination::open(&args.dir, out).await.map_err(|failure| failure.during(&step))?;
     let mut attempt = 1;
     let (name, record, fetched) = loop {
-        match fetch(client, &mut place, args, out).await {
+        match download_backup(client, &mut place, args, out).await {
             Err(FetchError::Cluster(error)) if attempt < ATTEMPTS_MAX && error.is_transient() => {
                 out.hint(format!("{}: going on with a new snapshot", error.message));
                 attempt += 1;
@@ -65,7 +66,7 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
                     "warning: the backup is complete, but older backups could not be cleaned up: {error}"
                 ));
             }
-            folder.describe_unrepaired().iter().for_each(|what| {
+            folder.describe_unrepaired_files().iter().for_each(|what| {
                 out.notify(format!(
                     "warning: {what}; older backups need this damaged file and cannot be restored in full. The file \
                      cannot be downloaded again, because the cluster no longer has it. The new backup is not affected"
@@ -125,8 +126,9 @@ fn write_error_mapper(place: &BackupDestination) -> impl Fn(BackupError) -> Fetc
     move |error| FetchError::Local(Failure::from(error).remedy(remedy))
 }
 
-/// Writes one backup. Returns its name, its record and the number of bytes that were fetched.
-async fn fetch(
+/// Makes one attempt to download a backup to `place`. Returns the backup's name, its record (the description of its
+/// contents) and the number of bytes that were downloaded.
+async fn download_backup(
     client: &Client,
     place: &mut BackupDestination,
     args: &BackupCreateArgs,
@@ -134,13 +136,13 @@ async fn fetch(
 ) -> std::result::Result<(String, BackupRecord, u64), FetchError> {
     let mut backup = client.create_backup().await?;
     let record = backup.record().clone();
-    place.check_cluster(&record)?;
+    place.require_same_cluster(&record)?;
     let files = files_of(&record).map_err(Failure::local)?;
     let missing: Vec<FileSum> = files.into_iter().filter(|file| !place.has(*file)).collect();
     place.describe_damaged(&missing).iter().for_each(|what| out.notify(format!("warning: {what}; fetching it again")));
     let total: u64 = missing.iter().map(|file| file.length).sum();
-    if !is_stream(&args.dir) {
-        check_space(&args.dir, total)?;
+    if !is_standard_stream(&args.dir) {
+        require_free_space(&args.dir, total)?;
     }
 
     let failed = write_error_mapper(place);
@@ -170,7 +172,7 @@ async fn fetch(
     Ok((name, record, fetched))
 }
 
-fn check_space(dir: &Path, needed: u64) -> Result<()> {
+fn require_free_space(dir: &Path, needed: u64) -> Result<()> {
     let free = rustix::fs::statvfs(dir).map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize));
     if free >= needed {
         return Ok(());

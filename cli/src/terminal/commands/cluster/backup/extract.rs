@@ -32,7 +32,7 @@ use unibus_proto::v1::{
 use super::members::Members;
 use super::moved_parts::SequenceMap;
 use super::saved_room::SavedRoom;
-use super::{PROGRESS_INTERVAL, consumers, is_stream, state};
+use super::{PROGRESS_INTERVAL, consumers, is_standard_stream, state};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, thousands};
 use crate::operations::origin::{OriginHeaders, place};
@@ -54,10 +54,11 @@ const PENDING_ACKS_MAX: usize = 1_024;
 /// Maximum number of names that one warning lists.
 const LISTED_NAMES_MAX: usize = 20;
 
-/// Copies the saved room. After an interruption the same command continues.
+/// Runs `backup extract`: copies one room of a backup into a new room. After an interruption, running the same command
+/// again continues the copy.
 pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Result<()> {
     let (room, new) = (&args.room, &args.new_room);
-    if is_stream(&args.dir) {
+    if is_standard_stream(&args.dir) {
         return Err(Failure::usage("backup extract -: found a stream, expected a folder")
             .remedy("mkdir unpacked && tar -xf unibus.tar -C unpacked"));
     }
@@ -69,14 +70,15 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     }
     let client = Session::open(global, out)?.client;
     let unreadable = match policy.encrypt {
-        true => {
-            find_unreadable(&client, &saved, args.skip_unreadable).await.map_err(|failure| failure.during(&step))?
-        }
+        true => find_unreadable_sequences(&client, &saved, args.skip_unreadable)
+            .await
+            .map_err(|failure| failure.during(&step))?,
         false => BTreeSet::new(),
     };
 
     let mut omissions = Omissions::default();
-    let (roster, entries) = open_state(&client, &saved, args).await.map_err(|failure| failure.during(&step))?;
+    let (roster, entries) =
+        read_members_and_state(&client, &saved, args).await.map_err(|failure| failure.during(&step))?;
     let is_needed = |member: &&RoomMember| {
         args.with_members || entries.iter().any(|entry| entry.when().is_some() && entry.user == member.user)
     };
@@ -90,14 +92,14 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     let disowned =
         state::schedules_of_revoked_devices(&client, if args.messages_only { &[] } else { &saved.state }).await?;
     let may_fire = |schedule: &StateEntry| may_publish(&schedule.user) && !disowned.contains(&schedule.name);
-    let entries = state::select(entries, may_fire, &mut omissions);
-    omissions.note_uncopied(&saved, args);
+    let entries = state::select_entries_to_copy(entries, may_fire, &mut omissions);
+    omissions.record_unsupported_items(&saved, args);
 
-    let id = create(&client, new, &saved, &roster).await?;
+    let id = create_destination_room(&client, new, &saved, &roster).await?;
     let importer = open_importer(&client, new, &producer_name(&saved, &unreadable)).await?;
     let known = importer.published_before();
     let done = if known == 0 { find_completed_copy(&client, new, &saved, &unreadable).await? } else { None };
-    let receipt = receipt_path(&saved, id);
+    let receipt = completion_marker_path(&saved, id);
     let was_complete = receipt.as_ref().is_some_and(|path| path.exists());
     if was_complete {
         out.notify(format!("note: an earlier run has completed {new}, so whatever was deleted since stays deleted"));
@@ -108,22 +110,22 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         false => consumers::create_paused(&client, &saved, id, known == 0 && done.is_none(), &mut omissions).await?,
     };
     let fill = async {
-        let keys = state::put(&client, new, missing, StateKind::Key).await?;
+        let keys = state::copy_missing_entries(&client, new, missing, StateKind::Key).await?;
         let counts = match done {
             Some(counts) => counts,
             None => {
-                let mut copy = Copier::new(&client, &saved, new, importer, known).await?;
-                let copied = copy.run(&saved, &unreadable, new, out).await;
+                let mut copy = MessageCopier::new(&client, &saved, new, importer, known).await?;
+                let copied = copy.copy_entries(&saved, &unreadable, new, out).await;
                 copied.map_err(|failure| failure.during(format!("publish to {new}")))?
             }
         };
-        consumers::restore(&client, &saved, &unreadable, id, &held).await?;
-        let schedules = state::put(&client, new, missing, StateKind::Schedule).await?;
+        consumers::restore_positions(&client, &saved, &unreadable, id, &held).await?;
+        let schedules = state::copy_missing_entries(&client, new, missing, StateKind::Schedule).await?;
         if !(args.messages_only || was_complete) {
-            write_receipt(receipt, out);
+            write_completion_marker(receipt, out);
         }
         if args.with_members {
-            let events = whole_roster(&client, new).await.during(format!("read the roster of {new}"))?;
+            let events = fetch_whole_roster(&client, new).await.during(format!("read the roster of {new}"))?;
             let events: Vec<RosterEvent> =
                 events.into_iter().filter_map(|it| it.event?.decode_unverified().ok()).collect();
             members.add(&client, new, &events).await?;
@@ -131,14 +133,14 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
                 admit_guests(&client, &saved, new).await?;
             }
         }
-        Ok::<_, Failure>(Counts { keys, schedules, consumers: held.len() as u64, ..counts })
+        Ok::<_, Failure>(ExtractCounts { keys, schedules, consumers: held.len() as u64, ..counts })
     };
     let mut counts = Box::pin(fill).await.inspect_err(|_| {
         out.hint(format!("{new} is incomplete; to continue, run the same command on this device within a day"));
     })?;
     counts.unreadable = unreadable.len() as u64;
     counts.message_ids = saved.message_ids;
-    let wanted = (entries.len() + saved.consumers.len()) as u64 - omissions.count("consumer");
+    let wanted = (entries.len() + saved.consumers.len()) as u64 - omissions.count_of_kind("consumer");
     counts.already_present = wanted - counts.keys - counts.schedules - counts.consumers;
 
     if policy.sign {
@@ -150,17 +152,17 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
              let one of its admins run this command"
         ));
     }
-    report(args, counts, &if args.with_members { members } else { Members::default() }, &omissions, out)
+    print_extract_result(args, counts, &if args.with_members { members } else { Members::default() }, &omissions, out)
 }
 
 /// Returns the path of the empty marker file which records that the room `copy` has received this backup's keys,
 /// schedules and consumers. The room itself does not show whether an entry was deleted or never copied.
-fn receipt_path(saved: &SavedRoom, copy: RoomId) -> Option<PathBuf> {
+fn completion_marker_path(saved: &SavedRoom, copy: RoomId) -> Option<PathBuf> {
     let revision = saved.state.iter().map(|entry| entry.revision).max().unwrap_or_default();
     Some(data_dir()?.join("extracted").join(format!("{copy}-{}-{}-{revision}", saved.id, saved.row.next_sequence)))
 }
 
-fn write_receipt(path: Option<PathBuf>, out: Output) {
+fn write_completion_marker(path: Option<PathBuf>, out: Output) {
     let write = |path: PathBuf| path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, ""));
     if path.is_none_or(|path| write(path).is_err()) {
         out.notify(
@@ -170,8 +172,9 @@ fn write_receipt(path: Option<PathBuf>, out: Output) {
     }
 }
 
-/// The members, keys, locks and schedules of the saved room. Those of an encrypted room are verified.
-async fn open_state(
+/// Returns the saved room's members, and its keys, locks and schedules. In an encrypted room, they are verified and
+/// decrypted first.
+async fn read_members_and_state(
     client: &Client,
     saved: &SavedRoom,
     args: &BackupExtractArgs,
@@ -189,7 +192,7 @@ async fn open_state(
     match unreadable.filter(|_| !args.skip_unreadable) {
         Some(first) => Err(Failure::local(format!(
             "{} {:?} cannot be decrypted on this device: {}; nothing was copied",
-            state::noun(first.kind),
+            state::kind_noun(first.kind),
             first.name,
             first.refusal
         ))
@@ -224,11 +227,14 @@ impl Omissions {
 
     /// Records the items that the command never tries to copy: retention settings and, with `--messages-only`, all
     /// state and consumers.
-    fn note_uncopied(&mut self, saved: &SavedRoom, args: &BackupExtractArgs) {
+    fn record_unsupported_items(&mut self, saved: &SavedRoom, args: &BackupExtractArgs) {
         if args.messages_only {
             let why = "because of --messages-only";
-            saved.state.iter().for_each(|entry| self.note(state::noun(entry.kind()), why, &entry.name));
-            saved.consumers.iter().for_each(|consumer| self.note("consumer", why, &consumers::name(consumer)));
+            saved.state.iter().for_each(|entry| self.note(state::kind_noun(entry.kind()), why, &entry.name));
+            saved
+                .consumers
+                .iter()
+                .for_each(|consumer| self.note("consumer", why, &consumers::qualified_name(consumer)));
         }
         let why = "that would delete messages; once you have checked the copy, use `unibusctl room update`";
         if saved.row.until_acked {
@@ -239,11 +245,11 @@ impl Omissions {
         }
     }
 
-    fn count(&self, noun: &str) -> u64 {
+    fn count_of_kind(&self, noun: &str) -> u64 {
         self.names.iter().filter(|((of, _), _)| *of == noun).map(|(_, names)| names.len() as u64).sum()
     }
 
-    fn warn(&self, out: Output) {
+    fn print_warnings(&self, out: Output) {
         let list = |names: &[String]| match names.len() > LISTED_NAMES_MAX {
             true => format!("{}, ...", names[..LISTED_NAMES_MAX].join(", ")),
             false => names.join(", "),
@@ -261,8 +267,9 @@ impl Omissions {
     }
 }
 
-/// Returns the name of the producer that publishes the copies. The name depends on the skipped messages, because a run
-/// that skips other ones numbers its messages differently and must not continue this run.
+/// Returns the name under which the copies are published, by which the cluster recognises messages that an earlier run
+/// has stored. The name depends on which messages are skipped, because a run that skips other ones numbers its messages
+/// differently and must not continue this run.
 fn producer_name(saved: &SavedRoom, unreadable: &BTreeSet<u64>) -> String {
     let name = format!("extract {} {}", saved.id, saved.row.floor);
     if unreadable.is_empty() {
@@ -272,15 +279,16 @@ fn producer_name(saved: &SavedRoom, unreadable: &BTreeSet<u64>) -> String {
     format!("{name} without {}", crate::base::output::hex(&sha256(&sequences)))
 }
 
-/// Opens the importer of the new room. A plaintext room works without a usable key store.
+/// Opens the publisher that writes the copied messages to the room `new`, under the producer name `name`. For a
+/// plaintext room, this works even without a usable key store.
 async fn open_importer(client: &Client, new: &Subject, name: &str) -> Result<Importer> {
     with_keys(&bus(client.clone())?, new, |bus: Unibus| async move { bus.importer(new.as_str(), name).await }.boxed())
         .await
 }
 
-fn report(
+fn print_extract_result(
     args: &BackupExtractArgs,
-    counts: Counts,
+    counts: ExtractCounts,
     members: &Members,
     omissions: &Omissions,
     out: Output,
@@ -295,9 +303,9 @@ fn report(
                 "left_out": counts.skipped_with_ttl, "unreadable": counts.unreadable,
                 "files_without_content": counts.files_without_content,
                 "erased": counts.erased, "members": added, "members_left_out": members.left_out,
-                "keys_left_out": omissions.count("key"), "schedules_left_out": omissions.count("schedule"),
-                "locks_left_out": omissions.count("lock"), "consumers_left_out": omissions.count("consumer"),
-                "settings_left_out": omissions.count("setting"),
+                "keys_left_out": omissions.count_of_kind("key"), "schedules_left_out": omissions.count_of_kind("schedule"),
+                "locks_left_out": omissions.count_of_kind("lock"), "consumers_left_out": omissions.count_of_kind("consumer"),
+                "settings_left_out": omissions.count_of_kind("setting"),
                 "schedules_with_skipped_times": omissions.skipped_schedules,
                 "keys": counts.keys, "schedules": counts.schedules, "consumers": counts.consumers,
                 "others_known": counts.already_present, "message_ids_left_out": counts.message_ids,
@@ -324,7 +332,7 @@ fn report(
             thousands(counts.already_present)
         ));
     }
-    omissions.warn(out);
+    omissions.print_warnings(out);
     if counts.message_ids > 0 {
         out.notify(format!(
             "warning: left out {} (`pub --id`), so a message that its sender repeats is stored and delivered again",
@@ -356,8 +364,8 @@ fn report(
             members.left_out.join(", ")
         ));
     }
-    if counts.without_origin > 0 {
-        let bare = count(counts.without_origin, "message");
+    if counts.without_origin_headers > 0 {
+        let bare = count(counts.without_origin_headers, "message");
         out.notify(format!(
             "warning: copied {bare} without the headers that record the original author and time, because adding them \
              would exceed the limits on message headers"
@@ -371,7 +379,12 @@ fn report(
 }
 
 /// Creates the new room, or reuses the one that an earlier run has created. Returns the room's id.
-async fn create(client: &Client, new: &Subject, saved: &SavedRoom, roster: &[RoomMember]) -> Result<RoomId> {
+async fn create_destination_room(
+    client: &Client,
+    new: &Subject,
+    saved: &SavedRoom,
+    roster: &[RoomMember],
+) -> Result<RoomId> {
     let step = format!("create room {new}");
     // The copy has no members yet, and is of no use to them unless it shares its history.
     let encrypt = saved.row.policy.is_some_and(|policy| policy.encrypt);
@@ -392,19 +405,19 @@ async fn create(client: &Client, new: &Subject, saved: &SavedRoom, roster: &[Roo
     let there = client.room(new).await.during(&step)?;
     let id = id(&there.room_id)?;
     if !there.policy.is_some_and(|policy| policy.encrypt == encrypt && policy.persist) {
-        return Err(destination_conflict(new, "a room with another policy"));
+        return Err(destination_conflict_error(new, "a room with another policy"));
     }
     if id == saved.id {
-        return Err(destination_conflict(new, "the original room"));
+        return Err(destination_conflict_error(new, "the original room"));
     }
     if client.room_creation(new, id).await.during(&step)?.fingerprint != sha256(client.identity().user_key.as_bytes()) {
-        return Err(destination_conflict(new, "a room that another user has created"));
+        return Err(destination_conflict_error(new, "a room that another user has created"));
     }
     Box::pin(client.complete_room(new)).await.during(&step)?;
     Ok(id)
 }
 
-fn destination_conflict(new: &Subject, found: &str) -> Failure {
+fn destination_conflict_error(new: &Subject, found: &str) -> Failure {
     Failure::local(format!(
         "cannot copy the messages into {new}, which already exists: found {found}; the destination must be a new \
          room, or one that an earlier run of this command created; nothing was stored"
@@ -412,19 +425,19 @@ fn destination_conflict(new: &Subject, found: &str) -> Failure {
     .remedy("choose another room with --as, or remove the existing one: unibusctl room remove ROOM")
 }
 
-/// Detects a complete copy by an earlier run whose producer the nodes have forgotten. Returns that run's counts if the
-/// new room has all messages, and `None` if it has no messages. Fails otherwise.
+/// Checks whether an earlier run has already copied all messages, for the case that the nodes no longer remember that
+/// run. Returns that run's counts if the new room has all messages, and `None` if it has no messages. Fails otherwise.
 async fn find_completed_copy(
     client: &Client,
     new: &Subject,
     saved: &SavedRoom,
     unreadable: &BTreeSet<u64>,
-) -> Result<Option<Counts>> {
+) -> Result<Option<ExtractCounts>> {
     let step = format!("read {new}");
     let Some(last) = client.look_back(new, |_| true).await.during(&step)? else { return Ok(None) };
     let range = client.fetch(new, last.sequence.0, 1).await.during(&step)?;
     let Some(Entry::Message(last)) = range.deliveries.into_iter().next().and_then(|last| last.entry) else {
-        return Err(destination_conflict(new, "other messages"));
+        return Err(destination_conflict_error(new, "other messages"));
     };
     let from = last.headers.iter().find(|header| header.name == ORIGIN_HEADERS.from).map(|header| &*header.value);
     let (mut newest, mut messages) = (None, 0);
@@ -440,13 +453,13 @@ async fn find_completed_copy(
     // The copy of a room without messages may have those of its schedules by now.
     let is_firing = last.headers.iter().any(|header| header.name == SCHEDULE_HEADER);
     match newest.map_or(is_firing, |newest| from == Some(&*place(&saved.row.subject, newest))) {
-        true => Ok(Some(Counts {
+        true => Ok(Some(ExtractCounts {
             already_stored: messages,
             skipped_with_ttl: entries.skipped(),
             erased: entries.erased(),
-            ..Counts::default()
+            ..ExtractCounts::default()
         })),
-        false => Err(destination_conflict(new, "other messages, or a partial copy that is more than a day old")),
+        false => Err(destination_conflict_error(new, "other messages, or a partial copy that is more than a day old")),
     }
 }
 
@@ -456,11 +469,11 @@ const FULL_RESTORE_REMEDY: &str =
 
 /// Decrypts all messages of an encrypted room as a trial, before anything is published. Returns the sequences of the
 /// unreadable ones if `may_be_skipped` is set, and otherwise fails if there are any.
-async fn find_unreadable(client: &Client, saved: &SavedRoom, may_be_skipped: bool) -> Result<BTreeSet<u64>> {
+async fn find_unreadable_sequences(client: &Client, saved: &SavedRoom, may_be_skipped: bool) -> Result<BTreeSet<u64>> {
     let reader = bus(client.clone())?.reader().with_saved_keys(saved.keys.clone());
     let mut unreadable = BTreeSet::new();
     let mut first = None;
-    let mut batch = Batch::default();
+    let mut batch = DecryptionBatch::default();
     let mut entries = saved.entries().peekable();
     while let Some(delivery) = entries.next() {
         if let Delivery { sequence, time_ms, entry: Some(Entry::Message(message)) } = delivery? {
@@ -472,7 +485,7 @@ async fn find_unreadable(client: &Client, saved: &SavedRoom, may_be_skipped: boo
         for opened in reader.open(batch.take()).await.during("open a sealed message")? {
             if let Some(refusal) = opened.refusal {
                 unreadable.insert(opened.message.sequence.0);
-                first.get_or_insert_with(|| undecryptable(&opened.message, refusal));
+                first.get_or_insert_with(|| undecryptable_error(&opened.message, refusal));
             }
         }
     }
@@ -484,7 +497,7 @@ async fn find_unreadable(client: &Client, saved: &SavedRoom, may_be_skipped: boo
     }
 }
 
-fn undecryptable(message: &Received, refusal: Refusal) -> Failure {
+fn undecryptable_error(message: &Received, refusal: Refusal) -> Failure {
     let why = format!("sequence {} cannot be decrypted on this device: {refusal}", message.sequence);
     Failure::of_code(Error::unreadable(message, refusal).code, why).remedy(
         "run this command as a member who can decrypt all messages of the room; if that member's keys are missing on this \
@@ -494,12 +507,12 @@ fn undecryptable(message: &Received, refusal: Refusal) -> Failure {
 
 /// A batch of messages that are decrypted together.
 #[derive(Default)]
-struct Batch {
+struct DecryptionBatch {
     messages: Vec<Received>,
     bytes: usize,
 }
 
-impl Batch {
+impl DecryptionBatch {
     fn push(&mut self, message: Received) {
         self.bytes += message.body.len();
         self.messages.push(message);
@@ -520,7 +533,7 @@ async fn decrypt_all(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Rec
     for Opened { message, refusal, .. } in reader.open(messages).await.during("open a sealed message")? {
         match refusal {
             None => opened.push(message),
-            Some(refusal) => return Err(undecryptable(&message, refusal)),
+            Some(refusal) => return Err(undecryptable_error(&message, refusal)),
         }
     }
     Ok(opened)
@@ -546,13 +559,13 @@ pub fn to_received(saved: &SavedRoom, sequence: u64, time_ms: u64, message: Stor
 
 /// The numbers of items that one run of `backup extract` has copied or left out.
 #[derive(Clone, Copy, Debug, Default)]
-struct Counts {
+struct ExtractCounts {
     /// Messages that this run has stored.
     stored: u64,
     /// Messages that an earlier run had already stored.
     already_stored: u64,
     /// Messages copied without the origin headers, which would have exceeded the limits on headers.
-    without_origin: u64,
+    without_origin_headers: u64,
     /// Messages that are not copied because they have a time to live.
     skipped_with_ttl: u64,
     /// Messages that were erased before the backup.
@@ -574,24 +587,25 @@ struct Counts {
 }
 
 /// Publishes the saved room's messages and file parts to the new room.
-struct Copier {
+struct MessageCopier {
     importer: Importer,
     /// Decrypts the saved messages, if the saved room is encrypted.
     reader: Option<Reader>,
-    batch: Batch,
+    batch: DecryptionBatch,
     /// Pending acknowledgements, oldest first. For a file part, the entry also has the part's sequence in the backup.
     pending_acks: VecDeque<(Option<u64>, AckFuture)>,
     parts: SequenceMap,
     /// Number of entries that earlier runs have already stored.
     entries_stored_before: u64,
-    /// Sequences of the new room's roster events. Empty unless an earlier run has stored entries.
+    /// Sequences that changes of members or settings occupy in the new room. Empty unless an earlier run has stored
+    /// entries.
     roster: Vec<u64>,
     /// Whether the new room also has entries that no run of this command has stored.
     has_foreign_entries: bool,
-    counts: Counts,
+    counts: ExtractCounts,
 }
 
-impl Copier {
+impl MessageCopier {
     async fn new(
         client: &Client,
         saved: &SavedRoom,
@@ -600,7 +614,7 @@ impl Copier {
         entries_stored_before: u64,
     ) -> Result<Self> {
         let (roster, head) = if entries_stored_before > 0 {
-            roster_sequences_and_head(client, new).await.during(format!("read {new}"))?
+            fetch_roster_sequences_and_head(client, new).await.during(format!("read {new}"))?
         } else {
             (vec![], 0)
         };
@@ -612,23 +626,23 @@ impl Copier {
             } else {
                 None
             },
-            batch: Batch::default(),
+            batch: DecryptionBatch::default(),
             pending_acks: VecDeque::new(),
             parts: SequenceMap::default(),
             has_foreign_entries: entries_stored_before > 0 && head + 1 != entries_stored_before + roster.len() as u64,
             entries_stored_before,
             roster,
-            counts: Counts::default(),
+            counts: ExtractCounts::default(),
         })
     }
 
-    async fn run(
+    async fn copy_entries(
         &mut self,
         saved: &SavedRoom,
         unreadable: &BTreeSet<u64>,
         new: &Subject,
         out: Output,
-    ) -> Result<Counts> {
+    ) -> Result<ExtractCounts> {
         let (mut reported, mut entries) = (Instant::now(), 0);
         let mut deliveries = saved.entries();
         for delivery in &mut deliveries {
@@ -642,19 +656,19 @@ impl Copier {
             if entries <= self.entries_stored_before {
                 self.counts.already_stored += u64::from(!is_part);
                 if is_part && self.has_foreign_entries {
-                    return Err(destination_conflict(new, "other messages mixed with those of an earlier run"));
+                    return Err(destination_conflict_error(new, "other messages mixed with those of an earlier run"));
                 }
                 if is_part {
                     self.parts.push(sequence, sequence_of_entry(entries, &self.roster));
                 }
             } else if is_part {
-                self.flush(saved).await?;
+                self.publish_batch(saved).await?;
                 let answer = self.importer.enqueue_part(message.body).await?;
                 self.pending_acks.push_back((Some(sequence), answer));
             } else {
                 self.batch.push(to_received(saved, sequence, time_ms, message)?);
                 if self.batch.is_full() {
-                    self.flush(saved).await?;
+                    self.publish_batch(saved).await?;
                 }
             }
             if reported.elapsed() > PROGRESS_INTERVAL {
@@ -662,13 +676,14 @@ impl Copier {
                 out.hint(format!("at sequence {sequence} of {}", saved.row.next_sequence - 1));
             }
         }
-        self.flush(saved).await?;
+        self.publish_batch(saved).await?;
         self.wait_for_acks(0).await?;
-        Ok(Counts { skipped_with_ttl: deliveries.skipped(), erased: deliveries.erased(), ..self.counts })
+        Ok(ExtractCounts { skipped_with_ttl: deliveries.skipped(), erased: deliveries.erased(), ..self.counts })
     }
 
-    /// Publishes the messages of the batch.
-    async fn flush(&mut self, saved: &SavedRoom) -> Result<()> {
+    /// Publishes the batched messages to the new room, after decrypting them and adding the headers that record their
+    /// origin.
+    async fn publish_batch(&mut self, saved: &SavedRoom) -> Result<()> {
         let mut messages = self.batch.take();
         if let Some(reader) = &self.reader {
             messages = decrypt_all(reader, messages).await?;
@@ -684,7 +699,7 @@ impl Copier {
                 message.body = blob.encode_to_vec().into();
             }
             let (message, is_bare) = ORIGIN_HEADERS.add(message, &saved.row.subject, None);
-            self.counts.without_origin += u64::from(is_bare);
+            self.counts.without_origin_headers += u64::from(is_bare);
             restored.push(message);
         }
         self.counts.stored += restored.len() as u64;
@@ -709,13 +724,16 @@ impl Copier {
 }
 
 /// Returns the sequences of a room's roster events, and the sequence of its newest entry.
-async fn roster_sequences_and_head(client: &Client, room: &Subject) -> std::result::Result<(Vec<u64>, u64), Error> {
-    let roster = whole_roster(client, room).await?;
+async fn fetch_roster_sequences_and_head(
+    client: &Client,
+    room: &Subject,
+) -> std::result::Result<(Vec<u64>, u64), Error> {
+    let roster = fetch_whole_roster(client, room).await?;
     Ok((roster.iter().map(|entry| entry.sequence).collect(), client.room(room).await?.head))
 }
 
-/// All roster events of a room, unverified.
-async fn whole_roster(client: &Client, room: &Subject) -> std::result::Result<Vec<RosterEntry>, Error> {
+/// Fetches all changes of a room's members and settings, page by page, without verifying their signatures.
+async fn fetch_whole_roster(client: &Client, room: &Subject) -> std::result::Result<Vec<RosterEntry>, Error> {
     let mut roster = Vec::new();
     loop {
         let page = client.roster(room, roster.len() as u64).await?;
@@ -726,8 +744,8 @@ async fn whole_roster(client: &Client, room: &Subject) -> std::result::Result<Ve
     }
 }
 
-/// Returns the sequence of the `number`-th published entry, counting from 1, in a room whose roster events occupy the
-/// sequences in `roster`.
+/// Returns the sequence that the `number`-th published entry, counting from 1, has in a room. Changes of members and
+/// settings also take sequences; `roster` lists those, and they are skipped.
 fn sequence_of_entry(number: u64, roster: &[u64]) -> u64 {
     roster.iter().fold(number - 1, |place, event| if *event <= place { place + 1 } else { place })
 }

@@ -8,28 +8,28 @@ use jiff::civil::Date;
 use crate::terminal::args::BackupRetentionArgs;
 
 /// A function that maps a backup's name to its hour, day, week or month, or to `None` if the name is not a timestamp.
-type PeriodOf = fn(&str) -> Option<String>;
+type BackupPeriodFn = fn(&str) -> Option<String>;
 
 /// Returns the backups that `rules` keep, or all backups if no rule is set. `names` are the backups' UTC timestamps,
 /// oldest first. A backup that somebody has renamed is always kept, and counts towards no rule.
 pub fn backups_to_keep(names: &[String], rules: BackupRetentionArgs) -> BTreeSet<&str> {
     let BackupRetentionArgs { keep, keep_hourly, keep_daily, keep_weekly, keep_monthly } = rules;
-    let periods: [(Option<NonZeroUsize>, PeriodOf); 4] = [
-        (keep_hourly, |name| date(name).and(name.get(..13)).map(str::to_owned)),
-        (keep_daily, |name| date(name).map(|day| day.to_string())),
+    let periods: [(Option<NonZeroUsize>, BackupPeriodFn); 4] = [
+        (keep_hourly, |name| parse_backup_date(name).and(name.get(..13)).map(str::to_owned)),
+        (keep_daily, |name| parse_backup_date(name).map(|day| day.to_string())),
         (keep_weekly, |name| {
-            let week = date(name)?.iso_week_date();
+            let week = parse_backup_date(name)?.iso_week_date();
             Some(format!("{} {}", week.year(), week.week()))
         }),
-        (keep_monthly, |name| date(name).map(|day| day.first_of_month().to_string())),
+        (keep_monthly, |name| parse_backup_date(name).map(|day| day.first_of_month().to_string())),
     ];
     let has_periods = periods.iter().any(|(count, _)| count.is_some());
     if keep.is_none() && !has_periods {
         return names.iter().map(String::as_str).collect();
     }
     let newest_first = || names.iter().rev().map(String::as_str);
-    let mut kept: BTreeSet<&str> = newest_first().filter(|name| date(name).is_none()).collect();
-    kept.extend(newest_first().filter(|name| date(name).is_some()).take(keep.map_or(0, Into::into)));
+    let mut kept: BTreeSet<&str> = newest_first().filter(|name| parse_backup_date(name).is_none()).collect();
+    kept.extend(newest_first().filter(|name| parse_backup_date(name).is_some()).take(keep.map_or(0, Into::into)));
     for (count, period) in periods {
         let mut seen = BTreeSet::new();
         let newest = newest_first().filter(|name| period(name).is_some_and(|period| seen.insert(period)));
@@ -40,7 +40,7 @@ pub fn backups_to_keep(names: &[String], rules: BackupRetentionArgs) -> BTreeSet
 
 /// Parses the date from a generated backup name such as `2026-01-05T00-10-00.000Z`. Returns `None` for a renamed
 /// backup.
-fn date(name: &str) -> Option<Date> {
+fn parse_backup_date(name: &str) -> Option<Date> {
     let (day, time) = name.split_once('T')?;
     day.parse().ok().filter(|_| time.len() == "00-10-00.000Z".len() && time.ends_with('Z'))
 }

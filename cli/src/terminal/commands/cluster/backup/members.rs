@@ -10,7 +10,7 @@ use unibus_proto::v1::{RoomMember, RoomRole, RosterEvent, UserStatus};
 use crate::base::exit::{Failure, Result};
 use crate::session::{During, sealer};
 
-/// The members of the saved room, other than the caller.
+/// The members of the room in the backup, other than the caller, split by whether they can join the new room.
 #[derive(Default)]
 pub struct Members {
     /// The users who can become members of the new room, with their roles and key fingerprints.
@@ -21,7 +21,8 @@ pub struct Members {
 }
 
 impl Members {
-    /// Compares the members of a backup with the cluster's users.
+    /// Compares the `saved` members of a backup with the cluster's current users, to find out who can join the new
+    /// room.
     pub async fn check(client: &Client, saved: &[RoomMember]) -> Result<Self> {
         let sealer = sealer(client.clone())?;
         let mut members = Self::default();

@@ -36,7 +36,7 @@ impl From<BackupError> for Failure {
 }
 
 /// Returns whether `dir` is `-`, which stands for standard output or input.
-fn is_stream(dir: &Path) -> bool {
+fn is_standard_stream(dir: &Path) -> bool {
     dir.as_os_str() == "-"
 }
 
@@ -49,7 +49,7 @@ fn is_archive(path: &Path) -> bool {
 pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Result<u8> {
     match command {
         BackupCommand::Create(args) => {
-            if is_stream(&args.dir) && args.keep != BackupRetentionArgs::default() {
+            if is_standard_stream(&args.dir) && args.keep != BackupRetentionArgs::default() {
                 return Err(Failure::usage(
                     "backup create: the --keep options work only with a folder, not with `-` (standard output); omit \
                      them, or give a folder",
@@ -59,7 +59,7 @@ pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Resul
             tokio::select! {
                 done = create::run(&client, args, out) => done?,
                 () = interrupted() => {
-                    match is_stream(&args.dir) {
+                    match is_standard_stream(&args.dir) {
                         true => out.hint("interrupted; the output is not a complete backup"),
                         false => out.hint("interrupted; run the same command again to continue"),
                     }
@@ -76,15 +76,17 @@ pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Resul
                 }
             }
         }
-        BackupCommand::List { dir } => list(dir, out)?,
-        BackupCommand::Verify { dir, name } if is_stream(dir) => return verify_stdin(name.as_deref(), out),
+        BackupCommand::List { dir } => list_backups(dir, out)?,
+        BackupCommand::Verify { dir, name } if is_standard_stream(dir) => return verify_stdin(name.as_deref(), out),
         BackupCommand::Verify { dir, name } if is_archive(dir) => return verify_file(dir, name.as_deref(), out),
-        BackupCommand::Verify { dir, name } => return verify(&BackupDir::open(dir), name.as_deref(), out),
+        BackupCommand::Verify { dir, name } => {
+            return verify_folder_backup(&BackupDir::open(dir), name.as_deref(), out);
+        }
     }
     Ok(Exit::Done.number())
 }
 
-fn list(dir: &Path, out: Output) -> Result<()> {
+fn list_backups(dir: &Path, out: Output) -> Result<()> {
     let backups = BackupDir::open(dir);
     let mut rows = Vec::new();
     let mut objects = Vec::new();
@@ -117,7 +119,7 @@ fn list(dir: &Path, out: Output) -> Result<()> {
     Ok(())
 }
 
-fn verify(backups: &BackupDir, name: Option<&str>, out: Output) -> Result<u8> {
+fn verify_folder_backup(backups: &BackupDir, name: Option<&str>, out: Output) -> Result<u8> {
     let (name, record) = backups.load(name)?;
     let files = files_of(&record).map_err(Failure::local)?;
     let wrong = files.iter().filter_map(|file| backups.verify(*file).err());

@@ -25,13 +25,13 @@ use crate::base::time::now_ms;
 const VERIFY_CONCURRENCY: usize = 4;
 
 /// Describes how a file in the backup folder differs from what was expected.
-struct Damage {
+struct FileDamage {
     path: PathBuf,
     found: String,
     expected: String,
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for FileDamage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: found {}, expected {}", self.path.display(), self.found, self.expected)
     }
@@ -45,7 +45,7 @@ pub enum BackupDestination {
     Pipe(BackupWriter<File>),
 }
 
-/// A folder that is locked for this backup.
+/// A folder of backups, which this command has locked while it writes a new backup there.
 pub struct Folder {
     backups: BackupDir,
     /// The folder's lock, which is held until the command ends.
@@ -53,7 +53,7 @@ pub struct Folder {
     /// The files in the folder that have passed verification.
     intact: BTreeSet<FileSum>,
     /// Damaged files, by the hash that they should have.
-    damaged: BTreeMap<[u8; 32], Damage>,
+    damaged: BTreeMap<[u8; 32], FileDamage>,
     new: Option<NewFile>,
     /// The previous file, which a thread verifies and syncs to disk while the next file is downloaded.
     finishing: Option<(FileSum, JoinHandle<std::result::Result<(), BackupError>>)>,
@@ -62,7 +62,7 @@ pub struct Folder {
 impl BackupDestination {
     /// Opens the folder `dir` and verifies the files in it, or opens standard output if `dir` is `-`.
     pub async fn open(dir: &Path, out: Output) -> Result<Self> {
-        if !super::is_stream(dir) {
+        if !super::is_standard_stream(dir) {
             return Folder::open(dir, out).await.map(Self::Folder);
         }
         if out.out_tty {
@@ -75,8 +75,9 @@ impl BackupDestination {
         Ok(Self::Pipe(BackupWriter::new(File::from(opened), "standard output", now_ms() / 1_000)))
     }
 
-    /// Refuses to mix the backups of two clusters in a folder.
-    pub fn check_cluster(&self, record: &BackupRecord) -> Result<()> {
+    /// Fails if the destination is a folder whose newest backup comes from another cluster than the new backup
+    /// `record`.
+    pub fn require_same_cluster(&self, record: &BackupRecord) -> Result<()> {
         let Self::Folder(Folder { backups, .. }) = self else { return Ok(()) };
         let Ok((_, newest)) = backups.load(None) else { return Ok(()) };
         let (found, expected) = (cluster_of(&newest), cluster_of(record));
@@ -87,8 +88,8 @@ impl BackupDestination {
         Err(Failure::local(why).remedy("name another folder"))
     }
 
-    /// Returns whether the destination has an intact copy of the file. A file that is still being finished counts: if
-    /// finishing it fails, the next `finish` or `save` reports the error.
+    /// Returns whether the destination has an intact copy of the file `sum`. A file that is still being verified and
+    /// synced in the background counts too: if that fails, the next `finish` or `save` reports the error.
     pub fn has(&self, sum: FileSum) -> bool {
         match self {
             Self::Folder(folder) => {
@@ -173,7 +174,7 @@ impl Folder {
             match verdict.map_err(|error| Failure::local(error.to_string()))? {
                 Ok(()) => drop(intact.insert(file)),
                 Err(BackupError::Damaged { path, found, expected }) => {
-                    damaged.insert(file.hash, Damage { path, found, expected });
+                    damaged.insert(file.hash, FileDamage { path, found, expected });
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -197,13 +198,13 @@ impl Folder {
         Ok(())
     }
 
-    /// The backups in the folder.
+    /// Returns the handle with which the folder's backups are listed, read and removed.
     pub fn backups(&self) -> &BackupDir {
         &self.backups
     }
 
     /// Describes the damaged files that older backups need and the new backup has not replaced.
-    pub fn describe_unrepaired(&self) -> Vec<String> {
+    pub fn describe_unrepaired_files(&self) -> Vec<String> {
         if self.damaged.is_empty() {
             return Vec::new();
         }

@@ -39,7 +39,8 @@ pub struct SavedRoom {
     pub id: RoomId,
     /// The room's stored record, with its policy and sequences, at the time of the backup.
     pub row: RoomRow,
-    /// The room's saved keyrings, which are needed to decrypt its messages.
+    /// The room's encryption keys as the backup has stored them (its keyrings), which are needed to decrypt its
+    /// messages.
     pub keys: Arc<SavedKeys>,
     /// The room's members as the nodes had recorded them, sorted by handle.
     pub members: Vec<RoomMember>,
@@ -49,7 +50,8 @@ pub struct SavedRoom {
     pub consumers: Vec<SavedConsumer>,
     /// Number of message ids that the room remembered for deduplication.
     pub message_ids: u64,
-    /// Sequences of messages that were erased but not yet wiped, so the backup may still have their content.
+    /// Sequences of messages that were erased, but whose bytes the nodes had not yet removed from their files. The
+    /// backup may still have their content.
     erased_unwiped: BTreeSet<u64>,
     owner: FileOwner,
     files: Vec<SegmentFile>,
@@ -81,26 +83,26 @@ impl SavedRoom {
         let snapshot = |group| Snapshot::open(&backups, dir.join(&name), &record, group);
 
         let meta = snapshot(GroupId(0))?;
-        let Some(found) = meta.row::<SubjectRow>(&Key::Subject(subject.as_str()))? else {
-            return Err(room_not_found(subject, &name, &meta.subjects()?));
+        let Some(found) = meta.read_row::<SubjectRow>(&Key::Subject(subject.as_str()))? else {
+            return Err(room_not_found_error(subject, &name, &meta.read_room_subjects()?));
         };
         let id = RoomId::from_bytes(&found.room_id).map_err(|error| Failure::local(error.to_string()))?;
-        let shard = meta.row::<DirectoryRow>(&Key::Directory(id))?.unwrap_or_default().shard;
+        let shard = meta.read_row::<DirectoryRow>(&Key::Directory(id))?.unwrap_or_default().shard;
         let shard = snapshot(GroupId(shard))?;
-        let row = shard.row::<RoomRow>(&Key::Room(id))?;
+        let row = shard.read_row::<RoomRow>(&Key::Room(id))?;
         let row = row.ok_or_else(|| {
             Failure::local(format!("backup {name}: room {subject} was still being created when the backup was taken"))
         })?;
-        let files = shard.files_of(id, out)?;
+        let files = shard.find_segment_files(id, out)?;
         let mut keys = SavedKeys::new(id);
         for first in keys.first_rows() {
-            shard.rows_from(&first, |key, value| key[0] == first[0] && keys.insert(key, value))?;
+            shard.visit_rows_from(&first, |key, value| key[0] == first[0] && keys.insert(key, value))?;
         }
-        let members = shard.members(id)?;
-        let state = shard.state(id)?;
-        let consumers = shard.consumers(id)?;
-        let message_ids = shard.row::<RoomIdsRow>(&Key::RoomIds(id))?.map_or(0, |ids| ids.count);
-        let erased_unwiped = shard.erased_unwiped(id)?;
+        let members = shard.read_members(id)?;
+        let state = shard.read_state_entries(id)?;
+        let consumers = shard.read_consumers(id)?;
+        let message_ids = shard.read_row::<RoomIdsRow>(&Key::RoomIds(id))?.map_or(0, |ids| ids.count);
+        let erased_unwiped = shard.read_erased_sequences(id)?;
         Ok(Self {
             id,
             row,
@@ -129,7 +131,7 @@ impl SavedRoom {
     }
 }
 
-fn room_not_found(subject: &Subject, name: &str, there: &[String]) -> Failure {
+fn room_not_found_error(subject: &Subject, name: &str, there: &[String]) -> Failure {
     let near = |room: &&String| room.split('.').next() == subject.as_str().split('.').next();
     let (near, others): (Vec<_>, Vec<_>) = there.iter().partition(near);
     let listed: Vec<&str> = near.into_iter().chain(others).take(LISTED_ROOMS_MAX).map(String::as_str).collect();
@@ -155,26 +157,27 @@ impl<'a> Snapshot<'a> {
     fn open(backups: &'a BackupDir, path: PathBuf, record: &BackupRecord, group: GroupId) -> Result<Self> {
         let owner = FileOwner { cluster: cluster_of(record), group };
         let saved = record.groups.iter().find(|saved| saved.group == group.0);
-        let saved = saved.ok_or_else(|| damaged(&path, format!("no snapshot of {group}"), "one of each group"))?;
+        let saved =
+            saved.ok_or_else(|| damaged_file_error(&path, format!("no snapshot of {group}"), "one of each group"))?;
         let manifest = manifest::decode(owner, &saved.manifest);
-        let manifest = manifest.map_err(|found| damaged(&path, found, "the manifest of a snapshot"))?;
+        let manifest = manifest.map_err(|found| damaged_file_error(&path, found, "the manifest of a snapshot"))?;
         Ok(Self { backups, owner, manifest })
     }
 
     /// Reads and decodes the row stored under `key`. Returns `None` if there is none.
-    fn row<M: Message + Default>(&self, key: &Key<'_>) -> Result<Option<M>> {
+    fn read_row<M: Message + Default>(&self, key: &Key<'_>) -> Result<Option<M>> {
         let (key, mut found) = (key.encode(), None);
-        self.rows_from(&key, |at, value| {
+        self.visit_rows_from(&key, |at, value| {
             found = (*at == key).then(|| value.clone());
             false
         })?;
         found.map(M::decode).transpose().map_err(|error| Failure::local(error.to_string()))
     }
 
-    /// The members of a room.
-    fn members(&self, room: RoomId) -> Result<Vec<RoomMember>> {
+    /// Reads the members of `room` from the snapshot, with their roles and key fingerprints.
+    fn read_members(&self, room: RoomId) -> Result<Vec<RoomMember>> {
         let mut members = Vec::new();
-        self.rows_from(&Key::Member(room, "").encode(), |key, value| match Key::parse(key) {
+        self.visit_rows_from(&Key::Member(room, "").encode(), |key, value| match Key::parse(key) {
             Some(Key::Member(of, user)) if of == room => {
                 members.extend(MemberRow::decode(value.clone()).map(|row| RoomMember {
                     user: user.into(),
@@ -189,11 +192,11 @@ impl<'a> Snapshot<'a> {
         Ok(members)
     }
 
-    /// The rows of one kind that belong to a room.
-    fn rows_of(&self, kind: u8, room: RoomId) -> Result<Vec<(Bytes, Bytes)>> {
+    /// Reads all of the snapshot's key-value rows that have the type `kind` and belong to `room`.
+    fn read_room_rows(&self, kind: u8, room: RoomId) -> Result<Vec<(Bytes, Bytes)>> {
         let (from, to) = range_of_room(kind, room);
         let mut found = Vec::new();
-        self.rows_from(&from, |key, value| {
+        self.visit_rows_from(&from, |key, value| {
             let belongs = key[..] < to[..];
             found.extend(belongs.then(|| (key.clone(), value.clone())));
             belongs
@@ -201,36 +204,39 @@ impl<'a> Snapshot<'a> {
         Ok(found)
     }
 
-    /// The keys, locks and schedules of a room.
-    fn state(&self, room: RoomId) -> Result<Vec<StateEntry>> {
+    /// Reads the keys, locks and schedules of `room` from the snapshot, without decrypting them.
+    fn read_state_entries(&self, room: RoomId) -> Result<Vec<StateEntry>> {
         let decode =
             |(_, value): (Bytes, Bytes)| StateEntry::decode(value).map_err(|error| Failure::local(error.to_string()));
-        self.rows_of(ordinal::ENTRY, room)?.into_iter().map(decode).collect()
+        self.read_room_rows(ordinal::ENTRY, room)?.into_iter().map(decode).collect()
     }
 
-    /// The consumers of a room.
-    fn consumers(&self, room: RoomId) -> Result<Vec<SavedConsumer>> {
+    /// Reads the consumers of `room` from the snapshot, with their positions and unfinished jobs.
+    fn read_consumers(&self, room: RoomId) -> Result<Vec<SavedConsumer>> {
         let mut machine = Machine::new(self.owner.group, self.owner.cluster, MemoryRows::default());
         for kind in [ordinal::CONSUMER, ordinal::SET_ASIDE, ordinal::OVERFLOW] {
-            self.rows_of(kind, room)?.into_iter().for_each(|(key, value)| machine.rows_mut().put(key.to_vec(), value));
+            self.read_room_rows(kind, room)?
+                .into_iter()
+                .for_each(|(key, value)| machine.rows_mut().put(key.to_vec(), value));
         }
         machine.saved_consumers(room).map_err(|why| Failure::local(why).remedy("use another backup"))
     }
 
-    /// The sequences of a room's erased messages that were not wiped yet.
-    fn erased_unwiped(&self, room: RoomId) -> Result<BTreeSet<u64>> {
+    /// Returns the sequences of the room's messages that were erased, but whose bytes were not yet removed from the
+    /// files.
+    fn read_erased_sequences(&self, room: RoomId) -> Result<BTreeSet<u64>> {
         let mut sequences = BTreeSet::new();
-        self.rows_from(&Key::Erasing(room, 0).encode(), |key, _| match Key::parse(key) {
+        self.visit_rows_from(&Key::Erasing(room, 0).encode(), |key, _| match Key::parse(key) {
             Some(Key::Erasing(of, sequence)) if of == room => sequences.insert(sequence),
             _ => false,
         })?;
         Ok(sequences)
     }
 
-    /// The subjects of all rooms.
-    fn subjects(&self) -> Result<Vec<String>> {
+    /// Returns the names of all rooms that this snapshot of the metadata group lists.
+    fn read_room_subjects(&self) -> Result<Vec<String>> {
         let mut subjects = Vec::new();
-        self.rows_from(&Key::Subject("").encode(), |key, _| match Key::parse(key) {
+        self.visit_rows_from(&Key::Subject("").encode(), |key, _| match Key::parse(key) {
             Some(Key::Subject(subject)) => {
                 subjects.push(subject.to_owned());
                 true
@@ -242,20 +248,21 @@ impl<'a> Snapshot<'a> {
 
     /// Calls `visit` for each row in key order, starting at `key`, until it returns false. Each file is verified before
     /// it is read.
-    fn rows_from(&self, key: &[u8], mut visit: impl FnMut(&Bytes, &Bytes) -> bool) -> Result<()> {
+    fn visit_rows_from(&self, key: &[u8], mut visit: impl FnMut(&Bytes, &Bytes) -> bool) -> Result<()> {
         let files = &self.manifest.rows;
         let first = files.partition_point(|file| *file.first_key <= *key).saturating_sub(1);
         for file in &files[first.min(files.len())..] {
-            let sum = sum_of(file.length, &file.hash)?;
+            let sum = parse_file_sum(file.length, &file.hash)?;
             let path = self.backups.path(sum);
             self.backups.verify(sum)?;
             let whole = Bytes::from(fs::read(&path)?);
             let (head, mut at) = (&whole[..rows::HEADER_BYTES.min(whole.len())], rows::HEADER_BYTES);
-            rows::check_header(self.owner, head).map_err(|found| damaged(&path, found, "rows of this group"))?;
+            rows::check_header(self.owner, head)
+                .map_err(|found| damaged_file_error(&path, found, "rows of this group"))?;
             while at < whole.len() {
                 let block = rows::decode(self.owner, at as u64, &whole.slice(at..));
                 let block = block.and_then(|block| block.ok_or_else(|| "a block that is cut off".into()));
-                let (page, size) = block.map_err(|found| damaged(&path, found, "a block of rows"))?;
+                let (page, size) = block.map_err(|found| damaged_file_error(&path, found, "a block of rows"))?;
                 if !page.iter().filter(|(at, _)| **at >= *key).all(|(key, value)| visit(key, value)) {
                     return Ok(());
                 }
@@ -266,16 +273,16 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Finds and verifies the segment files with entries of a room.
-    fn files_of(&self, room: RoomId, out: Output) -> Result<Vec<SegmentFile>> {
+    fn find_segment_files(&self, room: RoomId, out: Output) -> Result<Vec<SegmentFile>> {
         let mut found = Vec::new();
         for file in &self.manifest.segments {
-            let sum = sum_of(file.length, &file.hash)?;
+            let sum = parse_file_sum(file.length, &file.hash)?;
             if !self.backups.has(sum) {
                 // Verifying the file produces an error that says what is wrong with it.
                 self.backups.verify(sum)?;
             }
             let path = self.backups.path(sum);
-            let end = self.records_end(file, &path, room)?;
+            let end = self.find_records_end(file, &path, room)?;
             found.extend(end.map(|end| (sum, SegmentFile { path, segment: file.id, end })));
         }
         let total: u64 = found.iter().map(|(sum, _)| sum.length).sum();
@@ -293,12 +300,12 @@ impl<'a> Snapshot<'a> {
 
     /// Returns the offset at which a segment file's records end, or `None` if its footer shows that it has no entries
     /// of `room`. The segment that was open during the backup has no footer, so it always counts.
-    fn records_end(&self, file: &SnapshotSegment, path: &Path, room: RoomId) -> Result<Option<u64>> {
+    fn find_records_end(&self, file: &SnapshotSegment, path: &Path, room: RoomId) -> Result<Option<u64>> {
         if !file.sealed {
             return Ok(Some(file.length));
         }
         let (owner, segment) = (self.owner, file.id);
-        let wrong = |found| damaged(path, found, "the footer of a segment");
+        let wrong = |found| damaged_file_error(path, found, "the footer of a segment");
         let opened = File::open(path)?;
         let read = |range: std::ops::Range<u64>| -> Result<Vec<u8>> {
             let mut part = vec![0; (range.end - range.start) as usize];
@@ -320,7 +327,7 @@ pub struct Entries<'a> {
     room: &'a SavedRoom,
     files: std::slice::Iter<'a, SegmentFile>,
     reading: Option<SegmentReader<'a>>,
-    /// Sequence of the next entry.
+    /// The sequence that the next entry must have. Any other sequence means that the backup is damaged.
     next_sequence: u64,
     skipped: u64,
     erased: u64,
@@ -358,13 +365,14 @@ impl Entries<'_> {
         let (owner, id, floor) = (self.room.owner, self.room.id, self.room.row.floor);
         loop {
             let Some(reading) = &mut self.reading else {
-                let Some(from) = self.files.next() else { return self.end() };
+                let Some(from) = self.files.next() else { return self.finish_iteration() };
                 let (file, at) = (File::open(&from.path)?, segment::HEADER_BYTES);
                 self.reading = Some(SegmentReader { from, file, buffer: Bytes::new(), offset: at });
                 continue;
             };
             let record = owner.decode_record(reading.from.segment, reading.offset, &reading.buffer);
-            let Some(record) = record.map_err(|found| damaged(&reading.from.path, found, "a record"))? else {
+            let Some(record) = record.map_err(|found| damaged_file_error(&reading.from.path, found, "a record"))?
+            else {
                 if !reading.read_chunk()? {
                     self.reading = None;
                 }
@@ -378,12 +386,13 @@ impl Entries<'_> {
             }
             if sequence != self.next_sequence {
                 let (found, expected) = (format!("sequence {sequence}"), format!("sequence {}", self.next_sequence));
-                return Err(damaged(&reading.from.path, found, &expected));
+                return Err(damaged_file_error(&reading.from.path, found, &expected));
             }
             self.next_sequence += 1;
             let expires = expires_ms(&record.delivery.bytes) > 0;
             let delivery = Delivery::decode(record.delivery.bytes);
-            let delivery = delivery.map_err(|error| damaged(&reading.from.path, error.to_string(), "an entry"))?;
+            let delivery =
+                delivery.map_err(|error| damaged_file_error(&reading.from.path, error.to_string(), "an entry"))?;
             // A wipe leaves a part without content in place of a message. The parts of a file are never empty.
             let is_wiped = matches!(&delivery.entry, Some(Entry::Part(part)) if part.body.is_empty());
             if self.room.erased_unwiped.contains(&sequence) || (is_wiped && !expires) {
@@ -397,7 +406,7 @@ impl Entries<'_> {
     }
 
     /// Ends the iteration. Fails if the files ended before the room's last entry.
-    fn end(&mut self) -> Result<Option<Delivery>> {
+    fn finish_iteration(&mut self) -> Result<Option<Delivery>> {
         let (found, expected) = (self.next_sequence, self.room.row.next_sequence);
         match found == expected {
             true => Ok(None),
@@ -418,7 +427,7 @@ impl SegmentReader<'_> {
         if piece == 0 {
             return match self.buffer.is_empty() {
                 true => Ok(false),
-                false => Err(damaged(&self.from.path, "a record that is cut off".into(), "a whole one")),
+                false => Err(damaged_file_error(&self.from.path, "a record that is cut off".into(), "a whole one")),
             };
         }
         let mut joined = BytesMut::zeroed(self.buffer.len() + piece);
@@ -429,11 +438,11 @@ impl SegmentReader<'_> {
     }
 }
 
-fn sum_of(length: u64, hash: &[u8]) -> Result<FileSum> {
+fn parse_file_sum(length: u64, hash: &[u8]) -> Result<FileSum> {
     let hash = hash.try_into().map_err(|_| Failure::local(format!("a hash of {} bytes, expected 32", hash.len())))?;
     Ok(FileSum { length, hash })
 }
 
-fn damaged(path: &Path, found: String, expected: &str) -> Failure {
+fn damaged_file_error(path: &Path, found: String, expected: &str) -> Failure {
     BackupError::Damaged { path: path.into(), found, expected: expected.into() }.into()
 }

@@ -23,7 +23,11 @@ const CONCURRENT_WRITES_MAX: usize = 32;
 
 /// Returns the entries to copy, and records the others in `omissions`. `may_fire` returns whether a schedule's author
 /// may still publish.
-pub fn select(mut entries: Vec<Entry>, may_fire: impl Fn(&Entry) -> bool, omissions: &mut Omissions) -> Vec<Entry> {
+pub fn select_entries_to_copy(
+    mut entries: Vec<Entry>,
+    may_fire: impl Fn(&Entry) -> bool,
+    omissions: &mut Omissions,
+) -> Vec<Entry> {
     entries.retain(|entry| {
         let why = match entry.kind() {
             StateKind::Lock | StateKind::Unspecified => "that must be acquired again",
@@ -34,7 +38,7 @@ pub fn select(mut entries: Vec<Entry>, may_fire: impl Fn(&Entry) -> bool, omissi
             StateKind::Schedule if !may_fire(entry) => "whose author has lost access",
             StateKind::Key | StateKind::Schedule => return true,
         };
-        omissions.note(noun(entry.kind()), why, &entry.name);
+        omissions.note(kind_noun(entry.kind()), why, &entry.name);
         false
     });
 
@@ -49,7 +53,8 @@ pub fn select(mut entries: Vec<Entry>, may_fire: impl Fn(&Entry) -> bool, omissi
     entries
 }
 
-/// The names of the schedules whose device was revoked since the backup, or belongs to a user key that was replaced.
+/// Returns the names of the saved schedules that were written by a device that is no longer valid: it was revoked since
+/// the backup, or its user's key was replaced.
 pub async fn schedules_of_revoked_devices(client: &Client, saved: &[StateEntry]) -> Result<BTreeSet<String>> {
     let mut by_author = BTreeMap::<&str, Vec<&StateEntry>>::new();
     for schedule in saved.iter().filter(|entry| entry.kind() == StateKind::Schedule) {
@@ -77,7 +82,7 @@ fn is_due(entry: &Entry) -> bool {
 }
 
 /// Returns the noun that messages use for an entry of this kind: "key", "schedule" or "lock".
-pub fn noun(kind: StateKind) -> &'static str {
+pub fn kind_noun(kind: StateKind) -> &'static str {
     match kind {
         StateKind::Key => "key",
         StateKind::Schedule => "schedule",
@@ -86,7 +91,7 @@ pub fn noun(kind: StateKind) -> &'static str {
 }
 
 /// Writes those `entries` of one kind that the room `new` does not have yet, and returns how many it wrote.
-pub async fn put(client: &Client, new: &Subject, entries: &[Entry], kind: StateKind) -> Result<u64> {
+pub async fn copy_missing_entries(client: &Client, new: &Subject, entries: &[Entry], kind: StateKind) -> Result<u64> {
     let entries: Vec<&Entry> = entries.iter().filter(|entry| entry.kind() == kind).collect();
     if entries.is_empty() {
         return Ok(0);
@@ -95,7 +100,7 @@ pub async fn put(client: &Client, new: &Subject, entries: &[Entry], kind: StateK
     let mut stored = 0;
     for batch in entries.chunks(CONCURRENT_WRITES_MAX) {
         let writes: Vec<_> = batch.iter().map(|entry| state.put_copy(entry)).collect();
-        let written = try_join_all(writes).await.during(format!("copy the {}s to {new}", noun(kind)))?;
+        let written = try_join_all(writes).await.during(format!("copy the {}s to {new}", kind_noun(kind)))?;
         stored += written.into_iter().map(u64::from).sum::<u64>();
     }
     Ok(stored)

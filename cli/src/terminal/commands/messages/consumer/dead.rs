@@ -14,7 +14,7 @@ use crate::operations::consumers::{owner_flag, subjects_with};
 use crate::session::During;
 use crate::terminal::commands::messages::sink::{MessageForm, Sink};
 
-fn describe(dead: &DeadMessage) -> Value {
+fn dead_letter_json(dead: &DeadMessage) -> Value {
     json!({
         "sequence": dead.sequence,
         "deliveries": dead.deliveries,
@@ -23,7 +23,7 @@ fn describe(dead: &DeadMessage) -> Value {
     })
 }
 
-/// Lists the dead letters of a consumer.
+/// Prints the dead letters (the jobs that were given up) of the consumer `name` in all rooms that match `rooms`.
 pub async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, out: Output) -> Result<()> {
     let is_one = rooms.as_subject().is_some();
     let mut rows = Vec::new();
@@ -32,7 +32,7 @@ pub async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, o
         let found =
             letters(client, subject, name)?.list().await.during(format!("dead letters of {name} in {subject}"))?;
         if out.json {
-            let messages: Vec<_> = found.iter().map(describe).collect();
+            let messages: Vec<_> = found.iter().map(dead_letter_json).collect();
             let value = json!({ "subject": subject.as_str(), "name": name.as_str(), "messages": messages });
             out.object("dead_list", value)?;
         }
@@ -59,7 +59,7 @@ pub async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, o
     Ok(())
 }
 
-/// Prints one dead letter.
+/// Prints the message of the consumer's dead letter `sequence`, and the reason why that job was given up.
 pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, sequence: u64, out: Output) -> Result<()> {
     let step = format!("dead message {sequence} of {name} in {subject}");
     let named = consumer_arguments(client, subject, name);

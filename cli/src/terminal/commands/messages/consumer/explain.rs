@@ -32,7 +32,8 @@ pub async fn explain(
     let (state, mut words) = match sequence > head {
         true => ("absent", format!("the room ends at sequence {head}")),
         false
-            if is_still_deliverable(found.state()) && !holds_job(client, subject, sequence).await.during(&step)? =>
+            if is_still_deliverable(found.state())
+                && !is_job_at_sequence(client, subject, sequence).await.during(&step)? =>
         {
             (
                 "done",
@@ -43,7 +44,7 @@ pub async fn explain(
         false => explain_state(&found, sequence, &named),
     };
     if matches!(state, "waiting" | "set_aside")
-        && let Some(why) = Box::pin(why_unreadable(client, subject, sequence, &step)).await
+        && let Some(why) = Box::pin(explain_why_unreadable(client, subject, sequence, &step)).await
     {
         words = format!("{words}\nOn this device, the message {why}");
     }
@@ -64,7 +65,7 @@ pub async fn explain(
 
 /// Explains why this device cannot read a message, with the remedy. Returns `None` if the message is readable, or if
 /// the lookup fails.
-async fn why_unreadable(client: &Client, subject: &Subject, sequence: u64, step: &str) -> Option<String> {
+async fn explain_why_unreadable(client: &Client, subject: &Subject, sequence: u64, step: &str) -> Option<String> {
     let bus = bus(client.clone()).ok()?;
     let place = MessagePlace { subject: subject.clone(), sequence: sequence.into() };
     let opened = stored::message(&bus, &place, step).await.ok().filter(|opened| opened.refusal.is_some())?;
@@ -76,7 +77,7 @@ fn is_still_deliverable(state: State) -> bool {
     matches!(state, State::New | State::Waiting | State::BehindKey)
 }
 
-async fn holds_job(client: &Client, subject: &Subject, sequence: u64) -> std::result::Result<bool, Error> {
+async fn is_job_at_sequence(client: &Client, subject: &Subject, sequence: u64) -> std::result::Result<bool, Error> {
     let found = client.fetch(subject, sequence, 1).await?.deliveries;
     Ok(found.iter().any(|delivery| matches!(delivery.entry, Some(Entry::Message(_)))))
 }

@@ -28,7 +28,7 @@ impl PublishProgress {
         Self { started: Instant::now(), total, bar: None }
     }
 
-    /// Updates the progress.
+    /// Updates the bar with the counts in `tally`. The bar appears on the first call after [`PROGRESS_BAR_DELAY`].
     pub fn show(&mut self, tally: &Tally) {
         let elapsed = self.started.elapsed();
         if self.bar.is_none() && elapsed < PROGRESS_BAR_DELAY {

@@ -16,7 +16,7 @@ use crate::base::stop::interrupted;
 use crate::operations::publish::{InputEnd, InputSource, PublishOptions, PublishRun, Report, line_too_long_error};
 use crate::session::Global;
 use crate::terminal::args::{IdScope, PubArgs};
-use crate::terminal::lines::{LineError, Lines, Utf8Reader, find_too_long};
+use crate::terminal::lines::{LineError, Lines, Utf8Reader, find_overlong_line};
 use crate::terminal::pace::Pace;
 use crate::terminal::{context, value};
 
@@ -25,9 +25,9 @@ const BATCH_LINES_MAX: usize = 1_024;
 /// Bytes read from standard input at a time.
 const READ_BUFFER_BYTES: usize = 256 << 10;
 
-/// Runs `pub`.
+/// Runs `pub`, which publishes one message or, with `--lines`, one message for each line of standard input.
 pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
-    if args.body.is_none() && !args.lines && !value::is_piped() {
+    if args.body.is_none() && !args.lines && !value::is_stdin_redirected() {
         let remedy = "give the message as an argument after the room, or `-` to read it from standard input; with \
                       `--lines`, each input line becomes a message";
         return Err(Failure::usage(format!("publish to {}: found no message", args.subject)).remedy(remedy));
@@ -50,7 +50,7 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     };
     let report = flow.finish(ended).await;
     if report.has_result(&input) {
-        let printed = out.report("publish", || describe(&report, args), &report.summary(&input, cx.again()));
+        let printed = out.report("publish", || publish_report_json(&report, args), &report.summary(&input, cx.again()));
         printed.map_err(|failure| failure.during(step))?;
     }
     report.verdict(&input, cx.again())
@@ -76,14 +76,14 @@ impl From<&PubArgs> for PublishOptions {
     }
 }
 
-/// If standard input is a regular file, fails if a line from number `from` on is too long. The command then stores
-/// nothing, instead of stopping halfway.
+/// Fails if standard input is a regular file in which line `from` or a later line is too long for a message. The
+/// command then stores nothing, instead of stopping halfway.
 fn check_line_lengths(source: &InputSource, from: u64) -> Result<()> {
     let file = value::stdin_file()?;
     if !file.metadata()?.is_file() {
         return Ok(());
     }
-    match find_too_long(&file, BODY_BYTES_MAX, from)? {
+    match find_overlong_line(&file, BODY_BYTES_MAX, from)? {
         Some((line, bytes)) => {
             Err(line_too_long_error(line, bytes, "; nothing was stored", CommandLine::of_process(), source))
         }
@@ -142,7 +142,7 @@ async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
                 flow.tally.lock().left_out.push(line);
                 continue;
             }
-            Err(error) => return bad_line(error),
+            Err(error) => return line_error_to_input_end(error),
         };
         let mut ended = None;
         let are_due = |count| pace.as_ref().is_none_or(|pace| pace.are_due(count));
@@ -159,7 +159,7 @@ async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
                     // Lines that are sent together must be consecutive.
                     break;
                 }
-                Some(Err(error)) => ended = Some(bad_line(error)),
+                Some(Err(error)) => ended = Some(line_error_to_input_end(error)),
                 None => break,
             }
         }
@@ -179,14 +179,14 @@ async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
     }
 }
 
-fn bad_line(error: LineError) -> InputEnd {
+fn line_error_to_input_end(error: LineError) -> InputEnd {
     match error {
         LineError::Io(error) => InputEnd::Bad(error.into()),
         LineError::TooLong { line, bytes } => InputEnd::TooLong { line, bytes },
     }
 }
 
-fn describe(report: &Report, args: &PubArgs) -> Value {
+fn publish_report_json(report: &Report, args: &PubArgs) -> Value {
     let tally = &report.tally;
     json!({
         "subject": args.subject.as_str(),

@@ -25,7 +25,12 @@ pub struct CertifiedUsers {
 
 /// Certifies the `named` users who lack a certificate, or all such users if `named` is empty. Asks for confirmation
 /// first.
-pub async fn certify_missing(bus: &Unibus, named: &[Handle], global: &Global, out: Output) -> Result<CertifiedUsers> {
+pub async fn certify_uncertified_users(
+    bus: &Unibus,
+    named: &[Handle],
+    global: &Global,
+    out: Output,
+) -> Result<CertifiedUsers> {
     let client = bus.client();
     client.check_can_certify(STEP).await.during(STEP)?;
     let mut reported = client.list_uncertified().await.during(STEP)?;
@@ -34,7 +39,7 @@ pub async fn certify_missing(bus: &Unibus, named: &[Handle], global: &Global, ou
     let mut users = CertifiedUsers::default();
     let mut shown = Vec::new();
     for reported in reported {
-        let (user, certificate) = validate_reported(reported)?;
+        let (user, certificate) = validate_proposed_certificate(reported)?;
         let warning = former_root_warning(client, &user).await;
         warning.iter().for_each(|warning| out.notify(warning));
         if warning.is_some() && !named.contains(&user) {
@@ -57,7 +62,7 @@ pub async fn certify_missing(bus: &Unibus, named: &[Handle], global: &Global, ou
         out.notify(format!(
             "{user}  {}  {} ({origin})",
             hex::encode(&certificate.key_fingerprint),
-            rights(&certificate)
+            format_rights(&certificate)
         ));
         shown.push(certificate);
     }
@@ -86,7 +91,7 @@ pub async fn certify_missing(bus: &Unibus, named: &[Handle], global: &Global, ou
 
 /// Validates a certificate that a node proposes, and keeps only the fields that the user is shown. Rejects text with
 /// which a node could disguise those fields on a terminal.
-fn validate_reported(reported: UserCertificate) -> Result<(Handle, UserCertificate)> {
+fn validate_proposed_certificate(reported: UserCertificate) -> Result<(Handle, UserCertificate)> {
     let UserCertificate { user, key_fingerprint, is_admin, creates, .. } = reported;
     let has_filters = creates.iter().all(|filter| filter.parse::<SubjectFilter>().is_ok());
     let handle =
@@ -97,7 +102,7 @@ fn validate_reported(reported: UserCertificate) -> Result<(Handle, UserCertifica
     Ok((handle, UserCertificate { user, key_fingerprint, is_admin, creates, ..UserCertificate::default() }))
 }
 
-fn rights(certificate: &UserCertificate) -> String {
+fn format_rights(certificate: &UserCertificate) -> String {
     let role = if certificate.is_admin { "admin" } else { "member" };
     match &certificate.creates[..] {
         [] => role.into(),

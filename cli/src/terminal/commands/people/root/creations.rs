@@ -17,14 +17,14 @@ use crate::terminal::args::{Global, TrustRoomArgs};
 use crate::terminal::confirm_loss;
 
 const STEP: &str = "certify rooms";
-const CERTIFY_CONSEQUENCE: &str =
+const CERTIFY_CONFIRMATION_TEXT: &str =
     "all services and agents will accept these rooms, whose members read what they publish there";
 
-/// Runs `trust room`.
+/// Runs `trust room`, which certifies the named rooms after confirmation, so that services and agents accept them.
 pub async fn certify_rooms(args: &TrustRoomArgs, global: &Global, out: Output) -> Result<Exit> {
     let bus = bus(Session::open(global, out)?.client)?;
     let client = bus.client();
-    super::certificate(client, STEP).await?;
+    super::fetch_root_certificate(client, STEP).await?;
     client.check_can_certify(STEP).await?;
 
     let mut creations = Vec::new();
@@ -32,28 +32,29 @@ pub async fn certify_rooms(args: &TrustRoomArgs, global: &Global, out: Output) -
         let step = format!("certify room {subject}");
         let creation = client.creation_of(subject).await.during(&step)?;
         creation.check_certifiable().during(&step)?;
-        Box::pin(show(&bus, &creation, out)).await?;
+        Box::pin(print_creator_and_members(&bus, &creation, out)).await?;
         creations.push(creation);
     }
-    confirm_loss(global, out, CERTIFY_CONSEQUENCE, "certify")?;
+    confirm_loss(global, out, CERTIFY_CONFIRMATION_TEXT, "certify")?;
 
-    let rooms = sign(client, &creations, out).await?;
+    let rooms = sign_room_certificates(client, &creations, out).await?;
     out.json_or_text("trust_room", || json!({ "rooms": rooms }), || rooms.join("\n"))?;
     Ok(Exit::Done)
 }
 
 /// The caller's rooms, and which of them the caller trusted before `trust init` ran.
 pub struct PriorTrust<'a> {
-    /// A client with the root that the credentials had before, if any.
+    /// A client that trusts the root key that the credentials had before `trust init`, if they had one.
     client: &'a Client,
     rooms: Vec<Subject>,
-    /// The rooms that this device had pinned. Empty if the credentials already had a root, because a person's device
-    /// also pins rooms that services rightly refuse.
+    /// The rooms whose membership history this device had already remembered (pinned). Empty if the credentials already
+    /// had a root of trust, because a person's device also pins rooms that services rightly refuse.
     pinned: Vec<Subject>,
 }
 
 impl<'a> PriorTrust<'a> {
-    /// Lists the caller's rooms and their pins. Call it before any step that opens a room, because that pins the room.
+    /// Lists the caller's rooms, and records which of them this device already remembers (has pinned). Call it before
+    /// any step that opens a room, because opening pins the room.
     pub async fn read(client: &'a Client) -> Result<Self> {
         let mut listed = client.list_rooms(None).await.during("list your rooms")?;
         listed.retain(|room| !is_scratch_room(&room.subject));
@@ -68,9 +69,10 @@ impl<'a> PriorTrust<'a> {
         Ok(Self { client, rooms, pinned })
     }
 
-    /// Offers to certify the rooms that certifying their creator cannot cover, and returns the subjects of the
-    /// certified rooms. Skips rooms that were created by the `uncertified` users, who must be certified first.
-    pub async fn offer(
+    /// Offers to certify each room that services would refuse even after the users have been certified, and returns the
+    /// subjects of the certified rooms. Skips rooms that were created by the `uncertified` users, who must be certified
+    /// first.
+    pub async fn offer_room_certificates(
         self,
         bus: &Unibus,
         uncertified: &[String],
@@ -91,14 +93,14 @@ impl<'a> PriorTrust<'a> {
             }
 
             let was_pinned = self.pinned.contains(subject) && (creation.policy.encrypt || creation.policy.sign);
-            match Box::pin(show(bus, &creation, out)).await {
+            match Box::pin(print_creator_and_members(bus, &creation, out)).await {
                 Ok(is_verified) if !global.yes || was_entitled || (was_pinned && is_verified) => offered.push(creation),
                 Ok(_) => left.push(creation),
                 Err(failure) => out.notify(format!("warning: {}", failure.message)),
             }
         }
 
-        if !offered.is_empty() && confirm_loss(global, out, CERTIFY_CONSEQUENCE, "certify").is_err() {
+        if !offered.is_empty() && confirm_loss(global, out, CERTIFY_CONFIRMATION_TEXT, "certify").is_err() {
             left.append(&mut offered);
         }
         if !left.is_empty() {
@@ -109,7 +111,7 @@ impl<'a> PriorTrust<'a> {
                 subjects.join(" ")
             ));
         }
-        sign(bus.client(), &offered, out).await
+        sign_room_certificates(bus.client(), &offered, out).await
     }
 }
 
@@ -127,7 +129,7 @@ pub async fn rooms_needing_certificate(client: &Client, rooms: Vec<Subject>) -> 
 }
 
 /// Certifies rooms that the caller has confirmed, and returns their subjects.
-pub async fn sign(client: &Client, creations: &[RoomCreation], out: Output) -> Result<Vec<String>> {
+pub async fn sign_room_certificates(client: &Client, creations: &[RoomCreation], out: Output) -> Result<Vec<String>> {
     let mut subjects = Vec::new();
     for creation in creations {
         let subject = &creation.subject;
@@ -139,9 +141,9 @@ pub async fn sign(client: &Client, creations: &[RoomCreation], out: Output) -> R
     Ok(subjects)
 }
 
-/// Prints a room's creator and members. Returns false if the caller may not see the members, so that the roster could
-/// not be compared with a pin.
-async fn show(bus: &Unibus, creation: &RoomCreation, out: Output) -> Result<bool> {
+/// Prints a room's creator and members. Returns false if the caller may not see the members, in which case they were
+/// not verified against what this device remembers of the room.
+async fn print_creator_and_members(bus: &Unibus, creation: &RoomCreation, out: Output) -> Result<bool> {
     let RoomCreation { subject, creator, policy, .. } = creation;
     let kind = if policy.encrypt { "encrypted" } else { "plaintext" };
     let key = describe_key(bus.client(), creator, creation.fingerprint).await?;

@@ -30,7 +30,8 @@ use crate::terminal::context;
 const STEP: &str = "set up the root";
 const ROOT_USER_NAME: &str = "recovery";
 
-/// Runs `trust init`.
+/// Runs `trust init`, which creates or replaces the cluster's root of trust, and then offers to certify users and
+/// rooms.
 pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<Exit> {
     let cx = &context(global, out)?;
     let client = &cx.client;
@@ -52,8 +53,8 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
             (Box::pin(creation.run(global, out)).await?, Some(file.display().to_string()))
         }
     };
-    let bus = super::with_root(cx, root)?;
-    let certificate = super::certificate(bus.client(), STEP).await?;
+    let bus = super::bus_trusting_root(cx, root)?;
+    let certificate = super::fetch_root_certificate(bus.client(), STEP).await?;
     let earlier = creations::PriorTrust::read(client).await.map_err(Failure::partly)?;
     let is_removed = rooms::remove_replaced_root(&bus, client.root().filter(|own| *own != root), out).await?;
     if client.root() != Some(root) {
@@ -64,16 +65,18 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
             }
         }
     }
-    out.hint(super::describe(&certificate));
+    out.hint(super::describe_root(&certificate));
 
-    let users = certify::certify_missing(&bus, &args.users, global, out).await.map_err(Failure::partly)?;
+    let users = certify::certify_uncertified_users(&bus, &args.users, global, out).await.map_err(Failure::partly)?;
     let certified_rooms = match args.users.is_empty() {
-        true => Box::pin(earlier.offer(&bus, &users.uncertified, global, out)).await.map_err(Failure::partly)?,
+        true => Box::pin(earlier.offer_room_certificates(&bus, &users.uncertified, global, out))
+            .await
+            .map_err(Failure::partly)?,
         false => Vec::new(),
     };
     let offered = match args.no_spare_admin || !args.users.is_empty() {
         true => rooms::SpareAdminOutcome::default(),
-        false => rooms::offer(&bus, &certificate, global, out).await.map_err(Failure::partly)?,
+        false => rooms::offer_spare_admin(&bus, &certificate, global, out).await.map_err(Failure::partly)?,
     };
 
     let value = json!({
@@ -106,7 +109,7 @@ struct RootCreation<'a> {
     args: &'a TrustInitArgs,
     file: &'a Path,
     users: &'a [User],
-    /// The cluster's root according to a node.
+    /// The cluster's current root of trust as a node reports it, unverified. `None` if the node reports none.
     reported_root: Option<Root>,
 }
 
@@ -114,14 +117,14 @@ impl RootCreation<'_> {
     async fn run(&self, global: &Global, out: Output) -> Result<Root> {
         let client = &self.cx.client;
         let file = self.file.display();
-        let saved = self.saved_bundle()?;
+        let saved = self.load_saved_bundle()?;
         let is_new = saved.is_none();
-        let bundle = saved.unwrap_or_else(|| self.generate());
+        let bundle = saved.unwrap_or_else(|| self.generate_root_bundle());
         let name = &bundle.identity.handle;
         let root = Root::of(&bundle.identity);
         let earlier: Vec<Root> =
             [client.root(), self.reported_root].into_iter().flatten().filter(|it| *it != root).collect();
-        self.check(root, &earlier)?;
+        self.validate_new_root(root, &earlier)?;
 
         let holders = self.users.iter().filter(|user| earlier.contains(&Root(sha256(&user.user_key))));
         let revoked: Vec<Handle> = holders.filter_map(|user| user.handle.parse().ok()).collect();
@@ -131,7 +134,7 @@ impl RootCreation<'_> {
         if self.reported_root == Some(root) {
             out.notify(format!("note: {file} has the cluster's root already, so no other root is created"));
         } else {
-            out.notify(self.consequences(name, &revoked));
+            out.notify(self.describe_consequences(name, &revoked));
             confirm_loss(global, out, &format!("the key of {name} will be the cluster's root"), name.as_str())?;
         }
 
@@ -143,7 +146,7 @@ impl RootCreation<'_> {
         if let Err(failure) =
             client.create_root(&bundle.identity, !self.args.no_spare_admin, replaced).await.during(STEP)
         {
-            if is_new && failure.happened == Happened::No && is_unused(client, &bundle.identity).await {
+            if is_new && failure.happened == Happened::No && is_identity_unregistered(client, &bundle.identity).await {
                 fs::remove_file(self.file).ok();
                 return Err(failure);
             }
@@ -159,9 +162,9 @@ impl RootCreation<'_> {
         Ok(root)
     }
 
-    /// Fails if `root` would replace the `earlier` roots without `--replace`, or if an earlier root's key would gain
-    /// new rights.
-    fn check(&self, root: Root, earlier: &[Root]) -> Result<()> {
+    /// Fails unless `root` may become the cluster's root of trust. Replacing the `earlier` roots needs `--replace`, and
+    /// the key of an earlier root must not gain new rights.
+    fn validate_new_root(&self, root: Root, earlier: &[Root]) -> Result<()> {
         let client = &self.cx.client;
         let is_revoked = |user: &User| sha256(&user.user_key) == root.0 && user.status() == UserStatus::Revoked;
         let (found, remedy) = match (client.root(), self.reported_root) {
@@ -196,7 +199,7 @@ impl RootCreation<'_> {
         Err(Failure::local(format!("{STEP}: {found}; nothing was changed")).remedy(remedy))
     }
 
-    fn consequences(&self, name: &Handle, revoked: &[Handle]) -> String {
+    fn describe_consequences(&self, name: &Handle, revoked: &[Handle]) -> String {
         let mut lines = vec![format!("{name} becomes an admin of the cluster, whose identity you keep offline.")];
         lines.push(match self.args.no_spare_admin {
             true => "Rooms get no spare admin: if a room's admins lose their keys, nobody can change its members.".into(),
@@ -212,8 +215,8 @@ impl RootCreation<'_> {
         lines.join("\n")
     }
 
-    /// The bundle that an earlier run wrote; `None` if the file does not exist.
-    fn saved_bundle(&self) -> Result<Option<CredentialBundle>> {
+    /// Loads the root's credential bundle that an earlier run has written. Returns `None` if the file does not exist.
+    fn load_saved_bundle(&self) -> Result<Option<CredentialBundle>> {
         // Creating the directory of an unmounted stick would leave the root on the local disk.
         if let Some(folder) = self.file.parent().filter(|folder| *folder != Path::new("") && !folder.is_dir()) {
             let message = format!("{STEP}: the directory {} does not exist; nothing was changed", folder.display());
@@ -237,7 +240,7 @@ impl RootCreation<'_> {
 
     /// Generates a root's credential bundle with new keys, under the first unused name of `recovery`, `recovery-2` and
     /// so on. The bundle pins no rooms, because it may lie unused for years.
-    fn generate(&self) -> CredentialBundle {
+    fn generate_root_bundle(&self) -> CredentialBundle {
         let mut name = ROOT_USER_NAME.to_owned();
         let mut number = 1;
         while self.users.iter().any(|user| user.handle == name) {
@@ -275,7 +278,7 @@ async fn warn_of_last_admin(cx: &Context, root: &Handle) {
 }
 
 /// Returns whether it is certain that the cluster has no user with this identity.
-async fn is_unused(client: &Client, identity: &Identity) -> bool {
+async fn is_identity_unregistered(client: &Client, identity: &Identity) -> bool {
     match client.user(&identity.handle).await {
         Ok(user) => user.user_key != identity.user_key.as_bytes()[..],
         Err(error) => error.code == ErrorCode::UserNotFound,

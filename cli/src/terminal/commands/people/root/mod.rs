@@ -23,10 +23,10 @@ pub use creations::certify_rooms;
 pub use init::init;
 
 /// Runs `trust root`, which saves a root of trust in the caller's credentials, or prints the saved one.
-pub async fn adopt(args: &TrustRootArgs, global: &Global, out: Output) -> Result<Exit> {
+pub async fn adopt_or_print_root(args: &TrustRootArgs, global: &Global, out: Output) -> Result<Exit> {
     const STEP: &str = "trust the root";
     let cx = &context(global, out)?;
-    let Some(root) = args.fingerprint else { return show(cx, out).map(|()| Exit::Done) };
+    let Some(root) = args.fingerprint else { return print_saved_root(cx, out).map(|()| Exit::Done) };
 
     let earlier = cx.client.root().filter(|earlier| *earlier != root);
     if let Some(earlier) = earlier.filter(|_| !args.replace) {
@@ -39,15 +39,15 @@ pub async fn adopt(args: &TrustRootArgs, global: &Global, out: Output) -> Result
         let message = format!("{STEP}: {} names no identity file to save it beside", cx.credentials.source());
         return Err(Failure::local(message).remedy(format!("set UNIBUS_TRUST_ROOT={root}")));
     }
-    let bus = with_root(cx, root)?;
-    let certificate = certificate(bus.client(), STEP).await?;
+    let bus = bus_trusting_root(cx, root)?;
+    let certificate = fetch_root_certificate(bus.client(), STEP).await?;
 
     let is_removed = rooms::remove_replaced_root(&bus, earlier, out).await?;
     if let Some(file) = file.filter(|_| is_new) {
         save_beside(&file, Some(root))?;
     }
-    out.hint(describe(&certificate));
-    let offered = rooms::offer(&bus, &certificate, global, out).await.map_err(Failure::partly)?;
+    out.hint(describe_root(&certificate));
+    let offered = rooms::offer_spare_admin(&bus, &certificate, global, out).await.map_err(Failure::partly)?;
 
     let value = json!({
         "root": root.to_string(),
@@ -59,7 +59,7 @@ pub async fn adopt(args: &TrustRootArgs, global: &Global, out: Output) -> Result
     Ok(if is_removed && !offered.has_failed { Exit::Done } else { Exit::Partly })
 }
 
-fn show(cx: &Context, out: Output) -> Result<()> {
+fn print_saved_root(cx: &Context, out: Output) -> Result<()> {
     let root = cx.client.root().ok_or_else(|| {
         Failure::local(format!("the credentials from {} have no root", cx.credentials.source()))
             .remedy(format!("{ADOPT_ROOT_ADVICE}   (if the cluster has none yet, an admin runs: unibusctl trust init)"))
@@ -69,7 +69,7 @@ fn show(cx: &Context, out: Output) -> Result<()> {
 
 /// Warns if the root in an invitation is not the cluster's current root. This is only advice, so a failed lookup is
 /// ignored.
-pub async fn warn_if_outdated(client: &Client, invited: Option<Root>, out: Output) {
+pub async fn warn_if_root_outdated(client: &Client, invited: Option<Root>, out: Output) {
     let Ok(Some(reported)) = client.cluster_root().await else { return };
     let (found, option) = match invited {
         Some(root) if reported.fingerprint[..] == root.0 => return,
@@ -90,17 +90,17 @@ fn identity_file(cx: &Context) -> Option<PathBuf> {
 }
 
 /// Returns an SDK handle for the caller that trusts `root` instead of the root in the credentials.
-fn with_root(cx: &Context, root: Root) -> Result<Unibus> {
+fn bus_trusting_root(cx: &Context, root: Root) -> Result<Unibus> {
     bus(cx.client.as_user(cx.client.identity().clone().with_root(Some(root))))
 }
 
 /// Fetches and verifies the root's self-signed certificate. Fails if the credentials have no root.
-async fn certificate(client: &Client, step: &str) -> Result<Certified> {
+async fn fetch_root_certificate(client: &Client, step: &str) -> Result<Certified> {
     let found = client.root_certificate().await.during(step)?;
     found.ok_or_else(|| Failure::local(format!("{step}: your credentials have no root")).remedy(ADOPT_ROOT_ADVICE))
 }
 
-fn describe(root: &Certified) -> String {
+fn describe_root(root: &Certified) -> String {
     let rooms = match root.is_spare_admin {
         true => "who is a spare admin of your new rooms and can read them, unless they are --private or forward-secret",
         false => "who is not added to rooms",

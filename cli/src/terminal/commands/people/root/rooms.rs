@@ -1,4 +1,5 @@
-//! Adds the root as the spare admin to the caller's existing rooms, and removes a replaced root from them.
+//! Adds the user of the root of trust to the caller's existing rooms as their spare (second) admin, and removes a
+//! replaced root from them.
 
 use unibus_client::{Certified, Error, Unibus};
 use unibus_proto::files::Root;
@@ -21,8 +22,14 @@ pub struct SpareAdminOutcome {
     pub has_failed: bool,
 }
 
-/// Lists the caller's rooms that lack the spare admin, and adds it if the caller agrees.
-pub async fn offer(bus: &Unibus, root: &Certified, global: &Global, out: Output) -> Result<SpareAdminOutcome> {
+/// Lists the caller's rooms that lack the spare admin (the root's user, as a second admin), and adds it if the caller
+/// agrees.
+pub async fn offer_spare_admin(
+    bus: &Unibus,
+    root: &Certified,
+    global: &Global,
+    out: Output,
+) -> Result<SpareAdminOutcome> {
     let mut offered = SpareAdminOutcome::default();
     let mut rooms = bus.client().rooms_without_spare_admin().await.during("list your rooms")?;
     rooms.retain(|subject| !is_scratch_room(subject.as_str()));
@@ -67,7 +74,8 @@ pub async fn offer(bus: &Unibus, root: &Certified, global: &Global, out: Output)
     Ok(offered)
 }
 
-/// Removes a replaced root from the rooms that the caller administers. Returns false if it may remain in one.
+/// Removes the user of the `earlier` root of trust from the rooms that the caller administers. Returns false if that
+/// user may remain in some room.
 pub async fn remove_replaced_root(bus: &Unibus, earlier: Option<Root>, out: Output) -> Result<bool> {
     let Some(earlier) = earlier.filter(|earlier| *earlier != Root::of(bus.identity())) else { return Ok(true) };
     let mut rooms = bus.client().list_rooms(None).await.during("list your rooms")?;
@@ -75,7 +83,7 @@ pub async fn remove_replaced_root(bus: &Unibus, earlier: Option<Root>, out: Outp
 
     let mut is_complete = true;
     for subject in rooms.iter().filter_map(|room| room.subject.parse::<Subject>().ok()) {
-        match Box::pin(remove(bus, &subject, earlier, out)).await {
+        match Box::pin(remove_root_from_room(bus, &subject, earlier, out)).await {
             Err(error) if !error.is_transient() => {
                 out.notify(format!(
                     "warning: the earlier root may remain in {subject}: {}\nleft to do for an admin of the room: \
@@ -90,7 +98,12 @@ pub async fn remove_replaced_root(bus: &Unibus, earlier: Option<Root>, out: Outp
     Ok(is_complete)
 }
 
-async fn remove(bus: &Unibus, subject: &Subject, root: Root, out: Output) -> std::result::Result<(), Error> {
+async fn remove_root_from_room(
+    bus: &Unibus,
+    subject: &Subject,
+    root: Root,
+    out: Output,
+) -> std::result::Result<(), Error> {
     let members = bus.members(subject.as_str()).await?;
     let holder = members.iter().find(|member| member.key_fingerprint[..] == root.0);
     if let Some(user) = holder.and_then(|member| member.user.parse().ok()) {

@@ -1,4 +1,5 @@
-//! The command `service refresh`, which updates the settings and pins in credential bundles, and keeps their secrets.
+//! The command `service refresh`, which updates the connection settings and the trusted rooms and keys in credential
+//! bundles, and keeps their secrets.
 
 use std::path::Path;
 

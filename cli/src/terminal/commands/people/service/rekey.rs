@@ -1,4 +1,5 @@
-//! Rotates a service whose user key was deployed, lost or leaked, by creating a new keeper with a new user key.
+//! Gives a service a new user key, because the old one was deployed, lost or leaked. The new key is saved in a keeper:
+//! the second secret that admins hold in order to rotate the service's credentials.
 
 use unibus_client::{ErrorCode, RoomCreation, Unibus, keeper_identity};
 use unibus_proto::files::{CredentialBundle, Identity};
@@ -15,8 +16,9 @@ use crate::operations::people::{device, user};
 use crate::session::{During, bus};
 use crate::terminal::commands::people::{root, succession};
 
-/// Creates and saves a keeper with a new user key, which the cluster does not know yet. It first asks for confirmation,
-/// and prepares the service's rooms for the change.
+/// Generates a new user key for the service, and saves it as a keeper (the secret that admins hold for rotations). The
+/// cluster does not know the key yet. The function first asks for confirmation, and prepares the service's rooms for
+/// the change.
 pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> {
     let Rotation { cx, args, keeper_file, .. } = rotation;
     let client = &cx.client;
@@ -63,7 +65,7 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
     }
     cx.confirm_loss(&consequence, name.as_str())?;
 
-    Box::pin(root::creations::sign(client, &created, rotation.out)).await?;
+    Box::pin(root::creations::sign_room_certificates(client, &created, rotation.out)).await?;
     if let Some(service) = service {
         let card = client.identity().public_card();
         for (subject, is_adopted) in entrusted {
@@ -94,8 +96,8 @@ async fn self_created_rooms(rotation: &Rotation<'_>, rooms: &[Dependency]) -> Re
     Ok(created)
 }
 
-/// Generates a keeper identity of the same kind as the user's devices. If the user is an agent whose identity is not on
-/// this machine, the caller becomes its owner.
+/// Generates the identity that holds the service's new user key (its keeper), with the same device kind as the user's
+/// devices. If the user is an agent whose identity is not on this machine, the caller becomes its owner.
 async fn generate_keeper(rotation: &Rotation<'_>) -> Result<Identity> {
     let client = &rotation.cx.client;
     let name = &rotation.args.name;
@@ -143,8 +145,8 @@ async fn rooms_to_rejoin(rotation: &Rotation<'_>) -> Result<Vec<Dependency>> {
     Ok(rooms)
 }
 
-/// Replaces the service's user key with the keeper's, and readmits the service to the caller's rooms. Returns
-/// descriptions of the steps that remain for others.
+/// Replaces the service's user key with the key of the identity `keeper`, and adds the service to the caller's rooms
+/// again. Returns descriptions of the steps that remain for others.
 pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<Vec<String>> {
     let client = &rotation.cx.client;
     let name = &keeper.handle;

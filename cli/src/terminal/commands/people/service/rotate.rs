@@ -23,7 +23,7 @@ use crate::operations::{Context, Summary};
 use crate::session::During;
 use crate::session::profile::ProfileStore;
 use crate::terminal::args::ServiceRotateArgs;
-use crate::terminal::commands::messages::sink::roster_words;
+use crate::terminal::commands::messages::sink::describe_roster_event;
 
 /// Maximum number of characters of a schedule's body that the confirmation shows.
 const BODY_PREVIEW_CHARACTERS: usize = 200;
@@ -46,7 +46,8 @@ pub struct Rotation<'a> {
     pub out: Output,
     /// The service's user before the rotation, as nodes report it.
     pub user: User,
-    /// Path of the keeper's file, which may not exist yet.
+    /// Path of the keeper, the secret that admins hold in order to rotate the service's credentials. The file may not
+    /// exist yet.
     pub keeper_file: PathBuf,
     /// The identity that is being replaced, with its trust file, if they are on this machine.
     pub old_identity: Option<(Identity, Trust)>,
@@ -62,18 +63,18 @@ pub async fn run(cx: &Context, args: &ServiceRotateArgs, out: Output) -> Result<
     let user = cx.client.user(name).await.during(format!("user {name}"))?;
     let finished = keeper.as_ref().filter(|keeper| !bundle::is_unfinished(keeper));
     if let Some(keeper) = finished {
-        check_keeper(keeper, &keeper_file, &user)?;
+        require_usable_keeper(keeper, &keeper_file, &user)?;
     }
-    let (target, earlier) = find_target(args, output, &user)?;
+    let (target, earlier) = choose_secret_destination(args, output, &user)?;
     if args.finish {
         let keeper = finished.ok_or_else(|| {
             Failure::local(format!("--finish: found no complete keeper in {}", keeper_file.display()))
                 .remedy("name the keeper with --keeper FILE, or run the command without --finish first")
         })?;
         if let Some((saved, _)) = earlier.as_ref().filter(|_| !matches!(target, SecretDestination::Print)) {
-            Box::pin(check_saved(&cx.client, keeper, saved)).await?;
+            Box::pin(require_newest_secret_saved(&cx.client, keeper, saved)).await?;
         }
-        return finish(cx, keeper, out).await;
+        return retire_earlier_secrets(cx, keeper, out).await;
     }
 
     let rotation = Rotation { cx, args, out, user, keeper_file, old_identity: earlier, target };
@@ -84,14 +85,14 @@ pub async fn run(cx: &Context, args: &ServiceRotateArgs, out: Output) -> Result<
     if args.leaked && !bundle::is_unfinished(&keeper) {
         cx.confirm(&format!("all deployed bundles of {name} will stop working at once"), name.as_str())?;
     }
-    Box::pin(rotation.complete(keeper)).await.map_err(|failure| {
+    Box::pin(rotation.rotate_secret(keeper)).await.map_err(|failure| {
         let again = format!("keep {}, and run the same command again to finish", rotation.keeper_file.display());
         let remedy = failure.remedy.as_ref().map_or(again.clone(), |first| format!("{first}; {again}"));
         failure.partly().remedy(remedy)
     })
 }
 
-fn check_keeper(keeper: &CredentialBundle, path: &Path, user: &User) -> Result<()> {
+fn require_usable_keeper(keeper: &CredentialBundle, path: &Path, user: &User) -> Result<()> {
     let name = &keeper.identity.handle;
     let replace = format!("unibusctl service rotate {name} --keeper NEW_FILE");
     if user.user_key != keeper.identity.user_key.as_bytes()[..] {
@@ -107,8 +108,9 @@ fn check_keeper(keeper: &CredentialBundle, path: &Path, user: &User) -> Result<(
     Ok(())
 }
 
-/// Refuses to finish a rotation that may have been interrupted before it saved the new secret.
-async fn check_saved(client: &Client, keeper: &CredentialBundle, saved: &Identity) -> Result<()> {
+/// Fails unless the `saved` identity is the service's newest device. Otherwise the rotation may have been interrupted
+/// before it saved the new secret, and must not be finished.
+async fn require_newest_secret_saved(client: &Client, keeper: &CredentialBundle, saved: &Identity) -> Result<()> {
     let newest = bundle::keeper(client, keeper)?.current().await.during("look up the newest device")?.device_id();
     let found = saved.device_id();
     if found == newest {
@@ -124,7 +126,7 @@ async fn check_saved(client: &Client, keeper: &CredentialBundle, saved: &Identit
     ))
 }
 
-async fn finish(cx: &Context, keeper: &CredentialBundle, out: Output) -> Result<u8> {
+async fn retire_earlier_secrets(cx: &Context, keeper: &CredentialBundle, out: Output) -> Result<u8> {
     let name = keeper.identity.handle.as_str();
     cx.confirm(&format!("only the newest bundle of {name} will work from now on"), name)?;
     let ended = bundle::keeper(&cx.client, keeper)?.finish().await.during("retire the earlier bundle")?;
@@ -141,7 +143,7 @@ async fn finish(cx: &Context, keeper: &CredentialBundle, out: Output) -> Result<
 
 /// Chooses where to write the new secret, and loads the old identity and its trust file if they are here. Refuses to
 /// overwrite a file that is not this service's bundle.
-fn find_target(
+fn choose_secret_destination(
     args: &ServiceRotateArgs,
     output: Option<PathBuf>,
     user: &User,
@@ -185,7 +187,7 @@ fn find_target(
 }
 
 impl Rotation<'_> {
-    async fn complete(&self, stored: CredentialBundle) -> Result<u8> {
+    async fn rotate_secret(&self, stored: CredentialBundle) -> Result<u8> {
         let client = &self.cx.client;
         let is_new_key = bundle::is_unfinished(&stored);
         let keeper = bundle::keeper(client, &stored)?;
@@ -205,10 +207,10 @@ impl Rotation<'_> {
         let overlaps = !(is_new_key || self.args.leaked);
         let was_dead =
             overlaps && self.old_identity.is_some() && Box::pin(rekey::sign_in_with_old_secret(self)).await?.is_none();
-        self.save(&bundle)?;
+        self.save_new_secret(&bundle)?;
         let service = bundle::bus_of(client, &bundle)?;
         let rooms = service.client().list_rooms(None).await.during("list its rooms")?;
-        Box::pin(self.review_rooms(&service, &bundle, &rooms)).await?;
+        Box::pin(self.warn_about_rooms(&service, &bundle, &rooms)).await?;
         if !overlaps {
             left.extend(Box::pin(self.sign_schedules(&service, &rooms)).await);
         }
@@ -221,10 +223,11 @@ impl Rotation<'_> {
         {
             return Err(file_failure(error));
         }
-        self.report(&bundle, &ended, overlaps, was_dead, &left)
+        self.print_rotation_result(&bundle, &ended, overlaps, was_dead, &left)
     }
 
-    /// Returns the keeper's trust file, merged with the pins and rules of the identity that is being replaced.
+    /// Returns the trust file for the new secret: that of `keeper`, plus the remembered rooms, keys and rules of the
+    /// identity that is being replaced.
     fn merged_trust(&self, keeper: &CredentialBundle) -> Result<Trust> {
         let mut trust = bundle::trust_of(keeper)?;
         if let Some((_, earlier)) = &self.old_identity {
@@ -234,7 +237,7 @@ impl Rotation<'_> {
         Ok(trust)
     }
 
-    fn save(&self, bundle: &CredentialBundle) -> Result<()> {
+    fn save_new_secret(&self, bundle: &CredentialBundle) -> Result<()> {
         match &self.target {
             SecretDestination::Print => Ok(()),
             SecretDestination::Bundle(path) => bundle.replace(path).map_err(file_failure),
@@ -248,7 +251,7 @@ impl Rotation<'_> {
 
     /// Warns about the rooms that the new bundle cannot use as before. After a leak, also lists the roster changes made
     /// in the service's name.
-    async fn review_rooms(&self, service: &Unibus, bundle: &CredentialBundle, rooms: &[Room]) -> Result<()> {
+    async fn warn_about_rooms(&self, service: &Unibus, bundle: &CredentialBundle, rooms: &[Room]) -> Result<()> {
         let name = self.args.name.as_str();
         for room in rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings) {
             self.out.notify(format!(
@@ -274,7 +277,7 @@ impl Rotation<'_> {
             let events = entries.into_iter().filter_map(|entry| entry.event?.decode_unverified::<RosterEvent>().ok());
             for event in events.filter(|event| event.actor_user == name) {
                 let time = rfc3339(event.created_ms);
-                self.out.notify(format!("check: in {subject}, {name} {} at {time}", roster_words(&event)));
+                self.out.notify(format!("check: in {subject}, {name} {} at {time}", describe_roster_event(&event)));
             }
         }
         Ok(())
@@ -287,7 +290,7 @@ impl Rotation<'_> {
         let mut left = Vec::new();
         let mut schedules = Vec::new();
         for room in rooms {
-            match Box::pin(own_schedules(service, room)).await {
+            match Box::pin(list_service_schedules(service, room)).await {
                 Ok(found) => schedules.extend(found),
                 Err(failure) => left.push(failure.message),
             }
@@ -320,7 +323,7 @@ impl Rotation<'_> {
         left
     }
 
-    fn report(
+    fn print_rotation_result(
         &self,
         bundle: &CredentialBundle,
         ended: &EndedDevices,
@@ -371,8 +374,8 @@ impl Rotation<'_> {
     }
 }
 
-/// The schedules of a room whose author is the service.
-async fn own_schedules(service: &Unibus, room: &Room) -> Result<Vec<(RoomState, Entry)>> {
+/// Returns the schedules that `service` has written in `room`, each with the handle of the room's state.
+async fn list_service_schedules(service: &Unibus, room: &Room) -> Result<Vec<(RoomState, Entry)>> {
     let step = format!("list the schedules of {}", room.subject);
     match service.client().has_state(room, StateKind::Schedule).await {
         Ok(true) => {}

@@ -3,13 +3,13 @@
 
 use adotenv::{DiagnosticCode, Dialect, Entry, Quote, Severity, parse_with};
 
-use super::{Values, checked_key, checked_value};
+use super::{Values, validate_prefixed_key, validate_value_size};
 
 const NO_ASSIGNMENT_ERROR: &str = "expected NAME=VALUE; a value of several lines needs quotes";
 const WRAPPED_BASE64_ERROR: &str = "this looks like the end of a base64 value that is wrapped over several lines; \
     put that whole value in quotes, or this line's value if it is a key of its own";
 /// The line length at which `openssl` wraps base64. Other programs write longer lines.
-const WRAP_COLUMN: usize = 64;
+const BASE64_WRAP_COLUMN: usize = 64;
 /// Minimum length at which a name with an empty value is suspected to be the last line of a base64 secret.
 const SECRET_CHARS_MIN: usize = 19;
 const INVALID_NAME_ERROR: &str = "expected a name of ASCII letters, digits, `_`, `.` and `-`";
@@ -30,30 +30,30 @@ pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
     let mut follows_full_line = false;
     for entry in python.entries().take_while(|entry| malformed.is_none_or(|bad| entry.line() < bad.line())) {
         let in_line = |why: String| format!("line {}: {why}", entry.line());
-        let value = agreed_value(entry, node_entries.next()).map_err(in_line)?;
+        let value = require_same_value_in_both_dialects(entry, node_entries.next()).map_err(in_line)?;
         // The end of a secret must not become a name, which is never encrypted.
         let is_bare = matches!(entry.quote(), Quote::None);
         let is_suspect = follows_full_line || entry.key().len() >= SECRET_CHARS_MIN;
         if is_bare && (value == "=" || (value.is_empty() && is_suspect && could_end_base64(entry.key()))) {
             return Err(in_line(WRAPPED_BASE64_ERROR.into()));
         }
-        follows_full_line = is_bare && value.len() >= WRAP_COLUMN;
+        follows_full_line = is_bare && value.len() >= BASE64_WRAP_COLUMN;
         values.insert(
-            checked_key(prefix, entry.key()).map_err(in_line)?,
-            checked_value(value.as_bytes()).map_err(in_line)?,
+            validate_prefixed_key(prefix, entry.key()).map_err(in_line)?,
+            validate_value_size(value.as_bytes()).map_err(in_line)?,
         );
     }
 
     match (malformed, node_entries.next()) {
-        (Some(bad), _) => Err(format!("line {}: {}", bad.line(), explain(bad.code()))),
+        (Some(bad), _) => Err(format!("line {}: {}", bad.line(), describe_syntax_error(bad.code()))),
         (None, Some(extra)) => Err(format!("line {}: only some readers of .env files find a key here", extra.line())),
         (None, None) => Ok(values),
     }
 }
 
-fn agreed_value<'a>(python: Entry<'a>, node: Option<Entry<'_>>) -> Result<&'a str, String> {
+fn require_same_value_in_both_dialects<'a>(python: Entry<'a>, node: Option<Entry<'_>>) -> Result<&'a str, String> {
     let value = python.value().ok_or(NO_ASSIGNMENT_ERROR)?;
-    if !is_name(python.key()) {
+    if !is_valid_name(python.key()) {
         return Err(INVALID_NAME_ERROR.into());
     }
     if node.is_some_and(|node| node.key() == python.key() && node.value() == Some(value)) {
@@ -68,7 +68,7 @@ fn agreed_value<'a>(python: Entry<'a>, node: Option<Entry<'_>>) -> Result<&'a st
     Err(format!("python-dotenv and Node's dotenv read this line differently; {advice}"))
 }
 
-fn explain(code: DiagnosticCode) -> &'static str {
+fn describe_syntax_error(code: DiagnosticCode) -> &'static str {
     match code {
         DiagnosticCode::UnterminatedQuote => "the value has no closing quote, or a backslash before it",
         DiagnosticCode::TrailingText => "found text after a closing quote; check the quotes here and in earlier lines",
@@ -82,7 +82,7 @@ fn could_end_base64(name: &str) -> bool {
     name.len() % 4 == 3 && name.chars().all(|c| c.is_ascii_alphanumeric()) && name.contains(char::is_lowercase)
 }
 
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
 }
 
@@ -91,8 +91,8 @@ pub fn render(values: &Values) -> Result<String, String> {
     if values.is_empty() {
         return Ok("# no keys".into());
     }
-    let lines = values.iter().map(|(name, value)| match is_name(name) {
-        true => assignment(name, value)
+    let lines = values.iter().map(|(name, value)| match is_valid_name(name) {
+        true => format_assignment(name, value)
             .ok_or_else(|| format!("the value of {name:?} has no form that all readers of .env files agree on")),
         false => Err(format!("a .env file cannot hold the key {name:?}: {INVALID_NAME_ERROR}")),
     });
@@ -101,7 +101,7 @@ pub fn render(values: &Values) -> Result<String, String> {
 
 /// Formats `NAME=VALUE` so that [`parse`] reads it back unchanged and a shell expands and executes nothing in it.
 /// Returns `None` if no quoting achieves that.
-fn assignment(name: &str, value: &[u8]) -> Option<String> {
+fn format_assignment(name: &str, value: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(value).ok()?;
     let line = if text.contains(|c: char| c.is_control() && !"\t\n\r".contains(c)) {
         return None;

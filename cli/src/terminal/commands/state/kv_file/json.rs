@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, Visitor};
 use serde_json::{Map, Value, json};
 
-use super::{EXPORT_SCHEMA, Values, checked_key, checked_value};
+use super::{EXPORT_SCHEMA, Values, validate_prefixed_key, validate_value_size};
 use crate::base::output::with_schema;
 
 /// Parses an object of keys, or the output of `kv export --json`.
@@ -46,7 +46,7 @@ impl<'de> Visitor<'de> for KeysVisitor<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Values, A::Error> {
         let mut values = Values::new();
         while let Some(name) = map.next_key::<String>()? {
-            let key = checked_key(self.prefix, &name).map_err(A::Error::custom)?;
+            let key = validate_prefixed_key(self.prefix, &name).map_err(A::Error::custom)?;
             if values.contains_key(&key) {
                 return Err(A::Error::custom(format!("found the name {name:?} a second time")));
             }
@@ -74,7 +74,7 @@ impl<'de> Visitor<'de> for ValueVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Vec<u8>, E> {
-        checked_value(text.as_bytes()).map_err(E::custom)
+        validate_value_size(text.as_bytes()).map_err(E::custom)
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<Vec<u8>, E> {
@@ -103,6 +103,6 @@ impl<'de> Visitor<'de> for ValueVisitor {
         if map.next_key::<String>()?.is_some() {
             return Err(nested());
         }
-        checked_value(&bytes).map_err(A::Error::custom)
+        validate_value_size(&bytes).map_err(A::Error::custom)
     }
 }

@@ -23,7 +23,7 @@ use crate::base::parse::is_variable_name;
 use crate::operations::state::{abbreviated_names, escape_for_display, failure};
 use crate::session::{During, Global};
 use crate::terminal::args::{ExportFormat, KvExportArgs, KvImportArgs};
-use crate::terminal::value::is_piped;
+use crate::terminal::value::is_stdin_redirected;
 
 /// Maximum size of an imported file, which is parsed in memory.
 const FILE_BYTES_MAX: usize = 16 << 20;
@@ -33,30 +33,30 @@ const BATCH_SIZE: usize = 64;
 /// Name of the JSON schema of the output of `kv export --json`.
 const EXPORT_SCHEMA: &str = "keys_exported";
 
-/// Values by their keys.
+/// The keys to import or export, as a map from each key's name to its value.
 type Values = BTreeMap<String, Vec<u8>>;
 
-/// Runs `kv import`.
+/// Runs `kv import`, which writes the keys of a `.env` or JSON file to a room.
 pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result<()> {
     let subject = &args.subject;
     let prefix = args.prefix.as_deref().unwrap_or_default();
-    if args.file.is_none() && !is_piped() {
+    if args.file.is_none() && !is_stdin_redirected() {
         return Err(Failure::usage(format!("import into {subject}: found no input"))
             .remedy(format!("unibusctl kv import {subject} FILE")));
     }
     let path = args.file.as_deref().filter(|path| path.as_os_str() != "-");
     let source = path.map_or_else(|| "standard input".into(), |path| path.display().to_string());
     let step = format!("import {source} into {subject}");
-    let mut values = read(path, prefix).map_err(|failure| failure.during(&step))?;
+    let mut values = read_import_file(path, prefix).map_err(|failure| failure.during(&step))?;
     let total = values.len();
 
     let state = open(subject, global, out).await?;
     let snapshot = state.list(prefix).await.during(&step)?;
     let stored: BTreeMap<_, _> = snapshot.entries.iter().map(|entry| (&entry.name, entry)).collect();
     values.retain(|key, value| !stored.get(key).is_some_and(|entry| has_permanent_value(entry, value)));
-    warn_of_references(&values, &state, out);
+    warn_of_variable_references(&values, &state, out);
     if !args.dry_run {
-        write(&state, &values).await.map_err(|failure| failure.during(&step))?;
+        write_values_in_batches(&state, &values).await.map_err(|failure| failure.during(&step))?;
     }
 
     let (changed, added): (Vec<&String>, Vec<&String>) = values.keys().partition(|key| stored.contains_key(*key));
@@ -77,7 +77,7 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
 }
 
 /// Reads and parses the keys to import from the file `path`, or from standard input if `path` is `None`.
-fn read(path: Option<&Path>, prefix: &str) -> Result<Values> {
+fn read_import_file(path: Option<&Path>, prefix: &str) -> Result<Values> {
     let bytes = match path {
         Some(path) => File::open(path).and_then(|file| read_at_most(file, FILE_BYTES_MAX)),
         None => read_at_most(std::io::stdin(), FILE_BYTES_MAX),
@@ -99,14 +99,14 @@ fn parse(bytes: &[u8], prefix: &str) -> std::result::Result<Values, String> {
 }
 
 /// Prepends `prefix` to a name from the imported file, and checks that the result is a valid key.
-fn checked_key(prefix: &str, name: &str) -> std::result::Result<String, String> {
+fn validate_prefixed_key(prefix: &str, name: &str) -> std::result::Result<String, String> {
     let key = format!("{prefix}{name}");
     StateKind::Key.check_name(&key)?;
     Ok(key)
 }
 
 /// Returns a copy of `bytes`, or an error if they exceed the size limit of a value.
-fn checked_value(bytes: &[u8]) -> std::result::Result<Vec<u8>, String> {
+fn validate_value_size(bytes: &[u8]) -> std::result::Result<Vec<u8>, String> {
     SizeLimit::VALUE.check(bytes).map_err(|failure| failure.message)?;
     Ok(bytes.to_vec())
 }
@@ -118,7 +118,7 @@ fn has_permanent_value(entry: &Entry, value: &[u8]) -> bool {
 
 /// Warns about values that contain `${NAME}`. Some readers of `.env` files expand such references, but this command
 /// does not.
-fn warn_of_references(values: &Values, state: &RoomState, out: Output) {
+fn warn_of_variable_references(values: &Values, state: &RoomState, out: Output) {
     let referring = values.iter().filter(|(_, value)| std::str::from_utf8(value).is_ok_and(|text| text.contains("${")));
     let keys = abbreviated_names(referring.map(|(key, _)| key), &format!("unibusctl kv list {}", state.subject()));
     if !keys.is_empty() {
@@ -127,7 +127,7 @@ fn warn_of_references(values: &Values, state: &RoomState, out: Output) {
 }
 
 /// Writes the values to the room in batches, and stops after the first batch with a failure.
-async fn write(state: &RoomState, values: &Values) -> Result<()> {
+async fn write_values_in_batches(state: &RoomState, values: &Values) -> Result<()> {
     let mut written = 0;
     for batch in values.iter().collect::<Vec<_>>().chunks(BATCH_SIZE) {
         let mut puts = Vec::new();
@@ -148,7 +148,7 @@ async fn write(state: &RoomState, values: &Values) -> Result<()> {
     Ok(())
 }
 
-/// Runs `kv export`.
+/// Runs `kv export`, which prints a room's keys as a `.env` file or as JSON.
 pub async fn export(args: &KvExportArgs, global: &Global, out: Output) -> Result<()> {
     let subject = &args.subject;
     let prefix = args.prefix.as_deref().unwrap_or_default();

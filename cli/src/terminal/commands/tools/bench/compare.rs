@@ -23,7 +23,7 @@ const COMPARED_METRICS: [(&str, bool, bool); 8] = [
     ("latency_us.p99_9", false, false),
 ];
 /// The report fields that must be equal in both runs for their results to be comparable.
-const MATCHING_SETTINGS: [&str; 13] = [
+const SETTINGS_THAT_MUST_MATCH: [&str; 13] = [
     "schema",
     "size_bytes",
     "publishers",
@@ -65,7 +65,7 @@ impl Baseline {
 
     /// Compares this baseline's metrics with those in the report `new`. Fails if the two runs used different settings.
     pub fn compare(&self, new: &Value, tolerance_percent: u32) -> Result<Vec<MetricComparison>> {
-        for setting in MATCHING_SETTINGS {
+        for setting in SETTINGS_THAT_MUST_MATCH {
             let (old, new) = (&self.0[setting], &new[setting]);
             if old != new {
                 let message = format!(
@@ -90,14 +90,14 @@ impl Baseline {
 pub fn report_regressions(compared: &[MetricComparison], out: Output) -> Result<()> {
     let row = |c: &MetricComparison| {
         let verdict = if c.is_regression { "worse" } else { "" };
-        vec![c.name.into(), thousands(c.old as u64), thousands(c.new as u64), ratio(c), verdict.to_owned()]
+        vec![c.name.into(), thousands(c.old as u64), thousands(c.new as u64), format_ratio(c), verdict.to_owned()]
     };
     if !out.json {
         let rows: Vec<_> = compared.iter().map(row).collect();
         out.table(&[("figure", 0), ("before", 0), ("now", 0), ("ratio", 0), ("", 0)], &rows)?;
     }
     let worse: Vec<_> =
-        compared.iter().filter(|c| c.is_regression).map(|c| format!("{} {}", c.name, ratio(c))).collect();
+        compared.iter().filter(|c| c.is_regression).map(|c| format!("{} {}", c.name, format_ratio(c))).collect();
     if worse.is_empty() {
         return Ok(());
     }
@@ -106,13 +106,13 @@ pub fn report_regressions(compared: &[MetricComparison], out: Output) -> Result<
 }
 
 /// Returns the comparison as a JSON array.
-pub fn describe(compared: &[MetricComparison]) -> Value {
+pub fn comparison_json(compared: &[MetricComparison]) -> Value {
     let one =
         |c: &MetricComparison| json!({ "figure": c.name, "before": c.old, "now": c.new, "worse": c.is_regression });
     compared.iter().map(one).collect()
 }
 
-fn ratio(compared: &MetricComparison) -> String {
+fn format_ratio(compared: &MetricComparison) -> String {
     format!("{:.2}x", compared.new / compared.old.max(f64::MIN_POSITIVE))
 }
 

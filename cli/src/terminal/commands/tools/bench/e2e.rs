@@ -11,7 +11,7 @@ use super::load::{self, LoadPlan};
 use super::measure::Measurement;
 use super::read::{MessageObserver, Subscribers};
 use super::report::{Report, throughput_text};
-use super::{BenchRooms, nodes, run_outcome, run_with_progress};
+use super::{BenchRooms, fetch_nodes, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::time::format_duration;
@@ -32,20 +32,20 @@ impl Clone for LatencyRecorder {
 
 impl MessageObserver for LatencyRecorder {
     fn on_message(&mut self, message: &Received, now: Instant) {
-        if let Some(due) = self.plan.due(&message.body) {
+        if let Some(due) = self.plan.read_send_time(&message.body) {
             self.measured.record(due, now, self.plan.measure_from);
         }
     }
 }
 
-/// Runs `bench e2e`.
+/// Runs `bench e2e`, which measures the latency from publishing a message to its arrival at subscribers.
 pub async fn run(args: &BenchE2eArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     let rooms = BenchRooms::prepare(&client, &args.run.common, 1).await?;
     let (leader, others) = leader_and_followers(&client, &rooms.subjects[0]).await?;
     let readers = Subscribers::open(global, &rooms, &others, args.subscribers).await?;
     let publishers = rooms.publishers(&client, args.publishers).await?;
-    let plan = LoadPlan::new(args.size, 1, args.run.time.warmup, args.run.time.duration).stamped();
+    let plan = LoadPlan::new(args.size, 1, args.run.time.warmup, args.run.time.duration).with_timestamps();
     let plan = Arc::new(plan);
     let places = format!("published through {}, read at {}", leader.name, readers.node_names);
     let reading = readers.start(&LatencyRecorder { plan: plan.clone(), measured: Measurement::new()? });
@@ -58,7 +58,7 @@ pub async fn run(args: &BenchE2eArgs, global: &Global, out: Output) -> Result<()
     if missing > 0 {
         total.fail(Failure::local(format!("{missing} subscribers did not receive every acknowledged message in time")));
     }
-    let printed = describe(args, &rooms, &places, &total).print(&args.run.common.earlier, out);
+    let printed = build_report(args, &rooms, &places, &total).print(&args.run.common.earlier, out);
     run_outcome(total.failure, !total.latency.is_empty(), was_interrupted)?;
     printed
 }
@@ -67,7 +67,7 @@ pub async fn run(args: &BenchE2eArgs, global: &Global, out: Output) -> Result<()
 async fn leader_and_followers(client: &Client, room: &Subject) -> Result<(NodeEndpoint, Vec<NodeEndpoint>)> {
     let found = client.room(room).await.during(format!("bench, room {room}"))?;
     let (leader, others): (Vec<_>, Vec<_>) =
-        nodes(client).await?.into_iter().partition(|node| node.node_id == found.leader);
+        fetch_nodes(client).await?.into_iter().partition(|node| node.node_id == found.leader);
     match (leader.into_iter().next(), others.is_empty()) {
         (Some(leader), false) => Ok((leader, others)),
         (Some(leader), true) => Ok((leader.clone(), vec![leader])),
@@ -75,7 +75,7 @@ async fn leader_and_followers(client: &Client, room: &Subject) -> Result<(NodeEn
     }
 }
 
-fn describe(args: &BenchE2eArgs, rooms: &BenchRooms, places: &str, measured: &Measurement) -> Report {
+fn build_report(args: &BenchE2eArgs, rooms: &BenchRooms, places: &str, measured: &Measurement) -> Report {
     let per_second = measured.per_second();
     let headline = format!(
         "{} deliveries/s, {}: {} messages of {} in {}, {places}",

@@ -9,7 +9,7 @@ use unibus_client::Received;
 use super::load::{self, Backpressure, LoadPlan};
 use super::read::{MessageObserver, Subscribers};
 use super::report::{Report, throughput_text};
-use super::{BenchRooms, nodes, run_outcome, run_with_progress};
+use super::{BenchRooms, fetch_nodes, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::time::format_duration;
@@ -37,11 +37,11 @@ struct FanoutResult {
     failure: Option<Failure>,
 }
 
-/// Runs `bench fanout`.
+/// Runs `bench fanout`, which measures how many messages per second the nodes deliver to many subscribers.
 pub async fn run(args: &BenchFanoutArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     let rooms = BenchRooms::prepare(&client, &args.run.common, args.rooms).await?;
-    let readers = Subscribers::open(global, &rooms, &nodes(&client).await?, args.subscribers).await?;
+    let readers = Subscribers::open(global, &rooms, &fetch_nodes(&client).await?, args.subscribers).await?;
     let publishers = rooms.publishers(&client, args.publishers).await?;
     let backpressure = Backpressure { ahead: args.ahead, received: readers.received.clone() };
     let plan = LoadPlan::new(args.size, args.in_flight, args.run.time.warmup, args.run.time.duration)
@@ -50,7 +50,7 @@ pub async fn run(args: &BenchFanoutArgs, global: &Global, out: Output) -> Result
     let to = plan.measure_from + args.run.time.duration;
     let (places, received) = (readers.node_names.clone(), readers.received.clone());
     let reading = readers.start(&DeliveryCounter { from: plan.measure_from, to, deliveries: 0 });
-    let shown = super::show_count("delivered", move || ("measuring", sum(&received)), out);
+    let shown = super::show_counter_spinner("delivered", move || ("measuring", total_received(&received)), out);
     let quiet = Output { err_tty: false, ..out };
     let (stored, was_interrupted) = run_with_progress(load::run(publishers, args.rate, &plan), &plan, quiet).await?;
     let took = to.min(Instant::now()).saturating_duration_since(plan.measure_from);
@@ -62,16 +62,16 @@ pub async fn run(args: &BenchFanoutArgs, global: &Global, out: Output) -> Result
         let why = format!("{missing} subscribers did not receive every acknowledged message in time");
         found.failure.get_or_insert(Failure::local(why));
     }
-    let printed = describe(args, &rooms, &found).print(&args.run.common.earlier, out);
+    let printed = build_report(args, &rooms, &found).print(&args.run.common.earlier, out);
     run_outcome(found.failure, deliveries > 0, was_interrupted)?;
     printed
 }
 
-fn sum(received: &[Arc<AtomicU64>]) -> u64 {
+fn total_received(received: &[Arc<AtomicU64>]) -> u64 {
     received.iter().map(|received| received.load(Ordering::Relaxed)).sum()
 }
 
-fn describe(args: &BenchFanoutArgs, rooms: &BenchRooms, found: &FanoutResult) -> Report {
+fn build_report(args: &BenchFanoutArgs, rooms: &BenchRooms, found: &FanoutResult) -> Report {
     let per_second = found.deliveries as f64 / found.took.as_secs_f64().max(1e-6);
     let headline = format!(
         "{} deliveries/s, {}: {} subscribers on {} got {} deliveries of {} in {}",

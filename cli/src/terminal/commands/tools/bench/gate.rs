@@ -24,14 +24,15 @@ use crate::base::output::{Output, bytes, count, thousands};
 use crate::base::time::format_duration;
 use crate::terminal::args::{BenchGateArgs, Global};
 
-/// Runs `bench gate`.
+/// Runs `bench gate`, which measures the throughput and latency of publishing through the HTTP gateway.
 pub async fn run(args: &BenchGateArgs, global: &Global, out: Output) -> Result<()> {
     let target = GateEndpoint::of(args)?;
     let client = super::connect(global, out).await?;
     let rooms = BenchRooms::prepare(&client, &args.run.common, 1).await?;
     let target = Arc::new(GateEndpoint { path: format!("/rooms/{}", rooms.subjects[0]), ..target });
     let plan = Arc::new(LoadPlan::new(args.size, 1, args.run.time.warmup, args.run.time.duration));
-    let (measured, was_interrupted) = run_with_progress(post_all(&target, args.connections, &plan), &plan, out).await?;
+    let (measured, was_interrupted) =
+        run_with_progress(post_on_all_connections(&target, args.connections, &plan), &plan, out).await?;
     let per_second = measured.per_second();
     let headline = format!(
         "{} msg/s, {}: {} messages of {} in {}, through a gate with {}",
@@ -80,20 +81,24 @@ impl GateEndpoint {
         Ok(Self { authority: authority.to_string(), path: String::new(), authorization })
     }
 
-    fn request(&self, body: Bytes) -> Result<Request<Full<Bytes>>> {
+    fn build_post_request(&self, body: Bytes) -> Result<Request<Full<Bytes>>> {
         let request = Request::post(&self.path).header(HOST, &self.authority);
         let request = request.header(AUTHORIZATION, self.authorization.as_str()).body(Full::new(body));
         request.map_err(|error| Failure::usage(format!("--token-file: {error}")))
     }
 }
 
-async fn post_all(target: &Arc<GateEndpoint>, connections: u32, plan: &Arc<LoadPlan>) -> Result<Measurement> {
+async fn post_on_all_connections(
+    target: &Arc<GateEndpoint>,
+    connections: u32,
+    plan: &Arc<LoadPlan>,
+) -> Result<Measurement> {
     let mut tasks = JoinSet::new();
     for _ in 0..connections {
         let (target, plan) = (target.clone(), plan.clone());
         tasks.spawn(async move {
             let mut measured = Measurement::new()?;
-            if let Err(failure) = post(&target, &plan, &mut measured).await {
+            if let Err(failure) = post_until_run_ends(&target, &plan, &mut measured).await {
                 measured.fail(failure);
                 plan.stop();
             }
@@ -108,7 +113,7 @@ async fn post_all(target: &Arc<GateEndpoint>, connections: u32, plan: &Arc<LoadP
 }
 
 /// Posts messages one after another over one connection, until the run ends.
-async fn post(target: &GateEndpoint, plan: &LoadPlan, measured: &mut Measurement) -> Result<()> {
+async fn post_until_run_ends(target: &GateEndpoint, plan: &LoadPlan, measured: &mut Measurement) -> Result<()> {
     let lost = |error: &dyn std::fmt::Display| Failure::local(format!("gate {}: {error}", target.authority));
     let stream = TcpStream::connect(&target.authority).await.map_err(|error| lost(&error))?;
     stream.set_nodelay(true)?;
@@ -121,7 +126,8 @@ async fn post(target: &GateEndpoint, plan: &LoadPlan, measured: &mut Measurement
         if !plan.claim_message(sent) {
             return Ok(());
         }
-        let answer = sender.send_request(target.request(plan.body(sent))?).await.map_err(|error| lost(&error))?;
+        let answer =
+            sender.send_request(target.build_post_request(plan.body(sent))?).await.map_err(|error| lost(&error))?;
         let status = answer.status();
         let body = answer.into_body().collect().await.map_err(|error| lost(&error))?.to_bytes();
         if !status.is_success() {

@@ -1,4 +1,5 @@
-//! Generates publishing load, either as a closed loop or at a steady rate.
+//! Generates publishing load, either as a closed loop (each acknowledgement triggers the next message) or at a steady
+//! rate.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
@@ -25,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The messages that a benchmark sends, and when its measurement begins and ends. All publishers share it.
 pub struct LoadPlan {
     body: Bytes,
-    stamped: bool,
+    has_timestamps: bool,
     in_flight: usize,
     started: Instant,
     /// The end of the warm-up. Only messages sent from this time on are measured.
@@ -56,7 +57,7 @@ impl LoadPlan {
         let measure_from = started + warmup;
         Self {
             body: body.into(),
-            stamped: false,
+            has_timestamps: false,
             in_flight: in_flight as usize,
             started,
             measure_from,
@@ -74,8 +75,8 @@ impl LoadPlan {
     }
 
     /// Makes each body start with the time at which its message is due, so that subscribers can measure latency.
-    pub fn stamped(self) -> Self {
-        Self { stamped: true, ..self }
+    pub fn with_timestamps(self) -> Self {
+        Self { has_timestamps: true, ..self }
     }
 
     /// Makes the publishers wait for these subscribers.
@@ -95,7 +96,7 @@ impl LoadPlan {
 
     /// Returns the body for a message that is due to be sent at `due`.
     pub fn body(&self, due: Instant) -> Bytes {
-        if !self.stamped {
+        if !self.has_timestamps {
             return self.body.clone();
         }
         let mut body = BytesMut::from(&self.body[..]);
@@ -105,7 +106,7 @@ impl LoadPlan {
     }
 
     /// Reads from a time-stamped `body` when its message was due to be sent.
-    pub fn due(&self, body: &[u8]) -> Option<Instant> {
+    pub fn read_send_time(&self, body: &[u8]) -> Option<Instant> {
         let since = body.first_chunk::<TIMESTAMP_BYTES>()?;
         self.started.checked_add(Duration::from_nanos(u64::from_le_bytes(*since)))
     }
@@ -129,7 +130,7 @@ impl LoadPlan {
     }
 
     /// Returns whether the slowest subscriber is too far behind.
-    fn must_wait(&self) -> bool {
+    fn is_subscriber_too_far_behind(&self) -> bool {
         let Some(backpressure) = &self.backpressure else { return false };
         let slowest = backpressure.received.iter().map(|received| received.load(Ordering::Relaxed)).min();
         self.acked() > slowest.unwrap_or(u64::MAX).saturating_add(backpressure.ahead)
@@ -160,8 +161,8 @@ impl LoadPlan {
     }
 }
 
-/// Runs the publishers until the plan ends and all acknowledgements have arrived. Without a `rate`, each runs as a
-/// closed loop.
+/// Runs the publishers until the run ends and all acknowledgements have arrived. Without a `rate`, each publisher sends
+/// a new message whenever one is acknowledged.
 pub async fn run(publishers: Vec<Sender>, rate: Option<NonZeroU32>, plan: &Arc<LoadPlan>) -> Result<Measurement> {
     let mut tasks = JoinSet::new();
     let count = publishers.len();
@@ -189,7 +190,7 @@ async fn run_closed_loop(publisher: Sender, plan: Arc<LoadPlan>) -> Result<Measu
     loop {
         let mut held = false;
         while waiting.len() < plan.in_flight {
-            held = plan.must_wait();
+            held = plan.is_subscriber_too_far_behind();
             let now = Instant::now();
             if held || !plan.claim_message(now) {
                 break;
@@ -281,11 +282,11 @@ mod tests {
 
     #[test]
     fn a_stamped_body_says_when_it_was_due() {
-        let plan = a_plan().stamped();
+        let plan = a_plan().with_timestamps();
         let due = plan.measure_from + Duration::from_nanos(1_234_567);
         let body = plan.body(due);
-        assert_eq!((plan.due(&body), body.len()), (Some(due), 1_024));
-        assert_eq!(plan.due(b"short"), None);
+        assert_eq!((plan.read_send_time(&body), body.len()), (Some(due), 1_024));
+        assert_eq!(plan.read_send_time(b"short"), None);
     }
 
     #[test]
@@ -294,9 +295,9 @@ mod tests {
         let plan = a_plan().with_backpressure(Backpressure { ahead: 10, received: received.clone() });
         plan.acked.store(11, Ordering::Relaxed);
         received[0].store(11, Ordering::Relaxed);
-        assert!(plan.must_wait());
+        assert!(plan.is_subscriber_too_far_behind());
         received[1].store(1, Ordering::Relaxed);
-        assert!(!plan.must_wait());
+        assert!(!plan.is_subscriber_too_far_behind());
     }
 
     #[test]

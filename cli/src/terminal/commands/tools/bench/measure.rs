@@ -30,7 +30,7 @@ pub struct Measurement {
 }
 
 impl Measurement {
-    /// An empty measurement.
+    /// Creates a measurement without samples, whose histogram holds latencies of up to one hour.
     pub fn new() -> Result<Self> {
         let latency = Histogram::new_with_bounds(1, LATENCY_US_MAX, SIGNIFICANT_DIGITS)
             .map_err(|error| Failure::local(format!("bench: {error}")))?;

@@ -41,11 +41,11 @@ use measure::Measurement;
 const FILL_PUBLISHERS: u32 = 8;
 const FILL_IN_FLIGHT: u32 = 256;
 
-/// Runs a command of `bench`.
+/// Runs the benchmark that the `bench` subcommand names, and prints its report.
 pub async fn run(command: &BenchCommand, global: &Global, out: Output) -> Result<()> {
     match command {
         BenchCommand::Publish(args) => publish::run(args, global, out).await,
-        BenchCommand::Latency(args) => publish::latency(args, global, out).await,
+        BenchCommand::Latency(args) => publish::run_latency(args, global, out).await,
         BenchCommand::E2e(args) => e2e::run(args, global, out).await,
         BenchCommand::Replay(args) => replay::run(args, global, out).await,
         BenchCommand::Fanout(args) => fanout::run(args, global, out).await,
@@ -86,7 +86,7 @@ impl BenchRooms {
     async fn prepare(client: &Client, common: &BenchCommon, count: u32) -> Result<Self> {
         let is_encrypted = common.encrypted;
         match &common.room {
-            Some(room) => Ok(Self { filter: filter(room.as_str())?, subjects: vec![room.clone()], is_encrypted }),
+            Some(room) => Ok(Self { filter: parse_filter(room.as_str())?, subjects: vec![room.clone()], is_encrypted }),
             None => Self::create(client, RoomSettings::new(bench_policy()), is_encrypted, count).await,
         }
     }
@@ -108,7 +108,7 @@ impl BenchRooms {
                 .await
                 .during(format!("bench, create room {subject}"))?;
         }
-        let filter = filter(&if count == 1 { name } else { format!("{name}.>") })?;
+        let filter = parse_filter(&if count == 1 { name } else { format!("{name}.>") })?;
         Ok(Self { subjects, filter, is_encrypted })
     }
 
@@ -151,12 +151,12 @@ impl BenchRooms {
     }
 }
 
-fn filter(text: &str) -> Result<SubjectFilter> {
+fn parse_filter(text: &str) -> Result<SubjectFilter> {
     text.parse().map_err(|error| Failure::local(format!("bench, filter {text}: {error}")))
 }
 
 /// Publishes `count` messages to the rooms, as fast as possible.
-async fn fill(client: &Client, rooms: &BenchRooms, size: usize, count: u64, out: Output) -> Result<()> {
+async fn fill_rooms(client: &Client, rooms: &BenchRooms, size: usize, count: u64, out: Output) -> Result<()> {
     let publishers = rooms.publishers(client, FILL_PUBLISHERS).await?;
     let plan = Arc::new(LoadPlan::new(size, FILL_IN_FLIGHT, Duration::ZERO, Duration::ZERO).count(count));
     let (measured, was_interrupted) = run_with_progress(load::run(publishers, None, &plan), &plan, out).await?;
@@ -164,8 +164,8 @@ async fn fill(client: &Client, rooms: &BenchRooms, size: usize, count: u64, out:
     run_outcome(measured.failure, false, was_interrupted)
 }
 
-/// The nodes of the cluster, by id.
-async fn nodes(client: &Client) -> Result<Vec<NodeEndpoint>> {
+/// Fetches the ids, names and addresses of the cluster's nodes. Fails if there are none.
+async fn fetch_nodes(client: &Client) -> Result<Vec<NodeEndpoint>> {
     let nodes = client.topology().await.during("bench, nodes of the cluster")?.nodes;
     match nodes.is_empty() {
         true => Err(Failure::local("bench: the cluster reported no nodes")),
@@ -223,12 +223,16 @@ impl Drop for ProgressLine {
 
 fn show_progress(plan: Arc<LoadPlan>, out: Output) -> ProgressLine {
     let phase = move || (if Instant::now() < plan.measure_from { "warming up" } else { "measuring" }, plan.acked());
-    show_count("acknowledged", phase, out)
+    show_counter_spinner("acknowledged", phase, out)
 }
 
 /// Shows a spinner with the phase and the count that `now` returns, and the count's rate. `what` names the counted
 /// thing.
-fn show_count(what: &'static str, now: impl Fn() -> (&'static str, u64) + Send + 'static, out: Output) -> ProgressLine {
+fn show_counter_spinner(
+    what: &'static str,
+    now: impl Fn() -> (&'static str, u64) + Send + 'static,
+    out: Output,
+) -> ProgressLine {
     if !out.err_tty || out.json {
         return ProgressLine(None);
     }

@@ -17,7 +17,7 @@ const CLOSED_LOOP_NOTE: &str = "note: closed loop: a publisher sends only after 
     omission)";
 const OPEN_LOOP_NOTE: &str = "note: open loop: latency is measured from each message's scheduled send time";
 
-/// Runs `bench publish`.
+/// Runs `bench publish`, which measures the throughput of publishing.
 pub async fn run(args: &BenchPublishArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     let rooms = BenchRooms::prepare(&client, &args.load.run.common, args.load.rooms).await?;
@@ -33,13 +33,13 @@ pub async fn run(args: &BenchPublishArgs, global: &Global, out: Output) -> Resul
         None => format!("{} publishers with {} in flight", args.publishers, args.in_flight),
         Some(_) => format!("{} publishers", args.publishers),
     };
-    let report = describe("bench_publish", (args.load.size, args.publishers, args.rate), &load, &rooms, &measured);
+    let report = build_report("bench_publish", (args.load.size, args.publishers, args.rate), &load, &rooms, &measured);
     let report = if args.rate.is_none() { report.set("in_flight", args.in_flight) } else { report };
-    finish(report, &args.load.run.common.earlier, measured, was_interrupted, out)
+    print_report_and_outcome(report, &args.load.run.common.earlier, measured, was_interrupted, out)
 }
 
-/// Runs `bench latency`.
-pub async fn latency(args: &BenchLatencyArgs, global: &Global, out: Output) -> Result<()> {
+/// Runs `bench latency`, which measures the time to an acknowledgement while publishing at a fixed rate.
+pub async fn run_latency(args: &BenchLatencyArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     let rooms = BenchRooms::prepare(&client, &args.load.run.common, args.load.rooms).await?;
     let publishers = rooms.publishers(&client, args.publishers).await?;
@@ -48,11 +48,11 @@ pub async fn latency(args: &BenchLatencyArgs, global: &Global, out: Output) -> R
         run_with_progress(load::run(publishers, Some(args.rate), &plan), &plan, out).await?;
     let load = format!("{} publishers at {}/s", args.publishers, args.rate);
     let report =
-        describe("bench_latency", (args.load.size, args.publishers, Some(args.rate)), &load, &rooms, &measured);
-    finish(report, &args.load.run.common.earlier, measured, was_interrupted, out)
+        build_report("bench_latency", (args.load.size, args.publishers, Some(args.rate)), &load, &rooms, &measured);
+    print_report_and_outcome(report, &args.load.run.common.earlier, measured, was_interrupted, out)
 }
 
-fn finish(
+fn print_report_and_outcome(
     report: Report,
     earlier: &BenchCompareArgs,
     measured: Measurement,
@@ -64,7 +64,7 @@ fn finish(
     printed
 }
 
-fn describe(
+fn build_report(
     schema: &'static str,
     (size, publishers, rate): (usize, u32, Option<NonZeroU32>),
     load: &str,

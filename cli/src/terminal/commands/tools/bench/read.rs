@@ -25,21 +25,29 @@ const _: () = assert!(CONNECTIONS_PER_NODE < CONNECTIONS_PER_USER_MAX, "one is l
 
 /// Creates a client for each of `count` subscribers, and returns it with the node to which it is pinned. The nodes are
 /// assigned round-robin.
-pub fn clients<'a>(global: &Global, nodes: &'a [NodeEndpoint], count: u32) -> Result<Vec<(Client, &'a NodeEndpoint)>> {
-    distribute(nodes, count, |node| {
+pub fn create_pinned_clients<'a>(
+    global: &Global,
+    nodes: &'a [NodeEndpoint],
+    count: u32,
+) -> Result<Vec<(Client, &'a NodeEndpoint)>> {
+    distribute_over_nodes(nodes, count, |node| {
         let global = Global { node: vec![node.client_address.clone()], ..global.clone() };
         Ok(Session::prepare(&global)?.client)
     })
 }
 
 /// Returns the comma-separated names of the nodes from which `count` subscribers read.
-pub fn names(nodes: &[NodeEndpoint], count: u32) -> String {
+pub fn join_node_names(nodes: &[NodeEndpoint], count: u32) -> String {
     nodes.iter().take(count as usize).map(|node| &*node.name).collect::<Vec<_>>().join(", ")
 }
 
 /// Creates `count` clients with `connect`, distributed round-robin over the nodes. Beyond the limit of connections per
 /// node, earlier clients are reused.
-pub fn distribute<C: Clone, N>(nodes: &[N], count: u32, connect: impl Fn(&N) -> Result<C>) -> Result<Vec<(C, &N)>> {
+pub fn distribute_over_nodes<C: Clone, N>(
+    nodes: &[N],
+    count: u32,
+    connect: impl Fn(&N) -> Result<C>,
+) -> Result<Vec<(C, &N)>> {
     let own = (count as usize).min(CONNECTIONS_PER_NODE * nodes.len());
     let own: Vec<_> = nodes.iter().cycle().take(own).map(|node| Ok((connect(node)?, node))).collect::<Result<_>>()?;
     Ok(own.iter().cycle().take(count as usize).cloned().collect())
@@ -72,7 +80,7 @@ impl Subscribers {
     /// from now on.
     pub async fn open(global: &Global, rooms: &BenchRooms, nodes: &[NodeEndpoint], count: u32) -> Result<Self> {
         let mut subscriptions = Vec::new();
-        for (n, (client, node)) in clients(global, nodes, count)?.into_iter().enumerate() {
+        for (n, (client, node)) in create_pinned_clients(global, nodes, count)?.into_iter().enumerate() {
             let step = format!("bench, subscriber {} on {}", n + 1, node.name);
             let options = SubscribeOptions::default();
             subscriptions.push(
@@ -82,7 +90,7 @@ impl Subscribers {
             );
         }
         let received = subscriptions.iter().map(|_| Arc::default()).collect();
-        Ok(Self { subscriptions, received, node_names: names(nodes, count) })
+        Ok(Self { subscriptions, received, node_names: join_node_names(nodes, count) })
     }
 
     /// Starts a task for each subscriber, with its own clone of the observer `note`. The tasks read until they have the
@@ -91,7 +99,7 @@ impl Subscribers {
         let (expected, _) = watch::channel(u64::MAX);
         let mut tasks = JoinSet::new();
         for (subscription, received) in self.subscriptions.into_iter().zip(self.received) {
-            tasks.spawn(Box::pin(read(subscription, received, expected.subscribe(), note.clone())));
+            tasks.spawn(Box::pin(receive_until_expected(subscription, received, expected.subscribe(), note.clone())));
         }
         RunningSubscribers { tasks, expected }
     }
@@ -112,7 +120,7 @@ impl<N: MessageObserver> RunningSubscribers<N> {
     }
 }
 
-async fn read<N: MessageObserver>(
+async fn receive_until_expected<N: MessageObserver>(
     mut subscription: Receiver,
     received: Arc<AtomicU64>,
     mut expected: watch::Receiver<u64>,
@@ -162,7 +170,7 @@ mod tests {
                 opened.set(opened.get() + 1);
                 Ok((*node, opened.get()))
             };
-            let dealt = distribute(&['a', 'b', 'c'], count, connect).unwrap();
+            let dealt = distribute_over_nodes(&['a', 'b', 'c'], count, connect).unwrap();
             assert_eq!((dealt.len() as u32, opened.get()), (count, connections));
             assert!(dealt.iter().all(|((connected, _), node)| connected == *node), "each on the node of its client");
             let on = |wanted| dealt.iter().filter(|(_, node)| **node == wanted).count() as u32;

@@ -10,9 +10,9 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::NodeEndpoint;
 
 use super::ends::Receiver;
-use super::read::{clients, names};
+use super::read::{create_pinned_clients, join_node_names};
 use super::report::{Report, throughput_text};
-use super::{BenchRooms, fill, nodes, run_outcome};
+use super::{BenchRooms, fetch_nodes, fill_rooms, run_outcome};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::stop::interrupted;
@@ -21,7 +21,7 @@ use crate::session::During;
 use crate::terminal::args::{BenchReplayArgs, Global};
 
 /// Number of messages between two updates of the progress counter.
-const PROGRESS_STEP: u64 = 1_024;
+const MESSAGES_PER_PROGRESS_UPDATE: u64 = 1_024;
 
 /// The numbers of messages and bytes that one subscriber, or all together, have read, and the time that it took.
 #[derive(Default)]
@@ -31,20 +31,20 @@ struct ReadTotals {
     took: Duration,
 }
 
-/// Runs `bench replay`.
+/// Runs `bench replay`, which measures how fast subscribers read stored messages.
 pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     let rooms = BenchRooms::prepare(&client, &args.common, 1).await?;
     if args.common.room.is_none() {
-        fill(&client, &rooms, args.size, args.count, out).await?;
+        fill_rooms(&client, &rooms, args.size, args.count, out).await?;
     }
-    let nodes = nodes_to_read_from(nodes(&client).await?, global.node.first());
+    let nodes = nodes_to_read_from(fetch_nodes(&client).await?, global.node.first());
     let seen = Arc::new(AtomicU64::new(0));
     let shown = seen.clone();
-    let _bar = super::show_count("read", move || ("reading", shown.load(Ordering::Relaxed)), out);
+    let _bar = super::show_counter_spinner("read", move || ("reading", shown.load(Ordering::Relaxed)), out);
     let mut tasks = JoinSet::new();
-    for (client, _) in clients(global, &nodes, args.subscribers)? {
-        tasks.spawn(Box::pin(replay(client, rooms.filter.clone(), rooms.is_encrypted, seen.clone())));
+    for (client, _) in create_pinned_clients(global, &nodes, args.subscribers)? {
+        tasks.spawn(Box::pin(read_all_stored_messages(client, rooms.filter.clone(), rooms.is_encrypted, seen.clone())));
     }
     let mut total = ReadTotals::default();
     let all = async {
@@ -61,7 +61,8 @@ pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result
         () = interrupted() => return Err(Failure::interrupted()),
     }
     let failure = check_all_read(args.common.room.is_none().then_some(args.count), args.subscribers, total.messages);
-    let report = describe(args, &rooms, &names(&nodes, args.subscribers), &total).set("failed", failure.is_some());
+    let report =
+        build_report(args, &rooms, &join_node_names(&nodes, args.subscribers), &total).set("failed", failure.is_some());
     let printed = report.print(&args.common.earlier, out);
     run_outcome(failure, total.messages > 0, false)?;
     printed
@@ -87,7 +88,12 @@ fn check_all_read(filled: Option<u64>, subscribers: u32, read: u64) -> Option<Fa
     (read != expected).then(|| Failure::local(message))
 }
 
-async fn replay(client: Client, filter: SubjectFilter, is_encrypted: bool, seen: Arc<AtomicU64>) -> Result<ReadTotals> {
+async fn read_all_stored_messages(
+    client: Client,
+    filter: SubjectFilter,
+    is_encrypted: bool,
+    seen: Arc<AtomicU64>,
+) -> Result<ReadTotals> {
     // Connecting and signing in are not measured.
     client.who_am_i().await.during("bench, sign in")?;
     let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
@@ -102,8 +108,8 @@ async fn replay(client: Client, filter: SubjectFilter, is_encrypted: bool, seen:
             if let Item::Message(message) = item.during("bench, subscriber")? {
                 read.messages += 1;
                 read.bytes += message.body.len() as u64;
-                if read.messages.is_multiple_of(PROGRESS_STEP) {
-                    seen.fetch_add(PROGRESS_STEP, Ordering::Relaxed);
+                if read.messages.is_multiple_of(MESSAGES_PER_PROGRESS_UPDATE) {
+                    seen.fetch_add(MESSAGES_PER_PROGRESS_UPDATE, Ordering::Relaxed);
                 }
             }
             next = subscription.try_next();
@@ -113,7 +119,7 @@ async fn replay(client: Client, filter: SubjectFilter, is_encrypted: bool, seen:
     Ok(read)
 }
 
-fn describe(args: &BenchReplayArgs, rooms: &BenchRooms, places: &str, read: &ReadTotals) -> Report {
+fn build_report(args: &BenchReplayArgs, rooms: &BenchRooms, places: &str, read: &ReadTotals) -> Report {
     let per_second = read.messages as f64 / read.took.as_secs_f64().max(1e-6);
     let size = (read.bytes / read.messages.max(1)) as usize;
     let headline = format!(

@@ -54,7 +54,7 @@ impl Report {
         if out.json {
             let mut value = whole;
             if let Ok(Some(compared)) = &compared {
-                value["compared"] = compare::describe(compared);
+                value["compared"] = compare::comparison_json(compared);
             }
             out.line(&value.to_string())?;
         } else {

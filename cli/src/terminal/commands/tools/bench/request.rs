@@ -12,21 +12,21 @@ use unibus_proto::v1::{NodeEndpoint, RoomPolicy};
 
 use super::load::LoadPlan;
 use super::measure::Measurement;
-use super::read::{distribute, names};
+use super::read::{distribute_over_nodes, join_node_names};
 use super::report::Report;
-use super::{BenchRooms, nodes, run_outcome, run_with_progress};
+use super::{BenchRooms, fetch_nodes, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, thousands};
 use crate::base::time::format_duration;
 use crate::session::{During, Session, bus};
 use crate::terminal::args::{BenchRequestArgs, Global};
 
-/// Runs `bench request`.
+/// Runs `bench request`, which measures the rate and latency of requests and their replies.
 pub async fn run(args: &BenchRequestArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
-    let nodes = nodes(&client).await?;
+    let nodes = fetch_nodes(&client).await?;
     let replier_node = match &args.replier_node {
-        Some(name) => vec![address_of(&nodes, name)?],
+        Some(name) => vec![find_node_address(&nodes, name)?],
         None => global.node.clone(),
     };
     let ephemeral = RoomSettings::new(RoomPolicy::default());
@@ -37,13 +37,13 @@ pub async fn run(args: &BenchRequestArgs, global: &Global, out: Output) -> Resul
     let echo = |request: Request| async move { Ok::<_, Infallible>(request.message.body) };
     let concurrency = (args.callers * args.in_flight) as usize;
     let mut services = Vec::new();
-    for replier in buses(global, &replier_node, &nodes, args.repliers)? {
+    for replier in create_sdk_handles(global, &replier_node, &nodes, args.repliers)? {
         let service = replier.serve(room).await.during(&step)?;
         services.push(tokio::spawn(service.parallel(concurrency).run(echo)));
     }
     let callers = match args.callers {
         1 => vec![bus(client)?],
-        count => buses(global, &global.node, &nodes, count)?,
+        count => create_sdk_handles(global, &global.node, &nodes, count)?,
     };
     // A caller's first request connects and subscribes, which may take longer than the warm-up.
     for caller in &callers {
@@ -71,29 +71,30 @@ pub async fn run(args: &BenchRequestArgs, global: &Global, out: Output) -> Resul
     }
 
     let (measured, was_interrupted) = driven?;
-    let printed = describe(args, &rooms, &measured).print(&args.common.earlier, out);
+    let printed = build_report(args, &rooms, &measured).print(&args.common.earlier, out);
     run_outcome(measured.failure, !measured.latency.is_empty(), was_interrupted)?;
     printed
 }
 
 /// Returns the address of the node that `--replier-node` names.
-fn address_of(nodes: &[NodeEndpoint], name: &str) -> Result<String> {
+fn find_node_address(nodes: &[NodeEndpoint], name: &str) -> Result<String> {
     let found = nodes.iter().find(|node| node.name == name);
     found.map(|node| node.client_address.clone()).ok_or_else(|| {
-        let known = names(nodes, u32::MAX);
+        let known = join_node_names(nodes, u32::MAX);
         Failure::usage(format!("--replier-node: found {name:?}, expected one of {known}"))
     })
 }
 
 /// Creates `count` SDK handles that connect to the `chosen` node. If none is chosen, several handles are spread over
 /// all nodes.
-fn buses(global: &Global, chosen: &[String], nodes: &[NodeEndpoint], count: u32) -> Result<Vec<Unibus>> {
+fn create_sdk_handles(global: &Global, chosen: &[String], nodes: &[NodeEndpoint], count: u32) -> Result<Vec<Unibus>> {
     let pins: Vec<Vec<String>> = match chosen.is_empty() && count > 1 {
         true => nodes.iter().map(|node| vec![node.client_address.clone()]).collect(),
         false => vec![chosen.to_vec()],
     };
-    let dealt =
-        distribute(&pins, count, |pin| bus(Session::prepare(&Global { node: pin.clone(), ..global.clone() })?.client))?;
+    let dealt = distribute_over_nodes(&pins, count, |pin| {
+        bus(Session::prepare(&Global { node: pin.clone(), ..global.clone() })?.client)
+    })?;
     Ok(dealt.into_iter().map(|(bus, _)| bus).collect())
 }
 
@@ -117,7 +118,7 @@ async fn send_requests(bus: &Unibus, room: &str, plan: &LoadPlan, patience: Dura
     }
 }
 
-fn describe(args: &BenchRequestArgs, rooms: &BenchRooms, measured: &Measurement) -> Report {
+fn build_report(args: &BenchRequestArgs, rooms: &BenchRooms, measured: &Measurement) -> Report {
     let per_second = measured.per_second() as u64;
     let headline = format!(
         "{} requests/s: {} requests of {} answered in {}, {} in flight",

@@ -23,29 +23,29 @@ use crate::operations::rooms::own_rooms::{bench_policy, must_encrypt};
 use crate::session::{During, Session};
 use crate::terminal::args::{BenchRoomsArgs, Global};
 
-/// Runs `bench rooms`.
+/// Runs `bench rooms`, which measures how fast rooms and users are created.
 pub async fn run(args: &BenchRoomsArgs, global: &Global, out: Output) -> Result<()> {
-    let clients = clients(args.parallel, global, out).await?;
+    let clients = create_clients(args.parallel, global, out).await?;
     let name = super::unique_room_name();
     let users = {
         let name = name.replace('.', "-");
         measure_requests(args.users, &clients, move |client, number| add_user(client, format!("{name}-{number}")))
             .await?
     };
-    let encrypt = must_encrypt(&clients[0], &[subject_of(&name, 0)]).await.during("bench")?;
+    let encrypt = must_encrypt(&clients[0], &[numbered_subject(&name, 0)]).await.during("bench")?;
     let rooms = {
         let name = name.clone();
         measure_requests(args.rooms, &clients, move |client, number| {
-            create_room(client, subject_of(&name, number), encrypt)
+            create_room(client, numbered_subject(&name, number), encrypt)
         })
         .await?
     };
-    describe(args, &name, &rooms, &users).print(&args.earlier, out)
+    build_report(args, &name, &rooms, &users).print(&args.earlier, out)
 }
 
-/// A client for each request in flight. A node limits the requests of a connection, so more requests need more
-/// connections.
-async fn clients(parallel: u32, global: &Global, out: Output) -> Result<Vec<Client>> {
+/// Returns one client for each of the `parallel` concurrent requests. A node limits the requests per connection, so the
+/// clients share a connection only up to that limit.
+async fn create_clients(parallel: u32, global: &Global, out: Output) -> Result<Vec<Client>> {
     let mut clients = vec![super::connect(global, out).await?];
     while clients.len() < parallel as usize {
         let is_full = clients.len().is_multiple_of(REQUESTS_PER_CONNECTION_MAX);
@@ -55,7 +55,7 @@ async fn clients(parallel: u32, global: &Global, out: Output) -> Result<Vec<Clie
     Ok(clients)
 }
 
-fn describe(args: &BenchRoomsArgs, name: &str, rooms: &Measurement, users: &Measurement) -> Report {
+fn build_report(args: &BenchRoomsArgs, name: &str, rooms: &Measurement, users: &Measurement) -> Report {
     let mut headline = format!("{}, {} requests in flight", rate_text("rooms", rooms), args.parallel);
     if args.users > 0 {
         let of = |quantile| format_duration(Duration::from_micros(users.latency.value_at_quantile(quantile)));
@@ -84,7 +84,7 @@ fn rate_text(what: &str, measured: &Measurement) -> String {
     format!("{per_second} {what}/s: {count} in {}", format_duration(measured.elapsed()))
 }
 
-fn subject_of(name: &str, number: u64) -> Subject {
+fn numbered_subject(name: &str, number: u64) -> Subject {
     format!("{name}.{number}").parse().expect("words and hexadecimal digits are a subject")
 }
 

@@ -26,7 +26,7 @@ use crate::terminal::args::{BenchSealArgs, Global};
 /// Number of messages that are encrypted and published as one batch.
 const BATCH_SIZE: usize = 1_024;
 /// Number of messages that are published one at a time to measure latency.
-const SAMPLE_SIZE: u64 = 500;
+const LATENCY_SAMPLE_COUNT: u64 = 500;
 /// Number of devices that sign in concurrently.
 const SIGN_IN_CONCURRENCY: usize = 32;
 
@@ -43,7 +43,7 @@ impl Timing {
     }
 }
 
-async fn time<T>(work: impl Future<Output = Result<T>>) -> Result<(T, Timing)> {
+async fn measure_time<T>(work: impl Future<Output = Result<T>>) -> Result<(T, Timing)> {
     let (began, before) = (Instant::now(), process_cpu_time());
     let done = work.await?;
     Ok((done, Timing { wall: began.elapsed(), cpu: process_cpu_time().saturating_sub(before) }))
@@ -53,7 +53,7 @@ fn process_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }
 
-/// Runs `bench seal`.
+/// Runs `bench seal`, which measures the cost of encrypting, decrypting and distributing keys.
 pub async fn run(args: &BenchSealArgs, global: &Global, out: Output) -> Result<()> {
     let client = super::connect(global, out).await?;
     client.who_am_i().await.during("bench")?;
@@ -71,21 +71,21 @@ pub async fn run(args: &BenchSealArgs, global: &Global, out: Output) -> Result<(
         left -= devices;
     }
     let publisher = publisher(&client, &subject, |publisher| publisher).await?;
-    let ((), first) = time(publish_messages(&publisher, 1, 16)).await?;
+    let ((), first) = measure_time(publish_messages(&publisher, 1, 16)).await?;
     let alone = measure_latency(&publisher, args.size as usize).await?;
     let retention = Some(RoomRetention { max_age_ms: 7 * 24 * 3_600_000, ..RoomRetention::default() });
     let changed = client.update_room_policy(&subject, |policy| RoomPolicy { retention, ..policy }).await;
     let from = changed.during("bench, change the room's policy")?.sequence + 1;
-    let ((), again) = time(publish_messages(&publisher, 1, 16)).await?;
-    let ((), sealed) = time(publish_messages(&publisher, args.messages, args.size as usize)).await?;
-    let ((), opened) = time(read(&client, &subject, from, args.messages + 1)).await?;
+    let ((), again) = measure_time(publish_messages(&publisher, 1, 16)).await?;
+    let ((), sealed) = measure_time(publish_messages(&publisher, args.messages, args.size as usize)).await?;
+    let ((), opened) = measure_time(read_messages(&client, &subject, from, args.messages + 1)).await?;
     let note = format!(
-        "note: latency was measured on {SAMPLE_SIZE} messages, each encrypted and acknowledged before the next was sent"
+        "note: latency was measured on {LATENCY_SAMPLE_COUNT} messages, each encrypted and acknowledged before the next was sent"
     );
-    report(args, &subject, [first, again, sealed, opened]).latency(&alone).note(note).print(&args.earlier, out)
+    build_report(args, &subject, [first, again, sealed, opened]).latency(&alone).note(note).print(&args.earlier, out)
 }
 
-fn report(args: &BenchSealArgs, subject: &Subject, [first, again, sealed, opened]: [Timing; 4]) -> Report {
+fn build_report(args: &BenchSealArgs, subject: &Subject, [first, again, sealed, opened]: [Timing; 4]) -> Report {
     let devices = count(args.devices, "device");
     let rate = |took: Timing| thousands(took.per_second(args.messages));
     let headline = format!(
@@ -181,7 +181,7 @@ async fn publish_messages(publisher: &RoomPublisher, messages: u64, size: usize)
 
 async fn measure_latency(publisher: &RoomPublisher, size: usize) -> Result<Measurement> {
     let (mut measured, began) = (Measurement::new()?, Instant::now());
-    for _ in 0..SAMPLE_SIZE {
+    for _ in 0..LATENCY_SAMPLE_COUNT {
         let sent = Instant::now();
         publish_messages(publisher, 1, size).await?;
         measured.record(sent, Instant::now(), began);
@@ -189,7 +189,7 @@ async fn measure_latency(publisher: &RoomPublisher, size: usize) -> Result<Measu
     Ok(measured)
 }
 
-async fn read(client: &Client, subject: &Subject, from: u64, messages: u64) -> Result<()> {
+async fn read_messages(client: &Client, subject: &Subject, from: u64, messages: u64) -> Result<()> {
     let mut found = bus(client.clone())?.subscribe(subject.as_str()).from_sequence(from).await.during("bench, read")?;
     for _ in 0..messages {
         let message = found.next().await.ok_or_else(|| Failure::local("bench, read: the subscription ended"))?;
