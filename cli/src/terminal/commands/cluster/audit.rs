@@ -32,7 +32,9 @@ pub async fn run(command: &AuditCommand, global: &Global, out: Output) -> Result
             tokio::select! {
                 followed = follow_audit_log(&client, *count, out) => followed,
                 () = interrupted() => Err(Failure::interrupted()),
-                () = reader::wait_until_closed(reader.as_ref()) => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
+                () = reader::wait_until_closed(reader.as_ref()) => {
+                    Err(io::Error::from(io::ErrorKind::BrokenPipe).into())
+                }
             }
         }
         AuditCommand::Verify => {

@@ -33,7 +33,9 @@ pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> 
     let client = Session::open(global, out)?.client;
     if args.wait {
         return tokio::select! {
-            healthy = wait_until_healthy(&client, global.timeout, out) => print_status(&healthy?, &Attention::fetch(&client).await, args, out),
+            healthy = wait_until_healthy(&client, global.timeout, out) => {
+                print_status(&healthy?, &Attention::fetch(&client).await, args, out)
+            }
             () = interrupted() => Err(Failure::interrupted()),
         };
     }

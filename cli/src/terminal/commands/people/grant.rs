@@ -33,7 +33,12 @@ fn grant_change_from_args(args: &GrantArgs) -> GrantChange {
 
 fn print_grants(found: &[PrincipalGrants], out: Output) -> Result<()> {
     if out.json {
-        let describe = |of: &PrincipalGrants| json!({ "principal": of.principal, "grants": of.grants.iter().map(grant_json).collect::<Vec<_>>() });
+        let describe = |of: &PrincipalGrants| {
+            json!({
+                "principal": of.principal,
+                "grants": of.grants.iter().map(grant_json).collect::<Vec<_>>()
+            })
+        };
         return out.object("grant_list", json!({ "principals": found.iter().map(describe).collect::<Vec<_>>() }));
     }
     let rows: Vec<_> = found.iter().flat_map(|of| grant::rows(&of.principal, &of.grants)).collect();

@@ -80,7 +80,8 @@ pub async fn run(args: &BenchSealArgs, global: &Global, out: Output) -> Result<(
     let ((), sealed) = measure_time(publish_messages(&publisher, args.messages, args.size as usize)).await?;
     let ((), opened) = measure_time(read_messages(&client, &subject, from, args.messages + 1)).await?;
     let note = format!(
-        "note: latency was measured on {LATENCY_SAMPLE_COUNT} messages, each encrypted and acknowledged before the next was sent"
+        "note: latency was measured on {LATENCY_SAMPLE_COUNT} messages, each encrypted and acknowledged before the \
+         next was sent"
     );
     build_report(args, &subject, [first, again, sealed, opened]).latency(&alone).note(note).print(&args.earlier, out)
 }
