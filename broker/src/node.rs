@@ -1,4 +1,4 @@
-//! A node on the production environment.
+//! Starts a node with the real network, disk and clock, as opposed to those of the simulator.
 
 use ed25519_dalek::SigningKey;
 use futures::future::BoxFuture;
@@ -17,7 +17,8 @@ pub fn start(
     Box::pin(Node::start(env, config, sign_key))
 }
 
-/// Like [`start`], for [`Node::start_with`].
+/// Starts a node that runs from a node bundle, as [`Node::start_with`] does. `provisions` holds the bundle's spare
+/// identities and first admin. Like [`start`], this function boxes its future.
 pub fn start_with(
     env: ProductionEnv,
     config: NodeConfig,

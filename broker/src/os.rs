@@ -60,12 +60,12 @@ mod linux {
     }
 
     /// The largest value to which the kernel lets a service raise its limit of open files.
-    pub(crate) fn open_files_max() -> Option<u64> {
+    pub(crate) fn kernel_open_files_max() -> Option<u64> {
         fs::read_to_string("/proc/sys/fs/nr_open").ok()?.trim().parse().ok()
     }
 
     /// Number of descriptors that this process has open.
-    pub(crate) fn open_files() -> Option<u64> {
+    pub(crate) fn count_open_files() -> Option<u64> {
         const DIR: &str = "/proc/self/fd";
         // Since Linux 6.2, the size of this directory is the number of its entries.
         match fs::metadata(DIR).ok()?.len() {
@@ -114,11 +114,11 @@ mod portable {
         None
     }
 
-    pub(crate) fn open_files_max() -> Option<u64> {
+    pub(crate) fn kernel_open_files_max() -> Option<u64> {
         None
     }
 
-    pub(crate) fn open_files() -> Option<u64> {
+    pub(crate) fn count_open_files() -> Option<u64> {
         None
     }
 

@@ -67,7 +67,7 @@ impl Probed {
     }
 }
 
-/// Opens the admin port.
+/// Binds the TCP listener of the admin port, which serves health checks and metrics.
 pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(listen::tcp(address)?)
 }
@@ -90,20 +90,20 @@ pub(crate) async fn serve_guarded(
     guard: Option<AdminPortSecurity>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    remote::serve(listener, pages(probed), guard, stop).await
+    remote::serve(listener, health_and_metrics_routes(probed), guard, stop).await
 }
 
 /// Returns the routes of the health and metrics endpoints. They do not authenticate the caller.
-pub(crate) fn pages(probed: Probed) -> Router {
+pub(crate) fn health_and_metrics_routes(probed: Probed) -> Router {
     Router::new()
         .route("/livez", get(|| async { "ok\n" }))
-        .route("/readyz", get(readyz))
-        .route("/healthz", get(readyz))
+        .route("/readyz", get(show_readiness))
+        .route("/healthz", get(show_readiness))
         .route("/metrics", get(show_metrics))
         .with_state(probed)
 }
 
-async fn readyz(State(probed): State<Probed>, headers: HeaderMap) -> Response {
+async fn show_readiness(State(probed): State<Probed>, headers: HeaderMap) -> Response {
     let reasons = probed.not_ready();
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let accepts = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -141,7 +141,7 @@ mod tests {
         let probed = Probed::default();
         let metrics = show_metrics(State(probed.clone())).await;
         assert_eq!(metrics.status(), StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(readyz(State(probed), HeaderMap::new()).await.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(show_readiness(State(probed), HeaderMap::new()).await.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
 
     #[tokio::test(start_paused = true)]

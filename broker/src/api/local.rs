@@ -90,7 +90,7 @@ impl LocalSocket {
 }
 
 /// Returns the HTTP routes that only the local socket serves: [`NODE_NAME_PATH`] and [`FEATURE_LEVEL_PATH`].
-pub(crate) fn pages(name: String, service: Service<ProductionEnv>) -> axum::Router {
+pub(crate) fn local_only_routes(name: String, service: Service<ProductionEnv>) -> axum::Router {
     let settle_level = move || async move {
         service.settle_level().await.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.to_string()))
     };

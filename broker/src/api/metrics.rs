@@ -63,7 +63,7 @@ pub fn render(sample: &Sample) -> Result<String, fmt::Error> {
     render_with(sample, &ListAttentionResponse::default())
 }
 
-/// Like [`render`], with the totals of the list "Needs attention".
+/// Renders a sample as OpenMetrics text, with the number of problems of each kind in the list "Needs attention".
 pub fn render_with(sample: &Sample, list: &ListAttentionResponse) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("unibus");
     let status = &sample.status;
@@ -83,17 +83,17 @@ pub fn render_with(sample: &Sample, list: &ListAttentionResponse) -> Result<Stri
     );
     let full = i64::from(!status.disk_full.is_empty());
     register_gauge(&mut registry, "disk_full", "1 when the node takes no new messages because its disk is full", full);
-    register_seconds(
+    register_seconds_gauge(
         &mut registry,
         "fsync_seconds",
         "Duration of the last fsync of the log",
         status.last_fsync_us,
         1e6,
     );
-    register_seconds(&mut registry, "uptime_seconds", "Time since the process started", status.uptime_ms, 1e3);
+    register_seconds_gauge(&mut registry, "uptime_seconds", "Time since the process started", status.uptime_ms, 1e3);
     register_counter(&mut registry, "wal_rounds", "Writes of the log, each with one fsync", sample.wal_rounds_total);
     register_counter(&mut registry, "wal_bytes", "Bytes written to the log", sample.wal_bytes_total);
-    register_clients(&mut registry, &sample.counted);
+    register_client_counters(&mut registry, &sample.counted);
     let certificates = Family::<Labels, IntegerGauge>::default();
     for (name, seconds) in &sample.certificates {
         certificates.get_or_create(&[("certificate", name.clone())]).set(*seconds);
@@ -111,19 +111,19 @@ pub fn render_with(sample: &Sample, list: &ListAttentionResponse) -> Result<Stri
     let help = "Feature level in use: lower than the program's while some node runs an older one";
     register_gauge(&mut registry, "cluster_feature_level", help, level);
     register_gauge(&mut registry, "problems", "Problems that unibusctl status lists", clamp_i64(sample.problems));
-    register_attention(&mut registry, list);
-    register_durations(&mut registry, sample);
+    register_attention_metrics(&mut registry, list);
+    register_duration_histograms(&mut registry, sample);
     register_peers(&mut registry, &sample.peers);
     register_consumers(&mut registry, &sample.figures);
     register_rooms(&mut registry, &sample.figures);
-    register_state(&mut registry, sample);
+    register_state_metrics(&mut registry, sample);
     register_groups(&mut registry, status);
     let mut text = String::new();
     encode(&mut text, &registry)?;
     Ok(text)
 }
 
-fn register_attention(registry: &mut Registry, list: &ListAttentionResponse) {
+fn register_attention_metrics(registry: &mut Registry, list: &ListAttentionResponse) {
     let items = Family::<Labels, IntegerGauge>::default();
     for total in &list.totals {
         items.get_or_create(&[("kind", total.kind.clone())]).set(clamp_i64(total.count));
@@ -137,7 +137,7 @@ fn register_attention(registry: &mut Registry, list: &ListAttentionResponse) {
     register_gauge(registry, "backup_timestamp_seconds", help, clamp_i64(list.backup_ms / 1_000));
 }
 
-fn register_clients(registry: &mut Registry, counted: &Counted) {
+fn register_client_counters(registry: &mut Registry, counted: &Counted) {
     register_counter(registry, "published", "Messages stored for clients of this node", counted.published);
     register_counter(registry, "deliveries", "Timeline entries handed to clients of this node", counted.delivered);
     register_counter(registry, "forwarded", "Log entries sent to the leader on another node", counted.forwarded);
@@ -206,7 +206,7 @@ fn register_groups(registry: &mut Registry, status: &NodeStatus) {
     registry.register("group_log_time_ahead_seconds", help, ahead);
 }
 
-fn register_durations(registry: &mut Registry, sample: &Sample) {
+fn register_duration_histograms(registry: &mut Registry, sample: &Sample) {
     let Counted { commits, deliveries, .. } = &sample.counted;
     let help = "Time until an entry that this node proposed as a leader was committed";
     registry.register("commit_duration_seconds", help, commits.histogram());
@@ -270,7 +270,7 @@ fn register_rooms(registry: &mut Registry, figures: &Figures) {
     registry.register("watched_rooms", "Rooms that a filter of metrics.rooms selects", selected);
 }
 
-fn register_state(registry: &mut Registry, sample: &Sample) {
+fn register_state_metrics(registry: &mut Registry, sample: &Sample) {
     let [keys, locks, schedules, suspended, bytes, history] =
         std::array::from_fn(|_| Family::<Labels, IntegerGauge>::default());
     let firings = Family::<Labels, Counter>::default();
@@ -309,7 +309,7 @@ fn register_gauge(registry: &mut Registry, name: &str, help: &str, value: i64) {
     registry.register(name, help, gauge);
 }
 
-fn register_seconds(registry: &mut Registry, name: &str, help: &str, value: u64, per_second: f64) {
+fn register_seconds_gauge(registry: &mut Registry, name: &str, help: &str, value: u64, per_second: f64) {
     let gauge = FloatGauge::default();
     gauge.set(to_seconds(value, per_second));
     registry.register(name, help, gauge);

@@ -50,7 +50,7 @@ pub(super) async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     let router = match &access {
-        Some((access, _)) => router.layer(from_fn_with_state(access.clone(), check_token)),
+        Some((access, _)) => router.layer(from_fn_with_state(access.clone(), require_bearer_token)),
         None => router,
     };
     let mut open = VecDeque::new();
@@ -108,7 +108,11 @@ async fn serve_one_request(tls: Option<TlsAcceptor>, tcp: TcpStream, router: Rou
     served.map_err(io::Error::other)
 }
 
-async fn check_token(State(access): State<watch::Receiver<AdminAccess>>, request: Request, next: Next) -> Response {
+async fn require_bearer_token(
+    State(access): State<watch::Receiver<AdminAccess>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let token = access.borrow().token;
     let shown = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let shown = shown.and_then(|value| value.strip_prefix("Bearer "));

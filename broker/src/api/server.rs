@@ -92,10 +92,10 @@ pub struct ClientPort {
 }
 
 impl ClientPort {
-    /// Opens the port.
+    /// Binds the TCP port for gRPC clients at `address`, with the default limits on connections.
     pub async fn bind(address: SocketAddr, tls: rustls::ServerConfig) -> io::Result<Self> {
         let listener = TcpListener::from_std(listen::tcp(address)?)?;
-        let connections = Self::connection_table(CONNECTIONS_PER_USER_MAX);
+        let connections = Self::new_connection_table(CONNECTIONS_PER_USER_MAX);
         Ok(Self { listener, tls: ClientTls::new(tls), connections, lifetimes: Lifetimes::default() })
     }
 
@@ -107,10 +107,10 @@ impl ClientPort {
 
     /// Sets the maximum number of connections per user.
     pub(crate) fn with_user_connections(self, per_user_max: usize) -> Self {
-        Self { connections: Self::connection_table(per_user_max), ..self }
+        Self { connections: Self::new_connection_table(per_user_max), ..self }
     }
 
-    fn connection_table(per_user_max: usize) -> Arc<Connections> {
+    fn new_connection_table(per_user_max: usize) -> Arc<Connections> {
         Arc::new(Connections::new(per_user_max).limited_to(descriptors::connections_max()))
     }
 
@@ -136,13 +136,13 @@ impl ClientPort {
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), tonic::transport::Error> {
         let (sender, incoming) = mpsc::channel(HANDSHAKES_MAX);
-        let accept = tokio::spawn(self.accept(sender));
+        let accept = tokio::spawn(self.accept_clients(sender));
         let served = router.serve_with_incoming_shutdown(ReceiverStream::new(incoming), stop).await;
         accept.abort();
         served
     }
 
-    async fn accept(self, sender: mpsc::Sender<io::Result<ClientStream>>) {
+    async fn accept_clients(self, sender: mpsc::Sender<io::Result<ClientStream>>) {
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         loop {
             let Ok(handshake) = handshakes.clone().acquire_owned().await else { return };

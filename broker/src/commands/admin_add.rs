@@ -30,7 +30,7 @@ use crate::setup::config::{self, NodeFile};
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Runs `admin add`.
+/// Runs `unibus-node admin add`: adds the owner of a public key file as an admin, through the node's local socket.
 pub async fn run(args: &AdminAdd) -> Result<(), String> {
     let card = PublicCard::load(&args.key).map_err(|error| {
         format!("--key: {error}; `unibusctl identity new HANDLE` creates the public key file HANDLE.pub")
@@ -38,7 +38,7 @@ pub async fn run(args: &AdminAdd) -> Result<(), String> {
     let overrides = config::own_overrides().map_err(|error| error.to_string())?;
     let file = config::load(&args.config, &overrides).map_err(|error| error.to_string())?;
     let folder = args.config.parent().unwrap_or(Path::new(""));
-    let answer = add(&folder.join(&file.data_dir).join(SOCKET_NAME), &card, None).await?;
+    let answer = add_admin(&folder.join(&file.data_dir).join(SOCKET_NAME), &card, None).await?;
     let user = answer.user.unwrap_or_default();
     if user.role() != UserRole::Admin || user.status() != UserStatus::Active {
         return Err(format!(
@@ -49,11 +49,11 @@ pub async fn run(args: &AdminAdd) -> Result<(), String> {
     }
     let what = if answer.created { "is an admin of the cluster now" } else { "was an admin already" };
     println!("{} {what}, key {}", card.handle, card.fingerprint());
-    eprintln!("{}", next_steps(&card, &args.config, &file));
+    eprintln!("{}", describe_next_steps(&card, &args.config, &file));
     Ok(())
 }
 
-fn next_steps(card: &PublicCard, config: &Path, file: &NodeFile) -> String {
+fn describe_next_steps(card: &PublicCard, config: &Path, file: &NodeFile) -> String {
     let ca = match bundle::containing(config) {
         Some(_) => Path::new("plan").join(&file.name).join(&file.tls.client_ca),
         None => config.with_file_name(&file.tls.client_ca),
@@ -71,7 +71,7 @@ fn next_steps(card: &PublicCard, config: &Path, file: &NodeFile) -> String {
 }
 
 /// Looks up a user through a node's local socket; `None` if there is none with this handle.
-pub(crate) async fn find(socket: &Path, handle: &Handle) -> Result<Option<User>, String> {
+pub(crate) async fn find_user(socket: &Path, handle: &Handle) -> Result<Option<User>, String> {
     let begun = tokio::time::Instant::now();
     let mut client = UserServiceClient::new(channel(socket));
     loop {
@@ -90,12 +90,12 @@ pub(crate) async fn find(socket: &Path, handle: &Handle) -> Result<Option<User>,
 
 /// Adds an admin through a node's local socket. `devices` holds the signed device list and device bundles; without it,
 /// the admin's first sign-in registers them.
-pub(crate) async fn add(
+pub(crate) async fn add_admin(
     socket: &Path,
     card: &PublicCard,
     devices: Option<(Signed, Vec<Signed>)>,
 ) -> Result<AddUserResponse, String> {
-    check_socket(socket)?;
+    check_socket_reachable(socket)?;
     let (device_list, bundles) = devices.unzip();
     let mut request_id = [0; 16];
     SystemRng::default().fill(&mut request_id);
@@ -140,7 +140,7 @@ fn is_transient(status: &Status) -> bool {
 }
 
 /// Checks that the local socket can be opened. The error says why not, and what to do.
-fn check_socket(socket: &Path) -> Result<(), String> {
+fn check_socket_reachable(socket: &Path) -> Result<(), String> {
     let remedy = match std::os::unix::net::UnixStream::connect(socket) {
         Ok(_) => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {

@@ -1,4 +1,5 @@
-//! Selects a node from a node bundle, and determines whether it runs under its planned identity or under a spare.
+//! Selects a node from a node bundle (the secret file with all nodes' settings and keys). Also determines whether the
+//! node runs under its original id, or under a spare id because it has lost its disk.
 
 use std::path::{Path, PathBuf};
 
@@ -15,8 +16,8 @@ use crate::setup::bundle::{self, Bundle};
 use crate::setup::config::{self, NodeFile, NodeSection};
 use crate::setup::plan::{Ledger, Plan};
 
-/// Maximum time by which `--form-until` may be in the future. A value that is left in a deployment must expire before
-/// the cluster holds valuable data.
+/// Maximum time by which `--form-until`, the deadline for forming a new cluster, may be in the future. A deadline that
+/// is left in a deployment must expire before the cluster holds valuable data.
 const FORM_UNTIL_AHEAD_MAX: SignedDuration = SignedDuration::from_hours(24);
 
 /// Maximum length of a path on Linux. A longer `--bundle` value is probably an encoded bundle, which no error may
@@ -25,7 +26,7 @@ const PATH_BYTES_MAX: usize = 4_096;
 
 /// Returns the path of `node.toml` inside `bundle` for the node `name`. Without a name, it uses the bundle's only node,
 /// or else the node named after this host.
-pub(super) fn config_path(bundle: &Path, name: Option<&str>) -> Result<PathBuf, String> {
+pub(super) fn select_node_config_path(bundle: &Path, name: Option<&str>) -> Result<PathBuf, String> {
     if bundle.as_os_str().len() > PATH_BYTES_MAX || holds_secret(&bundle.to_string_lossy()) {
         return Err(
             "--bundle or UNIBUS_NODE_BUNDLE: found a file's content, which is not shown; expected its path".into()
@@ -53,7 +54,7 @@ pub(super) fn config_path(bundle: &Path, name: Option<&str>) -> Result<PathBuf, 
 }
 
 /// Parses `--form-until` into milliseconds since the Unix epoch; 0 if it is empty.
-pub(super) fn form_until_ms(written: &str) -> Result<u64, String> {
+pub(super) fn parse_form_until_ms(written: &str) -> Result<u64, String> {
     if written.trim().is_empty() {
         return Ok(0);
     }
@@ -72,7 +73,7 @@ pub(super) fn form_until_ms(written: &str) -> Result<u64, String> {
     Ok(u64::try_from(until.as_millisecond()).unwrap_or(0))
 }
 
-/// The contents of a node bundle that are not secret: its nodes, their spares and the first admin.
+/// The parts of a node bundle that are not secret: the list of nodes, their spare identities and the first admin.
 pub(super) struct BundleContents {
     ledger: Ledger,
     /// The cluster's nodes at the time when the bundle was written, under their planned ids. A node's own `node.toml`
@@ -89,8 +90,8 @@ impl BundleContents {
         Ok(Self { ledger, plan })
     }
 
-    /// Returns what a node needs to form or rejoin the cluster: the first admin, the spares of all nodes, and
-    /// `form_until_ms`.
+    /// Returns what a node needs to form or rejoin the cluster: the first admin, the spare identities of all nodes, and
+    /// `form_until_ms`, the deadline for forming a new cluster.
     pub fn provisions(&self, form_until_ms: u64) -> Result<Provisions, String> {
         let mut spares = Vec::new();
         for node in &self.plan.nodes {
@@ -112,7 +113,7 @@ impl BundleContents {
 
     /// Returns the configuration with which the `planned` node runs under `id`, which must be its own id or that of one
     /// of its spares.
-    pub fn configuration(&self, planned: &NodeFile, id: NodeId) -> Result<NodeFile, String> {
+    pub fn config_for_identity(&self, planned: &NodeFile, id: NodeId) -> Result<NodeFile, String> {
         if id.0 == planned.node_id {
             return Ok(planned.clone());
         }
@@ -123,7 +124,7 @@ impl BundleContents {
                 planned.data_dir.display(),
                 planned.node_id,
                 planned.name,
-                self.remedy_for(id)
+                self.remedy_for_unexpected_id(id)
             ));
         };
         let mut file = NodeFile { node_id: id.0, tls: spare.files(planned.tls.clone()), ..planned.clone() };
@@ -137,7 +138,7 @@ impl BundleContents {
 
     /// Returns the remedy for a data directory that belongs to the unexpected node `id`. No remedy deletes data,
     /// because the bundle may be the wrong one, in which case all nodes would get the same advice.
-    fn remedy_for(&self, id: NodeId) -> String {
+    fn remedy_for_unexpected_id(&self, id: NodeId) -> String {
         match self.ledger.name_of(id) {
             Some(name) => format!("it is the directory of {name}, so check --name and the data directory"),
             None if self.ledger.is_before_restore(id) => {
@@ -154,7 +155,7 @@ impl BundleContents {
 }
 
 /// Reads the cluster id and node id stored in a data directory; `None` if the directory is blank.
-pub(super) async fn stored_identity(data_dir: &Path) -> Result<Option<Identity>, String> {
+pub(super) async fn read_stored_identity(data_dir: &Path) -> Result<Option<Identity>, String> {
     let env = OfflineEnv::new().map_err(|error| format!("start the I/O threads: {error}"))?;
     Identity::load(&env, data_dir).await.map_err(|error| match error {
         IdentityError::WithoutWal { node, .. } => format!(
@@ -168,7 +169,7 @@ pub(super) async fn stored_identity(data_dir: &Path) -> Result<Option<Identity>,
 
 /// Returns the node id of the identity that was `found` in `data_dir`. Fails if that identity belongs to a cluster
 /// other than `cluster`.
-pub(super) fn id_in_cluster(found: Identity, data_dir: &Path, cluster: ClusterId) -> Result<NodeId, String> {
+pub(super) fn require_node_of_cluster(found: Identity, data_dir: &Path, cluster: ClusterId) -> Result<NodeId, String> {
     if found.cluster == cluster {
         return Ok(found.node);
     }
@@ -186,10 +187,10 @@ pub(super) async fn with_stored_identity(config: &Path, file: NodeFile) -> Resul
     if bundle::containing(config).is_none() {
         return Ok(file);
     }
-    match stored_identity(&file.data_dir).await {
+    match read_stored_identity(&file.data_dir).await {
         Ok(Some(found)) => {
             let roster = BundleContents::load(config)?;
-            roster.configuration(&file, id_in_cluster(found, &file.data_dir, roster.plan.cluster)?)
+            roster.config_for_identity(&file, require_node_of_cluster(found, &file.data_dir, roster.plan.cluster)?)
         }
         // The command's own checks report a directory that cannot be used.
         Ok(None) | Err(_) => Ok(file),

@@ -24,9 +24,9 @@ pub async fn run(path: &Path, file: &config::NodeFile) -> Result<(), String> {
     let mut problems: Vec<String> = file.log.as_deref().and_then(telemetry::misread_level).into_iter().collect();
     match resolve::resolve(path, file) {
         Ok(resolved) => {
-            runs = is_locked(&resolved.data_dir);
+            runs = is_data_dir_locked(&resolved.data_dir);
             problems.extend(check_surroundings(&resolved, runs));
-            problems.extend(owner::check_files(&resolved.data_dir).err());
+            problems.extend(owner::check_data_dir_ownership(&resolved.data_dir).err());
             problems.extend(check_data(resolved).await.err());
         }
         Err(found) => problems.extend(found),
@@ -44,7 +44,7 @@ pub async fn run(path: &Path, file: &config::NodeFile) -> Result<(), String> {
 }
 
 /// Returns whether a process has locked the data directory, as the node does while it runs.
-fn is_locked(data_dir: &Path) -> bool {
+fn is_data_dir_locked(data_dir: &Path) -> bool {
     let lock = fs::File::open(data_dir.join(LOCK));
     lock.is_ok_and(|lock| rustix::fs::flock(lock, FlockOperation::NonBlockingLockExclusive).is_err())
 }
@@ -109,7 +109,7 @@ pub async fn check_data(resolved: Resolved) -> Result<(), String> {
         ));
     }
     if formation::is_edited(&env, dir, &plan).await {
-        check_own_address(&resolved)?;
+        check_certificate_matches_address(&resolved)?;
     }
     let written = Agreed::load(&env, dir).await.map_err(|error| error.to_string())?;
     let now = Agreed::of(&StoreConfig { groups: plan.groups(), ..resolved.store });
@@ -127,7 +127,7 @@ pub async fn check_data(resolved: Resolved) -> Result<(), String> {
 }
 
 /// Checks that the certificate of the client port is valid for the node's client address.
-fn check_own_address(resolved: &Resolved) -> Result<(), String> {
+fn check_certificate_matches_address(resolved: &Resolved) -> Result<(), String> {
     let own = resolved.plan.node(resolved.node).and_then(|own| address::split(&own.client_address));
     let Some((host, _)) = own else { return Ok(()) };
     let source = &resolved.certificate_source;

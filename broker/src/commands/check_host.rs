@@ -78,11 +78,11 @@ pub fn run(args: &CheckHost) -> Result<(), String> {
     if let Some(address) = args.listen {
         return link::answer_pings(address);
     }
-    let peers = args.peer.iter().map(|peer| resolve(peer)).collect::<Result<Vec<_>, _>>()?;
+    let peers = args.peer.iter().map(|peer| resolve_peer_address(peer)).collect::<Result<Vec<_>, _>>()?;
     let dir = nearest_existing_dir(&args.data_dir);
     let mut all = vec![check_fsync(dir), check_disk(dir), check_memory(), check_open_files(), check_clock()];
     for (name, address) in peers {
-        all.extend(link::check(&name, address));
+        all.extend(link::check_link(&name, address));
     }
     let bad = all.iter().filter(|found| found.verdict == Verdict::Bad).count();
     if args.json {
@@ -117,7 +117,7 @@ fn nearest_existing_dir(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."))
 }
 
-fn resolve(peer: &str) -> Result<(String, SocketAddr), String> {
+fn resolve_peer_address(peer: &str) -> Result<(String, SocketAddr), String> {
     let name = address::host_port(peer).map_err(|why| format!("--peer: {why}"))?;
     let found = name.to_socket_addrs().map_err(|error| format!("--peer {name}: {error}; check DNS or /etc/hosts"))?;
     let first =
@@ -149,7 +149,7 @@ fn check_fsync(dir: &Path) -> CheckResult {
     };
     times.sort();
     let p99 = times[(times.len() * 99 / 100).min(times.len() - 1)];
-    let verdict = rate_duration(p99, FSYNC_WARN_ABOVE, FSYNC_FAIL_ABOVE);
+    let verdict = verdict_for_duration(p99, FSYNC_WARN_ABOVE, FSYNC_FAIL_ABOVE);
     let found =
         format!("{} ms at the 99th percentile in {}, over {} writes", format_ms(p99), dir.display(), times.len());
     CheckResult::new("fsync", verdict, found, expected)
@@ -181,7 +181,7 @@ fn check_disk(dir: &Path) -> CheckResult {
     let free = space.f_bavail * space.f_frsize;
     #[allow(clippy::cast_sign_loss, clippy::unnecessary_cast, reason = "a number of 32 bits, whose type differs")]
     let unfit = UNSUITABLE_FILE_SYSTEMS.iter().find(|(magic, _)| *magic == kind.f_type as u64 & 0xffff_ffff);
-    let verdict = rate_amount(free, FREE_DISK_WARN_BELOW, FREE_DISK_FAIL_BELOW).max(if unfit.is_some() {
+    let verdict = verdict_for_amount(free, FREE_DISK_WARN_BELOW, FREE_DISK_FAIL_BELOW).max(if unfit.is_some() {
         Verdict::Warning
     } else {
         Verdict::Good
@@ -195,7 +195,7 @@ fn check_memory() -> CheckResult {
     match os::available_memory() {
         Some(free) => CheckResult::new(
             "memory",
-            rate_amount(free, MEMORY_WARN_BELOW, MEMORY_FAIL_BELOW),
+            verdict_for_amount(free, MEMORY_WARN_BELOW, MEMORY_FAIL_BELOW),
             format!("{} available", format_gib(free)),
             expected,
         ),
@@ -206,7 +206,7 @@ fn check_memory() -> CheckResult {
 fn check_open_files() -> CheckResult {
     let expected = format!("{OPEN_FILES_NEEDED} open files");
     let hard = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
-    let kernel = os::open_files_max().unwrap_or(hard);
+    let kernel = os::kernel_open_files_max().unwrap_or(hard);
     let (verdict, found) = match (hard >= OPEN_FILES_NEEDED, kernel >= OPEN_FILES_NEEDED) {
         (true, _) => (Verdict::Good, "allowed here".to_owned()),
         (false, true) => (
@@ -236,8 +236,8 @@ fn check_clock() -> CheckResult {
     CheckResult::new("clock", verdict, found, expected)
 }
 
-/// Rates a duration that should be short: a warning above `good`, and a failure above `bad`.
-fn rate_duration(found: Duration, good: Duration, bad: Duration) -> Verdict {
+/// Judges a duration that should be short. Returns a warning above `good`, and a failure above `bad`.
+fn verdict_for_duration(found: Duration, good: Duration, bad: Duration) -> Verdict {
     match found {
         found if found > bad => Verdict::Bad,
         found if found > good => Verdict::Warning,
@@ -245,8 +245,8 @@ fn rate_duration(found: Duration, good: Duration, bad: Duration) -> Verdict {
     }
 }
 
-/// Rates an amount that should be large: a warning below `good`, and a failure below `bad`.
-fn rate_amount(found: u64, good: u64, bad: u64) -> Verdict {
+/// Judges an amount that should be large. Returns a warning below `good`, and a failure below `bad`.
+fn verdict_for_amount(found: u64, good: u64, bad: u64) -> Verdict {
     match found {
         found if found < bad => Verdict::Bad,
         found if found < good => Verdict::Warning,
@@ -269,9 +269,9 @@ mod tests {
 
     #[test]
     fn bounds_belong_to_the_better_verdict() {
-        let time = |ms| rate_duration(Duration::from_millis(ms), FSYNC_WARN_ABOVE, FSYNC_FAIL_ABOVE);
+        let time = |ms| verdict_for_duration(Duration::from_millis(ms), FSYNC_WARN_ABOVE, FSYNC_FAIL_ABOVE);
         assert_eq!([time(10), time(11), time(100), time(101)].map(|it| it as u8), [0, 1, 1, 2]);
-        let amount = |found| rate_amount(found, FREE_DISK_WARN_BELOW, FREE_DISK_FAIL_BELOW);
+        let amount = |found| verdict_for_amount(found, FREE_DISK_WARN_BELOW, FREE_DISK_FAIL_BELOW);
         assert_eq!(
             [amount(FREE_DISK_WARN_BELOW), amount(FREE_DISK_FAIL_BELOW), amount(FREE_DISK_FAIL_BELOW - 1)]
                 .map(|it| it as u8),

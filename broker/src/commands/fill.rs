@@ -17,24 +17,25 @@ use crate::setup::resolve::Resolved;
 
 /// The folder in the data directory that holds the archive's files until they are complete and checked.
 const UNPACKING_DIR: &str = "fill.unpacking";
-/// The name that the unpacking folder gets once its files are complete and checked. This rename is the commit point of
-/// `restore --fill`.
+/// Name to which the folder with the unpacked archive is renamed once its files are complete and checked. This rename
+/// is the commit point of `restore --fill`.
 const UNPACKED_DIR: &str = "fill.unpacked";
 /// Size of a block of a tar archive. Two blocks of zeros end the archive.
 const TAR_BLOCK_BYTES: usize = 512;
 /// Maximum age of restored data, in hours. A blank node cannot know whether it has already run from that data, and old
 /// data is most likely left over from a completed restore.
-const AGE_MAX_HOURS: u64 = 24;
+const ARCHIVE_AGE_MAX_HOURS: u64 = 24;
 
 /// Fills the node's data directory from a tar archive; the path `-` means standard input.
-pub(super) async fn run(archive: &Path, node: &Resolved) -> Result<(), String> {
+pub(super) async fn fill_data_dir(archive: &Path, node: &Resolved) -> Result<(), String> {
     let dir = &node.data_dir;
     let failed = |why: String| format!("fill the data directory {}: {why}", dir.display());
     let env = OfflineEnv::new().map_err(|error| format!("start the I/O threads: {error}"))?;
     create_dir(dir).map_err(|error| error.to_string())?;
-    finish_interrupted(dir)?;
-    check_blank(&env, dir).await.map_err(failed)?;
-    let locked = lock(dir).map_err(|error| failed(format!("lock it: {error}; is another command filling it?")))?;
+    finish_interrupted_fill(dir)?;
+    require_blank_data_dir(&env, dir).await.map_err(failed)?;
+    let locked =
+        lock_data_dir(dir).map_err(|error| failed(format!("lock it: {error}; is another command filling it?")))?;
 
     let unpacking = dir.join(UNPACKING_DIR);
     fs::remove_dir_all(&unpacking).ok();
@@ -43,7 +44,7 @@ pub(super) async fn run(archive: &Path, node: &Resolved) -> Result<(), String> {
         return Err(failed(why));
     }
     let committed = fs::rename(&unpacking, dir.join(UNPACKED_DIR)).and_then(|()| File::open(dir)?.sync_all());
-    committed.and_then(|()| move_unpacked(dir)).map_err(|error| failed(error.to_string()))?;
+    committed.and_then(|()| move_unpacked_into_place(dir)).map_err(|error| failed(error.to_string()))?;
     drop(locked);
     println!("{} has its restored data in {}", node.name, dir.display());
     eprintln!(
@@ -52,13 +53,13 @@ pub(super) async fn run(archive: &Path, node: &Resolved) -> Result<(), String> {
     Ok(())
 }
 
-/// Finishes a `restore --fill` that was interrupted after its commit point, if there was one. Returns false while
-/// another process is still moving the files.
-pub(super) fn finish_interrupted(dir: &Path) -> Result<bool, String> {
+/// Finishes a `restore --fill` that was interrupted while it moved the checked files into `dir`, if there was one.
+/// Returns false while another process is still moving the files.
+pub(super) fn finish_interrupted_fill(dir: &Path) -> Result<bool, String> {
     if !dir.join(UNPACKED_DIR).exists() {
         return Ok(true);
     }
-    match lock(dir).and_then(|_lock| move_unpacked(dir)) {
+    match lock_data_dir(dir).and_then(|_lock| move_unpacked_into_place(dir)) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
         Err(error) => Err(format!("move the restored data into {}: {error}", dir.display())),
@@ -66,13 +67,13 @@ pub(super) fn finish_interrupted(dir: &Path) -> Result<bool, String> {
 }
 
 /// Takes the lock that a node holds while it uses the directory.
-fn lock(dir: &Path) -> io::Result<File> {
+fn lock_data_dir(dir: &Path) -> io::Result<File> {
     let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(dir.join(LOCK))?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
     Ok(file)
 }
 
-async fn check_blank(env: &OfflineEnv, dir: &Path) -> Result<(), String> {
+async fn require_blank_data_dir(env: &OfflineEnv, dir: &Path) -> Result<(), String> {
     let Some(found) = Identity::load(env, dir).await.map_err(|error| error.to_string())? else { return Ok(()) };
     Err(format!(
         "found the data of node {}, expected a blank directory; if that data is from before the restore, stop the \
@@ -86,8 +87,8 @@ async fn unpack_and_check(env: &OfflineEnv, archive: &Path, to: &Path, node: &Re
     let expected = format!("the output of `tar -cC PLAN/{}/restored .`", node.name);
     let unpacked = match archive.as_os_str() == "-" {
         true if io::stdin().is_terminal() => Err(io::Error::other("standard input is a terminal")),
-        true => unpack(io::stdin().lock(), to),
-        false => File::open(archive).and_then(|file| unpack(file, to)),
+        true => unpack_archive(io::stdin().lock(), to),
+        false => File::open(archive).and_then(|file| unpack_archive(file, to)),
     };
     let written_s = unpacked.map_err(|error| format!("unpack the archive: {error}; expected {expected}"))?;
     let found = Identity::load(env, to).await.ok().flatten();
@@ -100,11 +101,11 @@ async fn unpack_and_check(env: &OfflineEnv, archive: &Path, to: &Path, node: &Re
         ));
     }
     let age_hours = (env.clock().now_ms() / 1000).saturating_sub(written_s) / 3600;
-    if age_hours >= AGE_MAX_HOURS {
+    if age_hours >= ARCHIVE_AGE_MAX_HOURS {
         return Err(format!(
-            "the archive's files are {age_hours} hours old, expected less than {AGE_MAX_HOURS}; they would undo what the \
-             cluster has stored since. If a node still has its data, start this node blank and follow its log. \
-             Otherwise run `unibus-node restore` on the newest backup again"
+            "the archive's files are {age_hours} hours old, expected less than {ARCHIVE_AGE_MAX_HOURS}; they would \
+             undo what the cluster has stored since. If a node still has its data, start this node blank and follow \
+             its log. Otherwise run `unibus-node restore` on the newest backup again"
         ));
     }
 
@@ -117,7 +118,7 @@ async fn unpack_and_check(env: &OfflineEnv, archive: &Path, to: &Path, node: &Re
 
 /// Unpacks a tar archive into `to` and fsyncs the result. Returns the modification time of the newest file, in seconds
 /// since the Unix epoch.
-fn unpack(from: impl Read, to: &Path) -> io::Result<u64> {
+fn unpack_archive(from: impl Read, to: &Path) -> io::Result<u64> {
     // The library's errors quote the input, which may be a secret that was passed by mistake.
     let damaged = || io::Error::other("it is cut off, compressed or not a tar archive");
     create_dir(to).map_err(io::Error::other)?;
@@ -163,7 +164,7 @@ fn sync_tree(path: &Path) -> io::Result<()> {
 }
 
 /// Moves the unpacked and checked files into the data directory `dir`, if there are any.
-fn move_unpacked(dir: &Path) -> io::Result<()> {
+fn move_unpacked_into_place(dir: &Path) -> io::Result<()> {
     let unpacked = dir.join(UNPACKED_DIR);
     if !unpacked.exists() {
         return Ok(());

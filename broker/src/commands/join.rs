@@ -32,7 +32,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(500);
 /// Time limit for a node's answer: three round trips of 300 ms, and the 3 s that TCP needs for two lost packets
 /// of its handshake, with a margin.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
-/// The token counts as expired if, for this long, no node reports that the command that created it is still running.
+/// Time after which `join` gives up if no node reports that the command that created the token is still running.
 const TOKEN_CREATOR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The files that the token's creator sends, in the order in which they are written. `node.toml` comes last, because
 /// its presence marks the folder as complete.
@@ -50,7 +50,7 @@ pub async fn set_up(args: &Join) -> Result<PathBuf, String> {
     let token = read_token(&args.token)?;
     create_dir(&args.dir).map_err(|error| error.to_string())?;
     let keys = NodeKeys::load_or_make(&args.dir)?;
-    let application = keys.application(args, &token)?;
+    let application = keys.build_application(args, &token)?;
     eprintln!(
         "asking to join as a node at {}; waiting for an answer from the command that created the token",
         application.host
@@ -62,7 +62,7 @@ pub async fn set_up(args: &Join) -> Result<PathBuf, String> {
     if !admission.refusal.is_empty() {
         return Err(format!("join: refused: {}", admission.refusal));
     }
-    write(&args.dir, &admission.files)?;
+    write_node_folder(&args.dir, &admission.files)?;
     eprintln!("node {} ({}), in {}", admission.name, admission.node_id, args.dir.display());
     Ok(config)
 }
@@ -108,12 +108,12 @@ impl NodeKeys {
         Ok(Self { sign, peer: pair("peer.key")?, client: pair("client.key")? })
     }
 
-    fn application(&self, args: &Join, token: &JoinToken) -> Result<NodeApplication, String> {
+    fn build_application(&self, args: &Join, token: &JoinToken) -> Result<NodeApplication, String> {
         let request = |key| certs::request(key).map(Into::into).map_err(|error| error.to_string());
         let named = |what: &str, text: &String| address::host(text).map_err(|why| format!("{what}: {why}"));
         let host = match &args.host {
             Some(host) => named("--host", host)?,
-            None => own_address(&token.nodes)?,
+            None => detect_own_address(&token.nodes)?,
         };
         let place = args.place.host("", &host);
         let peer_host = place.peer_host.as_ref().map(|host| named("--peer-host", host)).transpose()?;
@@ -133,12 +133,12 @@ impl NodeKeys {
 
 /// Returns the local IP address from which this host connects to one of `nodes`. By default, the other nodes will reach
 /// this host at that address.
-fn own_address(nodes: &[String]) -> Result<String, String> {
+fn detect_own_address(nodes: &[String]) -> Result<String, String> {
     let mut problems = Vec::new();
     for node in nodes {
-        match connection_addresses(node) {
+        match probe_connection_addresses(node) {
             Ok((own, other)) => {
-                if is_private(own) && !is_private(other) {
+                if is_private_address(own) && !is_private_address(other) {
                     eprintln!(
                         "warning: this host has the private address {own}, and the cluster a public one; behind NAT, \
                          join with --host PUBLIC_ADDRESS, or the other nodes cannot reach it"
@@ -153,7 +153,7 @@ fn own_address(nodes: &[String]) -> Result<String, String> {
 }
 
 /// Connects to `node` over TCP, and returns the connection's local and remote IP addresses.
-fn connection_addresses(node: &str) -> io::Result<(IpAddr, IpAddr)> {
+fn probe_connection_addresses(node: &str) -> io::Result<(IpAddr, IpAddr)> {
     let mut failure = io::Error::other("the name does not resolve to an address");
     for address in node.to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, REQUEST_TIMEOUT) {
@@ -164,18 +164,19 @@ fn connection_addresses(node: &str) -> io::Result<(IpAddr, IpAddr)> {
     Err(failure)
 }
 
-fn is_private(address: IpAddr) -> bool {
+fn is_private_address(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_private(),
         IpAddr::V6(address) => address.is_unique_local(),
     }
 }
 
-/// Sends the application to all nodes repeatedly, until the node to which the token's creator is connected returns the
-/// admission.
+/// Sends this host's request to join to all nodes repeatedly, and returns the answer of the command that created the
+/// token. Only the node to which that command is connected can relay the answer.
 async fn request_admission(token: &JoinToken, application: &NodeApplication) -> Result<NodeAdmission, String> {
     let request = EnrollRequest { token_id: token.id.to_vec().into(), application: Some(token.write(application)) };
-    let nodes: Result<Vec<_>, String> = token.nodes.iter().map(|node| Ok((node, client(token, node)?))).collect();
+    let nodes: Result<Vec<_>, String> =
+        token.nodes.iter().map(|node| Ok((node, build_enrollment_client(token, node)?))).collect();
     let nodes = nodes?;
     let ask = async |at: usize, pause| {
         tokio::time::sleep(pause).await;
@@ -205,14 +206,14 @@ async fn request_admission(token: &JoinToken, application: &NodeApplication) -> 
     Err(format!("join: {}", problems.join("; ")))
 }
 
-fn client(token: &JoinToken, node: &str) -> Result<EnrollmentServiceClient<Channel>, String> {
+fn build_enrollment_client(token: &JoinToken, node: &str) -> Result<EnrollmentServiceClient<Channel>, String> {
     let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(&token.ca));
     let endpoint = Endpoint::from_shared(format!("https://{node}")).and_then(|endpoint| endpoint.tls_config(tls));
     let endpoint = endpoint.map_err(|error| format!("node {node}, listed in the token: {error}"))?;
     Ok(EnrollmentServiceClient::new(endpoint.connect_timeout(REQUEST_TIMEOUT).timeout(REQUEST_TIMEOUT).connect_lazy()))
 }
 
-fn write(dir: &Path, files: &[FolderFile]) -> Result<(), String> {
+fn write_node_folder(dir: &Path, files: &[FolderFile]) -> Result<(), String> {
     for name in FOLDER_FILES {
         let file = files.iter().find(|file| file.name == name);
         let file = file.ok_or_else(|| {

@@ -15,7 +15,7 @@ use unibus_raft_store::identity::LOCK;
 use crate::setup::bundle;
 use crate::setup::config::NodeFile;
 
-/// The folder that a file system keeps for root at its mount point.
+/// Name of the root-owned folder that a file system creates at its mount point. The ownership check skips it.
 const LOST_AND_FOUND: &str = "lost+found";
 const GROUP_READ_BIT: u32 = 0o040;
 
@@ -104,7 +104,7 @@ fn check_root_may_write(config: &Path, file: &NodeFile) -> Result<(), String> {
 }
 
 /// Checks that a data directory holds no file of another user that this user cannot write.
-pub(super) fn check_files(data_dir: &Path) -> Result<(), String> {
+pub(super) fn check_data_dir_ownership(data_dir: &Path) -> Result<(), String> {
     let user = geteuid().as_raw();
     let Some((path, owner)) = find_unwritable_file(data_dir, user) else { return Ok(()) };
     Err(format!(

@@ -31,14 +31,14 @@ pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), Str
         );
     }
     let list = args.cluster.as_deref().map(plan::read_with_aliases).transpose().map_err(|error| error.to_string())?;
-    let packing = bundle_options(args, options, list.as_ref().map(|(cluster, _)| cluster))?;
+    let packing = validate_bundle_options(args, options, list.as_ref().map(|(cluster, _)| cluster))?;
 
     let is_changed = args.cluster.is_some() || args.add.is_some() || args.renew.is_some();
     if is_changed {
-        write(args, list, options)?;
+        create_or_change_plan(args, list, options)?;
     }
     if let Some(bundle) = &options.bundle {
-        write_bundle::run(bundle, &args.out, &packing)?;
+        write_bundle::write_node_bundle(bundle, &args.out, &packing)?;
         if !is_changed {
             eprintln!(
                 "Deploy the bundle. If the cluster has formed already, then register new spares:\n  \
@@ -51,7 +51,11 @@ pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), Str
 }
 
 /// Validates the options for a node bundle, and returns them. Call it before the plan is changed.
-fn bundle_options(args: &PlanArgs, options: &PlanOptions, list: Option<&ClusterFile>) -> Result<PackOptions, String> {
+fn validate_bundle_options(
+    args: &PlanArgs,
+    options: &PlanOptions,
+    list: Option<&ClusterFile>,
+) -> Result<PackOptions, String> {
     let Some(bundle) = &options.bundle else { return Ok(PackOptions::default()) };
     let out = &args.out;
     let mut spares_max = SPARES_MAX;
@@ -59,11 +63,11 @@ fn bundle_options(args: &PlanArgs, options: &PlanOptions, list: Option<&ClusterF
     names.extend(list.iter().flat_map(|list| &list.node).map(|host| host.name.clone()));
     if list.is_none() || plan::is_plan(out) {
         let ledger = Ledger::load(out).map_err(|error| error.to_string())?;
-        write_bundle::check(bundle, out, BundleSource::Plan(&ledger))?;
+        write_bundle::check_bundle_destination(bundle, out, BundleSource::Plan(&ledger))?;
         spares_max += ledger.hosts().map(|(name, ..)| ledger.spares_of(name).count()).max().unwrap_or(0);
         names.extend(plan::folders(out).map_err(|error| error.to_string())?.into_iter().map(|folder| folder.name));
     } else {
-        write_bundle::check(bundle, out, BundleSource::New)?;
+        write_bundle::check_bundle_destination(bundle, out, BundleSource::New)?;
     }
     names.retain(|name| Some(name) != args.replaces.as_ref());
 
@@ -84,7 +88,11 @@ fn bundle_options(args: &PlanArgs, options: &PlanOptions, list: Option<&ClusterF
 }
 
 /// Writes the folders of a new cluster or of further nodes, or renews certificates.
-fn write(args: &PlanArgs, list: Option<(ClusterFile, Vec<String>)>, options: &PlanOptions) -> Result<(), String> {
+fn create_or_change_plan(
+    args: &PlanArgs,
+    list: Option<(ClusterFile, Vec<String>)>,
+    options: &PlanOptions,
+) -> Result<(), String> {
     let bundle = options.bundle.as_deref();
     if let Some(what) = args.renew {
         let folders = plan::renew(&args.out, what).map_err(|error| error.to_string())?;
@@ -96,7 +104,7 @@ fn write(args: &PlanArgs, list: Option<(ClusterFile, Vec<String>)>, options: &Pl
         let rng = SystemRng::default();
         let added = plan::add_host(&host, args.replaces.as_deref(), &args.out, &rng, &Tuning::default());
         let (plan, folders) = added.map_err(|error| error.to_string())?;
-        return print_added(&plan, &folders, bundle);
+        return print_added_nodes(&plan, &folders, bundle);
     }
     let Some((cluster, aliases)) = list else {
         return Err("pass a list of hosts (cluster.toml), or use --add to add a node".into());
@@ -114,12 +122,12 @@ fn write(args: &PlanArgs, list: Option<(ClusterFile, Vec<String>)>, options: &Pl
                 "The change takes effect with the next certificates:\n  \
                  unibus-node plan --out {} --renew certificates{}",
                 out.display(),
-                bundle_flag(bundle)
+                format_bundle_flag(bundle)
             );
         } else if folders.is_empty() {
-            print_unchanged(&plan, out);
+            print_plan_unchanged(&plan, out);
         }
-        return print_added(&plan, &folders, bundle);
+        return print_added_nodes(&plan, &folders, bundle);
     }
     let draft =
         plan::draft_with_restores(&cluster, out, &SystemRng::default(), &Tuning::default(), None, &[], &aliases);
@@ -134,9 +142,9 @@ fn write(args: &PlanArgs, list: Option<(ClusterFile, Vec<String>)>, options: &Pl
             node.client_address
         );
     }
-    print_ports(&plan.nodes);
+    print_firewall_ports(&plan.nodes);
     if let Some(bundle) = bundle {
-        print_first_start(&plan, out, bundle, options.admin.is_some());
+        print_first_start_steps(&plan, out, bundle, options.admin.is_some());
         return Ok(());
     }
     if !args.send {
@@ -157,7 +165,7 @@ fn write(args: &PlanArgs, list: Option<(ClusterFile, Vec<String>)>, options: &Pl
     Ok(())
 }
 
-fn print_first_start(plan: &Plan, out: &Path, bundle: &Path, has_admin: bool) {
+fn print_first_start_steps(plan: &Plan, out: &Path, bundle: &Path, has_admin: bool) {
     let bundle = bundle.display();
     let in_an_hour = jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1);
     eprintln!(
@@ -181,12 +189,12 @@ fn print_first_start(plan: &Plan, out: &Path, bundle: &Path, has_admin: bool) {
     }
 }
 
-fn bundle_flag(bundle: Option<&Path>) -> String {
+fn format_bundle_flag(bundle: Option<&Path>) -> String {
     bundle.map_or_else(String::new, |bundle| format!(" --bundle {}", bundle.display()))
 }
 
 /// Prints the ports that the firewalls of `nodes` must open.
-pub(super) fn print_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanNode>) {
+pub(super) fn print_firewall_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanNode>) {
     let port = |address: &str| address::split(address).map_or(0, |(_, port)| port);
     eprintln!("Open these ports in the firewalls of the hosts and of their providers (README.txt has the rules):");
     for PlanNode { name, peer_address, client_address, .. } in nodes {
@@ -198,7 +206,7 @@ pub(super) fn print_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanNode>) {
 /// authorities before those issue any certificate.
 fn steps_after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>, bundle: Option<&Path>) -> String {
     let out = out.display();
-    let flag = bundle_flag(bundle);
+    let flag = format_bundle_flag(bundle);
     let rotate = format!(
         "Next:\n  unibusctl cert rotate --plan {out}\nThat command sends each node certificates for new keys. The nodes \
          load them within seconds, and clients stay connected.\nAlternatively, copy the *.crt and *.key files from each \
@@ -228,7 +236,7 @@ fn steps_after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>, bund
     }
 }
 
-fn print_unchanged(plan: &Plan, out: &Path) {
+fn print_plan_unchanged(plan: &Plan, out: &Path) {
     println!(
         "cluster {}: nothing changed: {} already has all {} nodes of the list, and a plan is never overwritten",
         plan.cluster,
@@ -244,13 +252,13 @@ fn print_unchanged(plan: &Plan, out: &Path) {
     );
 }
 
-fn print_added(plan: &Plan, folders: &[PathBuf], bundle: Option<&Path>) -> Result<(), String> {
+fn print_added_nodes(plan: &Plan, folders: &[PathBuf], bundle: Option<&Path>) -> Result<(), String> {
     for folder in folders {
         let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let added = plan.nodes.iter().find(|node| node.name == name);
         let (id, peer) = added.map_or((0, ""), |node| (node.id.0, node.peer_address.as_str()));
         println!("cluster {}: node {id} added, peers {peer}, in {}", plan.cluster, folder.display());
-        print_ports(added);
+        print_firewall_ports(added);
         eprintln!("The other nodes' firewalls must let {name} reach their UDP ports too.");
         let install = match bundle {
             Some(_) => "Deploy the bundle to all nodes.",
@@ -276,7 +284,8 @@ pub fn admit(args: &Admit) -> Result<(), String> {
     admit_with_spares(args, &[])
 }
 
-/// Like [`admit`], for a cluster in which some nodes run under the spare identities whose ids are in `healed`.
+/// Runs `admit` for a cluster in which some nodes have lost their disks and now run under spare ids. `healed` lists
+/// those spare ids.
 pub(super) fn admit_with_spares(args: &Admit, healed: &[u64]) -> Result<(), String> {
     if let [name, peer, client] = &args.moved[..] {
         return plan::record_move(name, peer, client, &args.plan).map_err(|error| error.to_string());

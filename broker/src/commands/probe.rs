@@ -63,12 +63,12 @@ pub async fn run(args: &Probe) -> Result<(), String> {
 pub(super) async fn run_with(what: Question, target: Target) -> Result<(), String> {
     let (node, expected_name) = match target {
         Target::Config(config) => {
-            let (file, base) = load(&config)?;
+            let (file, base) = load_config_and_folder(&config)?;
             let name = file.name.clone();
             (Ok((file, base)), Some(name))
         }
         Target::Deployed { config, name } => {
-            let node = config.and_then(|config| load(&config));
+            let node = config.and_then(|config| load_config_and_folder(&config));
             // `--name` selects a folder of the bundle, whose file may give the node another name.
             let name = name.map(|name| node.as_ref().map_or(name, |(file, _)| file.name.clone()));
             (node, name)
@@ -82,7 +82,7 @@ pub(super) async fn run_with(what: Question, target: Target) -> Result<(), Strin
     let path = what.path();
     let asked = async {
         if let (Some(data_dir), Some(expected)) = (&data_dir, &expected_name) {
-            check_name(data_dir, expected).await?;
+            check_running_node_name(data_dir, expected).await?;
         }
         if let Some(data_dir) = data_dir.filter(|_| what != Question::Metrics)
             && let Ok(answer) = query_local_socket(&data_dir, path).await
@@ -107,13 +107,13 @@ pub(super) async fn run_with(what: Question, target: Target) -> Result<(), Strin
 }
 
 /// Returns a node's configuration, and the folder to which its paths are relative.
-fn load(path: &Path) -> Result<(NodeFile, PathBuf), String> {
+fn load_config_and_folder(path: &Path) -> Result<(NodeFile, PathBuf), String> {
     let file = config::own_overrides().and_then(|overrides| config::load(path, &overrides));
     Ok((file.map_err(|error| error.to_string())?, path.parent().unwrap_or(Path::new("")).to_owned()))
 }
 
 /// Fails if a node with another name than `expected` runs in `data_dir`.
-async fn check_name(data_dir: &Path, expected: &str) -> Result<(), String> {
+async fn check_running_node_name(data_dir: &Path, expected: &str) -> Result<(), String> {
     match query_local_socket(data_dir, NODE_NAME_PATH).await {
         Ok(Answer { status: 200, body: found }) if found != expected => Err(format!(
             "data directory {}: found node {found} running there, expected {expected}; check --name or --config, and \
@@ -128,7 +128,7 @@ async fn check_name(data_dir: &Path, expected: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// The reason why the node is not ready, or does not answer.
-pub(super) async fn ready(file: &NodeFile, base: &Path) -> Result<(), String> {
+pub(super) async fn check_readiness(file: &NodeFile, base: &Path) -> Result<(), String> {
     let path = Question::Readyz.path();
     let answer = with_timeout(&format!("node {}", file.name), path, query_admin_port(file, base, path)).await?;
     if answer.status == 200 { Ok(()) } else { Err(answer.body) }
@@ -162,29 +162,30 @@ async fn with_timeout(
 /// Sends a GET request to the node's local socket. A node of version 0.3 or older speaks only gRPC there, so the
 /// request fails at once.
 async fn query_local_socket(data_dir: &Path, path: &str) -> io::Result<Answer> {
-    get(UnixStream::connect(data_dir.join(SOCKET_NAME)).await?, path, "").await
+    http_get(UnixStream::connect(data_dir.join(SOCKET_NAME)).await?, path, "").await
 }
 
 /// Sends a GET request to the node's admin port, with TLS and credentials if its configuration requires them.
 async fn query_admin_port(file: &NodeFile, base: &Path, path: &str) -> Result<Answer, String> {
     let address = connect_address(file.listen_address("listen.admin").map_err(|error| error.to_string())?);
-    let failed =
-        |error: io::Error| format!("{path}: ask node {} at {address}: {error}; {}", file.name, remedy(file, &error));
+    let failed = |error: io::Error| {
+        format!("{path}: ask node {} at {address}: {error}; {}", file.name, remedy_for_connection_error(file, &error))
+    };
     let token = file.admin.token_file.as_ref().map(|token| tls::read_private_text(&base.join(token))).transpose();
     let token = token.map_err(|error| format!("admin.token_file: {error}"))?;
     let shown = token.map_or_else(Default::default, |token| format!("Authorization: Bearer {}\r\n", token.trim()));
     let shown = Zeroizing::new(shown);
     let tcp = TcpStream::connect(address).await.map_err(failed)?;
     if file.admin == config::AdminSection::default() {
-        return get(tcp, path, &shown).await.map_err(failed);
+        return http_get(tcp, path, &shown).await.map_err(failed);
     }
     let at = |name: &Path| base.join(name);
     let trusted = tls::load_chain(&at(&file.tls.client_ca)).map_err(|error| error.to_string())?;
     let own = || tls::Material::load(&at(&file.tls.peer_cert), &at(&file.tls.peer_key), &at(&file.tls.peer_ca));
     let own = file.admin.client_ca.as_ref().map(|_| own()).transpose().map_err(|error| error.to_string())?;
     let config = tls::admin_client(&trusted, own.as_ref()).map_err(|error| error.to_string())?;
-    let stream = TlsConnector::from(Arc::new(config)).connect(server_name(file)?, tcp).await.map_err(failed)?;
-    get(stream, path, &shown).await.map_err(failed)
+    let stream = TlsConnector::from(Arc::new(config)).connect(tls_server_name(file)?, tcp).await.map_err(failed)?;
+    http_get(stream, path, &shown).await.map_err(failed)
 }
 
 /// Returns the address at which this host can connect to `listener`. A wildcard address becomes the loopback address.
@@ -198,7 +199,7 @@ fn connect_address(listener: SocketAddr) -> SocketAddr {
 }
 
 /// Returns the TLS server name of the node, which is the host of its client address.
-fn server_name(file: &NodeFile) -> Result<ServerName<'static>, String> {
+fn tls_server_name(file: &NodeFile) -> Result<ServerName<'static>, String> {
     let own = file.cluster.node.iter().find(|node| node.id == file.node_id);
     let client = own.map(|node| node.client.as_str()).unwrap_or_default();
     let host = client.rsplit_once(':').map_or(client, |(host, _)| host).trim_matches(['[', ']']);
@@ -206,7 +207,7 @@ fn server_name(file: &NodeFile) -> Result<ServerName<'static>, String> {
     name.map_err(|error| format!("cluster.node.client of node {}: found {client:?}: {error}", file.node_id))
 }
 
-fn remedy(file: &NodeFile, error: &io::Error) -> &'static str {
+fn remedy_for_connection_error(file: &NodeFile, error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "the node does not run: check its log for the reason",
         _ if file.admin.client_ca.is_some() => {
@@ -219,7 +220,7 @@ fn remedy(file: &NodeFile, error: &io::Error) -> &'static str {
 
 /// Sends an HTTP GET request for `path`, and reads the response. `headers` holds extra header lines, each ending in
 /// CRLF.
-pub(super) async fn get(
+pub(super) async fn http_get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     path: &str,
     headers: &str,

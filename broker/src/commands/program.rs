@@ -35,7 +35,7 @@ pub fn main_with_version(version: &str) -> ExitCode {
         let message = "an argument holds credentials, which are not shown; expected a name or the path of a file";
         Cli::command().error(ErrorKind::InvalidValue, message).exit();
     }
-    let (cli, matches) = parse().unwrap_or_else(|refused| {
+    let (cli, matches) = parse_command_line().unwrap_or_else(|refused| {
         if refused.kind() == ErrorKind::DisplayVersion {
             // A closed pipe is no failure.
             writeln!(std::io::stdout(), "unibus-node {version}").ok();
@@ -53,7 +53,7 @@ pub fn main_with_version(version: &str) -> ExitCode {
         }
         refused.exit()
     });
-    match execute(cli.command, &matches) {
+    match execute_command(cli.command, &matches) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("unibus-node: {why}");
@@ -64,7 +64,7 @@ pub fn main_with_version(version: &str) -> ExitCode {
 
 /// Parses the command line. Also returns the matches of the innermost subcommand, which hold the options that [`Cli`]
 /// has no fields for.
-fn parse() -> Result<(Cli, ArgMatches), clap::Error> {
+fn parse_command_line() -> Result<(Cli, ArgMatches), clap::Error> {
     let mut matches = Cli::command().try_get_matches()?;
     let cli = Cli::from_arg_matches(&matches)?;
     while let Some((_, inner)) = matches.remove_subcommand() {
@@ -73,53 +73,54 @@ fn parse() -> Result<(Cli, ArgMatches), clap::Error> {
     Ok((cli, matches))
 }
 
-fn options<T: FromArgMatches>(matches: &ArgMatches) -> T {
+fn parse_extra_options<T: FromArgMatches>(matches: &ArgMatches) -> T {
     T::from_arg_matches(matches).unwrap_or_else(|refused| refused.exit())
 }
 
-fn is_flag(matches: &ArgMatches, id: &str) -> bool {
+fn is_given_on_command_line(matches: &ArgMatches, id: &str) -> bool {
     matches.value_source(id) == Some(ValueSource::CommandLine)
 }
 
 /// Sets `config` to the node's `node.toml` inside the bundle, if a bundle is given. A flag takes precedence over an
 /// environment variable.
-fn choose_config(config: &mut PathBuf, matches: &ArgMatches) -> Result<(), String> {
-    let BundleOptions { bundle, name } = options(matches);
-    if is_flag(matches, "config") && is_flag(matches, "bundle") {
+fn select_config_path(config: &mut PathBuf, matches: &ArgMatches) -> Result<(), String> {
+    let BundleOptions { bundle, name } = parse_extra_options(matches);
+    if is_given_on_command_line(matches, "config") && is_given_on_command_line(matches, "bundle") {
         Cli::command().error(ErrorKind::ArgumentConflict, "pass either a node.toml or --bundle, not both").exit();
     }
-    if let Some(bundle) = bundle.filter(|_| !is_flag(matches, "config")) {
-        *config = bundled::config_path(&bundle, name.as_deref())?;
+    if let Some(bundle) = bundle.filter(|_| !is_given_on_command_line(matches, "config")) {
+        *config = bundled::select_node_config_path(&bundle, name.as_deref())?;
     }
     Ok(())
 }
 
-fn execute(mut command: Command, matches: &ArgMatches) -> Result<(), String> {
+fn execute_command(mut command: Command, matches: &ArgMatches) -> Result<(), String> {
     if let Command::CheckConfig(CheckConfig { config })
     | Command::Run(Run { config, .. })
     | Command::Recover(Recover { config, .. })
     | Command::Admin(Admin::Add(AdminAdd { config, .. })) = &mut command
     {
-        choose_config(config, matches)?;
+        select_config_path(config, matches)?;
     }
     match command {
-        Command::Dev(args) => block_on(dev::run_with(&args, &options(matches))),
+        Command::Dev(args) => block_on(dev::run_with(&args, &parse_extra_options(matches))),
         Command::Demo(args) => block_on(dev::demo(&args)),
-        Command::Plan(args) => plan::run_with(&args, &options(matches)),
-        Command::CheckConfig(args) => check_node(&args),
+        Command::Plan(args) => plan::run_with(&args, &parse_extra_options(matches)),
+        Command::CheckConfig(args) => check_node_config(&args),
         Command::CheckHost(args) => check_host::run(&args),
-        Command::Run(args) => run_node(&args, options::<RunOptions>(matches).form_until),
+        Command::Run(args) => run_node(&args, parse_extra_options::<RunOptions>(matches).form_until),
         Command::Probe(args) => probe_node(args, matches),
         Command::Join(args) => join_cluster(&args),
-        Command::Admit(args) => plan::admit_with_spares(&args, &options::<AdmitOptions>(matches).healed),
+        Command::Admit(args) => plan::admit_with_spares(&args, &parse_extra_options::<AdmitOptions>(matches).healed),
         Command::Recover(args) => recover_node(&args),
-        Command::Restore(args) => match options::<RestoreOptions>(matches) {
+        Command::Restore(args) => match parse_extra_options::<RestoreOptions>(matches) {
             RestoreOptions { fill: true, bundle: Some(bundle), name } => {
-                fill_node(&args.backup, &bundled::config_path(&bundle, name.as_deref())?)
+                fill_node_data_dir(&args.backup, &bundled::select_node_config_path(&bundle, name.as_deref())?)
             }
-            RestoreOptions { bundle, .. } => {
-                block_on(restore::run_with(&args, bundle.as_deref().filter(|_| is_flag(matches, "bundle"))))
-            }
+            RestoreOptions { bundle, .. } => block_on(restore::run_with(
+                &args,
+                bundle.as_deref().filter(|_| is_given_on_command_line(matches, "bundle")),
+            )),
         },
         Command::Admin(Admin::Add(args)) => block_on(admin_add::run(&args)),
         Command::Completions(args) => {
@@ -143,13 +144,13 @@ fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, Strin
     outcome
 }
 
-fn load(path: &Path) -> Result<NodeFile, String> {
+fn load_node_config(path: &Path) -> Result<NodeFile, String> {
     config::own_overrides().and_then(|overrides| config::load(path, &overrides)).map_err(|error| error.to_string())
 }
 
-fn check_node(args: &CheckConfig) -> Result<(), String> {
+fn check_node_config(args: &CheckConfig) -> Result<(), String> {
     let path = &args.config;
-    let file = load(path)?;
+    let file = load_node_config(path)?;
     owner::switch_user_for_reading(path, &file)?;
     let file = block_on(bundled::with_stored_identity(path, file))?;
     block_on(check_config::run(path, &file))
@@ -157,11 +158,11 @@ fn check_node(args: &CheckConfig) -> Result<(), String> {
 
 fn run_node(args: &Run, form_until: Option<String>) -> Result<(), String> {
     let path = &args.config;
-    let sources = ConfigSources::new(args, bundled::form_until_ms(&form_until.unwrap_or_default())?)?;
+    let sources = ConfigSources::new(args, bundled::parse_form_until_ms(&form_until.unwrap_or_default())?)?;
     let is_bundled = bundle::containing(path).is_some();
-    let file = sources.file()?;
+    let file = sources.load_node_file()?;
     owner::switch_user_for_writing(path, &file)?;
-    let mut launch = sources.launch(&file)?;
+    let mut launch = sources.load_launch_config(&file)?;
     let _telemetry = telemetry::start(file.log.as_deref(), resolve::log_format(&file)?, &file.name)?;
     if let Some(misread) = file.log.as_deref().and_then(telemetry::misread_level) {
         eprintln!("unibus-node: warning: {misread}");
@@ -182,22 +183,22 @@ fn run_node(args: &Run, form_until: Option<String>) -> Result<(), String> {
             launch = tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
-                identified = Box::pin(sources.identify(launch)) => identified?,
+                identified = Box::pin(sources.determine_identity(launch)) => identified?,
             };
         }
         Box::pin(run::run_with(launch, with_stdin, stop)).await
     });
-    ran.map_err(|why| match owner::check_files(&data_dir) {
+    ran.map_err(|why| match owner::check_data_dir_ownership(&data_dir) {
         Ok(()) => why,
         Err(foreign) => format!("{why}\n{foreign}"),
     })
 }
 
 fn probe_node(Probe { what, mut config }: Probe, matches: &ArgMatches) -> Result<(), String> {
-    let chosen = choose_config(&mut config, matches).map(|()| config);
-    let BundleOptions { bundle, name } = options(matches);
-    let is_mistyped = is_flag(matches, "bundle") && bundle.is_some_and(|bundle| !bundle.is_file());
-    let target = if is_flag(matches, "config") || is_mistyped {
+    let chosen = select_config_path(&mut config, matches).map(|()| config);
+    let BundleOptions { bundle, name } = parse_extra_options(matches);
+    let is_mistyped = is_given_on_command_line(matches, "bundle") && bundle.is_some_and(|bundle| !bundle.is_file());
+    let target = if is_given_on_command_line(matches, "config") || is_mistyped {
         probe::Target::Config(chosen?)
     } else {
         probe::Target::Deployed { config: chosen, name }
@@ -207,7 +208,7 @@ fn probe_node(Probe { what, mut config }: Probe, matches: &ArgMatches) -> Result
 
 fn recover_node(args: &Recover) -> Result<(), String> {
     let path = &args.config;
-    let file = load(path)?;
+    let file = load_node_config(path)?;
     owner::switch_user_for_writing(path, &file)?;
     let file = block_on(bundled::with_stored_identity(path, file))?;
     let resolved = resolve::resolve(path, &file).map_err(|problems| resolve::listed(path, &problems))?;
@@ -217,11 +218,11 @@ fn recover_node(args: &Recover) -> Result<(), String> {
     block_on(recover::run(resolved, args.others_are_lost))
 }
 
-fn fill_node(archive: &Path, path: &Path) -> Result<(), String> {
-    let file = load(path)?;
+fn fill_node_data_dir(archive: &Path, path: &Path) -> Result<(), String> {
+    let file = load_node_config(path)?;
     owner::switch_user_for_writing(path, &file)?;
     let resolved = resolve::resolve(path, &file).map_err(|problems| resolve::listed(path, &problems))?;
-    block_on(fill::run(archive, &resolved))
+    block_on(fill::fill_data_dir(archive, &resolved))
 }
 
 fn join_cluster(args: &Join) -> Result<(), String> {

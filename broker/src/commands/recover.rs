@@ -54,16 +54,16 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     let identity = identity.agreeing(Agreed::of(&config));
 
     let name = &resolved.name;
-    let bundled = bundled_identities(&resolved.certificate_source.dir)?;
+    let bundled = load_bundled_identities(&resolved.certificate_source.dir)?;
     let KnownCluster { others, without_spare, candidates, entries, next } =
-        read_cluster(&env, identity, &config, bundled).await?;
+        read_known_cluster(&env, identity, &config, bundled).await?;
     let names: Vec<&str> = others.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
     println!("{name} has {entries} entries in its logs; the other nodes of its cluster are {names}");
     if formation::is_edited(&env, &config.dir, &plan).await {
         net.keep_peers_as_fallbacks();
     }
-    let alive = running_nodes(&env, &identity, &candidates).await;
+    let alive = find_running_nodes(&env, &identity, &candidates).await;
     if !alive.is_empty() {
         return Err(format!(
             "recover {name}: {} is not lost: it still answers over the network, so nothing was changed. If a \
@@ -84,13 +84,13 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     become_only_node(env, identity, config).await?;
     net.close().await;
     println!("{name} is now the only node of the cluster, without {names}");
-    eprintln!("{}", next_steps(&without_spare, without_spare.len() < others.len(), next));
+    eprintln!("{}", describe_next_steps(&without_spare, without_spare.len() < others.len(), next));
     Ok(())
 }
 
 /// Returns the instructions to print after a recovery. They replace each of the `lost` nodes, which have no spare, with
 /// a new node, numbered from `next`.
-fn next_steps(lost: &[PlannedNode], some_have_spares: bool, next: u64) -> String {
+fn describe_next_steps(lost: &[PlannedNode], some_have_spares: bool, next: u64) -> String {
     let mut steps =
         "Next: start the node (under systemd: systemctl start unibus-node), and check whether recent admin \
                      actions were lost:\n  \
@@ -110,7 +110,8 @@ fn next_steps(lost: &[PlannedNode], some_have_spares: bool, next: u64) -> String
     }
     steps.push_str("\nThen replace each lost node, on its host or another one. On the machine that has the plan, run:");
     for (node, id) in lost.iter().zip(next..) {
-        let ((peer_host, peer), (host, client)) = (split(&node.peer_address), split(&node.client_address));
+        let ((peer_host, peer), (host, client)) =
+            (split_host_port(&node.peer_address), split_host_port(&node.client_address));
         let plain = Host::new("", "");
         let mut add = format!("unibus-node plan --out plan --add n{id} --host {host} --replaces {}", node.name);
         if peer_host != host {
@@ -128,7 +129,7 @@ fn next_steps(lost: &[PlannedNode], some_have_spares: bool, next: u64) -> String
     steps
 }
 
-fn split(address: &str) -> (&str, u16) {
+fn split_host_port(address: &str) -> (&str, u16) {
     address::split(address).unwrap_or((address, 0))
 }
 
@@ -138,8 +139,8 @@ struct KnownCluster {
     others: Vec<PlannedNode>,
     /// The other nodes that have no spare identity, and so cannot rejoin by themselves.
     without_spare: Vec<PlannedNode>,
-    /// Every identity under which another node may be running. This includes spares, because nodes may have healed
-    /// while this node was down.
+    /// Every identity under which another node may be running. This includes spare identities, because a node may have
+    /// lost its disk and taken one while this node was down.
     candidates: Vec<PlannedNode>,
     /// Total number of entries in this node's Raft logs.
     entries: u64,
@@ -149,7 +150,7 @@ struct KnownCluster {
 
 /// Returns all nodes and spares of the bundle that contains the node's `folder`, or nothing if the folder is not in a
 /// bundle.
-fn bundled_identities(folder: &Path) -> Result<Vec<PlannedNode>, String> {
+fn load_bundled_identities(folder: &Path) -> Result<Vec<PlannedNode>, String> {
     if bundle::containing(folder).is_none() {
         return Ok(Vec::new());
     }
@@ -161,7 +162,7 @@ fn bundled_identities(folder: &Path) -> Result<Vec<PlannedNode>, String> {
 
 /// Merges the nodes and spares from the cluster's `rows` with those from the bundle. Leaves out this node and removed
 /// nodes.
-fn candidates(rows: &[NodeRow], bundled: Vec<PlannedNode>, own: NodeId) -> Vec<PlannedNode> {
+fn collect_peer_identities(rows: &[NodeRow], bundled: Vec<PlannedNode>, own: NodeId) -> Vec<PlannedNode> {
     let mut by_id: BTreeMap<u64, PlannedNode> = bundled.into_iter().map(|node| (node.node_id, node)).collect();
     for row in rows {
         let Some(node) = &row.node else { continue };
@@ -173,7 +174,7 @@ fn candidates(rows: &[NodeRow], bundled: Vec<PlannedNode>, own: NodeId) -> Vec<P
     by_id.into_values().filter(|node| node.node_id != own.0 && !is_removed(node.node_id)).collect()
 }
 
-async fn read_cluster(
+async fn read_known_cluster(
     env: &ProductionEnv,
     identity: Identity,
     config: &StoreConfig,
@@ -187,7 +188,7 @@ async fn read_cluster(
         return Err(format!("node {} was removed from the cluster; its id is never used again", identity.node));
     }
     let next = rows.iter().map(|row| id_of(row).0).max().unwrap_or_default() + 1;
-    let candidates = candidates(&rows, bundled, identity.node);
+    let candidates = collect_peer_identities(&rows, bundled, identity.node);
     let others = rows.into_iter().filter(|row| id_of(row) != identity.node && state(row) != NodeState::Removed);
     let without_spare = others.clone().filter(|row| row.spares.is_empty()).filter_map(|row| row.node).collect();
     let others: Vec<PlannedNode> = others.filter_map(|row| row.node).collect();
@@ -199,7 +200,7 @@ async fn read_cluster(
 
 /// Returns the name and address of each of `others` that is running. Nodes that are only waiting with a blank data
 /// directory do not count.
-async fn running_nodes(env: &ProductionEnv, identity: &Identity, others: &[PlannedNode]) -> Vec<String> {
+async fn find_running_nodes(env: &ProductionEnv, identity: &Identity, others: &[PlannedNode]) -> Vec<String> {
     let net = env.net();
     net.set_peers(others.iter().map(|node| (NodeId(node.node_id), node.peer_address.clone())).collect());
     for unresolved in net.look_up_peers().await {

@@ -30,18 +30,19 @@ pub async fn run(args: &Restore) -> Result<(), String> {
 /// Like [`run`], but also writes the new plan's node bundle to the path `bundle`, if given.
 pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<(), String> {
     let env = OfflineEnv::new().map_err(|error| format!("start the I/O threads: {error}"))?;
-    let unpacked = if args.backup.as_os_str() == "-" { Some(UnpackedBackup::beside(&args.out)?) } else { None };
+    let unpacked =
+        if args.backup.as_os_str() == "-" { Some(UnpackedBackup::unpack_stdin_beside(&args.out)?) } else { None };
     let dir = unpacked.as_ref().map_or(args.backup.as_path(), UnpackedBackup::dir);
     let backups = BackupDir::open(dir);
     let (name, record) = backups.load(args.at.as_deref()).map_err(|error| error.to_string())?;
     let cluster = cluster_of(&record);
-    check(&backups, &record)?;
+    check_backup_complete(&backups, &record)?;
     let snapshots = read_snapshots(&backups, &dir.join(&name), cluster, &record)?;
     let content = BackupSummary::read(&env, &snapshots).await?;
-    content.check()?;
+    content.check_feature_level()?;
     println!("{}", content.describe(&name, cluster));
     if args.dry_run {
-        if let Some(damage) = first_damage(&backups, &record) {
+        if let Some(damage) = find_damaged_file(&backups, &record) {
             return Err(damage);
         }
         eprintln!("nothing was written; the backup does not contain changes made after it began");
@@ -51,7 +52,11 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
         return Err("pass the list of the new hosts with --hosts cluster.toml".into());
     };
     if let Some(bundle) = bundle {
-        write_bundle::check(bundle, &args.out, BundleSource::Restore { cluster, ca: args.ca.as_deref() })?;
+        write_bundle::check_bundle_destination(
+            bundle,
+            &args.out,
+            BundleSource::Restore { cluster, ca: args.ca.as_deref() },
+        )?;
     }
     let (hosts, aliases) = plan::read_with_aliases(hosts).map_err(|error| error.to_string())?;
     hosts.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
@@ -64,14 +69,14 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
             hosts.shards
         ));
     }
-    check_space(&args.out, &record, hosts.node.len() as u64)?;
+    check_disk_space(&args.out, &record, hosts.node.len() as u64)?;
     let restored = write_restored_plan(&env, args, &hosts, &aliases, cluster, (content, snapshots), &record).await;
-    let restored = restored.map_err(|why| first_damage(&backups, &record).unwrap_or(why))?;
+    let restored = restored.map_err(|why| find_damaged_file(&backups, &record).unwrap_or(why))?;
 
-    print_nodes(&restored, &args.out);
+    print_restored_nodes(&restored, &args.out);
     match bundle {
         Some(bundle) => {
-            write_bundle::run(bundle, &args.out, &PackOptions::default())?;
+            write_bundle::write_node_bundle(bundle, &args.out, &PackOptions::default())?;
             print_fill_steps(&hosts, &args.out);
         }
         None => print_copy_steps(&restored, &args.out),
@@ -81,13 +86,13 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
 }
 
 /// Verifies the backup's files against their checksums, and describes the first damaged one, if any.
-fn first_damage(backups: &BackupDir, record: &BackupRecord) -> Option<String> {
+fn find_damaged_file(backups: &BackupDir, record: &BackupRecord) -> Option<String> {
     let files = files_of(record).ok()?;
     files.into_iter().find_map(|file| backups.verify(file).err()).map(|error| error.to_string())
 }
 
 /// Checks that the disk of `out` has space for one copy of the backup per node.
-fn check_space(out: &Path, record: &BackupRecord, nodes: u64) -> Result<(), String> {
+fn check_disk_space(out: &Path, record: &BackupRecord, nodes: u64) -> Result<(), String> {
     let needed = nodes * files_of(record)?.iter().map(|file| file.length).sum::<u64>();
     let above = out.ancestors().skip(1).find(|dir| dir.exists()).unwrap_or(Path::new("."));
     let free = rustix::fs::statvfs(above).map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize));
@@ -105,7 +110,7 @@ fn check_space(out: &Path, record: &BackupRecord, nodes: u64) -> Result<(), Stri
 }
 
 /// Checks that this version can read the backup, and that no file is missing.
-fn check(backups: &BackupDir, record: &BackupRecord) -> Result<(), String> {
+fn check_backup_complete(backups: &BackupDir, record: &BackupRecord) -> Result<(), String> {
     let files = files_of(record)?;
     match files.iter().find(|file| !backups.has(**file)) {
         Some(missing) => Err(format!(
@@ -140,8 +145,8 @@ fn read_snapshots(
 struct BackupSummary {
     cluster: ClusterRow,
     nodes: Vec<NodeRow>,
-    /// The history ids of the cluster's earlier restores, oldest first. Each is the time of its restore in Unix
-    /// milliseconds.
+    /// The times of the cluster's earlier restores in Unix milliseconds, oldest first. Each time is also the id of its
+    /// restore.
     restores: Vec<u64>,
     users: u64,
     rooms: u64,
@@ -154,13 +159,15 @@ impl BackupSummary {
         for snapshot in snapshots {
             let mut pages = snapshot.rows(env);
             while let Some(page) = pages.next().await.map_err(|error| error.to_string())? {
-                page.iter().try_for_each(|(key, value)| content.add(key, value)).map_err(|error| error.to_string())?;
+                page.iter()
+                    .try_for_each(|(key, value)| content.add_row(key, value))
+                    .map_err(|error| error.to_string())?;
             }
         }
         Ok(content)
     }
 
-    fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), prost::DecodeError> {
+    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), prost::DecodeError> {
         match Key::parse(key) {
             Some(Key::Cluster) => self.cluster = ClusterRow::decode(value)?,
             Some(Key::Node(_)) => self.nodes.push(NodeRow::decode(value)?),
@@ -178,7 +185,7 @@ impl BackupSummary {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check_feature_level(&self) -> Result<(), String> {
         let level = self.cluster.feature_level;
         match level {
             0 => {
@@ -196,7 +203,7 @@ impl BackupSummary {
     }
 
     /// Returns the lowest node id above those of all nodes and spares in the backup.
-    fn next_node(&self) -> NodeId {
+    fn next_node_id(&self) -> NodeId {
         let spares = self.nodes.iter().flat_map(|row| &row.spares).map(|spare| spare.node_id);
         NodeId(self.nodes.iter().map(|row| id_of(row).0).chain(spares).max().unwrap_or_default() + 1)
     }
@@ -230,7 +237,7 @@ async fn write_restored_plan(
         Tuning { segment_bytes: segment_bytes.filter(|bytes| *bytes != defaults.segment_bytes), ..Tuning::default() };
     let history = env.clock().now_ms();
     let restores = [&content.restores[..], &[history]].concat();
-    let origin = Origin { cluster, next: content.next_node(), authorities: args.ca.as_deref() };
+    let origin = Origin { cluster, next: content.next_node_id(), authorities: args.ca.as_deref() };
     let draft =
         plan::draft_with_restores(hosts, &args.out, &SystemRng::default(), &tuning, Some(origin), &restores, aliases);
     let draft = draft.map_err(|error| error.to_string())?;
@@ -263,7 +270,7 @@ pub(super) fn check_restored_data_moved(config: &Path, data_dir: &Path) -> Resul
     ))
 }
 
-fn print_nodes(restored: &Plan, out: &Path) {
+fn print_restored_nodes(restored: &Plan, out: &Path) {
     for node in &restored.nodes {
         println!(
             "  {}  node {}: peers {}, clients {}",
@@ -273,7 +280,7 @@ fn print_nodes(restored: &Plan, out: &Path) {
             node.client_address
         );
     }
-    super::plan::print_ports(&restored.nodes);
+    super::plan::print_firewall_ports(&restored.nodes);
 }
 
 fn print_fill_steps(hosts: &ClusterFile, out: &Path) {

@@ -39,8 +39,8 @@ use crate::setup::tls::ClientTls;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for which the start waits for DNS. glibc asks the third and last name server after 10 s.
 const DNS_TIMEOUT: Duration = Duration::from_secs(12);
-const SIGN_KEY_INTERVAL: Duration = Duration::from_secs(1);
-const HEALTH_INTERVAL: Duration = Duration::from_millis(200);
+const SIGN_KEY_REGISTRATION_INTERVAL: Duration = Duration::from_secs(1);
+const HEALTH_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs a node until it is told to stop (`Ok`) or must stop (`Err`, with the reason).
 pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(), String> {
@@ -61,14 +61,15 @@ pub(super) struct LaunchConfig {
     pub admin: AdminSection,
     /// Maximum number of connections per user.
     pub user_connections: usize,
-    /// The spares and the first admin from the node's bundle; `None` if the node does not run from a bundle.
+    /// The spare node identities and the first admin, as listed in the node bundle; `None` if the node does not run
+    /// from a bundle.
     pub provisions: Option<Provisions>,
 }
 
 impl LaunchConfig {
     /// Returns the TLS certificate and credentials of the admin port, which are reloaded when their files change.
     /// Returns `None` if callers need no credentials.
-    pub fn admin_guard(&self, tls: ClientTls) -> Option<AdminPortSecurity> {
+    pub fn watch_admin_security(&self, tls: ClientTls) -> Option<AdminPortSecurity> {
         let first = self.resolved.admin_access.clone()?;
         let dir = self.resolved.certificate_source.dir.clone();
         Some((renewal::watch_admin_access(first, self.admin.clone(), dir), tls))
@@ -85,8 +86,8 @@ pub(super) async fn run_with(
     descriptors::raise_limit();
     let data_dir = launch.resolved.data_dir.clone();
     let never_run = !data_dir.join(unibus_raft_store::identity::WAL_DIR).exists();
-    let ports = Ports::open(&launch.resolved, launch.user_connections).await?;
-    let guard = launch.admin_guard(ports.client.tls());
+    let ports = TcpListeners::open(&launch.resolved, launch.user_connections).await?;
+    let guard = launch.watch_admin_security(ports.client.tls());
     let LaunchConfig { resolved, provisions, .. } = launch;
     let net = resolved.bind_peer_port()?;
     let (stopping, stopped) = watch::channel(false);
@@ -133,7 +134,7 @@ pub(super) async fn run_with(
         probed.clone(),
         NodeProbe { node: node.clone(), connections: ports.client.connections() },
     ));
-    let local = open_local(&data_dir)?;
+    let local = open_local_socket(&data_dir)?;
     let (health, health_service) = health_reporter();
     // The reporter starts with "serving".
     health.set_service_status("", ServingStatus::NotServing).await;
@@ -146,7 +147,8 @@ pub(super) async fn run_with(
     });
     let router =
         server::limited().add_routes(api::with_reflection(api::routes(node.service()).add_service(health_service)));
-    let local_pages = admin::pages(probed).merge(api::local::pages(name, node.service()));
+    let local_pages =
+        admin::health_and_metrics_routes(probed).merge(api::local::local_only_routes(name, node.service()));
     let local_routes = api::routes(node.service()).into_axum_router().merge(local_pages);
     let local_router = server::limited().accept_http1(true).add_routes(local_routes.into());
     let mut local = tokio::spawn(local.serve(local_router, wait_until_stopped(stopped.clone())));
@@ -192,29 +194,29 @@ async fn register_sign_keys(node: Node<ProductionEnv>) {
         {
             tracing::debug!(?error, "register the signing key");
         }
-        tokio::time::sleep(SIGN_KEY_INTERVAL).await;
+        tokio::time::sleep(SIGN_KEY_REGISTRATION_INTERVAL).await;
     }
 }
 
-struct Ports {
+struct TcpListeners {
     client: ClientPort,
     admin: TcpListener,
 }
 
-impl Ports {
+impl TcpListeners {
     async fn open(resolved: &Resolved, user_connections: usize) -> Result<Self, String> {
         let (at, tls) = (resolved.listen_client, resolved.certificates.client.clone());
-        let client = ClientPort::bind(at, tls).await.map_err(|error| bind_error("client", at, error))?;
+        let client = ClientPort::bind(at, tls).await.map_err(|error| describe_bind_error("client", at, error))?;
         let admin = bind_admin(resolved).await?;
         Ok(Self { client: client.with_user_connections(user_connections), admin })
     }
 }
 
 pub(super) async fn bind_admin(resolved: &Resolved) -> Result<TcpListener, String> {
-    admin::bind(resolved.listen_admin).await.map_err(|error| bind_error("admin", resolved.listen_admin, error))
+    admin::bind(resolved.listen_admin).await.map_err(|error| describe_bind_error("admin", resolved.listen_admin, error))
 }
 
-fn bind_error(what: &str, address: SocketAddr, error: io::Error) -> String {
+fn describe_bind_error(what: &str, address: SocketAddr, error: io::Error) -> String {
     format!("open the {what} port {address} (TCP): {error}; {}", listen::remedy(&error))
 }
 
@@ -234,7 +236,7 @@ pub(super) fn node_config(resolved: &Resolved, plan: Plan) -> NodeConfig {
     }
 }
 
-fn open_local(data_dir: &Path) -> Result<LocalSocket, String> {
+fn open_local_socket(data_dir: &Path) -> Result<LocalSocket, String> {
     LocalSocket::bind(data_dir).map_err(|error| {
         let path = data_dir.join(listen::SOCKET_NAME);
         format!("open the local socket {}: {error}; the path of a socket is limited to 107 bytes", path.display())
@@ -258,7 +260,7 @@ async fn report_health(serves: impl Fn() -> bool, health: HealthReporter) {
             health.set_service_status("", status).await;
             said = serves;
         }
-        tokio::time::sleep(HEALTH_INTERVAL).await;
+        tokio::time::sleep(HEALTH_REPORT_INTERVAL).await;
     }
 }
 

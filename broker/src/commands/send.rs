@@ -53,12 +53,12 @@ pub fn run(out: &Path, is_confirmed: bool) -> Result<(), String> {
             }
         }
     }
-    if !free.is_empty() && !is_confirmed && !confirm(free.len())? {
+    if !free.is_empty() && !is_confirmed && !ask_to_confirm_copy(free.len())? {
         eprintln!("nothing was copied; pass --yes to copy without confirmation");
         return Ok(());
     }
     for (folder, is_installed) in free {
-        match ssh(&folder.host, INSTALL_SCRIPT, Some(folder)) {
+        match run_over_ssh(&folder.host, INSTALL_SCRIPT, Some(folder)) {
             Ok(_) => {
                 println!("{}  {}  has its folder now", folder.name, folder.host);
                 if folder.path.join(plan::RESTORED_DIR).exists() {
@@ -97,10 +97,10 @@ fn inspect_host(folder: &Folder) -> Result<HostState, String> {
     let own = folder.path.join("node.toml");
     let text = fs::read_to_string(&own).map_err(|error| format!("read {}: {error}", own.display()))?;
     let own = Identity::of(&text).map_err(|error| format!("{}: {error}", own.display()))?;
-    let answer = String::from_utf8_lossy(&ssh(&folder.host, INSPECT_SCRIPT, None)?.stdout).into_owned();
+    let answer = String::from_utf8_lossy(&run_over_ssh(&folder.host, INSPECT_SCRIPT, None)?.stdout).into_owned();
     let (version, config) = answer.split_once('\n').ok_or("its shell did not run `sh`")?;
     if config.is_empty() {
-        return match data_dir_in_folder(&folder.path)? {
+        return match find_data_dir_in_folder(&folder.path)? {
             None => Ok(HostState::NotSetUp(version.into())),
             Some(data) => Err(format!(
                 "{} contains this node's data, which --send does not copy; copy the node's folder to its host \
@@ -122,12 +122,12 @@ fn inspect_host(folder: &Folder) -> Result<HostState, String> {
 /// Returns the data directory inside a node's `folder`, if it has one: the node has run from there, or would run from
 /// there with restored data. Such a folder must not be copied, because two nodes with the same data could confirm
 /// different entries.
-fn data_dir_in_folder(folder: &Path) -> Result<Option<PathBuf>, String> {
+fn find_data_dir_in_folder(folder: &Path) -> Result<Option<PathBuf>, String> {
     let is_data = |entry: &DirEntry| entry.file_name() != plan::RESTORED_DIR && entry.path().is_dir();
-    Ok(entries(folder)?.iter().find(|entry| is_data(entry)).map(DirEntry::path))
+    Ok(list_folder_entries(folder)?.iter().find(|entry| is_data(entry)).map(DirEntry::path))
 }
 
-fn entries(folder: &Path) -> Result<Vec<DirEntry>, String> {
+fn list_folder_entries(folder: &Path) -> Result<Vec<DirEntry>, String> {
     let entries = fs::read_dir(folder).and_then(Iterator::collect);
     entries.map_err(|error| format!("read {}: {error}", folder.display()))
 }
@@ -151,10 +151,10 @@ impl Identity {
 }
 
 /// Runs a command on a host, with the folder, if any, as an archive on its standard input.
-fn ssh(host: &str, command: &str, folder: Option<&Folder>) -> Result<Output, String> {
+fn run_over_ssh(host: &str, command: &str, folder: Option<&Folder>) -> Result<Output, String> {
     let mut ssh = Command::new("ssh");
     ssh.args(["-o", "ConnectTimeout=10", "--", host, command]).stdin(Stdio::null());
-    let mut archive = folder.map(pack).transpose()?;
+    let mut archive = folder.map(spawn_tar).transpose()?;
     if let Some(packed) = archive.as_mut().and_then(|archive| archive.stdout.take()) {
         ssh.stdin(packed);
     }
@@ -175,17 +175,17 @@ fn ssh(host: &str, command: &str, folder: Option<&Folder>) -> Result<Output, Str
 
 /// Starts `tar` to write the contents of `folder` to a pipe. The folder itself is not archived, so that it gets its
 /// mode on the host.
-fn pack(folder: &Folder) -> Result<std::process::Child, String> {
+fn spawn_tar(folder: &Folder) -> Result<std::process::Child, String> {
     let mut tar = Command::new("tar");
     tar.arg("-C").arg(&folder.path).args(["-c", "--"]).stdout(Stdio::piped());
-    for entry in entries(&folder.path)? {
+    for entry in list_folder_entries(&folder.path)? {
         tar.arg(entry.file_name());
     }
     tar.spawn().map_err(|error| format!("run tar: {error}"))
 }
 
 /// Asks on the terminal whether to copy that many `folders`. Returns false if there is no terminal.
-fn confirm(folders: usize) -> Result<bool, String> {
+fn ask_to_confirm_copy(folders: usize) -> Result<bool, String> {
     if !std::io::stdin().is_terminal() {
         return Ok(false);
     }

@@ -12,7 +12,7 @@ use unibus_proto::id::NodeId;
 use unibus_raft_store::env::Net;
 
 use super::args::Run;
-use super::bundled::{BundleContents, id_in_cluster, stored_identity};
+use super::bundled::{BundleContents, read_stored_identity, require_node_of_cluster};
 use super::run::{self, LaunchConfig};
 use super::{fill, restore};
 use crate::api::admin::{self, Probed};
@@ -39,13 +39,15 @@ impl ConfigSources {
         Ok(Self { path: args.config.clone(), from_env, from_flags: args.overrides(), form_until_ms })
     }
 
-    /// Reads `node.toml` and applies the overrides. The result has the node's planned identity, not a spare.
-    pub fn file(&self) -> Result<NodeFile, String> {
+    /// Reads `node.toml` and applies the overrides from variables and flags. The result has the node's original id,
+    /// even if the node now runs under a spare identity.
+    pub fn load_node_file(&self) -> Result<NodeFile, String> {
         config::load(&self.path, &[&self.from_env[..], &self.from_flags].concat()).map_err(|error| error.to_string())
     }
 
-    /// Loads and checks everything that `file` refers to.
-    pub fn launch(&self, file: &NodeFile) -> Result<LaunchConfig, String> {
+    /// Loads and checks the keys, certificates and settings that `file` refers to, and returns what the node needs to
+    /// start.
+    pub fn load_launch_config(&self, file: &NodeFile) -> Result<LaunchConfig, String> {
         let Self { path, from_env, from_flags, .. } = self;
         let mut resolved = resolve::resolve(path, file).map_err(|problems| resolve::listed(path, &problems))?;
         restore::check_restored_data_moved(path, &resolved.data_dir)?;
@@ -56,26 +58,26 @@ impl ConfigSources {
 
     /// Determines the identity of a node that runs from a bundle, and loads its configuration. It uses the identity in
     /// the data directory or, if the directory is blank, waits until the node may take one.
-    pub async fn identify(&self, planned: LaunchConfig) -> Result<LaunchConfig, String> {
-        if let Some(id) = stored_node_id(&planned.resolved).await? {
-            return self.launch_as(id);
+    pub async fn determine_identity(&self, planned: LaunchConfig) -> Result<LaunchConfig, String> {
+        if let Some(id) = read_stored_node_id(&planned.resolved).await? {
+            return self.load_launch_config_as(id);
         }
         let listener = run::bind_admin(&planned.resolved).await?;
         let probed = Probed::default();
         let tls = ClientTls::new(planned.resolved.certificates.client.clone());
-        let guard = planned.admin_guard(tls.clone());
+        let guard = planned.watch_admin_security(tls.clone());
         let stopped = "the admin listener failed; the process exits so that it can be restarted";
         tokio::select! {
-            id = Box::pin(self.wait_for_identity(planned.resolved, &probed, &tls)) => self.launch_as(id?),
+            id = Box::pin(self.wait_for_identity(planned.resolved, &probed, &tls)) => self.load_launch_config_as(id?),
             _ = admin::serve_guarded(listener, probed.clone(), guard, pending()) => Err(stopped.into()),
             () = supervisor::tell(|| probed.not_ready(), true) => unreachable!("it never returns"),
         }
     }
 
-    fn launch_as(&self, id: NodeId) -> Result<LaunchConfig, String> {
-        let planned = self.file()?;
+    fn load_launch_config_as(&self, id: NodeId) -> Result<LaunchConfig, String> {
+        let planned = self.load_node_file()?;
         let roster = BundleContents::load(&self.path)?;
-        let mut launch = self.launch(&roster.configuration(&planned, id)?)?;
+        let mut launch = self.load_launch_config(&roster.config_for_identity(&planned, id)?)?;
         launch.provisions = Some(roster.provisions(self.form_until_ms)?);
         if id.0 != planned.node_id {
             // The node puts the spare in its place itself.
@@ -114,7 +116,7 @@ impl ConfigSources {
             match step {
                 Break(chosen) => {
                     // The node may have seen only a part of the files that `restore --fill` was moving.
-                    let filled = stored_node_id(&planned).await?;
+                    let filled = read_stored_node_id(&planned).await?;
                     return filled.map_or(chosen.map_err(|error| error.to_string()), Ok);
                 }
                 Continue(renewed) => planned = renewed,
@@ -133,7 +135,7 @@ impl ConfigSources {
                 continue;
             }
             seen = found;
-            match self.file().and_then(|file| self.launch(&file)) {
+            match self.load_node_file().and_then(|file| self.load_launch_config(&file)) {
                 Ok(launch) => return launch.resolved,
                 Err(why) => tracing::warn!(why, "the new bundle cannot be used; the node keeps the old one"),
             }
@@ -143,10 +145,10 @@ impl ConfigSources {
 
 /// Waits until no restored data is being moved into the data directory, and then returns the node id stored there;
 /// `None` if the directory is blank.
-async fn stored_node_id(node: &Resolved) -> Result<Option<NodeId>, String> {
-    while !fill::finish_interrupted(&node.data_dir)? {
+async fn read_stored_node_id(node: &Resolved) -> Result<Option<NodeId>, String> {
+    while !fill::finish_interrupted_fill(&node.data_dir)? {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let found = stored_identity(&node.data_dir).await?;
-    found.map(|found| id_in_cluster(found, &node.data_dir, node.plan.cluster)).transpose()
+    let found = read_stored_identity(&node.data_dir).await?;
+    found.map(|found| require_node_of_cluster(found, &node.data_dir, node.plan.cluster)).transpose()
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use unibus_proto::backup::BackupDir;
 use unibus_proto::backup::stream::Streamed;
 
-const SUFFIX: &str = ".backup";
+const UNPACKED_DIR_SUFFIX: &str = ".backup";
 
 /// A temporary folder that holds an unpacked backup, and is deleted on drop.
 pub struct UnpackedBackup {
@@ -24,14 +24,14 @@ impl Drop for UnpackedBackup {
 
 impl UnpackedBackup {
     /// Unpacks the backup on standard input into a new folder beside `out`.
-    pub fn beside(out: &Path) -> Result<Self, String> {
+    pub fn unpack_stdin_beside(out: &Path) -> Result<Self, String> {
         if io::stdin().is_terminal() {
             return Err("standard input is a terminal, expected the output of `unibusctl backup create -`; run: \
                         unibus-node restore - < FILE"
                 .into());
         }
         let mut name = out.file_name().unwrap_or_default().to_owned();
-        name.push(SUFFIX);
+        name.push(UNPACKED_DIR_SUFFIX);
         let dir = out.with_file_name(name);
         // Never a folder that is there: it may be somebody's only backup.
         fs::create_dir(&dir).map_err(|error| {

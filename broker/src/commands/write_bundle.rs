@@ -16,7 +16,7 @@ use crate::setup::plan::{self, Ledger, PackOptions};
 pub(super) enum BundleSource<'a> {
     /// A plan for a new cluster, which is about to be created.
     New,
-    /// The existing plan in the output folder, with its ledger.
+    /// The existing plan in the output folder. The ledger is that plan's record of all nodes.
     Plan(&'a Ledger),
     /// A restore of `cluster`. If `ca` is given, the restore keeps the clients' certificate authority from that folder.
     Restore { cluster: ClusterId, ca: Option<&'a Path> },
@@ -24,31 +24,31 @@ pub(super) enum BundleSource<'a> {
 
 /// Checks that the bundle of the plan in `out` can be written to `path`. An existing file there must be a bundle of the
 /// same cluster that is not newer than `source`. Every command calls this before it changes anything.
-pub(super) fn check(path: &Path, out: &Path, source: BundleSource<'_>) -> Result<(), String> {
+pub(super) fn check_bundle_destination(path: &Path, out: &Path, source: BundleSource<'_>) -> Result<(), String> {
     match source {
-        BundleSource::New => check_file(path, out, None),
+        BundleSource::New => check_file_replaceable(path, out, None),
         BundleSource::Plan(ledger) => {
-            check_file(path, out, Some(ledger.cluster_id(out).map_err(|error| error.to_string())?))?;
+            check_file_replaceable(path, out, Some(ledger.cluster_id(out).map_err(|error| error.to_string())?))?;
             let remedy = "Pass the newest plan with --out: after a restore, that is the folder that `restore` wrote. \
                           If that plan is lost, or no node runs from this bundle, remove the file";
-            check_current(path, out, &out.join("ca"), ledger, remedy)
+            check_plan_not_outdated(path, out, &out.join("ca"), ledger, remedy)
         }
         BundleSource::Restore { cluster, ca } => {
-            check_file(path, out, Some(cluster))?;
+            check_file_replaceable(path, out, Some(cluster))?;
             let Some(ca) = ca else { return Ok(()) };
             let ledger = Ledger::of_authorities(ca).map_err(|error| error.to_string())?;
             let remedy = "Pass the folder `ca` of the newest plan with --ca: after an earlier restore, that is in the \
                           folder that `restore` wrote. If that plan is lost, pass a new file to --bundle; and if the \
                           certificate authorities were replaced since this copy was made, also leave out --ca, which \
                           would bring back the old one";
-            check_current(path, ca, ca, &ledger, remedy)
+            check_plan_not_outdated(path, ca, ca, &ledger, remedy)
         }
     }
 }
 
 /// Checks that `path` can be written, and that any existing file there is empty, a bundle of `cluster`, or a damaged
 /// bundle.
-fn check_file(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(), String> {
+fn check_file_replaceable(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(), String> {
     let refused = |why: &str| Err(format!("--bundle {}: {why}", path.display()));
     let folder = path.with_file_name(".");
     if let Err(error) = rustix::fs::access(&folder, Access::WRITE_OK)
@@ -69,7 +69,7 @@ fn check_file(path: &Path, out: &Path, cluster: Option<ClusterId>) -> Result<(),
 /// Checks that the plan in `folder`, with its authorities in `ca`, is not older than an existing bundle at `path`.
 /// Nodes would not start from a bundle that lacks their identities, and an older plan would bring back retired keys and
 /// authorities.
-fn check_current(path: &Path, folder: &Path, ca: &Path, plan: &Ledger, remedy: &str) -> Result<(), String> {
+fn check_plan_not_outdated(path: &Path, folder: &Path, ca: &Path, plan: &Ledger, remedy: &str) -> Result<(), String> {
     if bundle::is_damaged(path) {
         eprintln!(
             "warning: {} is damaged, and cannot be compared with the plan in {}; deploy the new bundle only if that \
@@ -83,7 +83,8 @@ fn check_current(path: &Path, folder: &Path, ca: &Path, plan: &Ledger, remedy: &
         return Ok(());
     };
     let is_unknown = plan::has_unknown_edition(path, ca).map_err(|error| error.to_string())?;
-    let Some(missing) = plan.lacks(&bundled).or_else(|| is_unknown.then(|| "later changes".into())) else {
+    let Some(missing) = plan.describe_missing_from(&bundled).or_else(|| is_unknown.then(|| "later changes".into()))
+    else {
         return Ok(());
     };
     Err(format!(
@@ -95,7 +96,7 @@ fn check_current(path: &Path, folder: &Path, ca: &Path, plan: &Ledger, remedy: &
 }
 
 /// Writes the bundle of the plan in `out` to `path`, and prints a summary of its content.
-pub(super) fn run(path: &Path, out: &Path, packing: &PackOptions) -> Result<(), String> {
+pub(super) fn write_node_bundle(path: &Path, out: &Path, packing: &PackOptions) -> Result<(), String> {
     let bundle = plan::pack(out, packing, &SystemRng::default()).map_err(|error| error.to_string())?;
     plan::replace_file(path, bundle.to_line().as_bytes()).map_err(|error| error.to_string())?;
     warn_if_exposed(path);

@@ -28,7 +28,7 @@ pub fn connections_max() -> usize {
 }
 
 /// Returns how many more file descriptors this process may open; `None` if the limit is ample or the number is unknown.
-pub fn free() -> Option<u64> {
+pub fn count_free_descriptors() -> Option<u64> {
     let limit = Some(limit()).filter(|limit| *limit < AMPLE)?;
-    Some(limit.saturating_sub(crate::os::open_files()?))
+    Some(limit.saturating_sub(crate::os::count_open_files()?))
 }

@@ -42,7 +42,7 @@ impl DirectWriter {
             return Ok(false);
         }
         let Some(direct) = self.file.get_or_init(|| crate::os::open_direct(file)) else { return Ok(false) };
-        match WRITE_BUFFER.with_borrow_mut(|piece| write(direct, offset, parts, piece)) {
+        match WRITE_BUFFER.with_borrow_mut(|piece| write_through_aligned_buffer(direct, offset, parts, piece)) {
             Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
                 self.is_unsupported.store(true, Ordering::Relaxed);
                 Ok(false)
@@ -52,7 +52,7 @@ impl DirectWriter {
     }
 }
 
-fn write(file: &File, mut offset: u64, parts: &[Bytes], memory: &mut Vec<u8>) -> io::Result<()> {
+fn write_through_aligned_buffer(file: &File, mut offset: u64, parts: &[Bytes], memory: &mut Vec<u8>) -> io::Result<()> {
     memory.resize(WRITE_BYTES_MAX + PAGE_BYTES, 0);
     let start = memory.as_ptr().align_offset(PAGE_BYTES);
     let memory = &mut memory[start..start + WRITE_BYTES_MAX];

@@ -56,7 +56,7 @@ impl ThreadPool {
         let jobs = Arc::new(Self(Arc::default()));
         for number in 0..threads {
             let queue = jobs.0.clone();
-            thread::Builder::new().name(format!("unibus-{name}-{number}")).spawn(move || queue.serve())?;
+            thread::Builder::new().name(format!("unibus-{name}-{number}")).spawn(move || queue.run_jobs())?;
         }
         Ok(jobs)
     }
@@ -79,13 +79,13 @@ impl JobQueue {
         self.waiting.lock()
     }
 
-    fn serve(&self) {
-        while let Some(job) = self.next() {
+    fn run_jobs(&self) {
+        while let Some(job) = self.wait_for_job() {
             job();
         }
     }
 
-    fn next(&self) -> Option<Job> {
+    fn wait_for_job(&self) -> Option<Job> {
         let mut waiting = self.lock();
         loop {
             let job = waiting.jobs.pop_front();
@@ -104,7 +104,7 @@ impl FileDisk {
     }
 
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-        run(&self.jobs, work).await
+        run_on_pool(&self.jobs, work).await
     }
 
     async fn run_on_path<T: Send + 'static>(
@@ -117,7 +117,7 @@ impl FileDisk {
     }
 }
 
-async fn run<T: Send + 'static>(
+async fn run_on_pool<T: Send + 'static>(
     jobs: &ThreadPool,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -138,7 +138,7 @@ impl Disk for FileDisk {
     type Lock = FileLock;
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<OpenedFile> {
-        let file = self.run_on_path(path, move |path| options(mode).open(path)).await?;
+        let file = self.run_on_path(path, move |path| open_options_for(mode).open(path)).await?;
         Ok(OpenedFile { file: Arc::new(file), direct: Arc::default(), disk: self.clone() })
     }
 
@@ -185,7 +185,7 @@ impl Disk for FileDisk {
 
     async fn lock(&self, path: &Path) -> io::Result<FileLock> {
         self.run_on_path(path, |path| {
-            let file = options(OpenMode::Create).open(path)?;
+            let file = open_options_for(OpenMode::Create).open(path)?;
             rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
             Ok(FileLock { _file: file })
         })
@@ -201,7 +201,7 @@ impl Disk for FileDisk {
     }
 
     fn free_descriptors(&self) -> Option<u64> {
-        super::descriptors::free()
+        super::descriptors::count_free_descriptors()
     }
 
     /// Returns the total size of the files below `path`. The whole walk is one job on an I/O thread, because a node has
@@ -220,7 +220,7 @@ fn total_file_bytes(dir: &Path) -> u64 {
     bytes.sum()
 }
 
-fn options(mode: OpenMode) -> OpenOptions {
+fn open_options_for(mode: OpenMode) -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(mode != OpenMode::Read).mode(0o600);
     match mode {
@@ -257,7 +257,7 @@ impl DiskFile for OpenedFile {
 
     async fn write_at_sync(&self, offset: u64, parts: Vec<Bytes>) -> io::Result<()> {
         let (file, direct) = (self.file.clone(), self.direct.clone());
-        run(&self.disk.wal_jobs, move || {
+        run_on_pool(&self.disk.wal_jobs, move || {
             if !direct.write(&file, offset, &parts)? {
                 write_all(&file, offset, &parts)?;
             }

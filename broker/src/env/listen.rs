@@ -13,7 +13,7 @@ pub const SOCKET_NAME: &str = "admin.sock";
 /// Maximum length in bytes of the local socket's path (`sun_path` in unix(7), without the terminating zero).
 pub const SOCKET_PATH_MAX: usize = crate::os::SUN_PATH_BYTES - 1;
 /// Maximum number of connections that wait to be accepted. The kernel lowers it to its own limit.
-const BACKLOG: i32 = 1_024;
+const LISTEN_BACKLOG: i32 = 1_024;
 
 /// Returns advice for the operator about an error from binding a listening address.
 pub fn remedy(error: &io::Error) -> &'static str {
@@ -32,7 +32,7 @@ pub fn remedy(error: &io::Error) -> &'static str {
 /// # Errors
 /// When the address is in use, or does not belong to this host.
 pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
-    open(address, Type::DGRAM).map(Into::into)
+    bind_with_ipv4_fallback(address, Type::DGRAM).map(Into::into)
 }
 
 /// Opens a non-blocking TCP listener.
@@ -40,27 +40,27 @@ pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
 /// # Errors
 /// When the address is in use, or does not belong to this host.
 pub fn tcp(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = open(address, Type::STREAM)?;
-    socket.listen(BACKLOG)?;
+    let socket = bind_with_ipv4_fallback(address, Type::STREAM)?;
+    socket.listen(LISTEN_BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())
 }
 
-fn open(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+fn bind_with_ipv4_fallback(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     let is_any = address.is_ipv6() && address.ip().is_unspecified();
-    match bind(address, kind, is_any) {
-        Err(error) if is_any && has_no_ipv6(&error) => {
-            bind((Ipv4Addr::UNSPECIFIED, address.port()).into(), kind, false)
+    match bind_socket(address, kind, is_any) {
+        Err(error) if is_any && is_ipv6_unavailable(&error) => {
+            bind_socket((Ipv4Addr::UNSPECIFIED, address.port()).into(), kind, false)
         }
         opened => opened,
     }
 }
 
-fn has_no_ipv6(error: &io::Error) -> bool {
+fn is_ipv6_unavailable(error: &io::Error) -> bool {
     [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-fn bind(address: SocketAddr, kind: Type, is_any: bool) -> io::Result<Socket> {
+fn bind_socket(address: SocketAddr, kind: Type, is_any: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     if is_any {
         socket.set_only_v6(false)?;

@@ -17,7 +17,7 @@ pub struct OfflineEnv {
 }
 
 impl OfflineEnv {
-    /// Starts the I/O threads.
+    /// Creates the environment, and starts the threads that perform its file I/O.
     pub fn new() -> std::io::Result<Self> {
         Ok(Self { disk: FileDisk::start()?, rng: SystemRng::default() })
     }

@@ -24,11 +24,12 @@ struct TickGrid {
 }
 
 /// A sleep shorter than this is not a periodic tick, and ends at once instead of being aligned.
-const TICK_MIN: Duration = Duration::from_millis(1);
+const ALIGNED_SLEEP_MIN: Duration = Duration::from_millis(1);
 
 static TICK_GRID: OnceLock<TickGrid> = OnceLock::new();
 
-/// Aligns the ticks of this process to multiples of `period` from now on. Only the first call counts.
+/// Rounds the wake-up times of this process's periodic tasks up to multiples of `period` from now on, so that the tasks
+/// wake together. Only the first call has an effect.
 pub fn align_ticks(period: Duration) {
     if !period.is_zero() {
         TICK_GRID.get_or_init(|| TickGrid { origin: TokioInstant::now(), step: period });
@@ -37,15 +38,15 @@ pub fn align_ticks(period: Duration) {
 
 /// Returns the time at which to wake a task that sleeps until `deadline`: the next aligned tick, or a time in the past
 /// if the sleep is very short.
-fn wake_time(deadline: TokioInstant, now: TokioInstant, grid: &TickGrid) -> TokioInstant {
-    match deadline.saturating_duration_since(now) < TICK_MIN {
+fn aligned_wake_time(deadline: TokioInstant, now: TokioInstant, grid: &TickGrid) -> TokioInstant {
+    match deadline.saturating_duration_since(now) < ALIGNED_SLEEP_MIN {
         true => grid.origin,
-        false => align(deadline, grid),
+        false => round_up_to_tick(deadline, grid),
     }
 }
 
 /// Rounds `at` up to the next aligned tick.
-fn align(at: TokioInstant, TickGrid { origin, step }: &TickGrid) -> TokioInstant {
+fn round_up_to_tick(at: TokioInstant, TickGrid { origin, step }: &TickGrid) -> TokioInstant {
     let after = at.saturating_duration_since(*origin);
     let steps = after.as_nanos().div_ceil(step.as_nanos());
     *origin + step.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX))
@@ -78,7 +79,7 @@ impl AsyncRuntime for NodeRuntime {
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         TokioRuntime::sleep_until(
-            TICK_GRID.get().map_or(deadline, |grid| wake_time(deadline, TokioInstant::now(), grid)),
+            TICK_GRID.get().map_or(deadline, |grid| aligned_wake_time(deadline, TokioInstant::now(), grid)),
         )
     }
 
@@ -120,7 +121,7 @@ mod tests {
         let grid = TickGrid { origin: TokioInstant::now(), step: ms(100) };
         for offset in 0..1_000 {
             let at = grid.origin + ms(offset);
-            let aligned = align(at, &grid);
+            let aligned = round_up_to_tick(at, &grid);
             assert!(aligned >= at && aligned < at + grid.step, "{offset} ms");
             assert_eq!((aligned - grid.origin).as_millis() % 100, 0, "{offset} ms");
         }
@@ -131,11 +132,11 @@ mod tests {
         let grid = TickGrid { origin: TokioInstant::now(), step: Duration::from_secs(3_600) };
         for micros in [0, 1, 10] {
             let now = TokioInstant::now();
-            let wake = wake_time(now + Duration::from_micros(micros), now, &grid);
+            let wake = aligned_wake_time(now + Duration::from_micros(micros), now, &grid);
             assert!(wake <= now, "{micros} us: a moment that has passed needs no timer");
             TokioRuntime::sleep_until(wake).await;
         }
-        let tick = wake_time(grid.origin + Duration::from_millis(20), grid.origin, &grid);
+        let tick = aligned_wake_time(grid.origin + Duration::from_millis(20), grid.origin, &grid);
         assert_eq!(tick, grid.origin + grid.step);
     }
 }

@@ -18,12 +18,12 @@ pub async fn tell(not_ready: impl Fn() -> Vec<String>, never_run: bool) {
         let waits = not_ready();
         if !has_started && (waits.is_empty() || never_run) {
             has_started = true;
-            notify(NotifyState::Ready);
+            notify_systemd(NotifyState::Ready);
         }
         let status = if waits.is_empty() { "ready".to_owned() } else { format!("waits: {}", waits.join("; ")) };
         if said.as_ref() != Some(&status) {
             // A status is a single line.
-            notify(NotifyState::Status(&status.replace('\n', "; ")));
+            notify_systemd(NotifyState::Status(&status.replace('\n', "; ")));
             said = Some(status);
         }
         tokio::time::sleep(REPORT_INTERVAL).await;
@@ -32,10 +32,10 @@ pub async fn tell(not_ready: impl Fn() -> Vec<String>, never_run: bool) {
 
 /// Tells systemd that the node is about to stop.
 pub fn tell_stopping() {
-    notify(NotifyState::Stopping);
+    notify_systemd(NotifyState::Stopping);
 }
 
-fn notify(state: NotifyState<'_>) {
+fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "report the node's status to systemd");
     }

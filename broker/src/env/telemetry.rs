@@ -80,7 +80,7 @@ pub fn start(filter: Option<&str>, format: LogFormat, name: &str) -> Result<Tele
     };
     let registry = tracing_subscriber::registry().with(lines.with_filter(filter));
     #[cfg(feature = "otlp")]
-    let (layer, traces) = super::traces::export(name)?.unzip();
+    let (layer, traces) = super::traces::start_trace_export(name)?.unzip();
     #[cfg(feature = "otlp")]
     let registry = registry.with(layer);
     registry.try_init().map_err(|error| format!("start logging: {error}"))?;

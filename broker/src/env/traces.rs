@@ -50,7 +50,7 @@ fn first_set_variable(names: [&'static str; 2]) -> Option<(&'static str, String)
 
 /// Returns a tracing layer that sends the spans of the node `name` to the OTLP collector, and the guard of that export.
 /// Returns `None` if no environment variable names a collector.
-pub fn export<S>(name: &str) -> Result<Option<(impl Layer<S> + use<S>, TraceExport)>, String>
+pub fn start_trace_export<S>(name: &str) -> Result<Option<(impl Layer<S> + use<S>, TraceExport)>, String>
 where
     S: Subscriber + for<'span> LookupSpan<'span>,
 {
@@ -70,7 +70,7 @@ where
         })?
     };
     let provider = SdkTracerProvider::builder()
-        .with_resource(resource(name))
+        .with_resource(build_node_resource(name))
         // The caller decides; a span that belongs to no trace comes from a malformed `traceparent`.
         .with_sampler(Sampler::ParentBased(Box::new(Sampler::AlwaysOff)))
         .with_batch_exporter(exporter)
@@ -86,7 +86,7 @@ where
 
 /// Returns the OpenTelemetry resource that identifies the node `name`. The `OTEL_*` environment variables override its
 /// attributes.
-fn resource(name: &str) -> Resource {
+fn build_node_resource(name: &str) -> Resource {
     let own = Resource::builder_empty()
         .with_service_name("unibus-node")
         .with_attribute(KeyValue::new("service.instance.id", name.to_owned()))

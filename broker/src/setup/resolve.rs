@@ -17,7 +17,7 @@ use unibus_raft_store::StoreConfig;
 use unibus_raft_store::identity::LOCK;
 
 use super::config::{self, AdminAccess, NodeFile, Quota};
-use super::plan::{Plan, STATE_ROOT};
+use super::plan::{Plan, SYSTEMD_STATE_DIR};
 use super::renewal::{CertificateSource, Certificates};
 use crate::cluster::peer::quic::{QuicError, QuicNet, QuicSettings};
 use crate::env::listen::{self, SOCKET_NAME, SOCKET_PATH_MAX};
@@ -66,7 +66,7 @@ pub struct Resolved {
 }
 
 impl Resolved {
-    /// Opens the peer port.
+    /// Binds the UDP port for QUIC between the nodes, and returns that network with a copy of the plan.
     ///
     /// # Errors
     /// When the port's address is in use, or does not belong to this host.
@@ -96,26 +96,26 @@ pub fn resolve(path: &Path, file: &NodeFile) -> Result<Resolved, Vec<String>> {
     let mut problems = Problems::default();
     let base = path.parent().unwrap_or(Path::new("."));
     let at = |name: &Path| base.join(name);
-    let plan = problems.take(file.plan());
+    let plan = problems.ok_or_record(file.plan());
     let [listen_peer, listen_client, listen_admin] =
-        ["listen.peer", "listen.client", "listen.admin"].map(|key| problems.take(file.listen_address(key)));
-    let admin_access = problems.take(file.admin.access(base));
+        ["listen.peer", "listen.client", "listen.admin"].map(|key| problems.ok_or_record(file.listen_address(key)));
+    let admin_access = problems.ok_or_record(file.admin.access(base));
     if let Some(address) = listen_admin.filter(|address| !address.ip().is_loopback() && admin_access == Some(None)) {
         problems.add(format!(
             "listen.admin: found {address}, expected a loopback address, because the port has no access control; to \
              serve other hosts, set admin.token_file or admin.client_ca"
         ));
     }
-    let timing = problems.take(file.timing());
-    let store = problems.take(file.store.config());
-    problems.take(log_format(file));
-    problems.take(telemetry::check_filter(file.log.as_deref()));
-    let initial_mtu = problems.take(file.initial_mtu());
-    let watched_rooms = problems.take(file.metrics.rooms());
-    let sign_key = problems.take(config::read_sign_key(&at(&file.tls.sign_key)));
-    problems.take(check_data_dir(&file.data_dir, &at(&file.data_dir)));
+    let timing = problems.ok_or_record(file.timing());
+    let store = problems.ok_or_record(file.store.config());
+    problems.ok_or_record(log_format(file));
+    problems.ok_or_record(telemetry::check_filter(file.log.as_deref()));
+    let initial_mtu = problems.ok_or_record(file.initial_mtu());
+    let watched_rooms = problems.ok_or_record(file.metrics.rooms());
+    let sign_key = problems.ok_or_record(config::read_sign_key(&at(&file.tls.sign_key)));
+    problems.ok_or_record(check_data_dir(&file.data_dir, &at(&file.data_dir)));
     let source = CertificateSource { dir: base.into(), files: file.tls.clone(), node: NodeId(file.node_id) };
-    problems.take(source.finish_interrupted());
+    problems.ok_or_record(source.finish_interrupted());
     let certificates = match source.load(plan.as_ref().map(|plan| plan.cluster)) {
         Ok(certificates) => Some(certificates),
         Err(found) => {
@@ -124,7 +124,7 @@ pub fn resolve(path: &Path, file: &NodeFile) -> Result<Resolved, Vec<String>> {
         }
     };
     if let (Some(plan), Some(key)) = (&plan, &sign_key) {
-        problems.take(check_sign_key(plan, file.node_id, key));
+        problems.ok_or_record(check_sign_key_matches_plan(plan, file.node_id, key));
     }
     let resolved = || {
         Some(Resolved {
@@ -187,9 +187,9 @@ fn check_data_dir(written: &Path, path: &Path) -> Result<(), String> {
             path.display(),
             SOCKET_PATH_MAX - SOCKET_NAME.len() - 1
         )),
-        Ok(_) => check_usable(path),
+        Ok(_) => check_dir_usable(path),
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Err(wrong_owner_error(path)),
-        Err(_) => check_creatable(path),
+        Err(_) => check_dir_creatable(path),
     }
 }
 
@@ -199,7 +199,7 @@ fn is_open_to_others(dir: &fs::Metadata) -> bool {
 }
 
 /// Checks that this user can lock the directory and write to it.
-fn check_usable(path: &Path) -> Result<(), String> {
+fn check_dir_usable(path: &Path) -> Result<(), String> {
     let lock = path.join(LOCK);
     let is_writable = rustix::fs::access(path, Access::WRITE_OK | Access::EXEC_OK).is_ok();
     let is_lockable = !lock.exists() || fs::File::options().write(true).open(&lock).is_ok();
@@ -218,9 +218,9 @@ fn wrong_owner_error(path: &Path) -> String {
 }
 
 /// Checks that the node or systemd can create the directory.
-fn check_creatable(path: &Path) -> Result<(), String> {
+fn check_dir_creatable(path: &Path) -> Result<(), String> {
     let there = path.ancestors().skip(1).find(|above| above.exists()).unwrap_or(Path::new("."));
-    if path.starts_with(STATE_ROOT) || rustix::fs::access(there, Access::WRITE_OK | Access::EXEC_OK).is_ok() {
+    if path.starts_with(SYSTEMD_STATE_DIR) || rustix::fs::access(there, Access::WRITE_OK | Access::EXEC_OK).is_ok() {
         return Ok(());
     }
     let user = rustix::process::geteuid().as_raw();
@@ -231,7 +231,7 @@ fn check_creatable(path: &Path) -> Result<(), String> {
     ))
 }
 
-fn check_sign_key(plan: &Plan, node: u64, key: &SigningKey) -> Result<(), String> {
+fn check_sign_key_matches_plan(plan: &Plan, node: u64, key: &SigningKey) -> Result<(), String> {
     let planned = plan.node(NodeId(node)).map(|node| node.sign_key);
     if planned == Some(key.verifying_key().to_bytes()) {
         return Ok(());
@@ -255,7 +255,7 @@ impl Problems {
         self.0.push(problem);
     }
 
-    fn take<T, E: std::fmt::Display>(&mut self, result: Result<T, E>) -> Option<T> {
+    fn ok_or_record<T, E: std::fmt::Display>(&mut self, result: Result<T, E>) -> Option<T> {
         result.map_err(|error| self.add(error.to_string())).ok()
     }
 }

@@ -44,20 +44,20 @@ struct CongestionSignals {
     round_trip: Duration,
     /// The shortest round trips of the current period and of the last one.
     min_round_trips: [Duration; 2],
-    period_began: Instant,
+    period_started_at: Instant,
     loss_rate: f64,
 }
 
 impl CongestionSignals {
     fn new(now: Instant) -> Self {
-        Self { round_trip: Duration::ZERO, min_round_trips: [Duration::MAX; 2], period_began: now, loss_rate: 0.0 }
+        Self { round_trip: Duration::ZERO, min_round_trips: [Duration::MAX; 2], period_started_at: now, loss_rate: 0.0 }
     }
 
     /// Records a packet whose acknowledgement arrived after `took`, and the connection's smoothed `round_trip`.
     fn record_ack(&mut self, now: Instant, took: Duration, round_trip: Duration) {
-        if now.saturating_duration_since(self.period_began) >= MIN_ROUND_TRIP_PERIOD {
+        if now.saturating_duration_since(self.period_started_at) >= MIN_ROUND_TRIP_PERIOD {
             self.min_round_trips = [took, self.min_round_trips[0]];
-            self.period_began = now;
+            self.period_started_at = now;
         }
         self.min_round_trips[0] = self.min_round_trips[0].min(took);
         self.round_trip = round_trip;

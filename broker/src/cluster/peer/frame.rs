@@ -41,7 +41,7 @@ impl FrameDecoder {
     pub fn push(&mut self, mut chunk: &[u8]) {
         while !chunk.is_empty() {
             chunk = fill_up_to(&mut self.prefix, PREFIX_BYTES, chunk);
-            let Ok(Some(length)) = self.length() else { return };
+            let Ok(Some(length)) = self.pending_frame_length() else { return };
             chunk = fill_up_to(&mut self.body, length, chunk);
             if self.body.len() == length {
                 self.complete.push_back(std::mem::take(&mut self.body).into());
@@ -51,7 +51,7 @@ impl FrameDecoder {
     }
 
     /// Returns the length of the incomplete frame, or `None` until its whole prefix has arrived.
-    fn length(&self) -> Result<Option<usize>, FrameTooLong> {
+    fn pending_frame_length(&self) -> Result<Option<usize>, FrameTooLong> {
         match self.prefix.first_chunk::<PREFIX_BYTES>().map(|prefix| u32::from_be_bytes(*prefix) as usize) {
             Some(found) if found > PEER_FRAME_BYTES_MAX => Err(FrameTooLong { found }),
             length => Ok(length),
@@ -61,7 +61,7 @@ impl FrameDecoder {
     /// Returns the next complete frame, if there is one.
     pub fn poll_frame(&mut self) -> Result<Option<Bytes>, FrameTooLong> {
         if self.complete.is_empty() {
-            self.length()?;
+            self.pending_frame_length()?;
         }
         Ok(self.complete.pop_front())
     }

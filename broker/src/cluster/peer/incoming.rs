@@ -20,26 +20,26 @@ const REASON_BECAME_MEMBER: &[u8] = b"now a member: connect again";
 /// The open incoming connections, each with its node's id and whether that node was a member when it connected.
 pub(super) struct IncomingConnections {
     open: RwLock<Vec<(NodeId, bool, Connection)>>,
-    member_streams: u32,
-    member_window: u32,
+    member_streams_max: u32,
+    member_window_bytes: u32,
 }
 
 impl IncomingConnections {
-    /// Creates an empty set of connections. A member's connection may have `member_streams` concurrent streams, and
-    /// `member_window` unread bytes in total.
-    pub fn new(member_streams: u32, member_window: u32) -> Self {
-        Self { open: RwLock::default(), member_streams, member_window }
+    /// Creates an empty set of connections. A member's connection may have `member_streams_max` concurrent streams, and
+    /// `member_window_bytes` unread bytes in total.
+    pub fn new(member_streams_max: u32, member_window_bytes: u32) -> Self {
+        Self { open: RwLock::default(), member_streams_max, member_window_bytes }
     }
 
-    /// Adds a connection, and raises its limits if `peer` is a member. Returns false if `peer` is a guest and too many
-    /// guests are connected.
+    /// Adds a connection, and raises its limits if `peer` is a cluster member. Returns false, and adds nothing, if
+    /// `peer` is not a member and too many non-members are connected already.
     pub fn admit(&self, peer: NodeId, connection: &Connection, is_member: impl FnOnce(NodeId) -> bool) -> bool {
         let mut open = self.open.write();
         // Checked under the lock: otherwise a node that is removed meanwhile would stay connected.
         let is_member = is_member(peer);
         if is_member {
-            connection.set_max_concurrent_bi_streams(self.member_streams.into());
-            connection.set_receive_window(self.member_window.into());
+            connection.set_max_concurrent_bi_streams(self.member_streams_max.into());
+            connection.set_receive_window(self.member_window_bytes.into());
         } else if open.iter().filter(|(_, was_member, _)| !was_member).count() >= GUESTS_MAX {
             return false;
         }
@@ -47,7 +47,7 @@ impl IncomingConnections {
         true
     }
 
-    /// The open connections.
+    /// Returns the open connections that other nodes have made to this node.
     pub fn connections(&self) -> Vec<Connection> {
         self.open.read().iter().map(|(_, _, connection)| connection.clone()).collect()
     }

@@ -45,7 +45,7 @@ impl DnsCache {
             false
         });
         if !was_pending {
-            tokio::spawn(look_up(address.into(), name.clone()));
+            tokio::spawn(refresh_dns_entry(address.into(), name.clone()));
         }
 
         let is_first = name.borrow().resolution.is_none();
@@ -55,7 +55,7 @@ impl DnsCache {
     }
 }
 
-async fn look_up(address: String, name: watch::Sender<DnsEntry>) {
+async fn refresh_dns_entry(address: String, name: watch::Sender<DnsEntry>) {
     let found: LookupResult = match tokio::net::lookup_host(&address).await {
         Ok(addresses) => Ok(addresses.collect()),
         Err(error) => Err(format!("{LOOK_UP_FAILED}: {error}; check DNS or /etc/hosts")),

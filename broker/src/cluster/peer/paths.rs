@@ -28,7 +28,7 @@ pub(super) struct PeerPaths(RwLock<BTreeMap<NodeId, PathMeasurements>>);
 
 #[derive(Default)]
 struct PathMeasurements {
-    /// The open connections, each with its last sample.
+    /// The open connections to the peer, each with its statistics at the time of the last sample.
     connections: Vec<(Connection, ConnectionStats)>,
     round_trips: VecDeque<Duration>,
     sent_packets: f64,

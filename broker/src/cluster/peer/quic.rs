@@ -1,6 +1,6 @@
 //! The network between the nodes, over QUIC with mutual TLS from the peer certificate authority. For each peer and
-//! direction, all Raft groups share one connection, and bulk transfers use a second one. A stream's lane sets its
-//! priority.
+//! direction, all Raft groups share one connection, and bulk transfers use a second one. Control streams have priority
+//! over log streams, and those over bulk streams.
 //!
 //! The node id of a connection comes from the peer's certificate. That id is compared with the plan before any stream
 //! is read.
@@ -30,9 +30,12 @@ use super::names::DnsCache;
 use super::paths::{PeerPaths, SAMPLE_INTERVAL};
 use super::refusals::RefusalLog;
 use super::screen::{DatagramFilter, FilteredSocket};
-use super::stream::{QuicRx, QuicTx, duplex};
+use super::stream::{QuicRx, QuicTx, into_framed_stream};
 pub use super::transport::{QuicError, QuicSettings};
-use super::transport::{connection_configs, endpoint, member_streams, member_window, socket, transport};
+use super::transport::{
+    build_connection_configs, build_endpoint_config, build_transport_config, member_streams_max, member_window_bytes,
+    open_peer_socket,
+};
 use crate::setup::certs;
 use crate::setup::tls::Material;
 
@@ -42,8 +45,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for one connection attempt. The next attempt starts a new handshake, because the peer may have started
 /// only after the first packet was sent.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which a new connection is polled until the peer has confirmed the handshake: about one round trip on a
-/// LAN.
+/// Interval between checks whether the peer has confirmed the handshake of a new connection. It is about one round trip
+/// on a LAN.
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Delay before the next address of the same host is tried. It is many times the duration of a handshake.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
@@ -51,8 +54,8 @@ const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 const REBIND_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of incoming streams that wait to be accepted.
 const ACCEPT_QUEUE_MAX: usize = 256;
-/// Minimum interval between updates of the datagram filter's known addresses while it drops datagrams. It is far below
-/// any timeout.
+/// Minimum interval between refreshes of the peer addresses that the rate limiter for datagrams lets pass. Each dropped
+/// datagram triggers a refresh. The interval is far below any timeout.
 const FILTER_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 
 const CLOSE_CODE_NORMAL: VarInt = VarInt::from_u32(0);
@@ -77,10 +80,10 @@ struct QuicNetState {
     peers: RwLock<BTreeMap<NodeId, String>>,
     /// Fallback addresses of peers, which are dialled if the addresses in `peers` do not answer.
     fallback_addresses: RwLock<BTreeMap<NodeId, String>>,
-    names: DnsCache,
-    slots: RwLock<BTreeMap<(NodeId, bool), ConnectionSlot>>,
+    dns_cache: DnsCache,
+    connection_slots: RwLock<BTreeMap<(NodeId, bool), ConnectionSlot>>,
     accepted: Mutex<mpsc::Receiver<AcceptedStream>>,
-    handshakes: AtomicUsize,
+    handshakes_in_progress: AtomicUsize,
     incoming: IncomingConnections,
     paths: PeerPaths,
     datagram_filter: Arc<DatagramFilter>,
@@ -90,15 +93,17 @@ struct QuicNetState {
 impl QuicNet {
     /// Opens the peer port. Must be called within the runtime.
     pub fn bind(settings: QuicSettings) -> Result<Self, QuicError> {
-        let transport = Arc::new(transport(&settings)?);
-        let (server, client) = connection_configs(&settings.tls, &transport)?;
+        let transport = Arc::new(build_transport_config(&settings)?);
+        let (server, client) = build_connection_configs(&settings.tls, &transport)?;
         let failed = |cause| QuicError::Bind { address: settings.listen, cause };
         let runtime = Arc::new(BatchingRuntime);
         let datagram_filter = Arc::new(DatagramFilter::default());
-        let socket = socket(settings.listen).and_then(|socket| runtime.wrap_udp_socket(socket)).map_err(failed)?;
+        let socket =
+            open_peer_socket(settings.listen).and_then(|socket| runtime.wrap_udp_socket(socket)).map_err(failed)?;
         let socket = Arc::new(FilteredSocket { socket, datagram_filter: datagram_filter.clone() });
         let endpoint =
-            Endpoint::new_with_abstract_socket(endpoint(&settings)?, Some(server), socket, runtime).map_err(failed)?;
+            Endpoint::new_with_abstract_socket(build_endpoint_config(&settings)?, Some(server), socket, runtime)
+                .map_err(failed)?;
 
         let (sender, accepted) = mpsc::channel(ACCEPT_QUEUE_MAX);
         let inner = Arc::new(QuicNetState {
@@ -109,11 +114,14 @@ impl QuicNet {
             node: settings.node,
             peers: RwLock::new(settings.peers),
             fallback_addresses: RwLock::default(),
-            names: DnsCache::default(),
-            slots: RwLock::default(),
+            dns_cache: DnsCache::default(),
+            connection_slots: RwLock::default(),
             accepted: Mutex::new(accepted),
-            handshakes: AtomicUsize::new(0),
-            incoming: IncomingConnections::new(member_streams(settings.groups), member_window(settings.groups)),
+            handshakes_in_progress: AtomicUsize::new(0),
+            incoming: IncomingConnections::new(
+                member_streams_max(settings.groups),
+                member_window_bytes(settings.groups),
+            ),
             paths: PeerPaths::default(),
             datagram_filter,
             refusals: RefusalLog::default(),
@@ -128,7 +136,7 @@ impl QuicNet {
 
     /// Uses these certificates for all new connections. Open connections stay.
     pub fn renew(&self, tls: &Material) -> Result<(), QuicError> {
-        let (server, client) = connection_configs(tls, &self.inner.transport)?;
+        let (server, client) = build_connection_configs(tls, &self.inner.transport)?;
         self.inner.endpoint.set_server_config(Some(server));
         *self.inner.client.write() = client;
         Ok(())
@@ -154,7 +162,7 @@ impl QuicNet {
         let peers: Vec<NodeId> = self.inner.peers.read().keys().copied().collect();
         let look_up = |peer| async move {
             let address = self.inner.peers.read().get(&peer).cloned()?;
-            let why = self.inner.resolve(peer, &address).await.err()?;
+            let why = self.inner.resolve_peer_addresses(peer, &address).await.err()?;
             Some(format!("{address}: {why}"))
         };
         join_all(peers.into_iter().map(look_up)).await.into_iter().flatten().collect()
@@ -180,7 +188,7 @@ impl QuicNet {
         drop(self);
         let Ok(address) = address else { return };
         let freed = async {
-            while socket(address).is_err() {
+            while open_peer_socket(address).is_err() {
                 tokio::time::sleep(REBIND_INTERVAL).await;
             }
         };
@@ -210,17 +218,17 @@ async fn refresh_filter_on_drops(inner: &QuicNetState) {
 
 async fn accept_connections(inner: &Arc<QuicNetState>, accepted: mpsc::Sender<AcceptedStream>) {
     while let Some(incoming) = inner.endpoint.accept().await {
-        let busy = inner.handshakes.load(Ordering::Relaxed) >= UNVALIDATED_HANDSHAKES_MAX;
+        let busy = inner.handshakes_in_progress.load(Ordering::Relaxed) >= UNVALIDATED_HANDSHAKES_MAX;
         if busy && !incoming.remote_address_validated() && incoming.may_retry() {
             drop(incoming.retry());
             continue;
         }
-        inner.handshakes.fetch_add(1, Ordering::Relaxed);
+        inner.handshakes_in_progress.fetch_add(1, Ordering::Relaxed);
         let (inner, accepted) = (inner.clone(), accepted.clone());
         tokio::spawn(async move {
             let from = incoming.remote_address();
             let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, async { incoming.accept()?.await }).await;
-            inner.handshakes.fetch_sub(1, Ordering::Relaxed);
+            inner.handshakes_in_progress.fetch_sub(1, Ordering::Relaxed);
             match handshake {
                 Ok(Ok(connection)) => accept_streams(&inner, connection, accepted).await,
                 Ok(Err(error)) => inner.refusals.log(from, error),
@@ -232,7 +240,7 @@ async fn accept_connections(inner: &Arc<QuicNetState>, accepted: mpsc::Sender<Ac
 
 async fn accept_streams(inner: &QuicNetState, connection: Connection, accepted: mpsc::Sender<AcceptedStream>) {
     let from = connection.remote_address();
-    let peer = match inner.authenticate(&connection) {
+    let peer = match inner.authenticate_peer(&connection) {
         Ok(peer) => peer,
         Err(why) => {
             tracing::warn!(%from, %why, "peer refused");
@@ -246,7 +254,7 @@ async fn accept_streams(inner: &QuicNetState, connection: Connection, accepted: 
     inner.update_filter();
     tracing::debug!(%peer, %from, "peer connected");
     while let Ok((send, receive)) = connection.accept_bi().await {
-        if accepted.send((peer, duplex(&connection, send, receive))).await.is_err() {
+        if accepted.send((peer, into_framed_stream(&connection, send, receive))).await.is_err() {
             break;
         }
     }
@@ -266,7 +274,7 @@ impl QuicNetState {
 
     /// Returns the id of the node at the other end, from its certificate. Fails if the certificate belongs to another
     /// cluster or to this node.
-    fn authenticate(&self, connection: &Connection) -> Result<NodeId, String> {
+    fn authenticate_peer(&self, connection: &Connection) -> Result<NodeId, String> {
         let identity = connection.peer_identity().ok_or("no certificate")?;
         let chain = identity.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| "no X.509 certificate")?;
         let name = certs::peer_name(chain.first().ok_or("no certificate")?).map_err(|error| error.to_string())?;
@@ -287,12 +295,12 @@ impl QuicNetState {
         Ok(name.node)
     }
 
-    fn slot(&self, peer: NodeId, bulk: bool) -> ConnectionSlot {
-        self.slots.write().entry((peer, bulk)).or_default().clone()
+    fn connection_slot(&self, peer: NodeId, bulk: bool) -> ConnectionSlot {
+        self.connection_slots.write().entry((peer, bulk)).or_default().clone()
     }
 
-    async fn connection(self: &Arc<Self>, peer: NodeId, bulk: bool) -> Result<Connection, NetError> {
-        let slot = self.slot(peer, bulk);
+    async fn get_or_dial_connection(self: &Arc<Self>, peer: NodeId, bulk: bool) -> Result<Connection, NetError> {
+        let slot = self.connection_slot(peer, bulk);
         let mut connection = slot.clone().lock_owned().await;
         if let Some(open) = connection.as_ref().filter(|open| open.close_reason().is_none()) {
             return Ok(open.clone());
@@ -343,13 +351,13 @@ impl QuicNetState {
 
     /// Resolves a peer's `address` and its fallback address. IPv6 results are left out if this node's port is IPv4
     /// only.
-    async fn resolve(&self, peer: NodeId, address: &str) -> Result<Vec<SocketAddr>, String> {
+    async fn resolve_peer_addresses(&self, peer: NodeId, address: &str) -> Result<Vec<SocketAddr>, String> {
         let fallback = self.fallback_addresses.read().get(&peer).filter(|fallback| *fallback != address).cloned();
         let second = async {
             let Some(fallback) = &fallback else { return Vec::new() };
-            self.names.resolve(fallback).await.unwrap_or_default()
+            self.dns_cache.resolve(fallback).await.unwrap_or_default()
         };
-        let mut found = match tokio::join!(self.names.resolve(address), second) {
+        let mut found = match tokio::join!(self.dns_cache.resolve(address), second) {
             (Err(why), second) if second.is_empty() => return Err(why),
             (first, second) => [first.unwrap_or_default(), second].concat(),
         };
@@ -362,7 +370,7 @@ impl QuicNetState {
         let address = self.peers.read().get(&peer).cloned();
         let address = address.ok_or_else(|| NetError::Unreachable(format!("node {peer} is not in the plan")))?;
         let unreachable = |why: String| NetError::Unreachable(format!("node {peer} at {address}: {why}"));
-        let addresses = self.resolve(peer, &address).await.map_err(unreachable)?;
+        let addresses = self.resolve_peer_addresses(peer, &address).await.map_err(unreachable)?;
 
         let round_trip = self.paths.stats(peer).unwrap_or_default().round_trip;
         let patience = DIAL_TIMEOUT + allowance(round_trip).min(ALLOWANCE_MAX);
@@ -370,13 +378,13 @@ impl QuicNetState {
             .await
             .unwrap_or_else(|_| Err(format!("no answer within {DIAL_TIMEOUT:?} on UDP")))
             .map_err(unreachable)?;
-        match self.authenticate(&connection) {
+        match self.authenticate_peer(&connection) {
             Ok(node) if node == peer => Ok(connection),
-            Ok(node) => Err(refuse(
+            Ok(node) => Err(refuse_connection(
                 &connection,
                 &unreachable(format!("node {node} answers at that address instead")).to_string(),
             )),
-            Err(why) => Err(refuse(&connection, &unreachable(why).to_string())),
+            Err(why) => Err(refuse_connection(&connection, &unreachable(why).to_string())),
         }
     }
 }
@@ -401,7 +409,7 @@ fn dial_delay(at: usize) -> Duration {
     NEXT_ADDRESS_DELAY * u32::try_from(at).unwrap_or(u32::MAX)
 }
 
-fn refuse(connection: &Connection, why: &str) -> NetError {
+fn refuse_connection(connection: &Connection, why: &str) -> NetError {
     connection.close(CLOSE_CODE_REFUSED, why.as_bytes());
     NetError::Unreachable(why.into())
 }
@@ -411,7 +419,7 @@ impl Net for QuicNet {
     type Rx = QuicRx;
 
     async fn connect(&self, peer: NodeId, lane: Lane) -> Result<Duplex<Self>, NetError> {
-        let connection = self.inner.connection(peer, lane == Lane::Bulk).await?;
+        let connection = self.inner.get_or_dial_connection(peer, lane == Lane::Bulk).await?;
         let (send, receive) =
             connection.open_bi().await.map_err(|error| NetError::Unreachable(format!("node {peer}: {error}")))?;
         let priority = match lane {
@@ -420,13 +428,13 @@ impl Net for QuicNet {
             Lane::Bulk => 0,
         };
         send.set_priority(priority).map_err(|error| NetError::Closed(error.to_string()))?;
-        Ok(duplex(&connection, send, receive))
+        Ok(into_framed_stream(&connection, send, receive))
     }
 
     fn set_peers(&self, peers: BTreeMap<NodeId, String>) {
         let known: BTreeSet<NodeId> = peers.keys().copied().collect();
         *self.inner.peers.write() = peers;
-        self.inner.slots.write().retain(|(node, _), slot| {
+        self.inner.connection_slots.write().retain(|(node, _), slot| {
             // A locked slot is being dialled; its connection is not used once the peer is unknown.
             if !known.contains(node)
                 && let Ok(slot) = slot.try_lock()

@@ -23,8 +23,8 @@ use crate::api::connection::source;
 
 /// Interval at which the datagram budgets of unknown addresses are reset.
 const BUDGET_PERIOD: Duration = Duration::from_secs(1);
-/// Amount that a handshake datagram takes from its source's budget. Other datagrams cost 1, since quinn rejects them
-/// without cryptography.
+/// Cost of one handshake datagram, which is charged to the rate limit of its source address. Other datagrams cost 1,
+/// since quinn rejects them without cryptography.
 const HANDSHAKE_COST: usize = 8;
 /// Budget of one unknown source address per [`BUDGET_PERIOD`]: about thirty handshakes, whereas a node needs two.
 const SOURCE_BUDGET: usize = 128 * HANDSHAKE_COST;
@@ -54,14 +54,14 @@ struct FilterState {
 }
 
 impl DatagramFilter {
-    /// Replaces the addresses at which this node dials `peer`.
+    /// Sets the addresses at which this node dials `peer`. Datagrams from those addresses are not rate-limited.
     pub fn set_dialled(&self, peer: NodeId, addresses: &[SocketAddr]) {
-        self.state.lock().dialled.insert(peer, addresses.iter().copied().map(canonical).collect());
+        self.state.lock().dialled.insert(peer, addresses.iter().copied().map(to_canonical_address).collect());
     }
 
-    /// Replaces the addresses of the authenticated connections.
+    /// Sets the remote addresses of the authenticated connections. Datagrams from those addresses are not rate-limited.
     pub fn set_connected(&self, addresses: Vec<SocketAddr>) {
-        self.state.lock().connected = addresses.into_iter().map(canonical).collect();
+        self.state.lock().connected = addresses.into_iter().map(to_canonical_address).collect();
     }
 
     /// Forgets the dialled addresses of the nodes that are no longer peers.
@@ -84,8 +84,10 @@ impl DatagramFilter {
             let meta = metas[at];
             let (earlier, rest) = buffers.split_at_mut(at);
             let bytes = &rest[0][..meta.len];
-            if !state.is_peer_address(meta.addr) && !state.spend(now, meta.addr.ip(), cost(bytes, meta.stride)) {
-                state.warn(now, canonical(meta.addr));
+            if !state.is_peer_address(meta.addr)
+                && !state.try_spend_budget(now, meta.addr.ip(), datagram_cost(bytes, meta.stride))
+            {
+                state.warn_of_dropped_datagram(now, to_canonical_address(meta.addr));
                 continue;
             }
             if kept < at {
@@ -100,12 +102,12 @@ impl DatagramFilter {
 
 impl FilterState {
     fn is_peer_address(&self, address: SocketAddr) -> bool {
-        let address = canonical(address);
+        let address = to_canonical_address(address);
         self.connected.contains(&address) || self.dialled.values().any(|dialled| dialled.contains(&address))
     }
 
     /// Charges `cost` to the source of `address`; returns false, and charges nothing, if a budget does not cover it.
-    fn spend(&mut self, now: Instant, address: IpAddr, cost: usize) -> bool {
+    fn try_spend_budget(&mut self, now: Instant, address: IpAddr, cost: usize) -> bool {
         if self.period_ends.is_none_or(|end| now >= end) {
             self.period_ends = Some(now + BUDGET_PERIOD);
             self.spent.clear();
@@ -123,7 +125,7 @@ impl FilterState {
     }
 
     /// Logs a dropped datagram, unless one was logged recently.
-    fn warn(&mut self, now: Instant, from: SocketAddr) {
+    fn warn_of_dropped_datagram(&mut self, now: Instant, from: SocketAddr) {
         if self.warned_at.is_none_or(|at| now >= at + WARNING_INTERVAL) {
             self.warned_at = Some(now);
             tracing::warn!(
@@ -137,13 +139,13 @@ impl FilterState {
 
 /// Returns the budget cost of a received buffer, which is never zero. The kernel may have joined several datagrams of
 /// `stride` bytes in the buffer.
-fn cost(bytes: &[u8], stride: usize) -> usize {
+fn datagram_cost(bytes: &[u8], stride: usize) -> usize {
     let first_bytes = bytes.iter().step_by(stride.max(1));
     first_bytes.map(|first| if first & LONG_HEADER_BIT == 0 { 1 } else { HANDSHAKE_COST }).sum::<usize>().max(1)
 }
 
 /// Converts an IPv4-mapped IPv6 address to IPv4. A dual-stack socket reports IPv4 addresses in the mapped form.
-fn canonical(address: SocketAddr) -> SocketAddr {
+fn to_canonical_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
@@ -212,8 +214,9 @@ mod tests {
     fn each_source_has_a_budget_and_all_share_a_larger_one() {
         let mut state = FilterState::default();
         let now = Instant::now();
-        let mut admitted =
-            |at, host: u8| (0..1_000).filter(|_| state.spend(at, [192, 0, 2, host].into(), HANDSHAKE_COST)).count();
+        let mut admitted = |at, host: u8| {
+            (0..1_000).filter(|_| state.try_spend_budget(at, [192, 0, 2, host].into(), HANDSHAKE_COST)).count()
+        };
         let by_host: Vec<_> = (1..=9).map(|host| admitted(now, host)).collect();
         assert_eq!(by_host, [128, 128, 128, 128, 128, 128, 128, 128, 0]);
         assert_eq!(admitted(now + BUDGET_PERIOD, 9), 128);
@@ -222,8 +225,8 @@ mod tests {
 
     #[test]
     fn joined_and_empty_datagrams_are_not_free() {
-        assert_eq!(cost(&[0x40, 0xff, 0xc0, 0, 0xc0], 2), 1 + 2 * HANDSHAKE_COST);
-        assert_eq!(cost(&[], 0), 1);
+        assert_eq!(datagram_cost(&[0x40, 0xff, 0xc0, 0, 0xc0], 2), 1 + 2 * HANDSHAKE_COST);
+        assert_eq!(datagram_cost(&[], 0), 1);
     }
 
     #[test]

@@ -16,9 +16,14 @@ pub(super) fn is_legacy(connection: &Connection) -> bool {
 }
 
 /// Wraps the two halves of a stream of `connection` as a sender and a receiver of frames.
-pub(super) fn duplex(connection: &Connection, send: quinn::SendStream, receive: quinn::RecvStream) -> (QuicTx, QuicRx) {
+pub(super) fn into_framed_stream(
+    connection: &Connection,
+    send: quinn::SendStream,
+    receive: quinn::RecvStream,
+) -> (QuicTx, QuicRx) {
     let compresses = !is_legacy(connection);
-    let tx = QuicTx { stream: send, broken: false, finished: false, dictionary: compresses.then(Dictionary::default) };
+    let tx =
+        QuicTx { stream: send, is_broken: false, is_finished: false, dictionary: compresses.then(Dictionary::default) };
     let rx =
         QuicRx { stream: receive, decoder: FrameDecoder::default(), dictionary: compresses.then(Dictionary::default) };
     (tx, rx)
@@ -28,29 +33,29 @@ pub(super) fn duplex(connection: &Connection, send: quinn::SendStream, receive: 
 pub struct QuicTx {
     stream: quinn::SendStream,
     /// True if a send failed or was cancelled in the middle of a frame. No further frame may be sent.
-    broken: bool,
-    finished: bool,
+    is_broken: bool,
+    is_finished: bool,
     /// The compression dictionary; `None` if the peer uses "unibus-peer/1", which has no compression.
     dictionary: Option<Dictionary>,
 }
 
 impl QuicTx {
-    async fn write(&mut self, mut parts: Vec<Bytes>) -> Result<(), NetError> {
-        if self.broken {
+    async fn write_frame(&mut self, mut parts: Vec<Bytes>) -> Result<(), NetError> {
+        if self.is_broken {
             return Err(NetError::Closed("an earlier frame was not sent completely".into()));
         }
         let prefix = frame::prefix(&parts).map_err(|error| NetError::Malformed(error.to_string()))?;
         parts.insert(0, prefix);
-        self.broken = true;
+        self.is_broken = true;
         self.stream.write_all_chunks(&mut parts).await.map_err(|error| NetError::Closed(error.to_string()))?;
-        self.broken = false;
+        self.is_broken = false;
         Ok(())
     }
 }
 
 impl Drop for QuicTx {
     fn drop(&mut self) {
-        if !self.finished {
+        if !self.is_finished {
             // Fails only when the stream has already ended.
             drop(self.stream.reset(VarInt::from_u32(0)));
         }
@@ -62,22 +67,22 @@ impl FrameTx for QuicTx {
         if self.dictionary.is_some() {
             parts.insert(0, Bytes::from_static(&[ENCODING_PLAIN]));
         }
-        self.write(parts).await
+        self.write_frame(parts).await
     }
 
     async fn send_repetitive(&mut self, frame: Bytes) -> Result<(), NetError> {
         match self.dictionary.as_mut().and_then(|dictionary| dictionary.compress(&frame)) {
-            Some(compressed) => self.write(vec![compressed]).await,
+            Some(compressed) => self.write_frame(vec![compressed]).await,
             None => self.send(vec![frame]).await,
         }
     }
 
     async fn finish(&mut self) -> Result<(), NetError> {
-        if self.broken {
+        if self.is_broken {
             return Err(NetError::Closed("an earlier frame was not sent completely".into()));
         }
         self.stream.finish().map_err(|error| NetError::Closed(error.to_string()))?;
-        self.finished = true;
+        self.is_finished = true;
         Ok(())
     }
 }

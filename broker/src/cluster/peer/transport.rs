@@ -91,7 +91,7 @@ pub enum QuicError {
 
 /// Builds quinn's configurations for incoming and outgoing connections. A connection survives a change of its
 /// initiator's address.
-pub(super) fn connection_configs(
+pub(super) fn build_connection_configs(
     tls: &Material,
     transport: &Arc<quinn::TransportConfig>,
 ) -> Result<(quinn::ServerConfig, quinn::ClientConfig), QuicError> {
@@ -109,19 +109,19 @@ pub(super) fn connection_configs(
 }
 
 /// Returns the maximum number of concurrent streams on a member's connection, in a cluster with `groups` Raft groups.
-pub(super) fn member_streams(groups: u32) -> u32 {
+pub(super) fn member_streams_max(groups: u32) -> u32 {
     groups.saturating_mul(BIDI_STREAMS_PER_GROUP).saturating_add(BIDI_STREAMS_EXTRA)
 }
 
 /// Returns the maximum number of unread bytes on a member's connection. It leaves room for heartbeats even if the
 /// streams of every group's log, of forwarded publishes and of ephemeral messages are full.
-pub(super) fn member_window(groups: u32) -> u32 {
+pub(super) fn member_window_bytes(groups: u32) -> u32 {
     groups.saturating_add(3).saturating_mul(STREAM_RECEIVE_WINDOW)
 }
 
 /// Builds the transport settings that incoming and outgoing connections share: flow-control windows, congestion control
 /// and the idle timeout.
-pub(super) fn transport(settings: &QuicSettings) -> Result<quinn::TransportConfig, QuicError> {
+pub(super) fn build_transport_config(settings: &QuicSettings) -> Result<quinn::TransportConfig, QuicError> {
     let idle = IdleTimeout::try_from(IDLE_TIMEOUT).map_err(|error| QuicError::Setting(error.to_string()))?;
     let mut transport = quinn::TransportConfig::default();
     transport
@@ -130,7 +130,7 @@ pub(super) fn transport(settings: &QuicSettings) -> Result<quinn::TransportConfi
         .max_concurrent_uni_streams(UNI_STREAMS_MAX.into())
         .receive_window(GUEST_RECEIVE_WINDOW.into())
         .stream_receive_window(STREAM_RECEIVE_WINDOW.into())
-        .send_window(member_window(settings.groups).into())
+        .send_window(member_window_bytes(settings.groups).into())
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
         .initial_rtt(INITIAL_RTT)
@@ -161,7 +161,7 @@ pub(super) fn transport(settings: &QuicSettings) -> Result<quinn::TransportConfi
 /// Builds the endpoint's settings. The keys for stateless resets and connection ids are derived from the node's own
 /// key, so they survive a restart. A peer therefore learns at once that its connection is gone, instead of after the
 /// idle timeout.
-pub(super) fn endpoint(settings: &QuicSettings) -> Result<quinn::EndpointConfig, QuicError> {
+pub(super) fn build_endpoint_config(settings: &QuicSettings) -> Result<quinn::EndpointConfig, QuicError> {
     let derive = |what: &[u8]| Sha256::new().chain_update(what).chain_update(settings.tls.key.secret_der()).finalize();
     let reset = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &derive(b"unibus quic reset v1\0"));
     let mut config = quinn::EndpointConfig::new(Arc::new(reset));
@@ -175,7 +175,7 @@ pub(super) fn endpoint(settings: &QuicSettings) -> Result<quinn::EndpointConfig,
 }
 
 /// Opens the UDP socket of the peer port, with larger buffers where the kernel grants them.
-pub(super) fn socket(address: SocketAddr) -> io::Result<UdpSocket> {
+pub(super) fn open_peer_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = listen::udp(address)?;
     // The kernel's default is enough to work; a larger buffer only loses fewer packets in a burst.
     rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES).ok();

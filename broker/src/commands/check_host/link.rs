@@ -10,11 +10,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use unibus_proto::limits::CLOCK_SKEW_MAX;
 
-use super::{CheckResult, Verdict, format_ms, rate_duration};
+use super::{CheckResult, Verdict, format_ms, verdict_for_duration};
 use crate::env::listen;
 
 /// Number of test datagrams sent to each peer: enough to tell 1 % loss from 3 %.
-const PINGS: u32 = 1_000;
+const PING_COUNT: u32 = 1_000;
 /// Size of a test datagram. QUIC needs datagrams of this size to pass (RFC 9000, section 14).
 const PING_BYTES: usize = 1_200;
 /// Pause between test datagrams. It keeps the test below 2 Mbit/s, so that the test itself causes no loss.
@@ -30,11 +30,11 @@ const ROUND_TRIP_WARN_ABOVE: Duration = Duration::from_millis(315);
 /// A median round trip above this fails the check. It is 10 % above the supported 300 ms, which is more than noise
 /// explains.
 const ROUND_TRIP_FAIL_ABOVE: Duration = Duration::from_millis(330);
-/// More lost datagrams than this cause a warning. The supported loss of 1 % in each direction loses 20 of [`PINGS`] on
-/// average, and this limit is three standard deviations (4.4 each) above that.
+/// The check warns if more test datagrams than this are lost. A link with the supported loss of 1 % in each direction
+/// loses 20 of [`PING_COUNT`] on average, and this limit is three standard deviations (4.4 each) above that.
 const LOST_PINGS_WARN_ABOVE: u32 = 33;
-/// More lost datagrams than this fail the check. A supported link exceeds the limit in fewer than 1 of 10,000 checks,
-/// and a link with 3 % loss in 99 of 100.
+/// The check fails if more test datagrams than this are lost. A supported link exceeds the limit in fewer than 1 of
+/// 10,000 checks, and a link with 3 % loss exceeds it in 99 of 100.
 const LOST_PINGS_FAIL_ABOVE: u32 = 40;
 
 /// Prefix of a test datagram. The reply is never longer than the request, so a forged sender address gains no
@@ -48,15 +48,15 @@ const SEND_TIME_FIELD: Range<usize> = 25..33;
 
 /// The measurements from the reply to one test datagram.
 #[derive(Clone, Copy)]
-struct Sample {
+struct PingSample {
     round_trip: Duration,
     /// The peer's clock minus this host's, in milliseconds.
-    ahead_ms: i64,
+    peer_clock_ahead_ms: i64,
 }
 
 /// Checks the link to a host that runs `check-host --listen`, and returns the results for UDP, latency, loss and
 /// clocks.
-pub(super) fn check(name: &str, peer: SocketAddr) -> Vec<CheckResult> {
+pub(super) fn check_link(name: &str, peer: SocketAddr) -> Vec<CheckResult> {
     let udp = |verdict, found: String| {
         CheckResult::new(
             "udp",
@@ -65,7 +65,7 @@ pub(super) fn check(name: &str, peer: SocketAddr) -> Vec<CheckResult> {
             format!("answers to datagrams of {PING_BYTES} bytes"),
         )
     };
-    let mut samples = match measure(peer) {
+    let mut samples = match measure_link(peer) {
         Ok(samples) => samples,
         Err(error) => return vec![udp(Verdict::Bad, error.to_string())],
     };
@@ -75,15 +75,15 @@ pub(super) fn check(name: &str, peer: SocketAddr) -> Vec<CheckResult> {
         return vec![udp(Verdict::Bad, format!("no answer on UDP {}; {remedy}", peer.port()))];
     };
     vec![
-        udp(Verdict::Good, format!("{} of {PINGS} answered", samples.len())),
+        udp(Verdict::Good, format!("{} of {PING_COUNT} answered", samples.len())),
         check_latency(name, samples[samples.len() / 2].round_trip),
-        check_loss(name, PINGS - samples.len() as u32),
-        check_clock_skew(name, quickest.ahead_ms),
+        check_loss(name, PING_COUNT - samples.len() as u32),
+        check_clock_skew(name, quickest.peer_clock_ahead_ms),
     ]
 }
 
 fn check_latency(name: &str, median: Duration) -> CheckResult {
-    let verdict = rate_duration(median, ROUND_TRIP_WARN_ABOVE, ROUND_TRIP_FAIL_ABOVE);
+    let verdict = verdict_for_duration(median, ROUND_TRIP_WARN_ABOVE, ROUND_TRIP_FAIL_ABOVE);
     let advice = match verdict {
         Verdict::Good => "",
         Verdict::Warning => ", which is at the limit",
@@ -106,17 +106,17 @@ fn check_loss(name: &str, lost: u32) -> CheckResult {
         _ => (Verdict::Good, ""),
     };
     // An answer has crossed the link twice.
-    let percent = 100.0 * (1.0 - (1.0 - f64::from(lost) / f64::from(PINGS)).sqrt());
+    let percent = 100.0 * (1.0 - (1.0 - f64::from(lost) / f64::from(PING_COUNT)).sqrt());
     let found = format!("{name}: {percent:.1} % of packets lost per direction{advice}");
     CheckResult::new("loss", verdict, found, "up to about 1 %")
 }
 
-fn check_clock_skew(name: &str, ahead_ms: i64) -> CheckResult {
-    let apart = Duration::from_millis(ahead_ms.unsigned_abs());
-    let word = if ahead_ms < 0 { "behind" } else { "ahead" };
+fn check_clock_skew(name: &str, peer_clock_ahead_ms: i64) -> CheckResult {
+    let apart = Duration::from_millis(peer_clock_ahead_ms.unsigned_abs());
+    let word = if peer_clock_ahead_ms < 0 { "behind" } else { "ahead" };
     CheckResult::new(
         "clocks",
-        rate_duration(apart, CLOCK_SKEW_MAX / 2, CLOCK_SKEW_MAX),
+        verdict_for_duration(apart, CLOCK_SKEW_MAX / 2, CLOCK_SKEW_MAX),
         format!("{name} is {} ms {word}", apart.as_millis()),
         format!("at most {} ms apart", CLOCK_SKEW_MAX.as_millis() / 2),
     )
@@ -124,7 +124,7 @@ fn check_clock_skew(name: &str, ahead_ms: i64) -> CheckResult {
 
 /// Sends the test datagrams to `peer`, and returns one sample per reply. It sends without waiting for replies, so a
 /// distant host takes no longer than a near one.
-fn measure(peer: SocketAddr) -> io::Result<Vec<Sample>> {
+fn measure_link(peer: SocketAddr) -> io::Result<Vec<PingSample>> {
     let any: SocketAddr = if peer.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = UdpSocket::bind(any)?;
     socket.connect(peer)?;
@@ -132,17 +132,17 @@ fn measure(peer: SocketAddr) -> io::Result<Vec<Sample>> {
     let begun = Instant::now();
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
-        let sender = scope.spawn(|| send(&socket, begun, &is_over));
-        let samples = receive(&socket, begun, || !sender.is_finished());
+        let sender = scope.spawn(|| send_pings(&socket, begun, &is_over));
+        let samples = receive_replies(&socket, begun, || !sender.is_finished());
         is_over.store(true, Ordering::Relaxed);
         sender.join().expect("sending does not panic").and(samples)
     })
 }
 
-fn send(socket: &UdpSocket, begun: Instant, is_over: &AtomicBool) -> io::Result<()> {
+fn send_pings(socket: &UdpSocket, begun: Instant, is_over: &AtomicBool) -> io::Result<()> {
     let mut question = [0; PING_BYTES];
     question[..PING_PREFIX.len()].copy_from_slice(PING_PREFIX);
-    for _ in (0..PINGS).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+    for _ in (0..PING_COUNT).take_while(|_| !is_over.load(Ordering::Relaxed)) {
         question[SEND_TIME_FIELD].copy_from_slice(&(begun.elapsed().as_micros() as u64).to_be_bytes());
         match socket.send(&question) {
             Err(error) if !is_unanswered(&error) => return Err(error),
@@ -152,20 +152,20 @@ fn send(socket: &UdpSocket, begun: Instant, is_over: &AtomicBool) -> io::Result<
     Ok(())
 }
 
-fn receive(socket: &UdpSocket, begun: Instant, is_sending: impl Fn() -> bool) -> io::Result<Vec<Sample>> {
+fn receive_replies(socket: &UdpSocket, begun: Instant, is_sending: impl Fn() -> bool) -> io::Result<Vec<PingSample>> {
     // By the time of sending, so that a duplicate counts once.
     let mut samples = BTreeMap::new();
     let mut buffer = [0; PING_BYTES];
     let mut deadline = begun + PING_TIMEOUT;
-    while samples.len() < PINGS as usize && Instant::now() < deadline {
+    while samples.len() < PING_COUNT as usize && Instant::now() < deadline {
         match socket.recv(&mut buffer) {
             Ok(PING_BYTES) if buffer.starts_with(REPLY_PREFIX) => {
                 let sent =
                     Duration::from_micros(u64::from_be_bytes(buffer[SEND_TIME_FIELD].try_into().expect("eight bytes")));
                 let peer_ms = i64::from_be_bytes(buffer[PEER_CLOCK_FIELD].try_into().expect("eight bytes"));
                 let round_trip = begun.elapsed().saturating_sub(sent);
-                let ahead_ms = peer_ms.saturating_sub(now_ms() - round_trip.as_millis() as i64 / 2);
-                samples.entry(sent).or_insert(Sample { round_trip, ahead_ms });
+                let peer_clock_ahead_ms = peer_ms.saturating_sub(now_ms() - round_trip.as_millis() as i64 / 2);
+                samples.entry(sent).or_insert(PingSample { round_trip, peer_clock_ahead_ms });
             }
             Err(error) if !is_unanswered(&error) => return Err(error),
             _ => {}
@@ -215,11 +215,11 @@ mod tests {
     /// The probability that a link with this loss per direction is called bad, by the binomial distribution.
     fn refusal_rate(per_direction: f64) -> f64 {
         let answered = (1.0 - per_direction).powi(2);
-        let mut exactly = answered.powf(PINGS.into());
+        let mut exactly = answered.powf(PING_COUNT.into());
         let mut passes = 0.0;
-        for lost in (0..PINGS).take_while(|lost| check_loss("n2", *lost).verdict != Verdict::Bad) {
+        for lost in (0..PING_COUNT).take_while(|lost| check_loss("n2", *lost).verdict != Verdict::Bad) {
             passes += exactly;
-            exactly *= f64::from(PINGS - lost) / f64::from(lost + 1) * (1.0 - answered) / answered;
+            exactly *= f64::from(PING_COUNT - lost) / f64::from(lost + 1) * (1.0 - answered) / answered;
         }
         1.0 - passes
     }

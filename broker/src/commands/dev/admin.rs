@@ -12,8 +12,8 @@ use super::child::Child;
 use crate::commands::admin_add;
 use crate::env::{SystemClock, SystemRng};
 
-const HANDLE: &str = "admin";
-const PROFILE: &str = "dev";
+const ADMIN_HANDLE: &str = "admin";
+const PROFILE_NAME: &str = "dev";
 const IDENTITY_FILE: &str = "admin.identity";
 /// Maximum number of `dev` profiles per system user, named `dev`, `dev-2` and so on.
 const PROFILES_MAX: usize = 1_000;
@@ -21,9 +21,9 @@ const PROFILES_MAX: usize = 1_000;
 /// The admin user of a `dev` cluster, and the `unibusctl` profile that signs in as that user.
 pub(super) struct Admin {
     pub handle: String,
-    /// The identity file that the profile names.
+    /// Path of the admin's identity file, as written in the profile.
     pub identity: PathBuf,
-    /// The CA certificate that the profile names.
+    /// Path of the cluster's CA certificate, as written in the profile.
     pub ca: PathBuf,
     pub profile_name: String,
     pub profile_path: PathBuf,
@@ -35,18 +35,18 @@ pub(super) struct Admin {
 
 /// Creates the admin user if it does not exist, and writes its profile. An existing admin is not changed, even if it
 /// has more devices or a different key than the identity file in `dir`.
-pub(super) async fn ensure(dir: &Path, children: &[&Child]) -> Result<Admin, String> {
+pub(super) async fn ensure_admin_and_profile(dir: &Path, children: &[&Child]) -> Result<Admin, String> {
     let first = children.first().ok_or("no nodes")?;
     let path = dir.join(IDENTITY_FILE);
     let handle = match files::whose(&path) {
         Ok(handle) => handle,
-        Err(FileError::Io { .. }) if !path.exists() => HANDLE.parse().map_err(|error| format!("{error}"))?,
+        Err(FileError::Io { .. }) if !path.exists() => ADMIN_HANDLE.parse().map_err(|error| format!("{error}"))?,
         Err(error) => return Err(error.to_string()),
     };
-    let known = admin_add::find(&first.socket(), &handle).await?;
+    let known = admin_add::find_user(&first.socket(), &handle).await?;
     let note = match &known {
         None => {
-            add(first, &path, handle.clone()).await?;
+            add_admin_user(first, &path, handle.clone()).await?;
             None
         }
         Some(user) => stale_identity_warning(&path, &user.user_key),
@@ -63,14 +63,14 @@ pub(super) async fn ensure(dir: &Path, children: &[&Child]) -> Result<Admin, Str
     let profile_path = files::profile_path(&config, &profile_name);
     Profile::new(identity.clone(), ca.clone(), nodes).save(&profile_path).map_err(|error| error.to_string())?;
     let current = fs::read_to_string(config.join("current")).unwrap_or_default();
-    let is_default = profile_name == if current.trim().is_empty() { PROFILE } else { current.trim() };
+    let is_default = profile_name == if current.trim().is_empty() { PROFILE_NAME } else { current.trim() };
     Ok(Admin { handle: handle.to_string(), identity, ca, profile_name, profile_path, is_default, note })
 }
 
-async fn add(node: &Child, path: &Path, handle: Handle) -> Result<(), String> {
+async fn add_admin_user(node: &Child, path: &Path, handle: Handle) -> Result<(), String> {
     let identity = load_or_create_identity(path, handle)?;
     let cluster: ClusterId = node.file.cluster.id.parse().map_err(|error| format!("cluster.id: {error}"))?;
-    admin_add::add(&node.socket(), &identity.public_card(), identity.device_list(cluster)).await.map(drop)
+    admin_add::add_admin(&node.socket(), &identity.public_card(), identity.device_list(cluster)).await.map(drop)
 }
 
 fn load_or_create_identity(path: &Path, handle: Handle) -> Result<Identity, String> {
@@ -101,13 +101,15 @@ fn stale_identity_warning(path: &Path, user_key: &[u8]) -> Option<String> {
 /// Chooses the profile name for the cluster in `dir`, and also returns the profile if it already exists. Never chooses
 /// the profile of another cluster that still exists.
 fn choose_profile(config: &Path, dir: &Path) -> Option<(String, Option<Profile>)> {
-    let names = || (1..=PROFILES_MAX).map(|at| if at == 1 { PROFILE.into() } else { format!("{PROFILE}-{at}") });
+    let names =
+        || (1..=PROFILES_MAX).map(|at| if at == 1 { PROFILE_NAME.into() } else { format!("{PROFILE_NAME}-{at}") });
     let load = |name: &String| Profile::load(&files::profile_path(config, name)).ok();
-    let own =
-        names().take_while(|name| *name == PROFILE || files::profile_path(config, name).exists()).find_map(|name| {
+    let own = names().take_while(|name| *name == PROFILE_NAME || files::profile_path(config, name).exists()).find_map(
+        |name| {
             let profile = load(&name).filter(|profile| profile.ca.starts_with(dir))?;
             Some((name, Some(profile)))
-        });
+        },
+    );
     // A profile whose cluster no longer exists can be reused.
     own.or_else(|| names().find(|name| load(name).is_none_or(|other| !other.ca.exists())).map(|name| (name, None)))
 }

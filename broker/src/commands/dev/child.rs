@@ -33,13 +33,13 @@ pub(super) struct Child {
     process: Process,
     restart_at: Option<tokio::time::Instant>,
     /// True if the node was stopped on request, and so is not restarted automatically.
-    stopped: bool,
+    is_stopped_on_request: bool,
 }
 
 impl Child {
     pub fn start(folder: PathBuf, file: NodeFile) -> io::Result<Self> {
-        let process = spawn(&folder, &file)?;
-        Ok(Self { folder, file, process, restart_at: None, stopped: false })
+        let process = spawn_node_process(&folder, &file)?;
+        Ok(Self { folder, file, process, restart_at: None, is_stopped_on_request: false })
     }
 
     pub fn name(&self) -> &str {
@@ -79,8 +79,8 @@ impl Child {
     /// Checks that this node is ready, that it sees all members named in `of_dev` as ready, and that it has enabled the
     /// features that all members support. Returns the names of the cluster's members, or the reason why a condition is
     /// not met.
-    pub async fn ready(&self, of_dev: &[String]) -> Result<Vec<String>, String> {
-        probe::ready(&self.file, &self.folder).await?;
+    pub async fn check_readiness(&self, of_dev: &[String]) -> Result<Vec<String>, String> {
+        probe::check_readiness(&self.file, &self.folder).await?;
         let nodes = admin_add::status(&self.socket()).await?.nodes;
         let mut expected = nodes.iter().filter(|node| of_dev.contains(&node.name));
         if let Some(node) = expected.find(|node| !node.reachable || !node.not_ready.is_empty()) {
@@ -92,16 +92,16 @@ impl Child {
 
     /// Kills the process if it still runs, and waits for its end. The node stays down until [`Self::restart`].
     pub async fn kill(&mut self) {
-        self.stopped = true;
+        self.is_stopped_on_request = true;
         self.process.kill().await.ok();
         fs::remove_file(self.folder.join("pid")).ok();
     }
 
     /// Starts a new process in place of one that has ended.
     pub fn restart(&mut self) -> io::Result<()> {
-        self.process = spawn(&self.folder, &self.file)?;
+        self.process = spawn_node_process(&self.folder, &self.file)?;
         self.restart_at = None;
-        self.stopped = false;
+        self.is_stopped_on_request = false;
         Ok(())
     }
 
@@ -129,9 +129,9 @@ impl Child {
 }
 
 /// Restarts nodes that end; returns only when a restart fails.
-pub(super) async fn supervise(children: &mut [Child]) -> Result<(), String> {
+pub(super) async fn supervise_nodes(children: &mut [Child]) -> Result<(), String> {
     loop {
-        for child in children.iter_mut().filter(|child| !child.stopped) {
+        for child in children.iter_mut().filter(|child| !child.is_stopped_on_request) {
             child.restart_if_exited().map_err(|error| format!("start {} again: {error}", child.name()))?;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -139,7 +139,7 @@ pub(super) async fn supervise(children: &mut [Child]) -> Result<(), String> {
 }
 
 /// Shuts the nodes down; kills those that take too long.
-pub(super) async fn stop(mut children: Vec<&mut Child>) {
+pub(super) async fn stop_nodes(mut children: Vec<&mut Child>) {
     for child in &mut children {
         drop(child.process.stdin.take());
     }
@@ -153,7 +153,7 @@ pub(super) async fn stop(mut children: Vec<&mut Child>) {
 
 /// Waits until a node left over from an earlier `dev` process has exited. Such a node stops by itself, but holds its
 /// ports until then.
-pub(super) async fn wait_for_previous(folder: &Path, file: &NodeFile) -> Result<(), String> {
+pub(super) async fn wait_for_leftover_node(folder: &Path, file: &NodeFile) -> Result<(), String> {
     let Ok(lock) = File::open(folder.join(&file.data_dir).join(LOCK)) else { return Ok(()) };
     let begun = tokio::time::Instant::now();
     while rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
@@ -170,7 +170,7 @@ pub(super) async fn wait_for_previous(folder: &Path, file: &NodeFile) -> Result<
     Ok(())
 }
 
-fn spawn(folder: &Path, file: &NodeFile) -> io::Result<Process> {
+fn spawn_node_process(folder: &Path, file: &NodeFile) -> io::Result<Process> {
     let log: File = OpenOptions::new().create(true).append(true).open(folder.join("log"))?;
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("run").arg("--config").arg(folder.join("node.toml")).arg("--exit-with-stdin");

@@ -10,9 +10,9 @@ use unibus_proto::input::text::shell_word;
 
 use super::admin::Admin;
 
-const PROGRAM: &str = "unibusctl";
-const ROOM: &str = "hello";
-const READ_ALL_ARGS: [&str; 5] = ["sub", ROOM, "--from", "earliest", "--until-end"];
+const CLI_PROGRAM_NAME: &str = "unibusctl";
+const DEMO_ROOM: &str = "hello";
+const READ_ALL_ARGS: [&str; 5] = ["sub", DEMO_ROOM, "--from", "earliest", "--until-end"];
 
 /// The path of the `unibusctl` executable on this machine.
 pub(super) struct Unibusctl(PathBuf);
@@ -22,7 +22,7 @@ impl Unibusctl {
     pub fn find(step: &str) -> Result<Self, String> {
         find_beside_executable().or_else(find_on_path).map(Self).ok_or_else(|| {
             format!(
-                "{step}: found no {PROGRAM} beside this program or on the PATH; build both with \
+                "{step}: found no {CLI_PROGRAM_NAME} beside this program or on the PATH; build both with \
                  `cargo programs` in a clone of the repository, or run `unibus-node dev`"
             )
         })
@@ -34,39 +34,39 @@ impl Unibusctl {
         if root_path(&admin.identity).exists() {
             return Ok(());
         }
-        let mut command = self.command(admin, &["trust", "init", "--yes", "--out"]);
+        let mut command = self.build_command(admin, &["trust", "init", "--yes", "--out"]);
         // Standard output is reserved for the ready line.
         match command.arg(dir.join("recovery.credentials")).stdout(Stdio::null()).status().await {
             Ok(status) if status.success() => Ok(()),
-            Ok(status) => Err(format!("--root: `{PROGRAM} trust init` failed with {status}")),
+            Ok(status) => Err(format!("--root: `{CLI_PROGRAM_NAME} trust init` failed with {status}")),
             Err(error) => Err(format!("--root: run {}: {error}", self.0.display())),
         }
     }
 
     /// Publishes a message to an encrypted room and reads it, showing each command with its output.
-    pub async fn say_hello(&self, admin: &Admin) -> Result<(), String> {
-        let mut look = self.command(admin, &["room", "info", ROOM]);
+    pub async fn publish_and_read_demo_message(&self, admin: &Admin) -> Result<(), String> {
+        let mut look = self.build_command(admin, &["room", "info", DEMO_ROOM]);
         let has_room = look.stdout(Stdio::null()).stderr(Stdio::null()).status().await.is_ok_and(|it| it.success());
         if !has_room {
-            self.run_and_show(admin, &["room", "create", ROOM]).await?;
+            self.run_and_show(admin, &["room", "create", DEMO_ROOM]).await?;
         }
-        self.run_and_show(admin, &["pub", ROOM, "a first message"]).await?;
+        self.run_and_show(admin, &["pub", DEMO_ROOM, "a first message"]).await?;
         self.run_and_show(admin, &READ_ALL_ARGS).await?;
         println!();
         Ok(())
     }
 
     async fn run_and_show(&self, admin: &Admin, arguments: &[&str]) -> Result<(), String> {
-        let line = command_line(admin, arguments);
+        let line = format_command_line(admin, arguments);
         println!("$ {line}");
-        match self.command(admin, arguments).status().await {
+        match self.build_command(admin, arguments).status().await {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(format!("demo: `{line}` failed with {status}; the nodes keep running")),
             Err(error) => Err(format!("demo: run {}: {error}; the nodes keep running", self.0.display())),
         }
     }
 
-    fn command(&self, admin: &Admin, arguments: &[&str]) -> Command {
+    fn build_command(&self, admin: &Admin, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.0);
         command.args(["--profile", &admin.profile_name]).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
         command
@@ -74,18 +74,18 @@ impl Unibusctl {
 }
 
 /// Prints suggested next commands, ready to paste into another terminal.
-pub(super) fn print_next(admin: &Admin, has_room: bool, node_pid: Option<u32>) {
+pub(super) fn print_suggested_commands(admin: &Admin, has_room: bool, node_pid: Option<u32>) {
     println!("From another terminal:");
     if let Some(program) = find_beside_executable().filter(|program| find_on_path().as_ref() != Some(program)) {
         let folder = program.parent().unwrap_or(Path::new("/"));
         println!("  export PATH={}:\"$PATH\"", shell_word(&folder.to_string_lossy()));
     }
-    let print = |arguments: &[&str]| println!("  {}", command_line(admin, arguments));
+    let print = |arguments: &[&str]| println!("  {}", format_command_line(admin, arguments));
     print(&["status"]);
     if !has_room {
-        print(&["room", "create", ROOM]);
+        print(&["room", "create", DEMO_ROOM]);
     }
-    print(&["pub", ROOM, "the door code is 4711"]);
+    print(&["pub", DEMO_ROOM, "the door code is 4711"]);
     if let Some(pid) = node_pid {
         println!("  kill -9 {pid}");
     }
@@ -97,18 +97,18 @@ pub(super) fn print_next(admin: &Admin, has_room: bool, node_pid: Option<u32>) {
     );
 }
 
-fn command_line(admin: &Admin, arguments: &[&str]) -> String {
+fn format_command_line(admin: &Admin, arguments: &[&str]) -> String {
     let profile = ["--profile", &admin.profile_name];
     let is_chosen = admin.is_default && env::var_os("UNIBUS_PROFILE").is_none();
     let options: &[&str] = if is_chosen { &[] } else { &profile };
-    let words = [&[PROGRAM], options, arguments].concat();
+    let words = [&[CLI_PROGRAM_NAME], options, arguments].concat();
     words.into_iter().map(shell_word).collect::<Vec<_>>().join(" ")
 }
 
 fn find_beside_executable() -> Option<PathBuf> {
-    env::current_exe().ok().map(|own| own.with_file_name(PROGRAM)).filter(|path| path.is_file())
+    env::current_exe().ok().map(|own| own.with_file_name(CLI_PROGRAM_NAME)).filter(|path| path.is_file())
 }
 
 fn find_on_path() -> Option<PathBuf> {
-    env::split_paths(&env::var_os("PATH")?).map(|folder| folder.join(PROGRAM)).find(|path| path.is_file())
+    env::split_paths(&env::var_os("PATH")?).map(|folder| folder.join(CLI_PROGRAM_NAME)).find(|path| path.is_file())
 }

@@ -44,15 +44,15 @@ impl Ports {
     /// # Errors
     /// When a socket cannot be bound, or nearly all ports are in use.
     pub fn free(nodes: u64) -> io::Result<Vec<Self>> {
-        (0..nodes).map(|_| Self::claim_any()).collect()
+        (0..nodes).map(|_| Self::claim_random_block()).collect()
     }
 
-    fn claim_any() -> io::Result<Self> {
+    fn claim_random_block() -> io::Result<Self> {
         let blocks = (PORT_RANGE.end - PORT_RANGE.start) / PORTS_PER_BLOCK;
         let rng = SystemRng::default();
         for _ in 0..CLAIM_ATTEMPTS {
             let block = (rng.next_u64() % u64::from(blocks)) as u16;
-            match Self::claim(PORT_RANGE.start + block * PORTS_PER_BLOCK) {
+            match Self::claim_block(PORT_RANGE.start + block * PORTS_PER_BLOCK) {
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
                 outcome => return outcome,
             }
@@ -66,7 +66,7 @@ impl Ports {
     /// Reserves the block of ports that begins at `first`. The node binds its own ports only later, and releases them
     /// while it restarts. The block's first port therefore stays bound, to show other processes that the block is
     /// taken.
-    fn claim(first: u16) -> io::Result<Self> {
+    fn claim_block(first: u16) -> io::Result<Self> {
         let claim = UdpSocket::bind((LOOPBACK, first))?;
         let ports = Self { peer: first + 1, client: first + 2, admin: first + 3 };
         UdpSocket::bind((LOOPBACK, ports.peer))?;
@@ -91,7 +91,7 @@ pub fn share_machine(command: &mut Command, nodes: usize) {
 /// # Errors
 /// The reason why the node is not ready: its own response, or the connection error.
 pub async fn ready(admin: &str) -> Result<(), String> {
-    let probe = async { probe::get(TcpStream::connect(admin).await?, "/readyz", "").await };
+    let probe = async { probe::http_get(TcpStream::connect(admin).await?, "/readyz", "").await };
     let probe = tokio::time::timeout(PROBE_TIMEOUT, probe);
     let answer = probe.await.map_err(|_| "no answer".to_owned())?.map_err(|error| error.to_string())?;
     if answer.status == 200 { Ok(()) } else { Err(answer.body) }
@@ -112,7 +112,7 @@ mod tests {
     fn ports_that_no_node_has_bound_yet_are_not_handed_out_again() {
         let ports = Ports::free(1).unwrap()[0];
 
-        let again = Ports::claim(ports.peer - 1);
+        let again = Ports::claim_block(ports.peer - 1);
 
         assert_eq!(again.unwrap_err().kind(), io::ErrorKind::AddrInUse);
     }

@@ -45,17 +45,17 @@ const LOOPBACK_MTU: u16 = 6_500;
 /// Combined size of the IPv4 and UDP headers.
 const IP_UDP_HEADER_BYTES: u16 = 28;
 
-/// Runs the nodes until Ctrl-C.
+/// Runs `unibus-node dev`: starts a local cluster as child processes, and keeps it running until Ctrl-C.
 pub async fn run(args: &Dev) -> Result<(), String> {
     run_with(args, &DevOptions::default()).await
 }
 
-/// Like [`run`], with all options of the command line.
+/// Runs a local cluster until Ctrl-C, as [`run`] does, with further options such as `--json` and `--shards`.
 pub(super) async fn run_with(args: &Dev, options: &DevOptions) -> Result<(), String> {
     run_cluster(args, options, None).await
 }
 
-/// Like [`run`], and sends and reads an encrypted message once the nodes are ready.
+/// Runs a local cluster until Ctrl-C. Once the nodes are ready, publishes and reads one encrypted message as a demo.
 pub async fn demo(args: &Dev) -> Result<(), String> {
     run_cluster(args, &DevOptions::default(), Some(Unibusctl::find("demo")?)).await
 }
@@ -64,13 +64,13 @@ async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) 
     let dir = std::path::absolute(&args.dir).map_err(|error| format!("--dir {}: {error}", args.dir.display()))?;
     let root = options.root.then(|| Unibusctl::find("--root")).transpose()?;
     if args.fresh {
-        wipe(&dir)?;
+        delete_cluster_dir(&dir)?;
     }
     if !dir.exists() {
-        create(&dir, args.nodes, options.shards.unwrap_or(SHARDS_DEFAULT))?;
+        create_cluster_dir(&dir, args.nodes, options.shards.unwrap_or(SHARDS_DEFAULT))?;
     }
-    let _lock = lock(&dir)?;
-    let nodes = load(&dir, args.nodes)?;
+    let _lock = lock_cluster_dir(&dir)?;
+    let nodes = load_node_configs(&dir, args.nodes)?;
     let shards = nodes[0].1.cluster.shards;
     if let Some(wanted) = options.shards.filter(|wanted| *wanted != shards) {
         eprintln!(
@@ -81,7 +81,7 @@ async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) 
     }
 
     for (folder, file) in &nodes {
-        child::wait_for_previous(folder, file).await?;
+        child::wait_for_leftover_node(folder, file).await?;
     }
     let mut children = Vec::new();
     for (folder, file) in nodes {
@@ -94,16 +94,18 @@ async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) 
         biased;
         () = stop.wait() => Ok(()),
         () = script::read_commands(sender), if options.control => Ok(()),
-        outcome = Box::pin(serve(&dir, &mut children, demo, root, options.json.then_some(commands))) => outcome,
+        outcome = Box::pin(set_up_and_supervise(&dir, &mut children, demo, root, options.json.then_some(commands))) => {
+            outcome
+        }
     };
     eprintln!("stopping {} nodes", children.len());
-    child::stop(children.iter_mut().collect()).await;
+    child::stop_nodes(children.iter_mut().collect()).await;
     outcome
 }
 
 /// Waits until the cluster is ready, sets up its admin, announces it, and then keeps the nodes running. With
 /// `commands`, the announcement is a line of JSON for a script.
-async fn serve(
+async fn set_up_and_supervise(
     dir: &Path,
     children: &mut [Child],
     demo: Option<Unibusctl>,
@@ -115,7 +117,7 @@ async fn serve(
     let outside = wait_until_ready(async || poll_readiness(&mut all).await).await?;
     let ready = begun.elapsed();
     let inside: Vec<&Child> = children.iter().filter(|child| !outside.contains_key(child.name())).collect();
-    let admin = admin::ensure(dir, &inside).await?;
+    let admin = admin::ensure_admin_and_profile(dir, &inside).await?;
     if let Some(unibusctl) = root {
         unibusctl.ensure_root(&admin, dir).await?;
     }
@@ -124,18 +126,20 @@ async fn serve(
             eprintln!("{note}");
         }
         print_non_members(&outside);
-        return script::serve(children, &admin, commands).await;
+        return script::serve_control_commands(children, &admin, commands).await;
     }
 
-    print_table(&inside, &admin, ready);
+    print_node_table(&inside, &admin, ready);
     let has_room = match demo {
         // The nodes keep running, so that the user can look for the cause.
-        Some(unibusctl) => unibusctl.say_hello(&admin).await.inspect_err(|why| eprintln!("{why}\n")).is_ok(),
+        Some(unibusctl) => {
+            unibusctl.publish_and_read_demo_message(&admin).await.inspect_err(|why| eprintln!("{why}\n")).is_ok()
+        }
         None => false,
     };
-    first_steps::print_next(&admin, has_room, inside.first().map(|child| child.pid()));
+    first_steps::print_suggested_commands(&admin, has_room, inside.first().map(|child| child.pid()));
     print_non_members(&outside);
-    child::supervise(children).await
+    child::supervise_nodes(children).await
 }
 
 fn print_non_members(outside: &BTreeMap<String, String>) {
@@ -186,7 +190,7 @@ async fn poll_readiness(children: &mut [&mut Child]) -> Result<Readiness, String
             let (name, log) = (child.name(), child.log_path());
             return Err(format!("{name} exited during startup ({ended}); {log} says:\n{}", child.last_log_lines()));
         }
-        match child.ready(&names).await {
+        match child.check_readiness(&names).await {
             Ok(known) => members.extend(known),
             Err(why) => drop(waiting.insert(child.name().to_owned(), why)),
         }
@@ -195,7 +199,7 @@ async fn poll_readiness(children: &mut [&mut Child]) -> Result<Readiness, String
 }
 
 /// Deletes a cluster directory that `dev` created, and refuses to delete any other directory.
-fn wipe(dir: &Path) -> Result<(), String> {
+fn delete_cluster_dir(dir: &Path) -> Result<(), String> {
     if !dir.exists() {
         return Ok(());
     }
@@ -205,18 +209,18 @@ fn wipe(dir: &Path) -> Result<(), String> {
             dir.display()
         ));
     }
-    let _lock = lock(dir)?;
+    let _lock = lock_cluster_dir(dir)?;
     fs::remove_dir_all(dir).map_err(|error| format!("wipe {}: {error}", dir.display()))
 }
 
-fn create(dir: &Path, nodes: u8, shards: u32) -> Result<(), String> {
-    let cluster = cluster_file(nodes, shards).map_err(|error| format!("find free ports: {error}"))?;
+fn create_cluster_dir(dir: &Path, nodes: u8, shards: u32) -> Result<(), String> {
+    let cluster = build_loopback_host_list(nodes, shards).map_err(|error| format!("find free ports: {error}"))?;
     let fits = os::loopback_mtu().is_none_or(|mtu| mtu >= u32::from(LOOPBACK_MTU + IP_UDP_HEADER_BYTES));
     let tuning = Tuning { initial_mtu: fits.then_some(LOOPBACK_MTU), ..Tuning::default() };
     plan::write(&cluster, dir, &SystemRng::default(), &tuning).map(drop).map_err(|error| error.to_string())
 }
 
-fn cluster_file(nodes: u8, shards: u32) -> io::Result<ClusterFile> {
+fn build_loopback_host_list(nodes: u8, shards: u32) -> io::Result<ClusterFile> {
     let host = |(number, ports): (usize, Ports)| Host {
         peer_port: ports.peer,
         client_port: ports.client,
@@ -228,7 +232,7 @@ fn cluster_file(nodes: u8, shards: u32) -> io::Result<ClusterFile> {
     Ok(ClusterFile { shards, node: hosts })
 }
 
-fn lock(dir: &Path) -> Result<File, String> {
+fn lock_cluster_dir(dir: &Path) -> Result<File, String> {
     let path = dir.join("dev.lock");
     let open = File::options().create(true).truncate(false).write(true).open(&path);
     let file = open.map_err(|error| format!("open {}: {error}", path.display()))?;
@@ -241,7 +245,7 @@ fn lock(dir: &Path) -> Result<File, String> {
     Ok(file)
 }
 
-fn load(dir: &Path, nodes: u8) -> Result<Vec<(PathBuf, NodeFile)>, String> {
+fn load_node_configs(dir: &Path, nodes: u8) -> Result<Vec<(PathBuf, NodeFile)>, String> {
     let entries = fs::read_dir(dir).map_err(|error| format!("read {}: {error}", dir.display()))?;
     let folders: BTreeSet<PathBuf> =
         entries.filter_map(|entry| Some(entry.ok()?.path())).filter(|path| path.join("node.toml").exists()).collect();
@@ -266,7 +270,7 @@ fn load(dir: &Path, nodes: u8) -> Result<Vec<(PathBuf, NodeFile)>, String> {
     folders.into_iter().map(load).collect()
 }
 
-fn print_table(children: &[&Child], admin: &admin::Admin, ready: Duration) {
+fn print_node_table(children: &[&Child], admin: &admin::Admin, ready: Duration) {
     println!("{} nodes, ready after {:.1} s\n", children.len(), ready.as_secs_f64());
     println!("{:<6}{:<9}{:<23}{:<30}DATA", "NODE", "PID", "CLIENT", "ADMIN");
     for child in children {

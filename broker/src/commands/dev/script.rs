@@ -20,28 +20,28 @@ pub(super) async fn read_commands(commands: UnboundedSender<String>) {
 
 /// Prints the cluster's description as a line of JSON, then supervises the nodes and answers each command with another
 /// line. Returns only on a failure.
-pub(super) async fn serve(
+pub(super) async fn serve_control_commands(
     children: &mut [Child],
     admin: &Admin,
     mut commands: UnboundedReceiver<String>,
 ) -> Result<(), String> {
-    let mut answer = describe(children, admin);
+    let mut answer = describe_cluster(children, admin);
     loop {
         writeln!(std::io::stdout(), "{answer}").map_err(|error| format!("write to standard output: {error}"))?;
 
         let command = tokio::select! {
             biased;
-            failure = child::supervise(children) => return failure,
+            failure = child::supervise_nodes(children) => return failure,
             Some(command) = commands.recv() => command,
         };
-        answer = match execute(&command, children).await {
-            Ok(()) => describe(children, admin),
+        answer = match execute_control_command(&command, children).await {
+            Ok(()) => describe_cluster(children, admin),
             Err(why) => json!({ "error": why }),
         };
     }
 }
 
-fn describe(children: &[Child], admin: &Admin) -> Value {
+fn describe_cluster(children: &[Child], admin: &Admin) -> Value {
     let node = |child: &Child| {
         json!({
             "name": child.name(),
@@ -61,23 +61,23 @@ fn describe(children: &[Child], admin: &Admin) -> Value {
     })
 }
 
-async fn execute(command: &str, children: &mut [Child]) -> Result<(), String> {
+async fn execute_control_command(command: &str, children: &mut [Child]) -> Result<(), String> {
     let words: Vec<&str> = command.split_whitespace().collect();
     match words.as_slice() {
-        ["stop", names @ ..] => child::stop(select(children, names)?).await,
+        ["stop", names @ ..] => child::stop_nodes(select_nodes(children, names)?).await,
         ["kill", names @ ..] => {
-            for child in select(children, names)? {
+            for child in select_nodes(children, names)? {
                 child.kill().await;
             }
         }
-        ["start", names @ ..] => start(select(children, names)?).await?,
+        ["start", names @ ..] => start_nodes(select_nodes(children, names)?).await?,
         _ => return Err(format!("found the command {command:?}, expected stop, kill or start, as in \"stop n1\"")),
     }
     Ok(())
 }
 
 /// Returns the nodes with these names. An unknown name is an error, and so is an empty list.
-fn select<'a>(children: &'a mut [Child], names: &[&str]) -> Result<Vec<&'a mut Child>, String> {
+fn select_nodes<'a>(children: &'a mut [Child], names: &[&str]) -> Result<Vec<&'a mut Child>, String> {
     let known: Vec<&str> = children.iter().map(Child::name).collect();
     if names.is_empty() || names.iter().any(|name| !known.contains(name)) {
         return Err(format!("found the nodes {:?}, expected one or more of: {}", names.join(" "), known.join(" ")));
@@ -87,7 +87,7 @@ fn select<'a>(children: &'a mut [Child], names: &[&str]) -> Result<Vec<&'a mut C
 
 /// Starts the given nodes and waits until they are ready. All are started first, because a node becomes ready only with
 /// a quorum.
-async fn start(mut children: Vec<&mut Child>) -> Result<(), String> {
+async fn start_nodes(mut children: Vec<&mut Child>) -> Result<(), String> {
     for child in &mut children {
         if child.try_exit_status().is_some() {
             child.restart().map_err(|error| format!("start {}: {error}", child.name()))?;

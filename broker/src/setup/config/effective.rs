@@ -7,7 +7,7 @@ use std::path::Path;
 use unibus_proto::v1::ConfigValue;
 use unibus_raft_store::RaftTiming;
 
-use super::keys::{NODE_KEYS, Override, read_table};
+use super::keys::{NODE_KEYS, Override, parse_toml_table};
 use super::{ConfigError, NodeFile, read_text, user_connections};
 
 /// Returns every configuration key with its value and its origin: flag, env, file or default. `file` must have been
@@ -19,8 +19,8 @@ pub fn effective(
     from_flags: &[Override],
 ) -> Result<Vec<ConfigValue>, ConfigError> {
     let wrong = |cause: String| ConfigError::Parse { path: path.into(), cause };
-    let written = flatten(&read_table(&read_text(path)?, path)?);
-    let mut used = flatten(&toml::Table::try_from(file).map_err(|error| wrong(error.to_string()))?);
+    let written = flatten_table(&parse_toml_table(&read_text(path)?, path)?);
+    let mut used = flatten_table(&toml::Table::try_from(file).map_err(|error| wrong(error.to_string()))?);
     used.insert("limits.user_connections".into(), user_connections(path, from_env)?.to_string());
     let overridden = |overrides: &[Override], key: &str| overrides.iter().any(|(set, _)| set == key);
     let origin = |key: &str| match key {
@@ -31,16 +31,16 @@ pub fn effective(
     };
     let value = |key: &str| ConfigValue {
         key: key.into(),
-        value: used.get(key).cloned().unwrap_or_else(|| default_of(key, file)),
+        value: used.get(key).cloned().unwrap_or_else(|| default_value_of(key, file)),
         origin: origin(key).into(),
     };
-    let expanded = NODE_KEYS.iter().flat_map(|key| expand(key, &used));
+    let expanded = NODE_KEYS.iter().flat_map(|key| expand_list_key(key, &used));
     Ok(expanded.map(|key| value(&key)).collect())
 }
 
 /// Expands a list key such as `cluster.node[].id` into one key for each item in `used`. Any other key is returned
 /// unchanged.
-fn expand(key: &str, used: &BTreeMap<String, String>) -> Vec<String> {
+fn expand_list_key(key: &str, used: &BTreeMap<String, String>) -> Vec<String> {
     let Some((list, field)) = key.split_once("[].") else { return vec![key.into()] };
     let items = (0..).map(|at| format!("{list}[{at}].{field}"));
     items.take_while(|item| used.contains_key(item)).collect()
@@ -50,7 +50,7 @@ fn expand(key: &str, used: &BTreeMap<String, String>) -> Vec<String> {
 const QUINN_INITIAL_MTU: u16 = 1_200;
 
 /// Returns the default value, as text, of a key that `file` does not set.
-fn default_of(key: &str, file: &NodeFile) -> String {
+fn default_value_of(key: &str, file: &NodeFile) -> String {
     let timing = || {
         let RaftTiming { heartbeat, election_min, election_max } = RaftTiming::default();
         file.timing().ok().flatten().unwrap_or([heartbeat, election_min, election_max])
@@ -78,7 +78,7 @@ fn default_of(key: &str, file: &NodeFile) -> String {
     }
 }
 
-fn flatten(table: &toml::Table) -> BTreeMap<String, String> {
+fn flatten_table(table: &toml::Table) -> BTreeMap<String, String> {
     let mut flat = BTreeMap::new();
     table.iter().for_each(|(key, value)| flatten_into(key.clone(), value, &mut flat));
     flat

@@ -134,7 +134,7 @@ pub fn env_overrides(vars: impl Iterator<Item = (String, String)>) -> Result<Vec
             Some(key) => overrides.push(((*key).into(), value)),
             None if FLAG_VARIABLES.contains(&variable.as_str()) => {}
             None => {
-                let suggestion = suggest(&variable, known.iter().map(String::as_str).chain(FLAG_VARIABLES));
+                let suggestion = suggest_similar_key(&variable, known.iter().map(String::as_str).chain(FLAG_VARIABLES));
                 return Err(ConfigError::UnknownKey { place: "environment".into(), key: variable, suggestion });
             }
         }
@@ -150,16 +150,16 @@ pub fn parse<T: DeserializeOwned>(
     overrides: &[Override],
 ) -> Result<T, ConfigError> {
     let wrong = |cause: String| ConfigError::Parse { path: path.into(), cause };
-    let mut table = read_table(text, path)?;
-    check_keys(&table, "", known, path)?;
+    let mut table = parse_toml_table(text, path)?;
+    reject_unknown_keys(&table, "", known, path)?;
     for (key, value) in overrides {
-        set(&mut table, key, value);
+        apply_override(&mut table, key, value);
     }
     table.try_into().map_err(|error: toml::de::Error| wrong(error.to_string()))
 }
 
 /// Parses TOML text into an untyped table. The error never quotes credentials.
-pub(super) fn read_table(text: &str, path: &Path) -> Result<toml::Table, ConfigError> {
+pub(super) fn parse_toml_table(text: &str, path: &Path) -> Result<toml::Table, ConfigError> {
     let table = text::parse(text, str::parse::<toml::Table>);
     // The parser quotes the wrong line.
     let cause = |error: toml::de::Error| match holds_secret(text) {
@@ -169,22 +169,22 @@ pub(super) fn read_table(text: &str, path: &Path) -> Result<toml::Table, ConfigE
     table.map_err(|error| ConfigError::Parse { path: path.into(), cause: cause(error) })
 }
 
-fn check_keys(table: &toml::Table, prefix: &str, known: &[&str], path: &Path) -> Result<(), ConfigError> {
+fn reject_unknown_keys(table: &toml::Table, prefix: &str, known: &[&str], path: &Path) -> Result<(), ConfigError> {
     for (key, value) in table {
         let full = format!("{prefix}{key}");
         let below = |separator: &str| known.iter().any(|known| known.starts_with(&format!("{full}{separator}")));
         match value {
             _ if known.contains(&full.as_str()) => {}
-            toml::Value::Table(table) if below(".") => check_keys(table, &format!("{full}."), known, path)?,
+            toml::Value::Table(table) if below(".") => reject_unknown_keys(table, &format!("{full}."), known, path)?,
             toml::Value::Array(items) if below("[].") => {
                 for table in items.iter().filter_map(toml::Value::as_table) {
-                    check_keys(table, &format!("{full}[]."), known, path)?;
+                    reject_unknown_keys(table, &format!("{full}[]."), known, path)?;
                 }
             }
             // The section has another type: serde reports the expected one.
             _ if below(".") || below("[].") => {}
             _ => {
-                let suggestion = suggest(&full, known.iter().copied());
+                let suggestion = suggest_similar_key(&full, known.iter().copied());
                 return Err(ConfigError::UnknownKey { place: path.display().to_string(), key: full, suggestion });
             }
         }
@@ -192,7 +192,7 @@ fn check_keys(table: &toml::Table, prefix: &str, known: &[&str], path: &Path) ->
     Ok(())
 }
 
-fn set(table: &mut toml::Table, key: &str, text: &str) {
+fn apply_override(table: &mut toml::Table, key: &str, text: &str) {
     let value = text.parse::<i64>().map_or_else(|_| toml::Value::String(text.into()), toml::Value::Integer);
     match key.split_once('.') {
         None => drop(table.insert(key.into(), value)),
@@ -205,7 +205,7 @@ fn set(table: &mut toml::Table, key: &str, text: &str) {
     }
 }
 
-fn suggest<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> String {
+fn suggest_similar_key<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> String {
     let nearest = known.map(|known| (edit_distance(key, known), known)).min();
     match nearest {
         Some((distance, known)) if distance <= key.len() / 3 + 1 => format!("; did you mean {known:?}?"),

@@ -73,7 +73,7 @@ pub enum ConfigError {
     Value {
         /// The configuration key that has the invalid value.
         key: String,
-        /// The value found.
+        /// The invalid value, formatted for the error message.
         found: String,
         /// A description of the allowed values.
         expected: String,
@@ -206,14 +206,14 @@ impl AdminSection {
         if self.is_default() {
             return Ok(None);
         }
-        let token = self.token_file.as_ref().map(|file| read_token(&dir.join(file))).transpose()?;
+        let token = self.token_file.as_ref().map(|file| read_token_hash(&dir.join(file))).transpose()?;
         let authorities = self.client_ca.as_ref().map(|file| tls::load_chain(&dir.join(file))).transpose();
         Ok(Some(AdminAccess { token, authorities: authorities.map_err(|error| format!("admin.client_ca: {error}"))? }))
     }
 }
 
 /// Reads a token and returns its SHA-256.
-fn read_token(path: &Path) -> Result<[u8; 32], String> {
+fn read_token_hash(path: &Path) -> Result<[u8; 32], String> {
     let text = tls::read_private_text(path).map_err(|error| format!("admin.token_file: {error}"))?;
     let token = text.trim();
     if token.len() < TOKEN_BYTES_MIN || token.contains(char::is_whitespace) {
@@ -305,7 +305,7 @@ impl From<&PlanNode> for NodeSection {
 pub fn load(path: &Path, overrides: &[Override]) -> Result<NodeFile, ConfigError> {
     let text = read_text(path)?;
     let mut file: NodeFile = parse(&text, path, NODE_KEYS, overrides)?;
-    user_connections_in(&parse(&text, path, NODE_KEYS, overrides)?)?;
+    parse_user_connections(&parse(&text, path, NODE_KEYS, overrides)?)?;
     // A bundle cannot hold the data, so a relative directory is beside it. `resolve` refuses one that begins with ~.
     if let Some(bundle) = bundle::containing(path).filter(|_| !file.data_dir.starts_with("~")) {
         let beside = std::path::absolute(bundle.with_file_name(&file.data_dir));
@@ -317,10 +317,10 @@ pub fn load(path: &Path, overrides: &[Override]) -> Result<NodeFile, ConfigError
 /// Reads `limits.user_connections`, the maximum number of connections per user. [`LimitsSection`] cannot hold it,
 /// because a new field would break the programs that construct one.
 pub fn user_connections(path: &Path, overrides: &[Override]) -> Result<usize, ConfigError> {
-    user_connections_in(&parse(&read_text(path)?, path, NODE_KEYS, overrides)?)
+    parse_user_connections(&parse(&read_text(path)?, path, NODE_KEYS, overrides)?)
 }
 
-fn user_connections_in(file: &toml::Table) -> Result<usize, ConfigError> {
+fn parse_user_connections(file: &toml::Table) -> Result<usize, ConfigError> {
     let Some(value) = file.get("limits").and_then(|limits| limits.get("user_connections")) else {
         return Ok(CONNECTIONS_PER_USER_MAX);
     };

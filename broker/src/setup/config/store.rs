@@ -9,13 +9,13 @@ use unibus_raft_store::wal::WalConfig;
 use super::ConfigError;
 
 /// Minimum of the sizes and rates in `[store]`, in bytes. A smaller value is probably a mistake in the unit.
-const SIZE_MIN: u64 = 64 << 10;
+const SETTING_BYTES_MIN: u64 = 64 << 10;
 
-/// Minimum default of `disk_reserve_bytes`, in write-ahead log files. The reserve holds the next file, and the
-/// checkpoints and snapshots that are written before the oldest file can be deleted.
+/// The default of `disk_reserve_bytes` is at least the size of this many write-ahead log files. The reserve holds the
+/// next file, and the checkpoints and snapshots that are written before the oldest file can be deleted.
 const RESERVE_WAL_FILES: u64 = 2;
-/// Minimum default of `disk_low_bytes`, as a multiple of the reserve. The gap between the two gives operators time to
-/// notice the shortage.
+/// The default of `disk_low_bytes` is at least this many times `disk_reserve_bytes`. The gap between the two gives
+/// operators time to notice the shortage.
 const LOW_MARK_RESERVE_FACTOR: u64 = 4;
 
 /// The `[store]` section of `node.toml`: file sizes, rate limits and free-space thresholds, in bytes.
@@ -31,8 +31,9 @@ pub struct StoreSection {
     /// Number of bytes that a Raft group's log grows by before the group gets a snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_log_bytes: Option<u64>,
-    /// Size at which a shard's segment is sealed. It must be the same on all nodes and never change, as all replicas
-    /// seal at the same entry. Nodes with different sizes refuse each other.
+    /// Size in bytes at which a shard closes its segment file and starts a new one. It must be the same on all nodes
+    /// and never change, as all replicas close a segment at the same entry. Nodes with different sizes refuse each
+    /// other.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub segment_bytes: Option<u64>,
     /// Free disk space below which the node accepts no new messages as a leader, and transfers its leaderships. The
@@ -68,17 +69,17 @@ impl StoreSection {
             ("compaction_bytes_per_second", self.compaction_bytes_per_second),
         ];
         for (key, found) in sizes {
-            if let Some(found) = found.filter(|found| !(SIZE_MIN..=u64::from(u32::MAX)).contains(found)) {
+            if let Some(found) = found.filter(|found| !(SETTING_BYTES_MIN..=u64::from(u32::MAX)).contains(found)) {
                 return Err(ConfigError::Value {
                     key: format!("store.{key}"),
                     found: found.to_string(),
-                    expected: format!("{SIZE_MIN} to {} bytes", u32::MAX),
+                    expected: format!("{SETTING_BYTES_MIN} to {} bytes", u32::MAX),
                 });
             }
         }
         let defaults = StoreConfig::default();
         let wal = WalConfig { file_bytes: self.wal_file_bytes.unwrap_or(defaults.wal.file_bytes), ..defaults.wal };
-        let space = self.space_marks(wal.file_bytes, defaults.space)?;
+        let space = self.free_space_thresholds(wal.file_bytes, defaults.space)?;
         Ok(StoreConfig {
             space,
             wal,
@@ -95,7 +96,7 @@ impl StoreSection {
 
     /// Validates and returns the free-space thresholds. A threshold that is not set is derived from the log's file size
     /// or from the reserve.
-    fn space_marks(&self, wal_file_bytes: u64, defaults: SpaceMarks) -> Result<SpaceMarks, ConfigError> {
+    fn free_space_thresholds(&self, wal_file_bytes: u64, defaults: SpaceMarks) -> Result<SpaceMarks, ConfigError> {
         let follows = |least: u64, of: u64, times| least.max(of.saturating_mul(times));
         let reserve_bytes =
             self.disk_reserve_bytes.unwrap_or(follows(defaults.reserve_bytes, wal_file_bytes, RESERVE_WAL_FILES));

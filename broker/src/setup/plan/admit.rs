@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use unibus_proto::id::NodeId;
 use unibus_proto::v1::{FolderFile, NodeAdmission, NodeApplication};
 
-use super::extend::{Ledger, invalid};
+use super::extend::{Ledger, invalid_value_error};
 use super::folder::{NewNode, StartMode, certify_host};
 use super::staging::Staging;
 use super::{Host, PlanError, Tuning, plan_node, renew};
@@ -25,8 +25,8 @@ pub fn admit(
     admit_with_spares(&[], application, name, replaces, out, tuning)
 }
 
-/// Like [`admit`], for a cluster in which some nodes run under the spare identities in `healed`. The host's
-/// configuration lists those ids, because it must dial them.
+/// Adds a joining host to the plan, as [`admit`] does. `healed` lists the spare ids under which nodes run after losing
+/// their disks. The host's configuration gets those ids, because the host must dial them.
 pub(crate) fn admit_with_spares(
     healed: &[u64],
     application: &NodeApplication,
@@ -41,20 +41,25 @@ pub(crate) fn admit_with_spares(
     // Spares use up ids, but no names.
     let number = id.0 - ledger.spare.len() as u64;
     let host = host_of_application(application, name.map_or_else(|| format!("n{number}"), String::from))?;
-    ledger.check_new(&host, replaces)?;
+    ledger.check_new_host_name(&host, replaces)?;
     let found = application.sign_key.len();
     let Ok(sign_key) = application.sign_key[..].try_into() else {
-        return invalid("the host's signing key", format!("{found} bytes"), "32");
+        return invalid_value_error("the host's signing key", format!("{found} bytes"), "32");
     };
     let certificates = issue_certificates(application, &ledger, id, &host.host, out)?;
     let node = plan_node(&host, id, sign_key);
     ledger.add_node(&node, &host, replaces);
-    let plan = ledger.with_healed(healed).plan(out)?;
+    let plan = ledger.with_spares_in_use(healed).plan(out)?;
     // The id is used up before any file that contains it exists.
     ledger.save(out)?;
     let described = NewNode { plan: &plan, host: &host, node: &node, start: StartMode::Join }.files(tuning);
     let files = certificates.into_iter().chain(described);
-    Ok(NodeAdmission { node_id: id.0, name: host.name.clone(), files: files.map(file).collect(), ..Default::default() })
+    Ok(NodeAdmission {
+        node_id: id.0,
+        name: host.name.clone(),
+        files: files.map(to_folder_file).collect(),
+        ..Default::default()
+    })
 }
 
 /// Certifies the current keys of the node named `name`, and tells the node which authorities to trust. The
@@ -63,11 +68,15 @@ pub fn certify(application: &NodeApplication, name: &str, out: &Path) -> Result<
     let ledger = Ledger::load(out)?;
     let Some((_, id, host)) = ledger.hosts().find(|(known, ..)| *known == name) else {
         let names: Vec<&str> = ledger.hosts().map(|(name, ..)| name).collect();
-        return invalid("the node", format!("{name:?}"), &format!("a node of the plan: {}", names.join(", ")));
+        return invalid_value_error(
+            "the node",
+            format!("{name:?}"),
+            &format!("a node of the plan: {}", names.join(", ")),
+        );
     };
     let host = if application.host.is_empty() { host } else { &application.host };
     let certificates = issue_certificates(application, &ledger, NodeId(id), host, out)?;
-    let files = certificates.into_iter().map(file).collect();
+    let files = certificates.into_iter().map(to_folder_file).collect();
     Ok(NodeAdmission { node_id: id, name: name.into(), files, ..Default::default() })
 }
 
@@ -80,20 +89,20 @@ fn issue_certificates(
 ) -> Result<[(&'static str, String); 4], PlanError> {
     let keys = (certs::requested_key(&application.peer_request)?, certs::requested_key(&application.client_request)?);
     let cluster = ledger.cluster_id(out)?;
-    let authorities = renew::load(cluster, &out.join("ca"), ledger.authority)?;
+    let authorities = renew::load_authorities(cluster, &out.join("ca"), ledger.authority)?;
     #[allow(clippy::disallowed_methods)] // A tool for operators; simulations do not mint certificates.
     let now = SystemTime::now();
     certify_host(cluster, id, host, &ledger.also_known_as, &authorities, now, [&keys.0, &keys.1])
 }
 
-fn file((name, text): (&str, String)) -> FolderFile {
+fn to_folder_file((name, text): (&str, String)) -> FolderFile {
     FolderFile { name: name.into(), content: text.into_bytes().into() }
 }
 
 fn host_of_application(application: &NodeApplication, name: String) -> Result<Host, PlanError> {
     let port = |what: &str, port: u32| match u16::try_from(port) {
         Ok(port @ 1..) => Ok(port),
-        _ => invalid(what, port.to_string(), "1 to 65535"),
+        _ => invalid_value_error(what, port.to_string(), "1 to 65535"),
     };
     let peer_host = Some(application.peer_host.clone()).filter(|host| !host.is_empty());
     let host = Host {

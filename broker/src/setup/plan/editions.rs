@@ -19,10 +19,10 @@ const BUNDLE_EDITION_FILE: &str = "ca/edition";
 const PLAN_EDITIONS_FILE: &str = "editions";
 
 /// Adds the edition (a hash of the content) to a complete bundle, and records that edition in the plan in `out`.
-pub(super) fn record(bundle: &mut Bundle, out: &Path) -> Result<(), PlanError> {
+pub(super) fn record_edition(bundle: &mut Bundle, out: &Path) -> Result<(), PlanError> {
     let edition = hex::encode(sha256(bundle.to_line().as_bytes()));
     let ca = out.join("ca");
-    let mut editions = read(&ca)?;
+    let mut editions = read_editions(&ca)?;
     bundle.insert(BUNDLE_EDITION_FILE.into(), &edition);
     if editions.contains(&edition) {
         return Ok(());
@@ -35,10 +35,10 @@ pub(super) fn record(bundle: &mut Bundle, out: &Path) -> Result<(), PlanError> {
 /// old bundle without an edition.
 pub(crate) fn has_unknown_edition(path: &Path, ca: &Path) -> Result<bool, PlanError> {
     let Ok(edition) = config::read_text(&path.join(BUNDLE_EDITION_FILE)) else { return Ok(false) };
-    Ok(!read(ca)?.contains(&edition))
+    Ok(!read_editions(ca)?.contains(&edition))
 }
 
-fn read(ca: &Path) -> Result<Vec<String>, PlanError> {
+fn read_editions(ca: &Path) -> Result<Vec<String>, PlanError> {
     let path = ca.join(PLAN_EDITIONS_FILE);
     match std::fs::read_to_string(&path) {
         Ok(text) => Ok(text.split_whitespace().map(String::from).collect()),

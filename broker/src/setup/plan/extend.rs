@@ -15,7 +15,7 @@ use unibus_raft_store::env::Rng;
 use super::folder::{NewNode, StartMode, replace_file};
 use super::spares::Spare;
 use super::staging::Staging;
-use super::{ClusterFile, Host, Plan, PlanError, PlanNode, Tuning, mint_node, renew};
+use super::{ClusterFile, Host, Plan, PlanError, PlanNode, Tuning, generate_node_and_key, renew};
 use crate::setup::bundle::LEDGER;
 use crate::setup::config::{self, NodeSection};
 
@@ -29,7 +29,8 @@ const LEDGER_HEADER: &str = "# All nodes that were ever minted for this cluster:
 pub(crate) struct Ledger {
     cluster: String,
     shards: u32,
-    /// The generation of certificate authorities that currently issues certificates.
+    /// Number of the generation of certificate authorities that currently issues certificates. It starts at 1, and
+    /// rises each time the authorities are replaced.
     #[serde(default = "first_authority")]
     pub authority: u32,
     /// Additional DNS names or IP addresses for which the certificates of all client ports are valid.
@@ -40,8 +41,8 @@ pub(crate) struct Ledger {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<FirstAdmin>,
     node: Vec<LedgerNode>,
-    /// All spare identities, used or not. A version that does not know this key refuses the whole ledger, and so cannot
-    /// reuse a spare's id.
+    /// All spare identities, used or not, under which nodes can rejoin after losing their disks. A program version that
+    /// does not know this key refuses the whole file, and so cannot reuse a spare's id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub spare: Vec<Spare>,
 }
@@ -111,7 +112,7 @@ impl LedgerNode {
         differing.find(|(found, minted)| found != minted)
     }
 
-    fn section(&self) -> NodeSection {
+    fn to_node_section(&self) -> NodeSection {
         let Self { id, name, peer, client, sign_key, .. } = self.clone();
         NodeSection { id, name, peer, client, sign_key }
     }
@@ -159,7 +160,7 @@ pub fn extend(
     if new.is_empty() {
         return Ok((ledger.plan(out)?, Vec::new()));
     }
-    add(&staging, ledger, out, &new, None, rng, tuning)
+    add_hosts_to_plan(&staging, ledger, out, &new, None, rng, tuning)
 }
 
 /// Adds one host to the plan in `out`, in place of the node named `replaces`, if given.
@@ -173,9 +174,9 @@ pub fn add_host(
     let host = &host.checked()?;
     let staging = Staging::within(out)?;
     let ledger = Ledger::load(out)?;
-    ledger.check_new(host, replaces)?;
-    ledger.check_address(host, replaces)?;
-    add(&staging, ledger, out, &[host], replaces, rng, tuning)
+    ledger.check_new_host_name(host, replaces)?;
+    ledger.check_address_unused(host, replaces)?;
+    add_hosts_to_plan(&staging, ledger, out, &[host], replaces, rng, tuning)
 }
 
 /// Records the new addresses (host:port) of the node `name` in the plan in `out`. Certificates and nodes that are
@@ -184,7 +185,7 @@ pub fn record_move(name: &str, peer: &str, client: &str, out: &Path) -> Result<(
     let _staging = Staging::within(out)?;
     let mut ledger = Ledger::load(out)?;
     let Some(node) = ledger.node.iter_mut().find(|known| !known.replaced && known.name == name) else {
-        return invalid("the node", format!("{name:?}"), "a node of the plan");
+        return invalid_value_error("the node", format!("{name:?}"), "a node of the plan");
     };
     let checked = |text| address::host_port(text).map_err(|why| PlanError::Invalid { what: "the address".into(), why });
     node.peer = checked(peer)?;
@@ -204,7 +205,7 @@ pub(crate) fn set_aliases(aliases: &[String], out: &Path) -> Result<bool, PlanEr
     Ok(true)
 }
 
-fn add(
+fn add_hosts_to_plan(
     staging: &Staging,
     mut ledger: Ledger,
     out: &Path,
@@ -216,14 +217,14 @@ fn add(
     #[allow(clippy::disallowed_methods)] // A tool for operators; simulations do not mint certificates.
     let now = SystemTime::now();
     let cluster = ledger.cluster_id(out)?;
-    let authorities = renew::load(cluster, &out.join("ca"), ledger.authority)?;
+    let authorities = renew::load_authorities(cluster, &out.join("ca"), ledger.authority)?;
     let (before, mut minted) = (ledger.clone(), Vec::new());
     for host in hosts {
         let folder = out.join(&host.name);
         if folder.symlink_metadata().is_ok() {
             return Err(PlanError::OutputExists(folder));
         }
-        let (node, key) = mint_node(host, ledger.next_id(), rng);
+        let (node, key) = generate_node_and_key(host, ledger.next_id(), rng);
         ledger.add_node(&node, host, replaced);
         minted.push((host, node, key));
     }
@@ -244,7 +245,8 @@ fn add(
 }
 
 impl Ledger {
-    /// Creates the ledger of a new plan.
+    /// Creates the record of nodes for a new plan, with no spare identities yet. `hosts` must be in the order of the
+    /// plan's nodes, and `aliases` are additional names for the certificates of their client ports.
     pub fn of(plan: &Plan, hosts: &[Host], aliases: &[String]) -> Self {
         Self {
             cluster: plan.cluster.to_string(),
@@ -258,12 +260,12 @@ impl Ledger {
         }
     }
 
-    /// Reads the ledger of the plan folder or bundle `out`.
+    /// Reads the record of nodes, `ca/nodes.toml`, from the plan folder or node bundle `out`.
     pub fn load(out: &Path) -> Result<Self, PlanError> {
         Self::read(out.join(LEDGER))
     }
 
-    /// Reads the ledger in a plan's `ca` folder.
+    /// Reads the record of nodes, `nodes.toml`, from a plan's `ca` folder.
     pub fn of_authorities(ca: &Path) -> Result<Self, PlanError> {
         Self::read(ca.join(LEDGER_NAME))
     }
@@ -303,7 +305,7 @@ impl Ledger {
 
     /// Describes a node or certificate authority that `other`, a ledger of the same cluster, has and this ledger lacks.
     /// A ledger only grows, so any result means that this ledger is outdated.
-    pub fn lacks(&self, other: &Self) -> Option<String> {
+    pub fn describe_missing_from(&self, other: &Self) -> Option<String> {
         let mut current = other.identities().filter(|(id, ..)| !self.is_before_restore(NodeId(*id)));
         if let Some((id, name, _)) = current.find(|identity| self.identities().all(|own| own != *identity)) {
             return Some(format!("node {id} ({name})"));
@@ -311,8 +313,9 @@ impl Ledger {
         (self.authority < other.authority).then(|| "newer certificate authorities".into())
     }
 
-    /// Returns a copy in which each spare whose id is in `healed` has replaced the id and key of its node.
-    pub(super) fn with_healed(&self, healed: &[u64]) -> Self {
+    /// Returns a copy in which nodes have the id and key of the spare identity under which they now run. `healed` lists
+    /// the ids of those spares.
+    pub(super) fn with_spares_in_use(&self, healed: &[u64]) -> Self {
         let mut ledger = self.clone();
         for spare in self.spare.iter().filter(|spare| healed.contains(&spare.id)) {
             for node in ledger.node.iter_mut().filter(|node| node.name == spare.name) {
@@ -323,17 +326,17 @@ impl Ledger {
         ledger
     }
 
-    /// Returns the spares of the node `name`, in the order of their ids.
+    /// Returns the spare identities of the node `name`, in the order of their ids.
     pub fn spares_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Spare> {
         self.spare.iter().filter(move |spare| spare.name == name)
     }
 
     /// Checks that the host's name was never used in this plan, and that `replaces`, if given, names a node of the
     /// plan.
-    pub fn check_new(&self, host: &Host, replaces: Option<&str>) -> Result<(), PlanError> {
+    pub fn check_new_host_name(&self, host: &Host, replaces: Option<&str>) -> Result<(), PlanError> {
         let known = |name: &str| self.node.iter().any(|known| known.name == name);
         if known(&host.name) {
-            return invalid(
+            return invalid_value_error(
                 "the new node's name",
                 format!("{:?}, which this plan has already used", host.name),
                 "a name that was never used",
@@ -341,7 +344,7 @@ impl Ledger {
         }
         if let Some(replaces) = replaces.filter(|name| !known(name)) {
             let names: Vec<&str> = self.node.iter().map(|known| known.name.as_str()).collect();
-            return invalid(
+            return invalid_value_error(
                 "--replaces",
                 format!("{replaces:?}"),
                 &format!("a node of the plan: {}", names.join(", ")),
@@ -351,7 +354,7 @@ impl Ledger {
     }
 
     /// Checks that no other remaining node has the host's address.
-    fn check_address(&self, host: &Host, replaces: Option<&str>) -> Result<(), PlanError> {
+    fn check_address_unused(&self, host: &Host, replaces: Option<&str>) -> Result<(), PlanError> {
         let peer = address::join(host.peer_host_or_host(), host.peer_port);
         let client = address::join(&host.host, host.client_port);
         let mut present = self.node.iter().filter(|known| !known.replaced && replaces != Some(&known.name));
@@ -377,13 +380,13 @@ impl Ledger {
     fn check_host_list(&self, cluster: &ClusterFile) -> Result<(), PlanError> {
         if cluster.shards != self.shards {
             let expected = format!("{}, because the number of shards can never change", self.shards);
-            return invalid("shards", cluster.shards.to_string(), &expected);
+            return invalid_value_error("shards", cluster.shards.to_string(), &expected);
         }
         for known in &self.node {
             let (name, listed) = (&known.name, cluster.node.iter().find(|host| host.name == known.name));
             match listed.map(|host| known.first_difference(host)) {
                 Some(_) if known.replaced => {
-                    return invalid(
+                    return invalid_value_error(
                         "[[node]]",
                         format!("{name:?}, which was replaced"),
                         "only nodes that have not been replaced",
@@ -412,7 +415,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Saves the ledger atomically.
+    /// Writes this record of nodes atomically to `ca/nodes.toml` in the plan folder `out`.
     pub fn save(&self, out: &Path) -> Result<(), PlanError> {
         let text = toml::to_string(self).expect("plain tables of strings and numbers");
         replace_file(&out.join(LEDGER), format!("{LEDGER_HEADER}{text}").as_bytes())
@@ -434,13 +437,13 @@ impl Ledger {
         let unreadable = |what: &str| PlanError::Ledger { path: out.join(LEDGER), cause: what.into() };
         let mut nodes = Vec::new();
         for known in self.node.iter().filter(|known| !known.replaced) {
-            nodes.push(config::plan_node(&known.section()).map_err(|error| unreadable(&error.to_string()))?);
+            nodes.push(config::plan_node(&known.to_node_section()).map_err(|error| unreadable(&error.to_string()))?);
         }
         nodes.sort_by_key(|node| node.id);
         Ok(Plan { cluster: self.cluster_id(out)?, shards: self.shards, nodes })
     }
 }
 
-pub(super) fn invalid<T>(what: &str, found: String, expected: &str) -> Result<T, PlanError> {
+pub(super) fn invalid_value_error<T>(what: &str, found: String, expected: &str) -> Result<T, PlanError> {
     Err(PlanError::Invalid { what: what.into(), why: format!("found {found}, expected {expected}") })
 }

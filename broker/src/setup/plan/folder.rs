@@ -21,7 +21,7 @@ use crate::setup::config::{self, ClusterSection, Listen, NodeFile, NodeSection, 
 /// The path at which a node's folder is installed on its host.
 const INSTALL_DIR: &str = "/etc/unibus";
 /// The directory in which systemd creates the state directories of services.
-pub(crate) const STATE_ROOT: &str = "/var/lib";
+pub(crate) const SYSTEMD_STATE_DIR: &str = "/var/lib";
 /// Name of the subfolder that holds a restored node's data until the operator moves it. It is used if the node's
 /// `data_dir` is outside its folder.
 pub(crate) const RESTORED_DIR: &str = "restored";
@@ -71,8 +71,14 @@ impl NewNode<'_> {
             return Err(PlanError::OutputExists(folder));
         }
         create_dir(&folder)?;
-        let certificates =
-            host_certificates(self.plan.cluster, self.node.id, &self.host.host, aliases, authorities, now)?;
+        let certificates = generate_host_keys_and_certificates(
+            self.plan.cluster,
+            self.node.id,
+            &self.host.host,
+            aliases,
+            authorities,
+            now,
+        )?;
         certificates.iter().try_for_each(|(name, bytes)| write_file(&folder.join(name), bytes))?;
         write_file(&folder.join("sign.key"), encode_sign_key(sign_key).as_bytes())?;
         self.files(tuning).iter().try_for_each(|(name, text)| write_file(&folder.join(name), text.as_bytes()))?;
@@ -83,13 +89,13 @@ impl NewNode<'_> {
     /// because its presence marks the folder as complete.
     pub fn files(&self, tuning: &Tuning) -> [(&'static str, String); 3] {
         [
-            ("unibus-node.service", systemd_unit(&self.host.name, &self.host.data_dir)),
-            ("README.txt", self.readme()),
-            ("node.toml", self.node_file(tuning).to_toml()),
+            ("unibus-node.service", render_systemd_unit(&self.host.name, &self.host.data_dir)),
+            ("README.txt", self.render_readme()),
+            ("node.toml", self.build_node_config(tuning).to_toml()),
         ]
     }
 
-    fn node_file(&self, tuning: &Tuning) -> NodeFile {
+    fn build_node_config(&self, tuning: &Tuning) -> NodeFile {
         let host = self.host;
         // If peers have an address of their own, that for clients may be one that a router forwards.
         let client = if host.peer_host.is_some() { WILDCARD_ADDRESS.into() } else { listen_ip(&host.host) };
@@ -124,7 +130,7 @@ impl NewNode<'_> {
         }
     }
 
-    fn readme(&self) -> String {
+    fn render_readme(&self) -> String {
         let Host { name, admin_port, data_dir, .. } = self.host;
         let installed = Path::new(INSTALL_DIR).join(data_dir);
         let moved = match self.start {
@@ -212,8 +218,8 @@ fn is_loopback(host: &str) -> bool {
 
 /// Returns the text of the node's systemd unit. systemd creates a data directory below `/var/lib`; the operator must
 /// create any other.
-fn systemd_unit(name: &str, data_dir: &Path) -> String {
-    let data = match data_dir.strip_prefix(STATE_ROOT) {
+fn render_systemd_unit(name: &str, data_dir: &Path) -> String {
+    let data = match data_dir.strip_prefix(SYSTEMD_STATE_DIR) {
         Ok(state) => format!("StateDirectory={}\nStateDirectoryMode=0700", state.display()),
         Err(_) => format!("ReadWritePaths={}", Path::new(INSTALL_DIR).join(data_dir).display()),
     };
@@ -239,7 +245,7 @@ pub(crate) fn encode_sign_key(key: &SigningKey) -> Zeroizing<String> {
 
 /// Generates the keys of a node's peer port and client port, and returns the files with those keys and their
 /// certificates.
-pub(super) fn host_certificates(
+pub(super) fn generate_host_keys_and_certificates(
     cluster: ClusterId,
     node: NodeId,
     host: &str,

@@ -35,7 +35,7 @@ pub(crate) use editions::has_unknown_edition;
 pub use extend::{Folder, add_host, extend, folders, is_plan, record_move};
 pub(crate) use extend::{Ledger, set_aliases};
 use folder::{NewNode, StartMode};
-pub(crate) use folder::{RESTORED_DIR, STATE_ROOT, create_dir, encode_sign_key, replace_file, restored_dir};
+pub(crate) use folder::{RESTORED_DIR, SYSTEMD_STATE_DIR, create_dir, encode_sign_key, replace_file, restored_dir};
 pub(crate) use pack::{PackOptions, pack};
 pub use renew::{Renewal, renew};
 use staging::Staging;
@@ -200,12 +200,12 @@ impl HostListError {
         Self { key, node: None, why: format!("found {found}, expected {expected}") }
     }
 
-    fn of(self, node: usize) -> Self {
+    fn in_node_entry(self, node: usize) -> Self {
         Self { node: Some(node), ..self }
     }
 
     /// Returns the number of the line in the file's `text` that has the invalid value.
-    fn line(&self, text: &str) -> Option<usize> {
+    fn line_number(&self, text: &str) -> Option<usize> {
         #[derive(Deserialize)]
         struct ValueSpans {
             shards: Option<Spanned<toml::Value>>,
@@ -250,10 +250,10 @@ impl ClusterFile {
         let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
         let mut node = Vec::new();
         for (at, host) in self.node.iter().enumerate() {
-            let host = host.canonical().map_err(|problem| problem.of(at))?;
+            let host = host.canonical().map_err(|problem| problem.in_node_entry(at))?;
             if !names.insert(host.name.clone()) {
                 let found = format!("{:?} twice", host.name);
-                return Err(HostListError::new("name", found, "a unique name for each node").of(at));
+                return Err(HostListError::new("name", found, "a unique name for each node").in_node_entry(at));
             }
             // Peers use UDP; the TCP listeners of a host share its ports.
             let places = [
@@ -264,9 +264,8 @@ impl ClusterFile {
             for (key, protocol, address, port) in places {
                 if !ports.insert((protocol, address.to_owned(), port)) {
                     let found = format!("port {port} of {address} twice");
-                    return Err(
-                        HostListError::new(key, found, "a different port for each listener on the same host").of(at)
-                    );
+                    return Err(HostListError::new(key, found, "a different port for each listener on the same host")
+                        .in_node_entry(at));
                 }
             }
             node.push(host);
@@ -305,7 +304,7 @@ pub struct Tuning {
     pub segment_bytes: Option<u64>,
 }
 
-/// The lost cluster that a plan for a restore continues.
+/// The lost cluster that is being restored from a backup. The new plan keeps its cluster id, and avoids its node ids.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin<'a> {
     /// The cluster's id. A restore keeps it, because the signatures of users, devices and rooms include it.
@@ -338,7 +337,7 @@ impl Draft {
 
     /// Moves the staged folders to the output folder, and returns the plan.
     pub fn finish(self) -> Result<Plan, PlanError> {
-        self.staging.become_plan(&self.out)?;
+        self.staging.rename_to_plan(&self.out)?;
         Ok(self.plan)
     }
 }
@@ -361,8 +360,9 @@ pub fn draft(
     draft_with_restores(cluster, out, rng, tuning, origin, &[], &[])
 }
 
-/// Like [`draft`], with two additions. A new certificate authority records `restores`, which are the history ids of
-/// this restore and of the cluster's earlier ones. The certificates of all client ports are also valid for `aliases`.
+/// Creates a plan in a staging directory, as [`draft`] does, with two additions. A new certificate authority records
+/// `restores`, the ids of this restore and of the cluster's earlier ones. The certificates of all client ports are also
+/// valid for the names in `aliases`.
 pub(crate) fn draft_with_restores(
     cluster: &ClusterFile,
     out: &Path,
@@ -379,10 +379,10 @@ pub(crate) fn draft_with_restores(
     let earlier = origin.and_then(|origin| origin.authorities);
     let earlier = earlier.map(|ca| Ok::<_, PlanError>((ca, Ledger::of_authorities(ca)?))).transpose()?;
     let (plan, keys) = match &origin {
-        None => mint(cluster, new_cluster(rng), NodeId(1), rng),
+        None => generate_plan_and_keys(cluster, generate_cluster_id(rng), NodeId(1), rng),
         Some(origin) => {
             let minted = earlier.as_ref().map_or(NodeId(1), |(_, ledger)| ledger.next_id());
-            mint(cluster, origin.cluster, origin.next.max(minted), rng)
+            generate_plan_and_keys(cluster, origin.cluster, origin.next.max(minted), rng)
         }
     };
     #[allow(clippy::disallowed_methods)] // A tool for operators; simulations do not mint certificates.
@@ -399,19 +399,24 @@ pub(crate) fn draft_with_restores(
     Ok(Draft { plan, client_authority, hosts: cluster.node.clone(), staging, out: out.into() })
 }
 
-fn new_cluster(rng: &impl Rng) -> ClusterId {
+fn generate_cluster_id(rng: &impl Rng) -> ClusterId {
     let mut id = [0; 16];
     rng.fill(&mut id);
     ClusterId(id)
 }
 
-fn mint(cluster: &ClusterFile, id: ClusterId, first: NodeId, rng: &impl Rng) -> (Plan, Vec<SigningKey>) {
-    let minted = cluster.node.iter().zip(first.0..).map(|(host, id)| mint_node(host, NodeId(id), rng));
+fn generate_plan_and_keys(
+    cluster: &ClusterFile,
+    id: ClusterId,
+    first: NodeId,
+    rng: &impl Rng,
+) -> (Plan, Vec<SigningKey>) {
+    let minted = cluster.node.iter().zip(first.0..).map(|(host, id)| generate_node_and_key(host, NodeId(id), rng));
     let (nodes, keys) = minted.unzip();
     (Plan { cluster: id, shards: cluster.shards, nodes }, keys)
 }
 
-fn mint_node(host: &Host, id: NodeId, rng: &impl Rng) -> (PlanNode, SigningKey) {
+fn generate_node_and_key(host: &Host, id: NodeId, rng: &impl Rng) -> (PlanNode, SigningKey) {
     let key = new_sign_key(rng);
     (plan_node(host, id, key.verifying_key().to_bytes()), key)
 }
@@ -455,7 +460,7 @@ pub(crate) fn read_with_aliases(path: &Path) -> Result<(ClusterFile, Vec<String>
         .map_err(|why| config::ConfigError::Parse { path: path.into(), cause: format!("also_known_as: {why}") })?;
     let cluster = ClusterFile { shards, node };
     cluster.canonical().map(|cluster| (cluster, aliases)).map_err(|problem| {
-        let line = problem.line(&text).map_or_else(String::new, |line| format!("line {line}: "));
+        let line = problem.line_number(&text).map_or_else(String::new, |line| format!("line {line}: "));
         config::ConfigError::Parse { path: path.into(), cause: format!("{line}{}", PlanError::from(problem)) }
     })
 }

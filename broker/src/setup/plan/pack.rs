@@ -1,4 +1,5 @@
-//! Packs a plan into a bundle: the ledger, and the files that the nodes read. The authorities' keys stay in the plan.
+//! Packs a plan into a node bundle: one secret file with the record of all nodes and the files that the nodes read. The
+//! certificate authorities' keys stay in the plan.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -7,7 +8,7 @@ use unibus_proto::files::PublicCard;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_raft_store::env::Rng;
 
-use super::extend::{FirstAdmin, Ledger, invalid};
+use super::extend::{FirstAdmin, Ledger, invalid_value_error};
 use super::folder::create_dir;
 use super::spares::Spare;
 use super::staging::Staging;
@@ -17,8 +18,8 @@ use crate::setup::config::{self, NodeFile};
 use crate::setup::renewal::CertificateSource;
 use crate::setup::tls;
 
-/// Default number of spare identities per node. With three, one is left even if a node loses its disk again while it
-/// heals.
+/// Default number of spare identities per node. A node uses one up each time it loses its disk. With three, one is left
+/// even if the node loses its disk again while it copies the data back.
 const SPARES_DEFAULT: u8 = 3;
 
 /// The options for writing a node bundle. The plan remembers the admin and the number of spares for later bundles.
@@ -40,36 +41,40 @@ pub(crate) fn pack(out: &Path, packing: &PackOptions, rng: &impl Rng) -> Result<
     let folders = folders(out)?;
     let mut packed = Vec::new();
     for folder in folders.iter().filter(|folder| packing.only.as_ref().is_none_or(|only| *only == folder.name)) {
-        packed.push((&folder.name, checked_config(cluster, folder, out)?));
+        packed.push((&folder.name, load_and_check_node_config(cluster, folder, out)?));
     }
     if packed.is_empty() {
         let found = format!("no node's folder with a node.toml in {}", out.display());
-        return invalid("--bundle", found, "the folders that `unibus-node plan` wrote; copy them back from the hosts");
+        return invalid_value_error(
+            "--bundle",
+            found,
+            "the folders that `unibus-node plan` wrote; copy them back from the hosts",
+        );
     }
 
     ledger.admin = packing.admin.as_ref().map(FirstAdmin::from).or(ledger.admin.take());
     ledger.spares_per_node = packing.spares.or(ledger.spares_per_node);
     for folder in &folders {
-        mint_spares(&mut ledger, &folder.name, &staging, out, rng)?;
+        create_missing_spares(&mut ledger, &folder.name, &staging, out, rng)?;
     }
     ledger.save(out)?;
 
     let mut paths = vec![PathBuf::from(LEDGER)];
     for (name, file) in &packed {
-        paths.extend(files_of(file, ledger.spares_of(name)).iter().map(|path| Path::new(name).join(path)));
+        paths.extend(list_files_to_pack(file, ledger.spares_of(name)).iter().map(|path| Path::new(name).join(path)));
     }
     let mut bundle = Bundle::default();
     for path in paths {
         let content = config::read_text(&out.join(&path)).map_err(bundle_error)?;
         bundle.insert(path, &content);
     }
-    editions::record(&mut bundle, out)?;
+    editions::record_edition(&mut bundle, out)?;
     Ok(bundle)
 }
 
 /// Loads the configuration in a node's folder, and checks that the folder's certificates are still usable. They may be
 /// stale, because `cert rotate` and `node move` renew only the certificates on the host.
-fn checked_config(cluster: ClusterId, folder: &Folder, out: &Path) -> Result<NodeFile, PlanError> {
+fn load_and_check_node_config(cluster: ClusterId, folder: &Folder, out: &Path) -> Result<NodeFile, PlanError> {
     let file = config::load(&folder.path.join("node.toml"), &[]).map_err(bundle_error)?;
     let stale = |why: String| {
         bundle_error(format!(
@@ -91,7 +96,7 @@ fn checked_config(cluster: ClusterId, folder: &Folder, out: &Path) -> Result<Nod
     Ok(file)
 }
 
-fn mint_spares(
+fn create_missing_spares(
     ledger: &mut Ledger,
     name: &str,
     staging: &Staging,
@@ -103,7 +108,7 @@ fn mint_spares(
         return Ok(());
     }
     let cluster = ledger.cluster_id(out)?;
-    let authorities = renew::load(cluster, &out.join("ca"), ledger.authority)?;
+    let authorities = renew::load_authorities(cluster, &out.join("ca"), ledger.authority)?;
     #[allow(clippy::disallowed_methods)] // A tool for operators; simulations do not mint certificates.
     let now = SystemTime::now();
     let folder = staging.dir().join(name);
@@ -118,7 +123,7 @@ fn mint_spares(
 }
 
 /// Returns the relative paths of the files that a node and its spares read from their folder.
-fn files_of<'a>(file: &NodeFile, spares: impl Iterator<Item = &'a Spare>) -> Vec<PathBuf> {
+fn list_files_to_pack<'a>(file: &NodeFile, spares: impl Iterator<Item = &'a Spare>) -> Vec<PathBuf> {
     let mut paths = vec![PathBuf::from("node.toml")];
     paths.extend(file.tls.all());
     paths.extend(spares.flat_map(|spare| spare.files(file.tls.clone()).all()));

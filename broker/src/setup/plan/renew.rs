@@ -14,7 +14,7 @@ use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::input::text;
 
 use super::extend::Ledger;
-use super::folder::{create_dir, host_certificates, replace_file, write_file};
+use super::folder::{create_dir, generate_host_keys_and_certificates, replace_file, write_file};
 use super::staging::Staging;
 use super::{PlanError, staging};
 use crate::setup::certs::Authority;
@@ -43,7 +43,7 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
     let mut ledger = Ledger::load(out)?;
     let cluster = ledger.cluster_id(out)?;
     let ca = copy_authorities(out, staging.dir())?;
-    let generations = generations(&ca);
+    let generations = list_authority_generations(&ca);
     let newest = generations.last().copied().unwrap_or(1);
     #[allow(clippy::disallowed_methods)] // A tool for operators; simulations do not mint certificates.
     let now = SystemTime::now();
@@ -51,7 +51,7 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
         Renewal::Authorities if generations.len() > 1 => {
             let expected =
                 "one; finish the current replacement first, with --renew certificates and then --renew retire";
-            return super::extend::invalid(
+            return super::extend::invalid_value_error(
                 "--renew authorities",
                 format!("{} generations", generations.len()),
                 expected,
@@ -59,8 +59,8 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
         }
         Renewal::Authorities => {
             // Devices find their key store by the mark.
-            let [_, client] = load(cluster, &ca, ledger.authority)?;
-            mint(cluster, &ca, newest + 1, now, &client.restores())?;
+            let [_, client] = load_authorities(cluster, &ca, ledger.authority)?;
+            create_authority_generation(cluster, &ca, newest + 1, now, &client.restores())?;
         }
         Renewal::Certificates => {
             ledger.authority = newest;
@@ -68,15 +68,16 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
         }
         Renewal::Retire => {
             for old in generations.iter().filter(|generation| **generation != ledger.authority) {
-                remove(&ca, *old)?;
+                remove_authority_generation(&ca, *old)?;
             }
         }
     }
-    let authorities = load(cluster, &ca, ledger.authority)?;
+    let authorities = load_authorities(cluster, &ca, ledger.authority)?;
     for (name, id, host) in ledger.hosts() {
         let folder = staging.dir().join(name);
         create_dir(&folder)?;
-        let files = host_certificates(cluster, NodeId(id), host, &ledger.also_known_as, &authorities, now)?;
+        let files =
+            generate_host_keys_and_certificates(cluster, NodeId(id), host, &ledger.also_known_as, &authorities, now)?;
         let wanted = files.iter().filter(|(name, _)| what == Renewal::Certificates || name.ends_with("-ca.crt"));
         wanted.into_iter().try_for_each(|(name, bytes)| write_file(&folder.join(name), bytes))?;
         if what == Renewal::Certificates {
@@ -85,7 +86,7 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
     }
     // The hosts' files first: if this is interrupted, the same command completes it.
     let folders = ledger.hosts().map(|(name, ..)| staging.move_files(name, out)).collect::<Result<Vec<_>, _>>()?;
-    let retired = staging::names(&out.join("ca"))?.into_iter().filter(|name| !ca.join(name).exists());
+    let retired = staging::list_file_names(&out.join("ca"))?.into_iter().filter(|name| !ca.join(name).exists());
     let retired: Vec<PathBuf> = retired.map(|name| out.join("ca").join(name)).collect();
     staging.move_files("ca", out)?;
     retired
@@ -98,7 +99,7 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
 fn copy_authorities(out: &Path, to: &Path) -> Result<PathBuf, PlanError> {
     let (from, to) = (out.join("ca"), to.join("ca"));
     create_dir(&to)?;
-    for name in staging::names(&from)? {
+    for name in staging::list_file_names(&from)? {
         let path = from.join(&name);
         let bytes = fs::read(&path).map(zeroize::Zeroizing::new);
         let bytes = bytes.map_err(|error| PlanError::Ledger { path, cause: error.to_string() })?;
@@ -107,7 +108,7 @@ fn copy_authorities(out: &Path, to: &Path) -> Result<PathBuf, PlanError> {
     Ok(to)
 }
 
-fn authority_file(ca: &Path, purpose: &str, generation: u32, ending: &str) -> PathBuf {
+fn authority_file_path(ca: &Path, purpose: &str, generation: u32, ending: &str) -> PathBuf {
     match generation {
         1 => ca.join(format!("{purpose}-ca.{ending}")),
         _ => ca.join(format!("{purpose}-ca.{generation}.{ending}")),
@@ -115,7 +116,7 @@ fn authority_file(ca: &Path, purpose: &str, generation: u32, ending: &str) -> Pa
 }
 
 /// Returns the generations of certificate authorities that exist in the folder `ca`, in ascending order.
-fn generations(ca: &Path) -> Vec<u32> {
+fn list_authority_generations(ca: &Path) -> Vec<u32> {
     let names = fs::read_dir(ca).into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let of = |name: String| match name.strip_prefix("client-ca.")?.strip_suffix("crt")? {
         "" => Some(1),
@@ -128,7 +129,7 @@ fn generations(ca: &Path) -> Vec<u32> {
 
 /// Creates both certificate authorities of a generation in the folder `ca`. The client authority is written last,
 /// because its certificate marks the generation as complete.
-pub(super) fn mint(
+pub(super) fn create_authority_generation(
     cluster: ClusterId,
     ca: &Path,
     generation: u32,
@@ -137,16 +138,16 @@ pub(super) fn mint(
 ) -> Result<(), PlanError> {
     for purpose in AUTHORITY_NAMES {
         let issued = Authority::mint_marked(cluster, purpose, now, restores)?.issued();
-        replace_file(&authority_file(ca, purpose, generation, "key"), issued.key_pem.as_bytes())?;
-        replace_file(&authority_file(ca, purpose, generation, "crt"), issued.cert_pem.as_bytes())?;
+        replace_file(&authority_file_path(ca, purpose, generation, "key"), issued.key_pem.as_bytes())?;
+        replace_file(&authority_file_path(ca, purpose, generation, "crt"), issued.cert_pem.as_bytes())?;
     }
     Ok(())
 }
 
-fn remove(ca: &Path, generation: u32) -> Result<(), PlanError> {
+fn remove_authority_generation(ca: &Path, generation: u32) -> Result<(), PlanError> {
     for purpose in AUTHORITY_NAMES.into_iter().rev() {
         for ending in ["crt", "key"] {
-            let path = authority_file(ca, purpose, generation, ending);
+            let path = authority_file_path(ca, purpose, generation, ending);
             fs::remove_file(&path).map_err(|cause| PlanError::Write { path, cause })?;
         }
     }
@@ -155,9 +156,9 @@ fn remove(ca: &Path, generation: u32) -> Result<(), PlanError> {
 
 /// Loads the peer authority and the client authority of `generation`. Each also carries the certificates of all
 /// generations that are still trusted.
-pub(super) fn load(cluster: ClusterId, ca: &Path, generation: u32) -> Result<[Authority; 2], PlanError> {
+pub(super) fn load_authorities(cluster: ClusterId, ca: &Path, generation: u32) -> Result<[Authority; 2], PlanError> {
     let load = |purpose| -> Result<Authority, PlanError> {
-        let [cert, key] = ["crt", "key"].map(|ending| authority_file(ca, purpose, generation, ending));
+        let [cert, key] = ["crt", "key"].map(|ending| authority_file_path(ca, purpose, generation, ending));
         let unreadable = |path: &Path, cause: String| PlanError::Ledger { path: path.into(), cause };
         let read = |path: &Path| match config::read_text(path) {
             Ok(text) => Ok(text::pem(&text).to_string()),
@@ -165,8 +166,9 @@ pub(super) fn load(cluster: ClusterId, ca: &Path, generation: u32) -> Result<[Au
         };
         let key_pem = tls::read_private_text(&key).map_err(|error| unreadable(&key, error.to_string()))?;
         let authority = Authority::from_pem(cluster, purpose, read(&cert)?, &text::pem(&key_pem))?;
-        let trusted =
-            generations(ca).into_iter().map(|generation| read(&authority_file(ca, purpose, generation, "crt")));
+        let trusted = list_authority_generations(ca)
+            .into_iter()
+            .map(|generation| read(&authority_file_path(ca, purpose, generation, "crt")));
         Ok(authority.trusted_with(trusted.collect::<Result<Vec<_>, PlanError>>()?.concat()))
     };
     let [peer, client] = AUTHORITY_NAMES;
@@ -174,8 +176,8 @@ pub(super) fn load(cluster: ClusterId, ca: &Path, generation: u32) -> Result<[Au
 }
 
 /// Creates the first generation of certificate authorities for a new plan. If `earlier` gives an older `ca` folder and
-/// its current generation, the client authority is copied from there. New authorities record the history ids in
-/// `restores`.
+/// its current generation, the client authority is copied from there. New authorities record `restores`, the ids of the
+/// cluster's restores from backups.
 pub(super) fn create_first_authorities(
     cluster: ClusterId,
     ca: &Path,
@@ -184,16 +186,16 @@ pub(super) fn create_first_authorities(
     restores: &[u64],
 ) -> Result<[Authority; 2], PlanError> {
     create_dir(ca)?;
-    mint(cluster, ca, 1, now, restores)?;
+    create_authority_generation(cluster, ca, 1, now, restores)?;
     if let Some((earlier, generation)) = earlier {
         // Loading them first shows whether they are whole, and of this cluster.
-        load(cluster, earlier, generation)?;
+        load_authorities(cluster, earlier, generation)?;
         for ending in ["key", "crt"] {
-            let path = authority_file(earlier, AUTHORITY_NAMES[1], generation, ending);
+            let path = authority_file_path(earlier, AUTHORITY_NAMES[1], generation, ending);
             let read = fs::read(&path).map(zeroize::Zeroizing::new);
             let bytes = read.map_err(|error| PlanError::Ledger { path, cause: error.to_string() })?;
-            replace_file(&authority_file(ca, AUTHORITY_NAMES[1], 1, ending), &bytes)?;
+            replace_file(&authority_file_path(ca, AUTHORITY_NAMES[1], 1, ending), &bytes)?;
         }
     }
-    load(cluster, ca, 1)
+    load_authorities(cluster, ca, 1)
 }

@@ -12,7 +12,7 @@ use unibus_proto::files::inherit_access;
 use super::PlanError;
 use super::folder::create_dir;
 
-const STAGING_NAME: &str = ".new";
+const STAGING_DIR_SUFFIX: &str = ".new";
 
 /// A temporary folder for a plan's new files until all of them are written. It is deleted on drop.
 pub(super) struct Staging {
@@ -31,8 +31,8 @@ impl Staging {
     /// Creates the staging folder for a new plan, beside `out`, which must not exist yet.
     pub fn beside(out: &Path) -> Result<Self, PlanError> {
         let mut name = out.file_name().unwrap_or_default().to_owned();
-        name.push(STAGING_NAME);
-        Self::make(out.with_file_name(name), None)
+        name.push(STAGING_DIR_SUFFIX);
+        Self::create_empty(out.with_file_name(name), None)
     }
 
     /// Creates the staging folder inside the existing plan `out`, and locks the plan. Other commands that change the
@@ -43,10 +43,10 @@ impl Staging {
             Ok(dir)
         });
         let lock = locked.map_err(|error| PlanError::Ledger { path: out.into(), cause: error.to_string() })?;
-        Self::make(out.join(STAGING_NAME), Some(lock))
+        Self::create_empty(out.join(STAGING_DIR_SUFFIX), Some(lock))
     }
 
-    fn make(dir: PathBuf, lock: Option<File>) -> Result<Self, PlanError> {
+    fn create_empty(dir: PathBuf, lock: Option<File>) -> Result<Self, PlanError> {
         match fs::remove_dir_all(&dir) {
             Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(PlanError::Write { path: dir, cause }),
             _ => {}
@@ -61,7 +61,7 @@ impl Staging {
     }
 
     /// Renames the whole staging folder to `out`.
-    pub fn become_plan(self, out: &Path) -> Result<(), PlanError> {
+    pub fn rename_to_plan(self, out: &Path) -> Result<(), PlanError> {
         rename(&self.dir, out)
     }
 
@@ -69,7 +69,7 @@ impl Staging {
     pub fn move_folder(&self, name: &str, out: &Path) -> Result<PathBuf, PlanError> {
         let folder = out.join(name);
         let staged = self.dir.join(name);
-        for file in names(&staged)? {
+        for file in list_file_names(&staged)? {
             give_to_owner_of(out, &staged.join(file))?;
         }
         give_to_owner_of(out, &staged)?;
@@ -85,7 +85,7 @@ impl Staging {
             create_dir(&to)?;
             give_to_owner_of(out, &to)?;
         }
-        for file in names(&from)? {
+        for file in list_file_names(&from)? {
             let [staged, path] = [&from, &to].map(|folder| folder.join(&file));
             give_to_owner_of(&to, &staged)?;
             let inherited = File::open(&staged).and_then(|fresh| inherit_access(&fresh, &path));
@@ -97,7 +97,7 @@ impl Staging {
 }
 
 /// Returns the sorted names of the files in `dir`.
-pub(super) fn names(dir: &Path) -> Result<Vec<PathBuf>, PlanError> {
+pub(super) fn list_file_names(dir: &Path) -> Result<Vec<PathBuf>, PlanError> {
     let read = || fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().into())).collect::<io::Result<Vec<_>>>();
     let mut names = read().map_err(|cause| PlanError::Write { path: dir.into(), cause })?;
     names.sort();
