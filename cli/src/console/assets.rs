@@ -13,7 +13,7 @@ const ASSETS: [(&str, &str, &str); 4] = [
     ("/assets/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
 
-/// The routes of the assets.
+/// Returns the routes that serve the stylesheet, the scripts and the icon.
 pub fn routes() -> Routes {
     ASSETS.into_iter().fold(Routes::new(), |routes, (path, kind, content)| {
         routes.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], content) }))

@@ -16,7 +16,7 @@ pub fn chart(name: &str, help: &str, series: &Series, format: fn(Option<f64>) ->
     let first_ms = times.clone().min().unwrap_or_default();
     let last_ms = times.max().unwrap_or_default();
     let peak = series.points().filter_map(|(_, value)| value).reduce(f64::max);
-    let top = round_up(peak.unwrap_or_default());
+    let top = round_up_axis_maximum(peak.unwrap_or_default());
 
     let place = |(at_ms, value): (u64, Option<f64>)| {
         let x = WIDTH * (at_ms - first_ms) as f64 / (last_ms - first_ms).max(1) as f64;
@@ -57,7 +57,7 @@ pub fn chart(name: &str, help: &str, series: &Series, format: fn(Option<f64>) ->
 }
 
 /// Rounds `value` up to the next number in the series 1, 2, 5, 10, 20, 50 and so on.
-fn round_up(value: f64) -> f64 {
+fn round_up_axis_maximum(value: f64) -> f64 {
     let magnitude = 10f64.powf(value.max(1.0).log10().floor());
     [1.0, 2.0, 5.0].map(|step| step * magnitude).into_iter().find(|top| *top >= value).unwrap_or(10.0 * magnitude)
 }

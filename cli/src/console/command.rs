@@ -5,7 +5,7 @@ use unibus_proto::input::text::shell_word;
 use crate::base::again::CommandLine;
 use crate::session::Global;
 
-/// A command of `unibusctl`.
+/// A `unibusctl` command that the console shows as the terminal equivalent of a page or an action.
 #[derive(Clone, Default)]
 pub struct Command {
     /// The command's arguments, without the program name and the global options.
@@ -32,7 +32,7 @@ impl Command {
     }
 
     /// Converts the command to a [`CommandLine`], with which an error's remedy tells the user how to repeat it.
-    pub fn again(&self, global: &Global) -> CommandLine {
+    pub fn to_repeatable_command_line(&self, global: &Global) -> CommandLine {
         CommandLine::of(std::iter::once("unibusctl").chain(self.words_with_profile(global)).map(Into::into))
     }
 }

@@ -18,7 +18,7 @@ use crate::base::random::{fill, random_hex_id};
 
 /// Path prefix of the single-use link that signs a browser in.
 const SIGN_IN_PREFIX: &str = "/open/";
-const COOKIE: &str = "unibus_console";
+const SESSION_COOKIE_NAME: &str = "unibus_console";
 /// Security headers that are added to every response. The referrer policy is not `no-referrer`, because browsers would
 /// then send `Origin: null` with the console's own forms.
 const SECURITY_HEADERS: [(&str, &str); 6] = [
@@ -79,11 +79,11 @@ impl Guard {
 
     /// Returns a refusal, a sign-in response or a redirect for `request`, or `None` if the request may go on to the
     /// pages.
-    fn intercept(&self, request: &Request) -> Option<Response> {
+    fn intercept_request(&self, request: &Request) -> Option<Response> {
         let headers = request.headers();
         let Some(host) = header_text(headers, "host").filter(|host| self.is_own_host(host)) else {
             let port = self.port;
-            return Some(refuse(&format!(
+            return Some(forbidden_response(&format!(
                 "The console answers only at 127.0.0.1:{port} and localhost:{port}. From another machine, forward the \
                  same port: ssh -L {port}:127.0.0.1:{port} HOST"
             )));
@@ -93,15 +93,17 @@ impl Guard {
             return Some(self.sign_in(link));
         }
         if is_cross_origin(request, host) {
-            return Some(refuse("The console refuses requests from other web pages. Open it in a tab of its own."));
+            return Some(forbidden_response(
+                "The console refuses requests from other web pages. Open it in a tab of its own.",
+            ));
         }
-        if !self.has_cookie(headers) {
-            return Some(refuse(
+        if !self.has_session_cookie(headers) {
+            return Some(forbidden_response(
                 "This browser is not signed in. Open the last link that `unibusctl console` has printed.",
             ));
         }
         let is_root = path.trim_end_matches('/') == self.root();
-        is_root.then(|| Redirect::to(&self.first_page()).into_response())
+        is_root.then(|| Redirect::to(&self.first_page_path()).into_response())
     }
 
     /// Returns whether `host` is `127.0.0.1` or `localhost` with the console's port. The owner of any other name could
@@ -111,13 +113,13 @@ impl Guard {
         ["127.0.0.1", "localhost"].contains(&name) && port == self.port.to_string()
     }
 
-    fn has_cookie(&self, headers: &HeaderMap) -> bool {
+    fn has_session_cookie(&self, headers: &HeaderMap) -> bool {
         let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
         let mut cookies = lines.flat_map(|line| line.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
-        cookies.any(|(name, value)| name == COOKIE && matches_secret(value, &self.cookie))
+        cookies.any(|(name, value)| name == SESSION_COOKIE_NAME && matches_secret(value, &self.cookie))
     }
 
-    fn first_page(&self) -> String {
+    fn first_page_path(&self) -> String {
         format!("{}/overview", self.root())
     }
 
@@ -126,7 +128,7 @@ impl Guard {
         {
             let mut link = self.link.lock();
             if !matches_secret(found, &link) {
-                return refuse(
+                return forbidden_response(
                     "This link was used already, or belongs to another console. Open the last link that `unibusctl \
                      console` has printed.",
                 );
@@ -142,21 +144,21 @@ impl Guard {
             (DOCTYPE)
             html lang="en" {
                 head {
-                    meta http-equiv="refresh" content={ "0; url=" (self.first_page()) };
+                    meta http-equiv="refresh" content={ "0; url=" (self.first_page_path()) };
                     link rel="icon" href={ (self.root()) "/assets/icon.svg" };
                     title { "unibus" }
                 }
-                body { a href=(self.first_page()) { "Continue to the console" } }
+                body { a href=(self.first_page_path()) { "Continue to the console" } }
             }
         };
-        let cookie = format!("{COOKIE}={}; Path={}; HttpOnly; SameSite=Strict", self.cookie, self.root());
+        let cookie = format!("{SESSION_COOKIE_NAME}={}; Path={}; HttpOnly; SameSite=Strict", self.cookie, self.root());
         ([(header::SET_COOKIE, cookie)], axum::response::Html(page.into_string())).into_response()
     }
 }
 
 /// Middleware that refuses unauthenticated and cross-origin requests, and adds the security headers to every response.
-pub async fn admit(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
-    let mut response = match guard.intercept(&request) {
+pub async fn authenticate_request(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
+    let mut response = match guard.intercept_request(&request) {
         Some(response) => response,
         None => next.run(request).await,
     };
@@ -179,7 +181,7 @@ fn is_cross_origin(request: &Request, host: &str) -> bool {
 }
 
 /// Builds a 403 response. It is plain text, because a link to the stylesheet would reveal the cookie's secret path.
-pub fn refuse(why: &str) -> Response {
+pub fn forbidden_response(why: &str) -> Response {
     (StatusCode::FORBIDDEN, format!("{why}\n")).into_response()
 }
 

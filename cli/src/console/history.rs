@@ -56,7 +56,8 @@ impl Series {
         self.latest
     }
 
-    /// Time and mean value of each point, oldest first.
+    /// Returns the time in Unix milliseconds and the mean value of each point, oldest first. The value is `None` if no
+    /// sample of the point was measured.
     pub fn points(&self) -> impl Iterator<Item = (u64, Option<f64>)> + Clone {
         self.points.iter().map(|point| {
             (point.at_ms, (point.measured_samples > 0).then(|| point.sum / f64::from(point.measured_samples)))

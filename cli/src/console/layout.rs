@@ -7,12 +7,12 @@ use maud::{DOCTYPE, Markup, html};
 use super::action::Outcome;
 use super::command::Command;
 use super::monitor::Health;
-use super::page::{Page, RESULT_PARAMETER, View};
+use super::page::{Page, RESULT_KEY_PARAMETER, View};
 use super::ui::{self, Tone};
 use crate::operations::cluster::status::is_healthy;
 
 /// An entry in the navigation sidebar.
-struct Section {
+struct SidebarSection {
     text: &'static str,
     /// The first path segments of the pages that belong to this section. The entry links to the first one.
     paths: &'static [&'static str],
@@ -20,25 +20,29 @@ struct Section {
     icon: &'static str,
 }
 
-const SECTIONS: [Section; 8] = [
-    Section { text: "Overview", paths: &["overview"], icon: "M2 11h4l2.5-7 3.5 12 2-5h4" },
-    Section { text: "Nodes", paths: &["nodes"], icon: "M3 3.5h14v5H3zM3 11.5h14v5H3zM6 6h.5M6 14h.5" },
-    Section { text: "Rooms", paths: &["rooms", "organization"], icon: "M3 4h14v10H9l-4 3v-3H3z" },
-    Section { text: "Consumers", paths: &["consumers"], icon: "M3 11l2-7h10l2 7v5H3zM3 11h4l1 2h4l1-2h4" },
-    Section { text: "Keys and locks", paths: &["state"], icon: "M4 9h12v8H4zM7 9V6a3 3 0 0 1 6 0v3M10 12v2" },
-    Section { text: "Agents", paths: &["agents"], icon: "M4 7h12v9H4zM10 7V3M7.5 11v1M12.5 11v1M2 10v3M18 10v3" },
-    Section {
+const SIDEBAR_SECTIONS: [SidebarSection; 8] = [
+    SidebarSection { text: "Overview", paths: &["overview"], icon: "M2 11h4l2.5-7 3.5 12 2-5h4" },
+    SidebarSection { text: "Nodes", paths: &["nodes"], icon: "M3 3.5h14v5H3zM3 11.5h14v5H3zM6 6h.5M6 14h.5" },
+    SidebarSection { text: "Rooms", paths: &["rooms", "organization"], icon: "M3 4h14v10H9l-4 3v-3H3z" },
+    SidebarSection { text: "Consumers", paths: &["consumers"], icon: "M3 11l2-7h10l2 7v5H3zM3 11h4l1 2h4l1-2h4" },
+    SidebarSection { text: "Keys and locks", paths: &["state"], icon: "M4 9h12v8H4zM7 9V6a3 3 0 0 1 6 0v3M10 12v2" },
+    SidebarSection {
+        text: "Agents",
+        paths: &["agents"],
+        icon: "M4 7h12v9H4zM10 7V3M7.5 11v1M12.5 11v1M2 10v3M18 10v3",
+    },
+    SidebarSection {
         text: "People",
         paths: &["people", "invitations", "rights"],
         icon: "M10 3a3 3 0 1 0 0 6 3 3 0 0 0 0-6zM4 17c0-3 2.5-5 6-5s6 2 6 5",
     },
-    Section { text: "Audit log", paths: &["audit"], icon: "M5 2.5h10v15H5zM8 6.5h4M8 10h4M8 13.5h2" },
+    SidebarSection { text: "Audit log", paths: &["audit"], icon: "M5 2.5h10v15H5zM8 6.5h4M8 10h4M8 13.5h2" },
 ];
 
 /// Wraps `view` in the frame that all pages share, and returns the HTML document as a response.
-pub fn respond(page: &Page, status: StatusCode, view: View) -> Response {
+pub fn respond_with_page(page: &Page, status: StatusCode, view: View) -> Response {
     let health = page.console.monitor.health();
-    let outcome = page.query(RESULT_PARAMETER).and_then(|key| page.console.submissions.outcome(key));
+    let outcome = page.query(RESULT_KEY_PARAMETER).and_then(|key| page.console.submissions.outcome(key));
     let command = Command { words: view.command.clone(), ..Command::default() };
     let refresh = if view.is_live { view.live_url.clone().unwrap_or_else(|| page.url()) } else { "health".into() };
     let document = html! {
@@ -56,11 +60,11 @@ pub fn respond(page: &Page, status: StatusCode, view: View) -> Response {
             }
             body data-refresh=(refresh) {
                 a.skip href={ (page.url()) "#content" } { "Skip to the content" }
-                (sidebar(page, &health))
+                (render_sidebar(page, &health))
                 main #content tabindex="-1" {
-                    (problems(&health))
-                    (heading(page, &view))
-                    @if let Some(outcome) = outcome { (action_result(&outcome)) }
+                    (render_cluster_problems(&health))
+                    (render_heading(page, &view))
+                    @if let Some(outcome) = outcome { (render_action_result(&outcome)) }
                     (view.body)
                     @if !command.words.is_empty() {
                         p.terminal { "In a terminal: " (ui::command(&command.line(&page.console.global))) }
@@ -73,19 +77,19 @@ pub fn respond(page: &Page, status: StatusCode, view: View) -> Response {
 }
 
 /// Renders the health badge and the problem notices, which the script refreshes while a page is open.
-pub fn live_parts(page: &Page) -> Markup {
+pub fn render_health_fragment(page: &Page) -> Markup {
     let health = page.console.monitor.health();
-    html! { (health_badge(&health)) (problems(&health)) }
+    html! { (health_badge(&health)) (render_cluster_problems(&health)) }
 }
 
-fn sidebar(page: &Page, health: &Health) -> Markup {
+fn render_sidebar(page: &Page, health: &Health) -> Markup {
     let current = page.path.split('/').next().unwrap_or_default();
     let console = &page.console;
     html! {
         header.sidebar {
             a.brand href="overview" { img src="assets/icon.svg" alt="" width="26" height="26"; "unibus" }
             nav aria-label="Sections" {
-                @for section in &SECTIONS {
+                @for section in &SIDEBAR_SECTIONS {
                     a href=(section.paths[0]) aria-current=[section.paths.contains(&current).then_some("true")] {
                         svg viewBox="0 0 20 20" aria-hidden="true" { path d=(section.icon) {} }
                         (section.text)
@@ -111,14 +115,14 @@ fn health_badge(health: &Health) -> Markup {
     html! { p #health data-live { a href=(link) { (ui::badge(tone, &words)) } } }
 }
 
-fn problems(health: &Health) -> Markup {
+fn render_cluster_problems(health: &Health) -> Markup {
     let (tone, words) = health.verdict();
     html! {
         div #problems data-live {
             @if let Some(failure) = &health.failure {
                 (ui::failure(failure))
                 @if let Some(status) = &health.status {
-                    p.muted { "The figures of the cluster are from " (ui::ago(status.at_ms)) "." }
+                    p.muted { "The figures of the cluster are from " (ui::time_ago(status.at_ms)) "." }
                 }
             } @else if let Some(status) = health.status.as_ref().filter(|status| !is_healthy(&status.value)) {
                 (ui::notice(tone, html! {
@@ -151,7 +155,7 @@ fn problems(health: &Health) -> Markup {
 /// Maximum number of cluster problems listed at the top of every page. The Nodes page lists all of them.
 const PROBLEMS_MAX: usize = 3;
 
-fn heading(page: &Page, view: &View) -> Markup {
+fn render_heading(page: &Page, view: &View) -> Markup {
     // The tab `keys` is also current on the page `key`.
     let is_current = |link: &str| page.path.starts_with(link) || link.strip_suffix('s') == Some(&page.path);
     html! {
@@ -178,16 +182,16 @@ fn heading(page: &Page, view: &View) -> Markup {
 }
 
 /// Renders the command line and the output of a finished action.
-pub fn action_result(outcome: &Outcome) -> Markup {
-    output(outcome, Tone::Good, "Done")
+pub fn render_action_result(outcome: &Outcome) -> Markup {
+    render_outcome(outcome, Tone::Good, "Done")
 }
 
 /// Renders the command line and the output of a dry run.
-pub fn dry_run(outcome: &Outcome) -> Markup {
-    output(outcome, Tone::Neutral, "Dry run")
+pub fn render_dry_run(outcome: &Outcome) -> Markup {
+    render_outcome(outcome, Tone::Neutral, "Dry run")
 }
 
-fn output(outcome: &Outcome, tone_of_success: Tone, success: &str) -> Markup {
+fn render_outcome(outcome: &Outcome, tone_of_success: Tone, success: &str) -> Markup {
     let Outcome { line, messages, result, .. } = outcome;
     let summary = result.as_ref().cloned().unwrap_or_default();
     let remarks = messages.iter().chain(summary.remarks.iter().map(|remark| &remark.text));

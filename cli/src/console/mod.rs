@@ -81,11 +81,11 @@ pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()
     let router = Router::new()
         .nest(&console.guard.root(), routes)
         .fallback(route::not_found)
-        .layer(middleware::from_fn_with_state(console.guard.clone(), guard::admit))
+        .layer(middleware::from_fn_with_state(console.guard.clone(), guard::authenticate_request))
         .with_state(console.clone());
     tokio::select! {
         () = http::serve(console.clone(), router, listener) => {}
-        () = console.monitor.observe(console.bus.client()) => {}
+        () = console.monitor.poll_cluster(console.bus.client()) => {}
     }
     Ok(())
 }

@@ -43,7 +43,7 @@ pub struct Health {
     pub status: Option<Arc<Observed<GetStatusResponse>>>,
     /// The error of the most recent status request, or `None` if that request succeeded.
     pub failure: Option<Failure>,
-    /// The list "Needs attention" that came with the status.
+    /// The problems that an operator should look at (the list "Needs attention"), fetched after the last status.
     pub attention: Arc<Attention>,
 }
 
@@ -104,12 +104,13 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// The health of the cluster.
+    /// Returns the cluster's health as of the last poll.
     pub fn health(&self) -> Health {
         self.health.lock().clone()
     }
 
-    /// The rooms, consumers and connected users, as `top` shows them.
+    /// Returns the latest listing of rooms, consumers and connected users, as `unibusctl top` shows them; `None` until
+    /// a listing has succeeded.
     pub fn activity(&self) -> Option<Arc<Observed<Frame>>> {
         self.activity.lock().clone()
     }
@@ -125,14 +126,14 @@ impl Monitor {
         self.last_seen_ms.lock().get(&node.node_id).copied()
     }
 
-    /// Returns whether a node is drained.
+    /// Returns whether an admin has drained `node`, that is, told it to hand its Raft leaderships to other nodes.
     pub fn is_drained(&self, node: &NodeStatus) -> bool {
         self.members.lock().iter().any(|it| it.node_id == node.node_id && it.state() == NodeState::Draining)
     }
 
     /// Polls the cluster for ever. The status has its own loop, because it is available without a quorum and must not
     /// wait for the listings.
-    pub async fn observe(&self, client: &Client) {
+    pub async fn poll_cluster(&self, client: &Client) {
         tokio::join!(self.observe_status(client), self.observe_members(client), self.observe_activity(client));
     }
 

@@ -17,7 +17,7 @@ use super::state::Console;
 use crate::base::exit::{Failure, Result};
 
 /// Name of the query parameter with the key of a finished submission. The page shows that submission's result.
-pub const RESULT_PARAMETER: &str = "done";
+pub const RESULT_KEY_PARAMETER: &str = "done";
 
 /// A parsed HTTP request for a page of the console.
 #[derive(Clone)]
@@ -26,8 +26,8 @@ pub struct Page {
     pub console: Arc<Console>,
     /// The path below the console's root, such as `rooms/ops.log/keys`.
     pub path: String,
-    /// The id and the history number of the room that the path names, read before the page was rendered. The history
-    /// number changes when the cluster is restored.
+    /// The id of the room that the path names, and a number that changes when the cluster is restored from a backup.
+    /// Both are read before the page is rendered, so that its forms can detect a replaced room.
     pub room: Option<(RoomId, u64)>,
     parameters: Vec<(String, String)>,
     query: Vec<(String, String)>,
@@ -61,7 +61,7 @@ impl Page {
 
     /// Parses the part of the path that the route calls `{name}`.
     pub fn parameter<T: FromStr<Err: Display>>(&self, name: &str) -> Result<T> {
-        parse(name, find(&self.parameters, name).unwrap_or_default())
+        parse_parameter(name, find_parameter(&self.parameters, name).unwrap_or_default())
     }
 
     /// Parses the path parameter `{subject}`, which names a room.
@@ -71,20 +71,20 @@ impl Page {
 
     /// Returns the value of a query parameter, or `None` if it is missing or empty.
     pub fn query(&self, name: &str) -> Option<&str> {
-        find(&self.query, name).filter(|value| !value.is_empty())
+        find_parameter(&self.query, name).filter(|value| !value.is_empty())
     }
 
     /// Parses a parameter of the query, without the spaces around it.
     pub fn parse_query<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>> {
-        self.query(name).map(|value| parse(name, value.trim())).transpose()
+        self.query(name).map(|value| parse_parameter(name, value.trim())).transpose()
     }
 
-    /// Returns the names and values of all query parameters except [`RESULT_PARAMETER`].
+    /// Returns the names and values of all query parameters except [`RESULT_KEY_PARAMETER`].
     pub fn query_pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.query
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_str()))
-            .filter(|(name, _)| *name != RESULT_PARAMETER)
+            .filter(|(name, _)| *name != RESULT_KEY_PARAMETER)
     }
 
     /// Removes the query parameter `name`, so that links built from this request do not inherit it.
@@ -110,22 +110,22 @@ impl Page {
     }
 }
 
-fn find<'a>(pairs: &'a [(String, String)], name: &str) -> Option<&'a str> {
+fn find_parameter<'a>(pairs: &'a [(String, String)], name: &str) -> Option<&'a str> {
     pairs.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str())
 }
 
-fn parse<T: FromStr<Err: Display>>(name: &str, found: &str) -> Result<T> {
+fn parse_parameter<T: FromStr<Err: Display>>(name: &str, found: &str) -> Result<T> {
     found.parse().map_err(|why| Failure::usage(format!("{name} {found:?}: {why}")).remedy("go back and correct it"))
 }
 
-/// A link to a page with query parameters. Parameters without a value are left out.
+/// Builds the URL of the page `path` with query parameters. Parameters with an empty value are left out.
 pub fn link(path: &str, query: &[(&str, &str)]) -> String {
     let mut encoded = form_urlencoded::Serializer::new(String::new());
     let query = encoded.extend_pairs(query.iter().filter(|(_, value)| !value.is_empty())).finish();
     if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
 }
 
-/// The content of a page.
+/// The content that a handler renders for one page: its heading, tabs, buttons and body, without the shared frame.
 pub struct View {
     /// The heading, which is also the title of the browser's tab.
     pub title: String,
@@ -149,7 +149,7 @@ pub struct View {
 }
 
 impl View {
-    /// A page with a heading and a body.
+    /// Creates a view with only a heading and a body.
     pub fn new(title: impl Into<String>, body: Markup) -> Self {
         Self {
             title: title.into(),
@@ -164,7 +164,7 @@ impl View {
         }
     }
 
-    /// A page of a room, with the room's tabs.
+    /// Creates a view of one room, with the room's subject as its heading and tabs such as Messages and Members.
     pub fn of_room(subject: &Subject, body: Markup) -> Self {
         let tabs = ["Messages", "Conversation", "Consumers", "Keys", "Locks", "Schedules", "Members", "Settings"];
         let tabs = tabs.map(|tab| (tab, format!("rooms/{subject}/{}", tab.to_lowercase())));

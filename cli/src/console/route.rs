@@ -39,19 +39,20 @@ type RenderFn = Arc<dyn Fn(Page) -> BoxFuture<'static, Result<View>> + Send + Sy
 fn boxed_page_handler(render: RenderFn) -> MethodRouter<Arc<Console>> {
     get(move |page: Page| async move {
         let view = tokio::select! {
-            view = async { render(with_room(page.clone()).await?).await } => view,
+            view = async { render(attach_room_identity(page.clone()).await?).await } => view,
             failure = wait_for_outage(&page) => Err(failure),
         };
         match view {
-            Ok(view) => layout::respond(&page, StatusCode::OK, view),
+            Ok(view) => layout::respond_with_page(&page, StatusCode::OK, view),
             Err(failure) => error_page(&page, &failure),
         }
     })
 }
 
-/// Records the id and the history number of the page's room. The page's forms then cannot act on a later room of the
-/// same name, or on other messages that reuse the sequences after a restore.
-async fn with_room(mut page: Page) -> Result<Page> {
+/// Records in `page` the id of its room, and a number that changes when the cluster is restored from a backup. The
+/// page's forms then cannot act on a later room of the same name, or on other messages that reuse the sequences after a
+/// restore.
+async fn attach_room_identity(mut page: Page) -> Result<Page> {
     let Ok(subject) = page.subject() else { return Ok(page) };
     let room = page.client().room(&subject).await.during(format!("room {subject}"))?;
     page.room = RoomId::from_bytes(&room.room_id).ok().map(|id| (id, room.history));
@@ -70,9 +71,9 @@ async fn wait_for_outage(page: &Page) -> Failure {
     }
 }
 
-/// The page that explains a failure.
+/// Renders a failure as an error page with the matching HTTP status.
 pub fn error_page(page: &Page, failure: &Failure) -> Response {
-    let status = status_of(failure);
+    let status = http_status_of(failure);
     let title = match status {
         StatusCode::NOT_FOUND => "Not found",
         StatusCode::FORBIDDEN => "Not permitted",
@@ -83,11 +84,11 @@ pub fn error_page(page: &Page, failure: &Failure) -> Response {
         (ui::failure(failure))
         p.buttons { a.button href=(page.url()) { "Try again" } a.button href="overview" { "Overview" } }
     };
-    layout::respond(page, status, View::new(title, body))
+    layout::respond_with_page(page, status, View::new(title, body))
 }
 
-/// The HTTP status of a failure.
-pub fn status_of(failure: &Failure) -> StatusCode {
+/// Returns the HTTP status with which the console reports `failure`.
+pub fn http_status_of(failure: &Failure) -> StatusCode {
     match failure.exit {
         Exit::Denied => StatusCode::FORBIDDEN,
         Exit::Unavailable | Exit::Unknown => StatusCode::SERVICE_UNAVAILABLE,

@@ -46,7 +46,7 @@ pub fn text(text: &str) -> Markup {
     escape_invisible(text, |_| false)
 }
 
-/// Like [`text`], with line breaks and tabs kept.
+/// Renders untrusted text as [`text`] does, with invisible characters escaped, but keeps line breaks and tabs.
 pub fn lines(text: &str) -> Markup {
     escape_invisible(text, |c| c == '\n' || c == '\t')
 }
@@ -72,8 +72,8 @@ fn is_invisible(c: char) -> bool {
         || matches!(c, '\u{2060}'..='\u{2069}' | '\u{feff}' | '\u{e0000}'..='\u{e007f}')
 }
 
-/// A body or a value, cut after `characters_max`. Binary data is shown by its size and first bytes, and with
-/// `--no-bodies` only the size is shown.
+/// Renders a message body or a key's value, truncated after `characters_max` characters. Binary data is shown by its
+/// size and first bytes, and with `--no-bodies` only the size is shown.
 pub fn body(page: &Page, body: &[u8], characters_max: usize) -> Markup {
     let size = bytes(body.len() as u64);
     if page.console.hides_bodies {
@@ -127,13 +127,13 @@ pub fn command(line: &str) -> Markup {
     html! { code.command { (lines(line)) } }
 }
 
-/// A box with a heading.
+/// Renders `content` in a box with a heading.
 pub fn card(heading: &str, content: Markup) -> Markup {
     html! { section.card { h2 { (heading) } (content) } }
 }
 
-/// A table; `rows` are `tr` elements. A column name that begins with `#` is aligned for numbers, as are cells of the
-/// class `number`. The name `Actions` is for screen readers only.
+/// Renders a table whose `rows` are `tr` elements. A column name that begins with `#` is aligned for numbers, as are
+/// cells of the class `number`. The column name `Actions` is visible only to screen readers.
 pub fn table(label: &str, columns: &[&str], rows: Markup) -> Markup {
     html! {
         // A table that is wider than the screen scrolls, also by keyboard.
@@ -157,7 +157,7 @@ pub fn table(label: &str, columns: &[&str], rows: Markup) -> Markup {
 }
 
 /// Renders pairs of a name and a value as a definition list.
-pub fn facts(facts: &[(&str, Markup)]) -> Markup {
+pub fn fact_list(facts: &[(&str, Markup)]) -> Markup {
     html! { dl.facts { @for (name, value) in facts { dt { (name) } dd { (value) } } } }
 }
 
@@ -167,11 +167,12 @@ pub fn figure(name: &str, value: impl Render, help: &str) -> Markup {
 }
 
 /// Renders the placeholder for an empty list. `next` tells the user what to do next.
-pub fn empty(heading: &str, next: Markup) -> Markup {
+pub fn empty_state(heading: &str, next: Markup) -> Markup {
     html! { div.empty { p { strong { (heading) } } div { (next) } } }
 }
 
-/// Links to the neighbouring pages of a list, as text and link.
+/// Renders buttons that lead to other pages of a list. Each item is a label and a URL, and is left out if it has no
+/// URL.
 pub fn pager(links: &[(&str, Option<String>)]) -> Markup {
     html! {
         @if links.iter().any(|(_, link)| link.is_some()) {
@@ -182,13 +183,13 @@ pub fn pager(links: &[(&str, Option<String>)]) -> Markup {
     }
 }
 
-/// A time in milliseconds since the Unix epoch, in the time zone of the console's machine.
+/// Renders a time, given in milliseconds since the Unix epoch, in the time zone of the console's machine.
 pub fn time(ms: u64) -> Markup {
     html! { time datetime=(rfc3339(ms)) title=(rfc3339(ms)) { (in_local_zone(ms, "%Y-%m-%d %H:%M:%S")) } }
 }
 
-/// A time as its distance from now, such as `3 min ago` or `in 2 h`.
-pub fn ago(ms: u64) -> Markup {
+/// Renders a time, given in Unix milliseconds, relative to now, such as `3 min ago` or `in 2 h`.
+pub fn time_ago(ms: u64) -> Markup {
     let now = now_ms();
     let distance = rough_duration(now.abs_diff(ms));
     let words = if ms > now { format!("in {distance}") } else { format!("{distance} ago") };

@@ -19,8 +19,8 @@ pub const BACK_FIELD: &str = "_back";
 /// Name of the field in which the user types an object's name to confirm a destructive action.
 pub const CONFIRMATION_FIELD: &str = "_typed";
 
-/// Name of the fixed value that identifies the room whose page offered the form. The value holds the room's subject,
-/// its id and its history number, which changes with a restore.
+/// Name of the hidden form value that identifies the room whose page offered the form. The value holds the room's
+/// subject, its id, and a number that changes when the cluster is restored from a backup.
 pub const ROOM_FIELD: &str = "_room";
 
 /// The form of an action, with the values that a page has filled in.
@@ -42,7 +42,7 @@ impl Action {
     }
 
     /// Returns the console's command-line option that forbids this action, or `None` if the action is allowed.
-    pub(super) fn forbidden_by(&self, page: &Page) -> Option<&'static str> {
+    pub(super) fn forbidding_option(&self, page: &Page) -> Option<&'static str> {
         if page.console.is_read_only && self.effect != Effect::Reads {
             return Some("--read-only");
         }
@@ -69,16 +69,16 @@ impl Form<'_> {
 
     /// Renders a page's main button, which has the action's label and opens the form. The form's values are part of the
     /// button's URL, so they must be neither large nor secret.
-    pub fn primary(&self) -> Markup {
-        self.link(self.action.label, "button primary")
+    pub fn primary_button(&self) -> Markup {
+        self.render_button_link(self.action.label, "button primary")
     }
 
     /// Renders a button with the label `text` that opens the form.
     pub fn button(&self, text: &str) -> Markup {
-        self.link(text, if self.action.effect == Effect::Destroys { "button danger" } else { "button" })
+        self.render_button_link(text, if self.action.effect == Effect::Destroys { "button danger" } else { "button" })
     }
 
-    fn link(&self, text: &str, class: &str) -> Markup {
+    fn render_button_link(&self, text: &str, class: &str) -> Markup {
         let mut query = form_urlencoded::Serializer::new(String::new());
         let query = query.extend_pairs(&self.values.texts).append_pair(BACK_FIELD, &self.back).finish();
         html! { a class=(class) data-dialog href={ (self.path()) "?" (query) } { (text) } }
@@ -89,7 +89,7 @@ impl Form<'_> {
     }
 
     /// Renders the form for embedding in a page. Place it outside the elements that live updates replace.
-    pub fn inline(&self) -> Markup {
+    pub fn render_inline(&self) -> Markup {
         self.render(None, false)
     }
 
@@ -98,9 +98,9 @@ impl Form<'_> {
     pub(super) fn render(&self, question: Option<&Question>, can_cancel: bool) -> Markup {
         let action = self.action;
         let id = random_hex_id();
-        let forbidden_by = action.forbidden_by(self.page);
+        let forbidden_by = action.forbidding_option(self.page);
         let has_file = action.fields.iter().any(|field| field.control == Control::File);
-        let is_edited = |field: &&Field| question.is_none() && self.values.fixed(field.name).is_none();
+        let is_edited = |field: &&Field| question.is_none() && self.values.fixed_value(field.name).is_none();
         let (advanced, usual): (Vec<&Field>, _) =
             action.fields.iter().filter(is_edited).partition(|field| field.is_advanced);
         let hidden = self.values.texts.iter().filter(|(name, _)| question.is_some() || name.starts_with(FIXED_PREFIX));
@@ -115,11 +115,11 @@ impl Form<'_> {
                 input type="hidden" name=(BACK_FIELD) value=(self.back);
                 @for (name, value) in hidden { input type="hidden" name=(name) value=(value); }
 
-                @for field in usual { (self.input(field, &id)) }
+                @for field in usual { (self.render_input(field, &id)) }
                 @if !advanced.is_empty() {
                     details open[has_advanced_value] {
                         summary { "More options" }
-                        @for field in advanced { (self.input(field, &id)) }
+                        @for field in advanced { (self.render_input(field, &id)) }
                     }
                 }
                 @if let Some(question) = question {
@@ -153,12 +153,12 @@ impl Form<'_> {
         self.values.command(self.action, true).line(&self.page.console.global)
     }
 
-    fn input(&self, field: &Field, form_id: &str) -> Markup {
+    fn render_input(&self, field: &Field, form_id: &str) -> Markup {
         let Field { name, label, help, example, control, is_required, .. } = *field;
         let id = format!("{form_id}-{name}");
         let help_id = (!help.is_empty()).then(|| format!("{id}-help"));
         let example = (!example.is_empty()).then_some(example);
-        let value = self.values.untrimmed(name);
+        let value = self.values.untrimmed_text(name);
         html! {
             div.field.check[control == Control::Checkbox] {
                 @if control != Control::Checkbox { label for=(id) { (label) } }

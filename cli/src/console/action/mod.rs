@@ -28,7 +28,8 @@ use crate::operations::{Context, Summary};
 /// The option `--plan`, which limits a command to the changes that its dry run has shown.
 pub const PLAN: Field = Field::option("plan", "Plan");
 
-/// A function that checks a form's fixed values against the cluster's current state, and fails if they are outdated.
+/// A function that checks the values that a page put into a form against the cluster's current state, and fails if they
+/// are outdated.
 type VerifyFn = for<'a> fn(&'a Page, &'a Values) -> BoxFuture<'a, Result<()>>;
 
 /// A function that runs an action's operation with the values of its form.
@@ -47,7 +48,7 @@ pub struct Action {
     pub words: &'static [&'static str],
     /// The form's input fields. Positional arguments appear in the command in this order.
     pub fields: &'static [Field],
-    /// Parses the values, and calls the operation.
+    /// The function that parses the form's values and performs the operation.
     pub run: RunFn,
     /// Whether the action reads, changes or destroys data.
     pub effect: Effect,
@@ -61,8 +62,8 @@ pub struct Action {
     pub verify: Option<VerifyFn>,
     /// Builds the confirmation question for a destructive operation that does not ask one itself.
     pub confirm: Option<fn(&Values) -> Question>,
-    /// Whether a dry run precedes the confirmation. Its output is shown above the question of `confirm`, and its plan
-    /// is stored in the field [`PLAN`].
+    /// Whether the console does a dry run before it asks for confirmation. The dry run's output is shown above the
+    /// question, and the id of its planned changes is stored in the field [`PLAN`].
     pub has_dry_run: bool,
     /// Returns the link to the page to show after success. Without it, the browser returns to the page that offered the
     /// action.

@@ -68,9 +68,9 @@ impl Dialog for BrowserDialog {
     }
 }
 
-fn context(page: &Page, command: &Command, typed_name: Option<String>) -> (Context, Arc<BrowserDialog>) {
+fn build_browser_context(page: &Page, command: &Command, typed_name: Option<String>) -> (Context, Arc<BrowserDialog>) {
     let global = Global { json: false, yes: false, ..page.console.global.clone() };
-    let command = command.again(&global);
+    let command = command.to_repeatable_command_line(&global);
     let browser =
         Arc::new(BrowserDialog { command, typed_name, messages: Mutex::default(), question: Mutex::default() });
     (Context::new(page.console.session.clone(), global, browser.clone()), browser)
@@ -79,7 +79,7 @@ fn context(page: &Page, command: &Command, typed_name: Option<String>) -> (Conte
 impl Page {
     /// Returns a context for running a read-only operation. The operation's messages are discarded.
     pub fn context(&self) -> Context {
-        context(self, &Command::default(), None).0
+        build_browser_context(self, &Command::default(), None).0
     }
 }
 
@@ -94,7 +94,7 @@ impl Action {
     ) -> impl Future<Output = Outcome> + use<> {
         let command = values.command(self, false);
         let line = command.line(&page.console.global);
-        let (cx, browser) = context(page, &command, typed_name);
+        let (cx, browser) = build_browser_context(page, &command, typed_name);
         let run = self.run;
         let thread = tokio::task::spawn_blocking(move || Handle::current().block_on(run(&cx, &values)));
 

@@ -22,7 +22,7 @@ use super::values::Values;
 use super::{Action, PLAN, Question, outdated_form_error};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::bytes;
-use crate::console::page::{Page, RESULT_PARAMETER, View};
+use crate::console::page::{Page, RESULT_KEY_PARAMETER, View};
 use crate::console::route::{self, Routes};
 use crate::console::ui::{self, Tone};
 use crate::console::{guard, layout};
@@ -38,8 +38,8 @@ type Actions = Arc<[&'static Action]>;
 /// Returns the routes that show, preview and submit the forms of `actions`.
 pub fn routes(actions: Actions) -> Routes {
     Routes::new()
-        .route("/do/{action}", get(show_form).post(submit))
-        .route("/do/{action}/command", post(preview))
+        .route("/do/{action}", get(show_form).post(submit_form))
+        .route("/do/{action}/command", post(preview_command))
         .layer(Extension(actions))
 }
 
@@ -47,20 +47,22 @@ pub fn routes(actions: Actions) -> Routes {
 async fn show_form(Extension(actions): Extension<Actions>, page: Page) -> Response {
     let texts = page.query_pairs().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     match Submission::new(&actions, &page, Values { texts, ..Values::default() }) {
-        Ok(Submission { form, .. }) => respond(&form, StatusCode::OK, html! {}, form.question_without_input().as_ref()),
+        Ok(Submission { form, .. }) => {
+            respond_with_form(&form, StatusCode::OK, html! {}, form.question_without_input().as_ref())
+        }
         Err(failure) => route::error_page(&page, &failure),
     }
 }
 
 /// Responds with the command line that is equivalent to the values entered so far.
-async fn preview(Extension(actions): Extension<Actions>, page: Page, request: Request) -> Response {
+async fn preview_command(Extension(actions): Extension<Actions>, page: Page, request: Request) -> Response {
     match read_form(request).await.and_then(|values| Submission::new(&actions, &page, values)) {
         Ok(submission) => submission.form.command_line().into_response(),
         Err(failure) => route::error_page(&page, &failure),
     }
 }
 
-async fn submit(Extension(actions): Extension<Actions>, page: Page, request: Request) -> Response {
+async fn submit_form(Extension(actions): Extension<Actions>, page: Page, request: Request) -> Response {
     let submission = read_form(request).await.and_then(|values| Submission::new(&actions, &page, values));
     let Submission { mut form, token, id, typed_name } = match submission {
         Ok(submission) => submission,
@@ -68,18 +70,18 @@ async fn submit(Extension(actions): Extension<Actions>, page: Page, request: Req
     };
     let console = &page.console;
     if !console.guard.is_form_token(&token) || id.is_empty() {
-        return guard::refuse("This form does not belong to this console. Load its page again.");
+        return guard::forbidden_response("This form does not belong to this console. Load its page again.");
     }
-    if form.action.forbidden_by(&page).is_some() {
-        return respond(&form, StatusCode::FORBIDDEN, html! {}, None);
+    if form.action.forbidding_option(&page).is_some() {
+        return respond_with_form(&form, StatusCode::FORBIDDEN, html! {}, None);
     }
     match look_up_room(&form).await {
         Ok(Some(room)) => form.action.pin.into_iter().for_each(|pin| pin(&mut form.values, &room)),
         Ok(None) => {}
-        Err(failure) => return respond(&form, route::status_of(&failure), ui::failure(&failure), None),
+        Err(failure) => return respond_with_form(&form, route::http_status_of(&failure), ui::failure(&failure), None),
     }
     if let Some(Err(failure)) = form.action.check.map(|check| check(&form.values)) {
-        return respond(&form, route::status_of(&failure), ui::failure(&failure), None);
+        return respond_with_form(&form, route::http_status_of(&failure), ui::failure(&failure), None);
     }
     let has_typed = typed_name.is_some();
     let key = submission_key(&id, &form, typed_name.as_deref());
@@ -88,7 +90,7 @@ async fn submit(Extension(actions): Extension<Actions>, page: Page, request: Req
         && let Err(failure) = verify(&page, &form.values).await
         && !console.submissions.has_run(&key)
     {
-        return respond(&form, route::status_of(&failure), ui::failure(&failure), None);
+        return respond_with_form(&form, route::http_status_of(&failure), ui::failure(&failure), None);
     }
     let question = form.action.confirm.map(|ask| ask(&form.values));
     if let Some(question) = question.filter(|question| typed_name.as_deref().map(str::trim) != Some(&question.name)) {
@@ -106,13 +108,14 @@ async fn submit(Extension(actions): Extension<Actions>, page: Page, request: Req
     match (&outcome.result, &outcome.question) {
         (_, Some(question)) => ask_to_confirm(&form, question, has_typed),
         (Err(failure), None) if outcome.had_no_effect() => {
-            respond(&form, route::status_of(failure), layout::action_result(&outcome), None)
+            respond_with_form(&form, route::http_status_of(failure), layout::render_action_result(&outcome), None)
         }
         // After a failure that may have had an effect, the user must look before submitting a new form.
         (result, None) => {
             let next = form.action.next.filter(|_| result.is_ok()).map_or(form.back, |next| next(&form.values));
             let separator = if next.contains('?') { '&' } else { '?' };
-            Redirect::to(&format!("{}/{next}{separator}{RESULT_PARAMETER}={key}", console.guard.root())).into_response()
+            Redirect::to(&format!("{}/{next}{separator}{RESULT_KEY_PARAMETER}={key}", console.guard.root()))
+                .into_response()
         }
     }
 }
@@ -163,9 +166,10 @@ impl<'a> Submission<'a> {
 }
 
 impl Form<'_> {
-    /// Returns the action's confirmation question if all fields are fixed, so that the user has nothing else to enter.
+    /// Returns the action's confirmation question if the page has already supplied every field, so that the user has
+    /// nothing else to enter.
     fn question_without_input(&self) -> Option<Question> {
-        let is_complete = self.action.fields.iter().all(|field| self.values.fixed(field.name).is_some());
+        let is_complete = self.action.fields.iter().all(|field| self.values.fixed_value(field.name).is_some());
         self.action.confirm.filter(|_| is_complete).map(|ask| ask(&self.values))
     }
 }
@@ -187,7 +191,7 @@ fn submission_key(id: &str, form: &Form<'_>, typed_name: Option<&str>) -> String
 }
 
 fn ask_to_confirm(form: &Form<'_>, question: &Question, has_typed: bool) -> Response {
-    respond(form, StatusCode::OK, name_mismatch_notice(has_typed), Some(question))
+    respond_with_form(form, StatusCode::OK, name_mismatch_notice(has_typed), Some(question))
 }
 
 /// Shows what the command would do, and asks for confirmation unless the command refuses its input.
@@ -196,14 +200,21 @@ async fn ask_after_dry_run(form: Form<'_>, question: &Question, has_typed: bool)
     let outcome = form.action.start(form.page, Values { is_dry_run: true, ..form.values.clone() }, None).await;
     let plan = match &outcome.result {
         Ok(summary) => summary.plan.as_deref().unwrap_or_default(),
-        Err(failure) => return respond(&form, route::status_of(failure), layout::action_result(&outcome), None),
+        Err(failure) => {
+            return respond_with_form(
+                &form,
+                route::http_status_of(failure),
+                layout::render_action_result(&outcome),
+                None,
+            );
+        }
     };
     form.values.keep_file_as_text(form.action);
     let form = form.with(PLAN.name, plan);
-    respond(
+    respond_with_form(
         &form,
         StatusCode::OK,
-        html! { (name_mismatch_notice(has_typed)) (layout::dry_run(&outcome)) },
+        html! { (name_mismatch_notice(has_typed)) (layout::render_dry_run(&outcome)) },
         Some(question),
     )
 }
@@ -212,7 +223,7 @@ fn name_mismatch_notice(has_typed: bool) -> Markup {
     html! { @if has_typed { (ui::notice(Tone::Bad, html! { p { "The name does not match. Nothing was changed." } })) } }
 }
 
-fn respond(form: &Form<'_>, status: StatusCode, above: Markup, question: Option<&Question>) -> Response {
+fn respond_with_form(form: &Form<'_>, status: StatusCode, above: Markup, question: Option<&Question>) -> Response {
     let body = html! {
         div #action.card.narrow {
             (above)
@@ -220,7 +231,7 @@ fn respond(form: &Form<'_>, status: StatusCode, above: Markup, question: Option<
             (form.render(question, true))
         }
     };
-    layout::respond(form.page, status, View::new(form.action.label, body).breadcrumb("Back", &form.back))
+    layout::respond_with_page(form.page, status, View::new(form.action.label, body).breadcrumb("Back", &form.back))
 }
 
 /// Parses the request's body as a URL-encoded or a multipart form.

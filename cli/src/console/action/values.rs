@@ -26,14 +26,15 @@ pub struct Values {
 }
 
 impl Values {
-    /// Returns a field's fixed value, or else the entered text with spaces trimmed, or else an empty string.
+    /// Returns the value of the field `name`: the value that the page has fixed, or else the user's text with spaces
+    /// trimmed, or else an empty string.
     pub fn get(&self, name: &str) -> &str {
-        self.fixed(name).or_else(|| self.texts.get(name).map(|text| text.trim())).unwrap_or_default()
+        self.fixed_value(name).or_else(|| self.texts.get(name).map(|text| text.trim())).unwrap_or_default()
     }
 
     /// Parses a field that must have a value.
     pub fn required<T, E: Display>(&self, name: &str, parser: impl Fn(&str) -> std::result::Result<T, E>) -> Result<T> {
-        self.optional(name, parser)?.ok_or_else(|| invalid_value(name, "a value is required"))
+        self.optional(name, parser)?.ok_or_else(|| invalid_value_error(name, "a value is required"))
     }
 
     /// Parses a field that may be empty.
@@ -43,7 +44,7 @@ impl Values {
         parser: impl Fn(&str) -> std::result::Result<T, E>,
     ) -> Result<Option<T>> {
         let text = Some(self.get(name)).filter(|text| !text.is_empty());
-        text.map(parser).transpose().map_err(|why| invalid_value(name, why))
+        text.map(parser).transpose().map_err(|why| invalid_value_error(name, why))
     }
 
     /// Parses a field with one value on each line.
@@ -53,7 +54,7 @@ impl Values {
         parser: impl Fn(&str) -> std::result::Result<T, E>,
     ) -> Result<Vec<T>> {
         let lines = self.get(name).lines().map(str::trim).filter(|line| !line.is_empty());
-        lines.map(|line| parser(line).map_err(|why| invalid_value(name, why))).collect()
+        lines.map(|line| parser(line).map_err(|why| invalid_value_error(name, why))).collect()
     }
 
     /// Returns whether a checkbox is checked.
@@ -66,7 +67,7 @@ impl Values {
         match &self.file {
             Some((_, content)) => content.clone(),
             // Browsers send each line break as CR LF.
-            None => self.fixed(name).unwrap_or(self.untrimmed(name)).replace("\r\n", "\n").into(),
+            None => self.fixed_value(name).unwrap_or(self.untrimmed_text(name)).replace("\r\n", "\n").into(),
         }
     }
 
@@ -80,12 +81,12 @@ impl Values {
         self.texts.insert(name.into(), value);
     }
 
-    pub(super) fn fixed(&self, name: &str) -> Option<&str> {
+    pub(super) fn fixed_value(&self, name: &str) -> Option<&str> {
         self.texts.get(&format!("{FIXED_PREFIX}{name}")).map(String::as_str)
     }
 
     /// Returns the text that the user has entered in a field, without trimming spaces.
-    pub(super) fn untrimmed(&self, name: &str) -> &str {
+    pub(super) fn untrimmed_text(&self, name: &str) -> &str {
         self.texts.get(name).map_or("", String::as_str)
     }
 
@@ -156,7 +157,7 @@ impl Values {
     }
 }
 
-fn invalid_value(name: &str, why: impl Display) -> Failure {
+fn invalid_value_error(name: &str, why: impl Display) -> Failure {
     Failure { remedy: None, ..Failure::usage(format!("invalid value for {name}: {why}")) }
 }
 

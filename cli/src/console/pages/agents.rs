@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, Room};
 
-use super::consumers::{self, dead_count, in_progress};
+use super::consumers::{self, count_in_progress, dead_letter_count_link};
 use super::paging::paginate;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::thousands;
@@ -36,7 +36,7 @@ const CREATE_AGENT: Action = Action {
             .help("The secret file is written on the console's machine, by default where the console was started."),
         Field::flag("plaintext", "Plaintext").help("The nodes can read the agent's tasks.").advanced(),
     ],
-    check: Some(check_directory),
+    check: Some(reject_tilde_directory),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let name = values.required("name", str::parse)?;
@@ -76,12 +76,12 @@ pub const ACTIONS: &[&Action] = &[&CREATE_AGENT, &ASK_AGENT];
 
 /// Returns the route of the Agents page.
 pub fn routes() -> Routes {
-    Routes::new().route("/agents", page_handler(agents))
+    Routes::new().route("/agents", page_handler(agents_page))
 }
 
 /// Rejects a directory that starts with `~`. No shell expands a form's values, so the tilde would become a directory
 /// name.
-fn check_directory(values: &Values) -> Result<()> {
+fn reject_tilde_directory(values: &Values) -> Result<()> {
     let directory = values.get("out");
     if !directory.starts_with('~') {
         return Ok(());
@@ -92,20 +92,20 @@ fn check_directory(values: &Values) -> Result<()> {
 
 /// Renders the page of agents. It does not refresh itself, because checking whether an agent is running sends the agent
 /// an empty message.
-async fn agents(page: Page) -> Result<View> {
+async fn agents_page(page: Page) -> Result<View> {
     let agents: Vec<_> = agents::list(page.bus()).await?.into_iter().collect();
     let (shown, pager) = paginate(&page, &agents, PAGE_SIZE)?;
     let mut cards = Vec::new();
     for (name, announcements) in shown {
-        cards.push(card(&page, name, announcements.as_ref()));
+        cards.push(render_agent_card(&page, name, announcements.as_ref()));
     }
     let cards = join_all(cards).await;
 
     let body = html! {
         @if cards.is_empty() {
-            (ui::empty("No agents yet", html! {
+            (ui::empty_state("No agents yet", html! {
                 p { "Create an agent, and give its profile to a program that speaks MCP, such as a language model." }
-                p.buttons { (CREATE_AGENT.form_for(&page).primary()) }
+                p.buttons { (CREATE_AGENT.form_for(&page).primary_button()) }
             }))
         } @else {
             div.cards.few { @for card in cards { (card) } }
@@ -114,30 +114,33 @@ async fn agents(page: Page) -> Result<View> {
         }
     };
     let view = View::new("Agents", body).summary("An agent is a program with an account and an inbox for tasks.");
-    Ok(view.actions(CREATE_AGENT.form_for(&page).primary()).command(&["agent", "list"]))
+    Ok(view.actions(CREATE_AGENT.form_for(&page).primary_button()).command(&["agent", "list"]))
 }
 
-async fn card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
+async fn render_agent_card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
     let (is_alive, announced_ms, inbox, answers) = tokio::join!(
         agents::is_running(page.bus(), name),
         agents::last_message_ms(page.client(), announcements),
-        inbox_consumer(page, name),
-        answers_room(page, name),
+        find_inbox_consumer(page, name),
+        find_answers_room(page, name),
     );
     let conversation =
         |subject: &str, text: &str| html! { a.button href={ "rooms/" (subject) "/conversation" } { (text) } };
 
     let mut facts = match &inbox {
         Some(inbox) => vec![
-            ("New tasks", html! { a href=(consumers::url(page, inbox)) { (thousands(inbox.undelivered)) } }),
-            ("In progress", html! { (thousands(in_progress(inbox))) }),
+            (
+                "New tasks",
+                html! { a href=(consumers::consumer_page_url(page, inbox)) { (thousands(inbox.undelivered)) } },
+            ),
+            ("In progress", html! { (thousands(count_in_progress(inbox))) }),
             ("Put off", html! { (thousands(inbox.waiting.into())) }),
-            ("Given up", dead_count(page, inbox)),
+            ("Given up", dead_letter_count_link(page, inbox)),
         ],
         None => vec![("Inbox", html! { span.muted { "visible to the agent's owner" } })],
     };
     if let Some(room) = announcements {
-        let last = html! { @if let Some(ms) = announced_ms { "last " (ui::ago(ms)) } @else { "show" } };
+        let last = html! { @if let Some(ms) = announced_ms { "last " (ui::time_ago(ms)) } @else { "show" } };
         facts.push(("Announcements", html! { a href={ "rooms/" (room.subject) "/conversation" } { (last) } }));
     }
     let ask = ASK_AGENT.form_for(page).with("name", name).suggest("wait", if is_alive { "30s" } else { "1s" });
@@ -147,7 +150,7 @@ async fn card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
                 (ui::text(name)) " "
                 @if is_alive { (ui::badge(Tone::Good, "alive")) } @else { (ui::badge(Tone::Neutral, "away")) }
             }
-            (ui::facts(&facts))
+            (ui::fact_list(&facts))
             div.buttons {
                 (ask.button("Ask"))
                 @if let Some(inbox) = &inbox { (conversation(&inbox.subject, "Inbox")) }
@@ -157,14 +160,14 @@ async fn card(page: &Page, name: &str, announcements: Option<&Room>) -> Markup {
     }
 }
 
-/// The consumer that delivers an agent's tasks, if the user may see it.
-async fn inbox_consumer(page: &Page, agent: &str) -> Option<Consumer> {
+/// Looks up the consumer that delivers an agent's tasks. Returns `None` if the lookup fails or the user may not see it.
+async fn find_inbox_consumer(page: &Page, agent: &str) -> Option<Consumer> {
     let found = page.client().list_consumers(Some(AgentRoom::In.of(agent).ok()?.into()), true).await.ok()?;
     found.consumers.into_iter().find(|consumer| consumer.user == agent && consumer.name == INBOX_CONSUMER)
 }
 
 /// Returns the subject of the room with an agent's answers to the user, if that room exists.
-async fn answers_room(page: &Page, agent: &str) -> Option<Subject> {
+async fn find_answers_room(page: &Page, agent: &str) -> Option<Subject> {
     let subject = answers::subject(page.bus(), agent, page.client().identity().handle.as_str()).await.ok()?;
     page.client().room(&subject).await.is_ok().then_some(subject)
 }

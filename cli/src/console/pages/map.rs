@@ -16,7 +16,7 @@ const RADII: (f64, f64) = (160.0, 95.0);
 const LOSS_WARNING_PER_THOUSAND: u32 = 10;
 
 /// Returns the colour and the label for a node's state: unreachable, ready or not ready.
-pub fn state(node: &NodeStatus) -> (Tone, &'static str) {
+pub fn node_state_label(node: &NodeStatus) -> (Tone, &'static str) {
     match node {
         NodeStatus { reachable: false, .. } => (Tone::Bad, "unreachable"),
         node if is_ready(node) => (Tone::Good, "ready"),
@@ -25,7 +25,7 @@ pub fn state(node: &NodeStatus) -> (Tone, &'static str) {
 }
 
 /// Draws the nodes on an ellipse, with the links between them. The Nodes page shows the same numbers as a table.
-pub fn map(status: &GetStatusResponse) -> Markup {
+pub fn render_node_map(status: &GetStatusResponse) -> Markup {
     let count = status.nodes.len();
     let place = |name: &str| {
         let index = status.nodes.iter().position(|node| node.name == name).unwrap_or_default();
@@ -56,7 +56,7 @@ pub fn map(status: &GetStatusResponse) -> Markup {
             }
             @for node in &status.nodes {
                 @let (x, y) = place(&node.name);
-                @let (tone, word) = state(node);
+                @let (tone, word) = node_state_label(node);
                 g class={ "node " (tone.class()) } {
                     rect x=(x - 44.0) y=(y - 24.0) width="88" height="48" rx="10" {}
                     text.name x=(x) y=(y - 7.0) { (node.name) }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use super::action::Action;
 use super::route::Routes;
 
-/// The routes of all pages.
+/// Returns one router with the routes of all pages.
 pub fn routes() -> Routes {
     let groups = [
         overview::routes(),

@@ -20,11 +20,11 @@ use crate::operations::{Context, Summary};
 const EXPORT_REFUSAL_REASON: &str =
     "the file can contain the bodies of schedules, and the console was started with --no-bodies";
 
-const REMOVE: Field = Field::option("remove", "Also remove what the file does not list")
+const REMOVE_UNLISTED: Field = Field::option("remove", "Also remove what the file does not list")
     .example("members,grants")
     .help("Any of users, grants, rooms, members, consumers, messages and schedules, separated by commas.")
     .advanced();
-const REINSTATE: Field =
+const REINSTATE_USERS: Field =
     Field::option("reinstate", "Restore the access of these revoked users").example("bob").advanced();
 
 const APPLY: Action = Action {
@@ -34,18 +34,18 @@ const APPLY: Action = Action {
     words: &["apply"],
     fields: &[
         Field::text("file", "Content of the file").required(true).example("[rooms.\"ops.log\"]\nretain_age = \"7d\""),
-        REMOVE,
-        REINSTATE,
+        REMOVE_UNLISTED,
+        REINSTATE_USERS,
         PLAN,
     ],
-    confirm: Some(confirm),
+    confirm: Some(build_apply_question),
     has_dry_run: true,
-    ..Action::with_run(|cx, values| Box::pin(apply(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(apply_organization_file(cx, values)))
 };
 const APPLY_FILE: Action = Action {
     name: "apply-file",
     label: "Apply file",
-    fields: &[Field::file("file", "File"), REMOVE, REINSTATE, PLAN],
+    fields: &[Field::file("file", "File"), REMOVE_UNLISTED, REINSTATE_USERS, PLAN],
     ..APPLY
 };
 
@@ -54,19 +54,21 @@ pub const ACTIONS: &[&Action] = &[&APPLY, &APPLY_FILE];
 
 /// Returns the routes of the page "Export and apply" and of the exported file's download.
 pub fn routes() -> Routes {
-    Routes::new().route("/organization", page_handler(organization)).route("/organization/export", get(export))
+    Routes::new()
+        .route("/organization", page_handler(organization_page))
+        .route("/organization/export", get(download_export))
 }
 
-fn confirm(_: &Values) -> Question {
+fn build_apply_question(_: &Values) -> Question {
     Question {
         consequence: "the changes of the dry run will be made (+ adds, ~ changes, - removes)".into(),
         name: "apply".into(),
     }
 }
 
-async fn apply(cx: &Context, values: &Values) -> Result<Summary> {
-    let remove = values.optional(REMOVE.name, parse::list_of(parse::one_of))?.unwrap_or_default();
-    let reinstate = values.optional(REINSTATE.name, parse::list_of(str::parse))?.unwrap_or_default();
+async fn apply_organization_file(cx: &Context, values: &Values) -> Result<Summary> {
+    let remove = values.optional(REMOVE_UNLISTED.name, parse::list_of(parse::one_of))?.unwrap_or_default();
+    let reinstate = values.optional(REINSTATE_USERS.name, parse::list_of(str::parse))?.unwrap_or_default();
     let plan = values.optional(PLAN.name, str::parse)?;
     let wanted = OrgFile::parse("-", &values.input("file"), reinstate)?;
     let input = ApplyInput { wanted, remove, dry_run: values.is_dry_run, plan };
@@ -81,7 +83,7 @@ async fn apply(cx: &Context, values: &Values) -> Result<Summary> {
     Ok(Summary { lines, ..applied.summary() })
 }
 
-async fn organization(page: Page) -> Result<View> {
+async fn organization_page(page: Page) -> Result<View> {
     let export = html! {
         p {
             "Only admins of the cluster can export. The file lists users, grants, the rooms that you may read with \
@@ -97,14 +99,14 @@ async fn organization(page: Page) -> Result<View> {
     let apply = html! {
         p { (APPLY.help) " Things that the file does not list are kept." }
         div.buttons { (APPLY_FILE.form_for(&page).with(PLAN.name, "").button("Upload a file")) }
-        (APPLY.form_for(&page).with(PLAN.name, "").inline())
+        (APPLY.form_for(&page).with(PLAN.name, "").render_inline())
     };
     let body = html! { div.stack.narrow { (ui::card("Export", export)) (ui::card("Apply", apply)) } };
     let view = View::new("Export and apply", body).breadcrumb("Rooms", "rooms");
     Ok(view.summary("Keep the cluster's users, rights and rooms in a TOML file.").command(&["export"]))
 }
 
-async fn export(page: Page) -> Response {
+async fn download_export(page: Page) -> Response {
     if page.console.hides_bodies {
         let refusal = Failure::of_code(ErrorCode::Forbidden, format!("export: {EXPORT_REFUSAL_REASON}"));
         return error_page(&page, &refusal.remedy(page.command_line(&["export"])));

@@ -7,8 +7,8 @@ use axum::routing::get;
 use maud::{Markup, html};
 use unibus_proto::v1::GetStatusResponse;
 
-use super::map::map;
-use super::nodes::disk;
+use super::map::render_node_map;
+use super::nodes::render_disk_usage;
 use crate::base::exit::Result;
 use crate::base::output::{bytes, thousands};
 use crate::console::chart::chart;
@@ -26,11 +26,11 @@ const TABLE_ROWS: usize = 4;
 
 /// Returns the routes of the overview, and of the health fragment that other pages poll.
 pub fn routes() -> Routes {
-    let health = |page: Page| async move { Html(layout::live_parts(&page).into_string()) };
-    Routes::new().route("/overview", page_handler(overview)).route("/health", get(health))
+    let health = |page: Page| async move { Html(layout::render_health_fragment(&page).into_string()) };
+    Routes::new().route("/overview", page_handler(overview_page)).route("/health", get(health))
 }
 
-async fn overview(page: Page) -> Result<View> {
+async fn overview_page(page: Page) -> Result<View> {
     let monitor = &page.console.monitor;
     let Health { status, attention, .. } = monitor.health();
     let activity = monitor.activity();
@@ -40,7 +40,7 @@ async fn overview(page: Page) -> Result<View> {
     let millis = |time: Option<f64>| time.map_or_else(|| "–".into(), |time| format!("{time:.1} ms"));
 
     let body = html! {
-        div #attention data-live { (needs_attention(&attention)) }
+        div #attention data-live { (render_needs_attention(&attention)) }
         div #charts.figures data-live {
             (chart("Published", "Messages stored by the cluster", &charts.published, rate))
             (chart("Delivered", "Messages handed to clients", &charts.delivered, rate))
@@ -49,15 +49,17 @@ async fn overview(page: Page) -> Result<View> {
         }
         div #cluster.columns data-live {
             @if let Some(status) = &status {
-                (ui::card("Nodes and round trips", map(&status.value)))
-                (ui::card("Disks", html! { (disks(status)) (last_backup(&attention)) }))
+                (ui::card("Nodes and round trips", render_node_map(&status.value)))
+                (ui::card("Disks", html! { (render_disks_table(status)) (render_last_backup(&attention)) }))
             }
         }
         div #activity.columns data-live {
             @if let Some(activity) = &activity {
-                (ui::card("Busiest rooms", html! { (rooms(&activity.value)) (measured_ago(activity)) }))
+                (ui::card("Busiest rooms", html! {
+                    (render_busiest_rooms(&activity.value)) (render_measurement_age(activity))
+                }))
                 (ui::card("Consumers with the most to do", html! {
-                    (consumers(&activity.value)) (measured_ago(activity))
+                    (render_busiest_consumers(&activity.value)) (render_measurement_age(activity))
                 }))
             }
         }
@@ -68,7 +70,7 @@ async fn overview(page: Page) -> Result<View> {
     Ok(View::new("Overview", body).summary(summary).command(&["top"]).live())
 }
 
-fn needs_attention(attention: &Attention) -> Markup {
+fn render_needs_attention(attention: &Attention) -> Markup {
     let notes = html! { @for note in attention.notes() { p.help { (ui::text(&note)) } } };
     if attention.items().is_empty() {
         return notes;
@@ -91,20 +93,20 @@ fn needs_attention(attention: &Attention) -> Markup {
     ui::card("Needs attention", list)
 }
 
-fn last_backup(attention: &Attention) -> Markup {
+fn render_last_backup(attention: &Attention) -> Markup {
     match attention {
         Attention::Listed(list) if list.backup_ms > 0 => {
-            html! { p.help { "The last complete backup began " (ui::ago(list.backup_ms)) "." } }
+            html! { p.help { "The last complete backup began " (ui::time_ago(list.backup_ms)) "." } }
         }
         _ => html! {},
     }
 }
 
-fn measured_ago<T>(observed: &Observed<T>) -> Markup {
-    html! { p.help { "Measured " (ui::ago(observed.at_ms)) "." } }
+fn render_measurement_age<T>(observed: &Observed<T>) -> Markup {
+    html! { p.help { "Measured " (ui::time_ago(observed.at_ms)) "." } }
 }
 
-fn disks(status: &Observed<GetStatusResponse>) -> Markup {
+fn render_disks_table(status: &Observed<GetStatusResponse>) -> Markup {
     let rows = html! {
         @for node in &status.value.nodes {
             tr {
@@ -113,7 +115,7 @@ fn disks(status: &Observed<GetStatusResponse>) -> Markup {
                     td {
                         @let total = node.disk_used_bytes.saturating_add(node.disk_free_bytes);
                         progress value=(node.disk_used_bytes) max=(total.max(1)) aria-hidden="true" {}
-                        (disk(node))
+                        (render_disk_usage(node))
                     }
                     td.number { (thousands(node.subscriptions)) }
                 } @else {
@@ -124,13 +126,16 @@ fn disks(status: &Observed<GetStatusResponse>) -> Markup {
     };
     html! {
         (ui::table("Disks", &["Node", "Data directory", "#Subscriptions"], rows))
-        p.help { "Every node holds all data, so the fullest disk is the limit. Measured " (ui::ago(status.at_ms)) "." }
+        p.help {
+            "Every node holds all data, so the fullest disk is the limit. Measured "
+            (ui::time_ago(status.at_ms)) "."
+        }
     }
 }
 
-fn rooms(frame: &Frame) -> Markup {
+fn render_busiest_rooms(frame: &Frame) -> Markup {
     if frame.rooms.is_empty() {
-        return ui::empty(
+        return ui::empty_state(
             "No rooms yet",
             html! { "Messages live in rooms. " a href="rooms" { "Create the first one." } },
         );
@@ -152,11 +157,11 @@ fn rooms(frame: &Frame) -> Markup {
     }
 }
 
-fn consumers(frame: &Frame) -> Markup {
+fn render_busiest_consumers(frame: &Frame) -> Markup {
     let mut consumers: Vec<_> = frame.consumers.iter().flatten().collect();
     if consumers.is_empty() {
         let next = html! { "A consumer shares a room's messages among workers. " a href="consumers" { "Create one." } };
-        return ui::empty("No consumers yet", next);
+        return ui::empty_state("No consumers yet", next);
     }
     consumers.sort_by_key(|consumer| Reverse((consumer.dead > 0, waiting_messages(consumer))));
     let rows = html! {

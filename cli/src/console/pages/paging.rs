@@ -6,7 +6,7 @@ use crate::base::exit::Result;
 use crate::console::page::Page;
 use crate::console::ui;
 
-/// The query parameter with the number of items before the page.
+/// Name of the query parameter that holds the number of list items to skip before the first one shown.
 const SKIP_PARAMETER: &str = "skip";
 
 /// Returns the items of the requested page, and the Previous and Next links. If the list has shrunk below the requested

@@ -28,10 +28,10 @@ const DELIVERIES_MAX: Field = Field::option("deliveries-max", "Maximum deliverie
 const UNACKED_MAX: Field = Field::option("unacked-max", "Maximum messages in progress").example("256");
 const RETRY_DELAY: Field =
     Field::option("retry", "Delay before a retry").example("1s").help("The delay doubles after each failure.");
-const RATE: Field = Field::option("rate", "Maximum rate")
+const DELIVERY_RATE: Field = Field::option("rate", "Maximum rate")
     .example("10/s")
     .help("Deliveries to all workers together, in each room. Enter none for no limit.");
-const SHARE: Field = Field::option("share", "Share with")
+const SHARE_WITH: Field = Field::option("share", "Share with")
     .example("bob,eve")
     .help("These users may run workers too. The list replaces an earlier one.");
 
@@ -52,19 +52,19 @@ pub const CREATE: Action = Action {
         DELIVERIES_MAX.advanced(),
         UNACKED_MAX.advanced(),
         RETRY_DELAY.advanced(),
-        RATE.advanced(),
+        DELIVERY_RATE.advanced(),
         Field::option("key", "Ordering key")
             .example("host")
             .help("Messages with the same value of this header are delivered one at a time. It cannot be changed.")
             .advanced(),
-        SHARE.advanced(),
+        SHARE_WITH.advanced(),
     ],
     verify: Some(shown::verify_name_unused),
-    ..Action::with_run(|cx, values| Box::pin(put(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(put_consumer(cx, values)))
 };
 
-/// Returns the base of an action on an existing consumer. It refuses the form if the consumer has changed since the
-/// page was loaded.
+/// Creates an action with the defaults that all actions on an existing consumer share. The action refuses its form if
+/// the consumer has changed since the page was loaded.
 const fn existing_consumer_action(run: RunFn) -> Action {
     Action { verify: Some(shown::verify_unchanged), ..Action::with_run(run) }
 }
@@ -81,12 +81,12 @@ pub const CHANGE: Action = Action {
         DELIVERIES_MAX.example("unchanged"),
         UNACKED_MAX.example("unchanged"),
         RETRY_DELAY.example("unchanged"),
-        RATE.example("unchanged"),
-        SHARE.advanced(),
+        DELIVERY_RATE.example("unchanged"),
+        SHARE_WITH.advanced(),
         Field::flag("unshare", "Stop sharing").advanced(),
         OWNER,
     ],
-    ..existing_consumer_action(|cx, values| Box::pin(put(cx, values)))
+    ..existing_consumer_action(|cx, values| Box::pin(put_consumer(cx, values)))
 };
 pub const PAUSE: Action = Action {
     name: "consumer-pause",
@@ -129,7 +129,10 @@ pub const REWIND: Action = Action {
     confirm: Some(|values| {
         let effect = "delivers later messages again, and skips earlier ones that are not acknowledged, which a work \
                       queue then deletes";
-        confirm_by_name(values, format!("{} restarts at {}: it {effect}", describe_consumer(values), values.get("to")))
+        build_confirmation_question(
+            values,
+            format!("{} restarts at {}: it {effect}", describe_consumer(values), values.get("to")),
+        )
     }),
     ..existing_consumer_action(|cx, values| {
         Box::pin(run_in_rooms(cx, values, async move |selection, each| {
@@ -158,14 +161,14 @@ pub const REMOVE: Action = Action {
     confirm: Some(|values| {
         let covered =
             if room_tab_link(values, "").is_none() { ", also from the narrower filters of that name" } else { "" };
-        confirm_by_name(
+        build_confirmation_question(
             values,
             format!("{} will be removed with its position and its dead letters{covered}", describe_consumer(values)),
         )
     }),
     next: Some(|values| room_tab_link(values, "consumers").unwrap_or_else(|| "consumers".into())),
     ..existing_consumer_action(|cx, values| {
-        Box::pin(async move { Ok(control::remove(cx, selection(cx, values)?).await?.summary()) })
+        Box::pin(async move { Ok(control::remove(cx, parse_consumer_selection(cx, values)?).await?.summary()) })
     })
 };
 
@@ -231,7 +234,10 @@ pub const DROP: Action = Action {
     fields: &[SUBJECT, NAME, SEQUENCE, OWNER],
     effect: Effect::Destroys,
     confirm: Some(|values| {
-        confirm_by_name(values, format!("{} gives up message {}", describe_consumer(values), values.get("sequence")))
+        build_confirmation_question(
+            values,
+            format!("{} gives up message {}", describe_consumer(values), values.get("sequence")),
+        )
     }),
     ..existing_consumer_action(|cx, values| {
         Box::pin(run_in_rooms(cx, values, async move |selection, each| {
@@ -248,7 +254,7 @@ pub const DROP_ALL: Action = Action {
     fields: &[SUBJECT, NAME, SEQUENCE.repeated(), OWNER],
     confirm: Some(|values| {
         let letters = count(values.get("sequence").lines().count() as u64, "dead letter");
-        confirm_by_name(values, format!("{} gives up {letters}", describe_consumer(values)))
+        build_confirmation_question(values, format!("{} gives up {letters}", describe_consumer(values)))
     }),
     ..DROP
 };
@@ -259,7 +265,7 @@ pub const ACTIONS: &[&Action] = &[
     &DROP_ALL,
 ];
 
-fn selection(cx: &Context, values: &Values) -> Result<ConsumerSelection> {
+fn parse_consumer_selection(cx: &Context, values: &Values) -> Result<ConsumerSelection> {
     let owner = values.optional(OWNER.name, str::parse)?;
     Ok(ConsumerSelection {
         client: of_owner(cx.client.clone(), owner.as_ref()),
@@ -280,13 +286,13 @@ async fn run_in_rooms(
         lines.borrow_mut().push(changed.line());
         Ok(())
     };
-    let ended = operation(&selection(cx, values)?, each).await;
+    let ended = operation(&parse_consumer_selection(cx, values)?, each).await;
     let lines: Vec<String> = lines.take();
     ended.inspect_err(|_| lines.iter().for_each(|line| cx.notify(line)))?;
     Ok(Summary { lines, ..Summary::default() })
 }
 
-async fn put(cx: &Context, values: &Values) -> Result<Summary> {
+async fn put_consumer(cx: &Context, values: &Values) -> Result<Summary> {
     let users = |text: &str| text.split(',').map(str::parse).collect::<std::result::Result<Vec<_>, _>>();
     let input = PutConsumer {
         from: values.optional("from", parse::start_at)?,
@@ -294,22 +300,22 @@ async fn put(cx: &Context, values: &Values) -> Result<Summary> {
         deliveries_max: values.optional(DELIVERIES_MAX.name, str::parse)?,
         unacked_max: values.optional(UNACKED_MAX.name, str::parse)?,
         retry: values.optional(RETRY_DELAY.name, parse::positive_duration)?,
-        rate: values.optional(RATE.name, parse::delivery_rate)?,
+        rate: values.optional(DELIVERY_RATE.name, parse::delivery_rate)?,
         key: values.optional("key", str::parse)?,
-        share: values.optional(SHARE.name, users)?,
+        share: values.optional(SHARE_WITH.name, users)?,
         unshare: values.flag("unshare"),
     };
     run_in_rooms(cx, values, async |selection, each| settings::put(cx, selection, &input, each).await).await
 }
 
 /// Creates the form of `action`, with its room, name and owner fixed to those of `consumer`.
-pub fn form<'a>(action: &'static Action, page: &'a Page, consumer: &Consumer) -> Form<'a> {
+pub fn consumer_form<'a>(action: &'static Action, page: &'a Page, consumer: &Consumer) -> Form<'a> {
     let form = action.form_for(page).with("subject", &consumer.subject).with("name", &consumer.name);
-    form.with("owner", other_owner(page, consumer)).with(shown::CREATED_FIELD, consumer.created_ms)
+    form.with("owner", owner_unless_self(page, consumer)).with(shown::CREATED_FIELD, consumer.created_ms)
 }
 
 /// Returns the consumer's owner, or an empty string if the signed-in user owns the consumer.
-pub fn other_owner<'a>(page: &Page, consumer: &'a Consumer) -> &'a str {
+pub fn owner_unless_self<'a>(page: &Page, consumer: &'a Consumer) -> &'a str {
     if consumer.user == page.client().identity().handle.as_str() { "" } else { &consumer.user }
 }
 
@@ -321,6 +327,6 @@ fn describe_consumer(values: &Values) -> String {
     format!("{owner}consumer {} of {}", values.get("name"), values.get("subject"))
 }
 
-fn confirm_by_name(values: &Values, consequence: String) -> Question {
+fn build_confirmation_question(values: &Values, consequence: String) -> Question {
     Question { consequence, name: values.get("name").into() }
 }

@@ -9,7 +9,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, DeadMessage};
 
-use super::actions::{DROP, DROP_ALL, MOVE, MOVE_ALL, RETRY, RETRY_ALL, form};
+use super::actions::{DROP, DROP_ALL, MOVE, MOVE_ALL, RETRY, RETRY_ALL, consumer_form};
 use super::shown::FAILED_AT_FIELD;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{bytes, thousands};
@@ -25,12 +25,12 @@ const PAGE_SIZE: usize = 20;
 /// most four bodies in memory.
 const MESSAGES_PER_READER: usize = PAGE_SIZE / 4;
 /// Maximum number of dead letters that one action drops. The action's URL and command list every sequence.
-const DROPPED_MAX: usize = 200;
+const DROP_BATCH_MAX: usize = 200;
 /// Maximum number of characters of a body that the list shows.
 const BODY_CHARACTERS_MAX: usize = 240;
 
 /// Renders a card with one page of the consumer's dead letters, starting at the sequence in the query parameter `from`.
-pub(super) async fn card(
+pub(super) async fn render_dead_letters_card(
     page: &Page,
     client: &Client,
     subject: &Subject,
@@ -48,13 +48,13 @@ pub(super) async fn card(
 
     let mut readers = Vec::new();
     for part in shown.chunks(MESSAGES_PER_READER) {
-        readers.push(rows(page, consumer, letters(client, subject, name)?, part));
+        readers.push(read_and_render_rows(page, consumer, letters(client, subject, name)?, part));
     }
     let rows = try_join_all(readers).await?;
 
     let first = from.map(|_| page.url_with(&[("from", "")]));
     let next = later.first().map(|dead| page.url_with(&[("from", &dead.sequence.to_string())]));
-    let dropped: Vec<_> = found.messages.iter().take(DROPPED_MAX).map(|dead| dead.sequence.to_string()).collect();
+    let dropped: Vec<_> = found.messages.iter().take(DROP_BATCH_MAX).map(|dead| dead.sequence.to_string()).collect();
     let failed_ms = found.messages.iter().map(|dead| dead.failed_ms).max().unwrap_or_default();
     let which = if dropped.len() == consumer.dead as usize { "all" } else { "the next" };
     let columns = ["Sequence", "Message", "Reason", "#Deliveries", "Failed", "Actions"];
@@ -66,10 +66,11 @@ pub(super) async fn card(
         }
         (ui::pager(&[("First page", first), ("Next", next)]))
         div.buttons {
-            (form(&RETRY_ALL, page, consumer).button(&format!("Retry all {}", thousands(consumer.dead.into()))))
-            (form(&MOVE_ALL, page, consumer).button("Move all"))
+            (consumer_form(&RETRY_ALL, page, consumer)
+                .button(&format!("Retry all {}", thousands(consumer.dead.into()))))
+            (consumer_form(&MOVE_ALL, page, consumer).button("Move all"))
             @if !dropped.is_empty() {
-                @let form = form(&DROP_ALL, page, consumer).with("sequence", dropped.join("\n"));
+                @let form = consumer_form(&DROP_ALL, page, consumer).with("sequence", dropped.join("\n"));
                 (form.with(FAILED_AT_FIELD, failed_ms).button(&format!("Drop {which} {}", dropped.len())))
             }
         }
@@ -77,22 +78,27 @@ pub(super) async fn card(
     Ok(ui::card("Dead letters", content))
 }
 
-async fn rows(page: &Page, consumer: &Consumer, mut letters: DeadLetters, dead: &[DeadMessage]) -> Result<Markup> {
+async fn read_and_render_rows(
+    page: &Page,
+    consumer: &Consumer,
+    mut letters: DeadLetters,
+    dead: &[DeadMessage],
+) -> Result<Markup> {
     let mut rows = Vec::new();
     for dead in dead {
         let content = match letters.read(dead.sequence).await {
-            Ok(Some(letter)) => content(page, &letter),
+            Ok(Some(letter)) => render_letter_preview(page, &letter),
             Ok(None) => html! { span.muted { "It has expired or was erased, and can only be dropped." } },
             Err(error) if error.is_transient() => return Err(error.into()),
             // A device that cannot decrypt the message still needs the failure reason and the buttons.
             Err(error) => html! { span.muted { (ui::text(&Failure::from(error).message)) } },
         };
-        rows.push(row(page, consumer, dead, &content));
+        rows.push(render_dead_letter_row(page, consumer, dead, &content));
     }
     Ok(html! { @for row in rows { (row) } })
 }
 
-fn content(page: &Page, letter: &DeadLetter) -> Markup {
+fn render_letter_preview(page: &Page, letter: &DeadLetter) -> Markup {
     let message = &letter.message;
     html! {
         @if let Some(refusal) = letter.refusal {
@@ -110,19 +116,19 @@ fn content(page: &Page, letter: &DeadLetter) -> Markup {
     }
 }
 
-fn row(page: &Page, consumer: &Consumer, dead: &DeadMessage, content: &Markup) -> Markup {
-    let form = |action: &'static Action| form(action, page, consumer).with("sequence", dead.sequence);
+fn render_dead_letter_row(page: &Page, consumer: &Consumer, dead: &DeadMessage, content: &Markup) -> Markup {
+    let row_form = |action: &'static Action| consumer_form(action, page, consumer).with("sequence", dead.sequence);
     html! {
         tr.dead {
             td { a href={ "rooms/" (consumer.subject) "/messages/" (dead.sequence) } { (dead.sequence) } }
             td.prose { (content) }
             td.prose.said { (ui::lines(&reason(dead))) }
             td.number { (thousands(dead.deliveries.into())) }
-            td { @if dead.failed_ms > 0 { (ui::ago(dead.failed_ms)) } }
+            td { @if dead.failed_ms > 0 { (ui::time_ago(dead.failed_ms)) } }
             td { div.buttons {
-                (form(&RETRY).button("Retry"))
-                (form(&MOVE).button("Move"))
-                (form(&DROP).with(FAILED_AT_FIELD, dead.failed_ms).button("Drop"))
+                (row_form(&RETRY).button("Retry"))
+                (row_form(&MOVE).button("Move"))
+                (row_form(&DROP).with(FAILED_AT_FIELD, dead.failed_ms).button("Drop"))
             } }
         }
     }

@@ -9,7 +9,7 @@ use maud::{Markup, html};
 use unibus_proto::v1::{Consumer, FilterConsumer};
 
 pub use self::actions::ACTIONS;
-use self::actions::{CREATE, PAUSE, REMOVE, RESUME, other_owner};
+use self::actions::{CREATE, PAUSE, REMOVE, RESUME, owner_unless_self};
 use super::paging::paginate;
 use super::rooms::badges;
 use crate::base::exit::Result;
@@ -23,15 +23,15 @@ use crate::session::During;
 
 /// Number of consumers per page in a room's list.
 const PAGE_SIZE: usize = 100;
-const FIGURES_HELP: &str = "The backlog has not been delivered yet. Messages in progress are with workers. Waiting \
-                            messages are delivered again after a delay, and dead letters only if you retry them.";
+const COUNT_COLUMNS_HELP: &str = "The backlog has not been delivered yet. Messages in progress are with workers. \
+    Waiting messages are delivered again after a delay, and dead letters only if you retry them.";
 
 /// Returns the routes of the consumer lists and of a single consumer's page.
 pub fn routes() -> Routes {
     Routes::new()
         .route("/consumers", page_handler(all_consumers_page))
         .route("/rooms/{subject}/consumers", page_handler(room_consumers_page))
-        .route("/rooms/{subject}/consumers/{name}", page_handler(consumer::consumer))
+        .route("/rooms/{subject}/consumers/{name}", page_handler(consumer::consumer_page))
 }
 
 async fn all_consumers_page(page: Page) -> Result<View> {
@@ -43,25 +43,25 @@ async fn all_consumers_page(page: Page) -> Result<View> {
     let rows = html! {
         @for consumer in &list.consumers {
             tr {
-                td { a href=(url(&page, consumer)) { (ui::text(&consumer.name)) } }
+                td { a href=(consumer_page_url(&page, consumer)) { (ui::text(&consumer.name)) } }
                 td { a href={ "rooms/" (consumer.subject) "/consumers" } { (ui::text(&consumer.subject)) } }
-                (cells(&page, consumer))
+                (render_shared_cells(&page, consumer))
             }
         }
     };
     let body = html! {
         div #consumers data-live {
             @if list.consumers.is_empty() {
-                (ui::empty("No consumers yet", html! {
+                (ui::empty_state("No consumers yet", html! {
                     p {
                         "Create a consumer, and then start workers: "
                         (ui::command(&page.command_line(&["consume", "ROOM", "NAME"])))
                     }
-                    p.buttons { (CREATE.form_for(&page).primary()) }
+                    p.buttons { (CREATE.form_for(&page).primary_button()) }
                 }))
             } @else {
                 (ui::table("Consumers", &columns, rows))
-                p.help { (FIGURES_HELP) }
+                p.help { (COUNT_COLUMNS_HELP) }
             }
             @if list.more {
                 (ui::notice(Tone::Neutral, html! { p {
@@ -75,7 +75,7 @@ async fn all_consumers_page(page: Page) -> Result<View> {
         }
     };
     let view = View::new("Consumers", body).summary("A consumer is a durable work queue on the messages of a room.");
-    Ok(view.actions(CREATE.form_for(&page).primary()).command(&["consumer", "list", ">", "--all"]).live())
+    Ok(view.actions(CREATE.form_for(&page).primary_button()).command(&["consumer", "list", ">", "--all"]).live())
 }
 
 fn filter_consumers_table(page: &Page, filters: &[FilterConsumer]) -> Markup {
@@ -89,7 +89,7 @@ fn filter_consumers_table(page: &Page, filters: &[FilterConsumer]) -> Markup {
             tr {
                 td { strong { (ui::text(&consumer.name)) } }
                 td { a href=(link("rooms", &[("filter", &consumer.filter)])) { (ui::text(&consumer.filter)) } }
-                td { (state(consumer.paused)) }
+                td { (paused_badge(consumer.paused)) }
                 td { div.buttons {
                     @if consumer.paused { (form(&RESUME).button("Resume")) } @else { (form(&PAUSE).button("Pause")) }
                     (form(&REMOVE).button("Remove"))
@@ -110,33 +110,35 @@ async fn room_consumers_page(page: Page) -> Result<View> {
     let room = page.client().room(&subject).await.during(&step)?;
     if !room.policy.is_some_and(|policy| policy.persist) {
         let why = html! { "The room stores no messages, so only its current subscribers get them." };
-        return Ok(View::of_room(&subject, ui::empty("An ephemeral room has no consumers", why)).summary(badges(&room)));
+        return Ok(
+            View::of_room(&subject, ui::empty_state("An ephemeral room has no consumers", why)).summary(badges(&room))
+        );
     }
     let list = page.client().list_consumers_with_workers(Some((&subject).into()), true).await.during(&step)?;
     let (shown, pager) = paginate(&page, &list.consumers, PAGE_SIZE)?;
 
-    let create = CREATE.form_for(&page).with("subject", &subject).primary();
+    let create = CREATE.form_for(&page).with("subject", &subject).primary_button();
     let columns = ["Consumer", "Owner", "State", "#Backlog", "#In progress", "#Waiting", "#Dead letters", "#Oldest"];
     let rows = html! {
         @for consumer in shown {
             tr {
-                td { a href=(url(&page, consumer)) { (ui::text(&consumer.name)) } }
-                (cells(&page, consumer))
-                td.number { (oldest_age(consumer)) }
+                td { a href=(consumer_page_url(&page, consumer)) { (ui::text(&consumer.name)) } }
+                (render_shared_cells(&page, consumer))
+                td.number { (format_oldest_age(consumer)) }
             }
         }
     };
     let body = html! {
         div #consumers data-live {
             @if shown.is_empty() {
-                (ui::empty("No consumers to show", html! {
+                (ui::empty_state("No consumers to show", html! {
                     p { "With a consumer, workers share the room's messages, and failed ones are retried." }
                     p.buttons { (create) }
                 }))
             } @else {
                 (ui::table("Consumers", &columns, rows))
                 (pager)
-                p.help { (FIGURES_HELP) }
+                p.help { (COUNT_COLUMNS_HELP) }
             }
             @if list.others > 0 {
                 p.help { "Other users have " (thousands(list.others.into())) " more, which only admins can see." }
@@ -147,28 +149,31 @@ async fn room_consumers_page(page: Page) -> Result<View> {
     Ok(view.command(&["consumer", "list", subject.as_str(), "--all"]).live())
 }
 
-/// The link to the page of a consumer.
-pub fn url(page: &Page, consumer: &Consumer) -> String {
-    link(&format!("rooms/{}/consumers/{}", consumer.subject, consumer.name), &[("owner", other_owner(page, consumer))])
+/// Returns the URL of a consumer's page, relative to the console's root.
+pub fn consumer_page_url(page: &Page, consumer: &Consumer) -> String {
+    link(
+        &format!("rooms/{}/consumers/{}", consumer.subject, consumer.name),
+        &[("owner", owner_unless_self(page, consumer))],
+    )
 }
 
 /// Renders the table cells that the list of all consumers and a room's list share: owner, state and message counts.
-fn cells(page: &Page, consumer: &Consumer) -> Markup {
+fn render_shared_cells(page: &Page, consumer: &Consumer) -> Markup {
     html! {
         td { (ui::text(&consumer.user)) }
         td { (status_badges(consumer)) }
         td.number { (thousands(consumer.undelivered)) }
-        td.number { (thousands(in_progress(consumer))) }
+        td.number { (thousands(count_in_progress(consumer))) }
         td.number { (thousands(consumer.waiting.into())) }
-        td.number { (dead_count(page, consumer)) }
+        td.number { (dead_letter_count_link(page, consumer)) }
     }
 }
 
-/// The number of a consumer's dead letters, as a link to them if there are any.
-pub fn dead_count(page: &Page, consumer: &Consumer) -> Markup {
+/// Renders the number of a consumer's dead letters, as a link to them if there are any.
+pub fn dead_letter_count_link(page: &Page, consumer: &Consumer) -> Markup {
     html! {
         @if consumer.dead == 0 { "0" } @else {
-            a href=(url(page, consumer)) { (ui::badge(Tone::Bad, &thousands(consumer.dead.into()))) }
+            a href=(consumer_page_url(page, consumer)) { (ui::badge(Tone::Bad, &thousands(consumer.dead.into()))) }
         }
     }
 }
@@ -177,7 +182,7 @@ pub fn dead_count(page: &Page, consumer: &Consumer) -> Markup {
 fn status_badges(consumer: &Consumer) -> Markup {
     let is_needed = !consumer.paused && (consumer.undelivered > 0 || consumer.unacked > 0);
     html! {
-        @if consumer.paused || consumer.workers.is_none() { (state(consumer.paused)) " " }
+        @if consumer.paused || consumer.workers.is_none() { (paused_badge(consumer.paused)) " " }
         @match consumer.workers {
             None => {}
             Some(0) => { (ui::badge(if is_needed { Tone::Warning } else { Tone::Neutral }, "no worker")) }
@@ -187,17 +192,17 @@ fn status_badges(consumer: &Consumer) -> Markup {
     }
 }
 
-fn state(is_paused: bool) -> Markup {
+fn paused_badge(is_paused: bool) -> Markup {
     if is_paused { ui::badge(Tone::Warning, "paused") } else { ui::badge(Tone::Neutral, "enabled") }
 }
 
 /// Returns the number of messages that the consumer's workers are processing.
-pub fn in_progress(consumer: &Consumer) -> u64 {
+pub fn count_in_progress(consumer: &Consumer) -> u64 {
     consumer.unacked.saturating_sub(consumer.waiting).into()
 }
 
-/// The age of the oldest message that is not acknowledged.
-fn oldest_age(consumer: &Consumer) -> String {
+/// Formats the age of the consumer's oldest unacknowledged message, or returns "none".
+fn format_oldest_age(consumer: &Consumer) -> String {
     if consumer.oldest_ms == 0 {
         "none".into()
     } else {

@@ -18,16 +18,17 @@ use crate::console::page::Page;
 use crate::operations::consumers::{find, of_owner, rooms_with};
 use crate::session::During;
 
-/// Name of the fixed form value that holds the consumer's creation time.
+/// Name of the hidden form value that holds the consumer's creation time, by which a replaced consumer is detected.
 pub const CREATED_FIELD: &str = "_created";
-/// Name of the fixed form value that is set if the consumer is defined on a filter instead of one room.
+/// Name of the hidden form value that is set if the consumer is defined on a subject filter instead of one room.
 pub const OVER_FILTER_FIELD: &str = "_filter";
-/// Name of the fixed form value that holds the latest failure time among the form's dead letters.
+/// Name of the hidden form value that holds the latest failure time among the form's dead letters, by which a newer
+/// failure is detected.
 pub const FAILED_AT_FIELD: &str = "_failed";
 
 /// Fails if the form's consumer was replaced, or one of its dead letters has failed again, since the page was loaded.
 pub fn verify_unchanged<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
-    compare(page, values).boxed()
+    check_consumer_unchanged(page, values).boxed()
 }
 
 /// Fails if a room that the form selects already has a consumer of that name, whose position `consumer put` would
@@ -44,7 +45,7 @@ pub fn verify_name_unused<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'
     look.boxed()
 }
 
-async fn compare(page: &Page, values: &Values) -> Result<()> {
+async fn check_consumer_unchanged(page: &Page, values: &Values) -> Result<()> {
     let (Ok(created_ms), Ok(name)) =
         (values.get(CREATED_FIELD).parse::<u64>(), values.get("name").parse::<ConsumerName>())
     else {
@@ -67,14 +68,14 @@ async fn compare(page: &Page, values: &Values) -> Result<()> {
 
     let Ok(failed_ms) = values.get(FAILED_AT_FIELD).parse() else { return Ok(()) };
     let sequences = values.get("sequence").lines().filter_map(|line| line.trim().parse().ok()).collect();
-    match failed_after(&client, (&subject, &name), &sequences, failed_ms).await? {
+    match find_letter_failed_after(&client, (&subject, &name), &sequences, failed_ms).await? {
         Some(sequence) => Err(outdated_form_error(&format!("message {sequence} was retried and has failed again"))),
         None => Ok(()),
     }
 }
 
 /// Returns the first of `sequences` that is a dead letter whose last failure was after `time_ms`.
-async fn failed_after(
+async fn find_letter_failed_after(
     client: &Client,
     (subject, name): (&Subject, &ConsumerName),
     sequences: &BTreeSet<u64>,

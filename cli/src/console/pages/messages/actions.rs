@@ -44,7 +44,7 @@ pub const SEND_TO_CONVERSATION: Action = Action {
     fields: &[SUBJECT, Field::text("body", "Your message").required(true), HEADERS],
     ..Action::with_run(|cx, values| Box::pin(publish(cx, values)))
 };
-const UPLOAD: Action = Action {
+const UPLOAD_FILE: Action = Action {
     name: "blob-put",
     label: "Upload file",
     help: "Stores a file in the room. The console takes files of up to 16 MiB, and the command takes any size.",
@@ -57,7 +57,7 @@ const UPLOAD: Action = Action {
     ],
     ..Action::with_run(|cx, values| Box::pin(put_file(cx, values)))
 };
-const REQUEST: Action = Action {
+const SEND_REQUEST: Action = Action {
     name: "request",
     label: "Send request",
     help: "Sends a request to one of the programs that serve the room, and shows its reply.",
@@ -90,7 +90,7 @@ pub const ERASE: Action = Action {
 };
 
 /// The actions that the message pages offer.
-pub const ACTIONS: &[&Action] = &[&PUBLISH, &SEND_TO_CONVERSATION, &UPLOAD, &REQUEST, &ERASE];
+pub const ACTIONS: &[&Action] = &[&PUBLISH, &SEND_TO_CONVERSATION, &UPLOAD_FILE, &SEND_REQUEST, &ERASE];
 
 async fn publish(cx: &Context, values: &Values) -> Result<Summary> {
     let input = PublishOptions {
@@ -121,22 +121,22 @@ async fn put_file(cx: &Context, values: &Values) -> Result<Summary> {
 }
 
 /// Renders the buttons above a list of messages. After each action, the browser returns to the newest messages.
-pub fn list_buttons(page: &Page, room: &ViewedRoom) -> Markup {
+pub fn render_list_buttons(page: &Page, room: &ViewedRoom) -> Markup {
     let form =
         |action: &'static Action| action.form_for(page).with("subject", &room.subject).back_to(room.path("messages"));
     html! {
         @if room.is_stored() {
-            (form(&UPLOAD).button(UPLOAD.label))
-            (form(&PUBLISH).primary())
+            (form(&UPLOAD_FILE).button(UPLOAD_FILE.label))
+            (form(&PUBLISH).primary_button())
         } @else {
-            (form(&REQUEST).button(REQUEST.label))
-            (form(&PUBLISH).with("id", "").with("ttl", "").primary())
+            (form(&SEND_REQUEST).button(SEND_REQUEST.label))
+            (form(&PUBLISH).with("id", "").with("ttl", "").primary_button())
         }
     }
 }
 
-/// The button that uploads a file, if the room can store one.
-pub fn upload(page: &Page, room: &ViewedRoom) -> Markup {
-    let form = UPLOAD.form_for(page).with("subject", &room.subject).back_to(room.path("conversation"));
-    html! { @if room.is_stored() { (form.button(UPLOAD.label)) } }
+/// Renders the button that uploads a file, or nothing if the room is ephemeral.
+pub fn render_upload_button(page: &Page, room: &ViewedRoom) -> Markup {
+    let form = UPLOAD_FILE.form_for(page).with("subject", &room.subject).back_to(room.path("conversation"));
+    html! { @if room.is_stored() { (form.button(UPLOAD_FILE.label)) } }
 }

@@ -15,7 +15,7 @@ use crate::operations::envelope::Envelope;
 use crate::operations::stored;
 
 /// Renders the conversation, or one of its threads.
-pub async fn page(page: Page) -> Result<View> {
+pub async fn conversation_page(page: Page) -> Result<View> {
     let room = ViewedRoom::of(&page).await?;
     let thread = page.query("thread");
     let path = room.path("conversation");
@@ -52,7 +52,9 @@ pub async fn page(page: Page) -> Result<View> {
                 @if before.is_some() {
                     a.button href=(newest) { "Newest messages" }
                 } @else {
-                    (tail::controls(&room, &[("as", tail::CONVERSATION), ("thread", thread.unwrap_or_default())])?)
+                    (tail::render_controls(&room, &[
+                        ("as", tail::CONVERSATION_MODE), ("thread", thread.unwrap_or_default())
+                    ])?)
                 }
             }
             div.card.chat {
@@ -68,12 +70,12 @@ pub async fn page(page: Page) -> Result<View> {
                         (empty_placeholder(&room, earlier.is_some() || before.is_some()))
                     }
                 }
-                (composer(&page, &room, answered.as_ref(), newest))
+                (render_message_composer(&page, &room, answered.as_ref(), newest))
             }
         }
     };
 
-    let view = room.view(body).actions(actions::upload(&page, &room));
+    let view = room.view(body).actions(actions::render_upload_button(&page, &room));
     Ok(match thread {
         Some(thread) => view.command(&["chat", room.subject.as_str(), &format!("--thread={thread}")]),
         None => view.command(&["chat", room.subject.as_str()]),
@@ -83,16 +85,16 @@ pub async fn page(page: Page) -> Result<View> {
 /// Renders the placeholder for a conversation that has no messages to show.
 fn empty_placeholder(room: &ViewedRoom, is_partial: bool) -> Markup {
     if !room.is_stored() {
-        ui::empty("This room stores no messages", html! { "New messages appear here while this tab is visible." })
+        ui::empty_state("This room stores no messages", html! { "New messages appear here while this tab is visible." })
     } else if is_partial {
-        ui::empty("No messages in this part of the room", html! { "Try the earlier or the newest ones." })
+        ui::empty_state("No messages in this part of the room", html! { "Try the earlier or the newest ones." })
     } else {
-        ui::empty("No messages yet", html! { "Write the first one below." })
+        ui::empty_state("No messages yet", html! { "Write the first one below." })
     }
 }
 
 /// Renders the form for writing a message below the conversation. `answered` is the message being replied to.
-fn composer(page: &Page, room: &ViewedRoom, answered: Option<&Opened>, back: String) -> Markup {
+fn render_message_composer(page: &Page, room: &ViewedRoom, answered: Option<&Opened>, back: String) -> Markup {
     let (message, thread) = match answered {
         Some(other) => (Message::default().replying_to(&other.message), Envelope::of(&other.message).thread),
         None => (Message::default(), page.query("thread").map(str::to_owned)),
@@ -109,15 +111,15 @@ fn composer(page: &Page, room: &ViewedRoom, answered: Option<&Opened>, back: Str
             @if let Some(Opened { message, refusal, .. }) = answered {
                 div.quote {
                     p.about {
-                        span { "Replying to " strong { (row::sender(message)) } " #" (message.sequence.0) }
+                        span { "Replying to " strong { (row::render_sender(message)) } " #" (message.sequence.0) }
                         a href=(page.url_with(&[("reply", "")])) { "Cancel" }
                     }
-                    (row::content(page, message, *refusal, &Envelope::of(message)))
+                    (row::render_content(page, message, *refusal, &Envelope::of(message)))
                 }
             }
-            @if let Some(lines) = header_lines(&message.headers) {
+            @if let Some(lines) = format_header_lines(&message.headers) {
                 (SEND_TO_CONVERSATION.form_for(page).with("subject", &room.subject).with("header", lines)
-                    .back_to(back).inline())
+                    .back_to(back).render_inline())
             } @else {
                 (ui::notice(Tone::Warning, html! {
                     p {
@@ -132,7 +134,7 @@ fn composer(page: &Page, room: &ViewedRoom, answered: Option<&Opened>, back: Str
 
 /// Formats headers as values of `pub --header`, one per line. Returns `None` if the form would alter a value: for
 /// example, a line break in a thread name that another user chose would add a header to this user's message.
-fn header_lines(headers: &[Header]) -> Option<String> {
+fn format_header_lines(headers: &[Header]) -> Option<String> {
     let line = |Header { name, value }: &Header| {
         (value.trim() == value && !value.contains(char::is_control)).then(|| format!("{name}:{value}"))
     };

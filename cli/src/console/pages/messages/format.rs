@@ -45,7 +45,7 @@ impl Format {
     /// Formats `body`. This format must be one of those that [`Self::suitable_for`] returns for it.
     pub fn apply(self, body: &[u8]) -> Formatted {
         match self {
-            Self::Json => indent(&String::from_utf8_lossy(body)),
+            Self::Json => indent_json(&String::from_utf8_lossy(body)),
             Self::Text => {
                 let text = String::from_utf8_lossy(body);
                 let end = text.floor_char_boundary(TEXT_BYTES_MAX);
@@ -61,7 +61,7 @@ fn is_json_structure(text: &str) -> bool {
 }
 
 /// Indents valid JSON. Parsing it into values would round large numbers, sort keys and drop repeated ones.
-fn indent(json: &str) -> Formatted {
+fn indent_json(json: &str) -> Formatted {
     let mut text = String::new();
     let mut depth = 0_usize;
     let mut is_in_string = false;
@@ -129,12 +129,12 @@ mod tests {
   "a": {},
   "z": "\\\" [,"
 }"#;
-        assert_eq!(indent(json).text, indented);
+        assert_eq!(indent_json(json).text, indented);
     }
 
     #[test]
     fn deep_nesting_does_not_exhaust_memory() {
-        let formatted = indent(&["[".repeat(500_000), "]".repeat(500_000)].concat());
+        let formatted = indent_json(&["[".repeat(500_000), "]".repeat(500_000)].concat());
         assert!(formatted.is_truncated && formatted.text.len() < 2 * TEXT_BYTES_MAX);
     }
 }

@@ -14,14 +14,14 @@ use crate::operations::place::{self, Place};
 use crate::session::During;
 
 /// Renders the page that lists a room's messages.
-pub async fn page(page: &Page, room: &ViewedRoom) -> Result<View> {
+pub async fn message_list_page(page: &Page, room: &ViewedRoom) -> Result<View> {
     let view = if room.is_stored() { stored_room_view(page, room).await? } else { ephemeral_room_view(page, room)? };
-    Ok(view.actions(actions::list_buttons(page, room)))
+    Ok(view.actions(actions::render_list_buttons(page, room)))
 }
 
 async fn stored_room_view(page: &Page, room: &ViewedRoom) -> Result<View> {
     let before = page.parse_query("before")?;
-    let start = start(page, room).await?;
+    let start = resolve_start_position(page, room).await?;
     let render = |opened: &Opened| row::list_row(page, &opened.message, opened.refusal, None);
     let slice = match start {
         Some(start) => scan::read_forwards(page.bus(), room, start, render).await?,
@@ -32,17 +32,17 @@ async fn stored_room_view(page: &Page, room: &ViewedRoom) -> Result<View> {
     let is_newest = start.is_none() && before.is_none();
     let has_newer = slice.to <= room.info.head;
     let body = html! {
-        (toolbar(page, room))
+        (render_toolbar(page, room))
         div.feed.stack {
-            @if is_newest { (tail::controls(room, &[])?) }
-            (row::table(&slice.rows))
+            @if is_newest { (tail::render_controls(room, &[])?) }
+            (row::render_table(&slice.rows))
             @if is_newest && !slice.has_older {
-                (ui::empty("No messages yet", html! {
+                (ui::empty_state("No messages yet", html! {
                     "Publish one with the button above, or with "
                     (ui::command(&page.command_line(&["pub", room.subject.as_str(), "hello"])))
                 }))
             } @else {
-                (ui::empty("No messages in this part of the room", html! { "Try the older or the newer ones." }))
+                (ui::empty_state("No messages in this part of the room", html! { "Try the older or the newer ones." }))
             }
             p.buttons.pager {
                 @if !is_newest { a.button href=(path) { "Newest" } }
@@ -69,9 +69,9 @@ async fn stored_room_view(page: &Page, room: &ViewedRoom) -> Result<View> {
 fn ephemeral_room_view(page: &Page, room: &ViewedRoom) -> Result<View> {
     let body = html! {
         div.feed.stack {
-            (tail::controls(room, &[])?)
-            (row::table(&[]))
-            (ui::empty("This room stores no messages", html! {
+            (tail::render_controls(room, &[])?)
+            (row::render_table(&[]))
+            (ui::empty_state("This room stores no messages", html! {
                 "New messages appear here while this tab is visible, if JavaScript is on. Send one with "
                 (ui::command(&page.command_line(&["pub", room.subject.as_str(), "hello"])))
             }))
@@ -81,7 +81,7 @@ fn ephemeral_room_view(page: &Page, room: &ViewedRoom) -> Result<View> {
 }
 
 /// Resolves the query parameter `from` to a start position. Returns `None` if the page should show the newest messages.
-async fn start(page: &Page, room: &ViewedRoom) -> Result<Option<Start>> {
+async fn resolve_start_position(page: &Page, room: &ViewedRoom) -> Result<Option<Start>> {
     const STEP: &str = "go to a message";
     let invalid = |why| Failure::usage(format!("{STEP}: {why}")).remedy("go back and correct it");
     Ok(match page.query("from").map(place::any).transpose().map_err(invalid)? {
@@ -99,11 +99,11 @@ async fn start(page: &Page, room: &ViewedRoom) -> Result<Option<Start>> {
     })
 }
 
-/// The forms above the list: the search, and the jump to a sequence or a time.
-pub fn toolbar(page: &Page, room: &ViewedRoom) -> Markup {
+/// Renders the two forms above the message list: one to search, and one to jump to a sequence or a time.
+pub fn render_toolbar(page: &Page, room: &ViewedRoom) -> Markup {
     html! {
         div.toolbar.finder {
-            @if !page.console.hides_bodies { (search::form(page, room)) }
+            @if !page.console.hides_bodies { (search::render_search_form(page, room)) }
             form.toolbar action=(room.path("messages")) {
                 div.field {
                     label for="from" { "Sequence or time" }

@@ -19,13 +19,13 @@ use crate::operations::explain::Explanation;
 use crate::operations::stored;
 use crate::session::During;
 
-fn message_place(page: &Page) -> Result<MessagePlace> {
+fn parse_message_place(page: &Page) -> Result<MessagePlace> {
     Ok(MessagePlace { subject: page.subject()?, sequence: page.parameter("sequence")? })
 }
 
 /// Renders the page of a message.
-pub async fn page(page: Page) -> Result<View> {
-    let place = message_place(&page)?;
+pub async fn message_page(page: Page) -> Result<View> {
+    let place = parse_message_place(&page)?;
     let step = format!("read message {place}");
     let opened = stored::message(page.bus(), &place, &step).await?;
     let explanation = Explanation::of(page.bus(), &opened, &step).await?;
@@ -40,19 +40,21 @@ pub async fn page(page: Page) -> Result<View> {
                 p.said { (ui::lines(&explanation.words)) }
             }))
         } @else {
-            (content(&page, message))
+            (render_content_card(&page, message))
         }
         div.columns {
-            (ui::card("Origin", origin(&opened, &explanation)))
-            (ui::card("Headers", headers(&page, message)))
+            (ui::card("Origin", render_origin(&opened, &explanation)))
+            (ui::card("Headers", render_headers(&page, message)))
         }
     };
     let list = format!("rooms/{subject}/messages");
     let actions = html! {
-        a.button href=(link(&list, &[("before", &place.sequence.sequence().0.saturating_add(1).to_string())])) { "Show in the list" }
+        a.button href=(link(&list, &[("before", &place.sequence.sequence().0.saturating_add(1).to_string())])) {
+            "Show in the list"
+        }
         @if !page.console.hides_bodies {
             a.button href=(link(&format!("rooms/{subject}/conversation"), &[("reply", &sequence)])) { "Reply" }
-            @if refusal.is_none() { a.button href={ (row::path(message)) "/download" } { "Download" } }
+            @if refusal.is_none() { a.button href={ (row::message_url(message)) "/download" } { "Download" } }
         }
         (ERASE.form_for(&page).with("subject", subject).with("sequence", &sequence).button("Erase"))
     };
@@ -66,9 +68,9 @@ pub async fn page(page: Page) -> Result<View> {
     })
 }
 
-fn content(page: &Page, message: &Received) -> Markup {
+fn render_content_card(page: &Page, message: &Received) -> Markup {
     if let Some(file) = message.blob() {
-        return ui::card("File", html! { p { (row::file(page, message, &file)) } });
+        return ui::card("File", html! { p { (row::render_file_link(page, message, &file)) } });
     }
     if page.console.hides_bodies || message.body.is_empty() {
         return ui::card("Body", html! { p { (ui::body(page, &message.body, 0)) } });
@@ -95,7 +97,7 @@ fn content(page: &Page, message: &Received) -> Markup {
     ui::card("Body", content)
 }
 
-fn origin(Opened { message, refusal, .. }: &Opened, explanation: &Explanation) -> Markup {
+fn render_origin(Opened { message, refusal, .. }: &Opened, explanation: &Explanation) -> Markup {
     let protection = match refusal {
         Some(refusal) => ui::badge(Tone::Warning, refusal.as_str()),
         None if message.is_unverified() => ui::badge(Tone::Warning, "from a guest, for whom only the nodes vouch"),
@@ -104,10 +106,10 @@ fn origin(Opened { message, refusal, .. }: &Opened, explanation: &Explanation) -
         None => ui::badge(Tone::Neutral, "not signed"),
     };
     html! {
-        (ui::facts(&[
-            ("Sender", row::sender(message)),
+        (ui::fact_list(&[
+            ("Sender", row::render_sender(message)),
             ("Device", html! { code { (message.device) } }),
-            ("Stored", html! { (ui::time(message.time_ms)) span.muted { ", " (ui::ago(message.time_ms)) } }),
+            ("Stored", html! { (ui::time(message.time_ms)) span.muted { ", " (ui::time_ago(message.time_ms)) } }),
             ("Producer", html! { code { (message.producer) } span.muted { ", number " (message.number) } }),
             ("Protection", protection),
         ]))
@@ -117,7 +119,7 @@ fn origin(Opened { message, refusal, .. }: &Opened, explanation: &Explanation) -
     }
 }
 
-fn headers(page: &Page, message: &Received) -> Markup {
+fn render_headers(page: &Page, message: &Received) -> Markup {
     let rows = html! {
         @for header in &message.headers {
             tr {
@@ -137,12 +139,12 @@ fn headers(page: &Page, message: &Received) -> Markup {
 }
 
 /// Serves a download: the file that a message refers to or, for an ordinary message, its body.
-pub async fn download(page: Page) -> Response {
-    attach(&page).await.unwrap_or_else(|failure| route::error_page(&page, &failure))
+pub async fn download_message(page: Page) -> Response {
+    build_download_response(&page).await.unwrap_or_else(|failure| route::error_page(&page, &failure))
 }
 
-async fn attach(page: &Page) -> Result<Response> {
-    let place = message_place(page)?;
+async fn build_download_response(page: &Page) -> Result<Response> {
+    let place = parse_message_place(page)?;
     let step = format!("download {place}");
     require_visible_bodies(page, &step)?;
     let message = stored::message(page.bus(), &place, &step).await?.into_message().during(&step)?;

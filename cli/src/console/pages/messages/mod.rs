@@ -30,18 +30,18 @@ pub use actions::ACTIONS;
 /// Returns the routes that list, show, download and stream a room's messages.
 pub fn routes() -> Routes {
     Routes::new()
-        .route("/rooms/{subject}/messages", page_handler(messages))
-        .route("/rooms/{subject}/messages/{sequence}", page_handler(message::page))
-        .route("/rooms/{subject}/messages/{sequence}/download", get(message::download))
-        .route("/rooms/{subject}/conversation", page_handler(conversation::page))
-        .route("/rooms/{subject}/tail", get(tail::events))
+        .route("/rooms/{subject}/messages", page_handler(list_or_search_page))
+        .route("/rooms/{subject}/messages/{sequence}", page_handler(message::message_page))
+        .route("/rooms/{subject}/messages/{sequence}/download", get(message::download_message))
+        .route("/rooms/{subject}/conversation", page_handler(conversation::conversation_page))
+        .route("/rooms/{subject}/tail", get(tail::stream_events))
 }
 
-async fn messages(page: Page) -> Result<View> {
+async fn list_or_search_page(page: Page) -> Result<View> {
     let room = ViewedRoom::of(&page).await?;
     match search::Query::of(&page)? {
-        Some(query) => search::page(&page, &room, &query).await,
-        None => list::page(&page, &room).await,
+        Some(query) => search::search_results_page(&page, &room, &query).await,
+        None => list::message_list_page(&page, &room).await,
     }
 }
 
@@ -62,7 +62,7 @@ impl ViewedRoom {
         self.info.policy.is_some_and(|policy| policy.persist)
     }
 
-    /// The link to a page of this room.
+    /// Returns the URL of this room's tab `page`, such as `messages`, relative to the console's root.
     fn path(&self, page: &str) -> String {
         format!("rooms/{}/{page}", self.subject)
     }

@@ -13,19 +13,19 @@ use crate::console::ui::{self, Tone};
 use crate::operations::envelope::{Envelope, OUTCOME_FAILED, OUTCOME_LATER, outcome_of};
 
 /// Maximum number of characters of a body that a row shows: about one line on a wide screen.
-const PREVIEW_CHARACTERS: usize = 160;
+const PREVIEW_CHARACTERS_MAX: usize = 160;
 /// Maximum number of characters shown of a message in a conversation, or of an ephemeral message, which has no page of
 /// its own.
-const TEXT_CHARACTERS: usize = 4_000;
+const TEXT_CHARACTERS_MAX: usize = 4_000;
 /// Maximum number of characters shown of a header value, a thread name or a file name.
-const NAME_CHARACTERS: usize = 80;
+const NAME_CHARACTERS_MAX: usize = 80;
 /// Maximum number of headers in the row of a stored message. The message's own page shows all of them.
 const HEADERS_MAX: usize = 3;
 /// Maximum number of attached files that are listed for an agent's message.
 const FILES_MAX: usize = 32;
 
-/// The link to the page of a stored message.
-pub fn path(message: &Received) -> String {
+/// Returns the URL of a stored message's page, relative to the console's root.
+pub fn message_url(message: &Received) -> String {
     format!("rooms/{}/messages/{}", message.subject, message.sequence.0)
 }
 
@@ -34,27 +34,27 @@ fn stored_sequence(message: &Received) -> Option<u64> {
 }
 
 /// Wraps rendered message rows in a table.
-pub fn table(rows: &[Markup]) -> Markup {
+pub fn render_table(rows: &[Markup]) -> Markup {
     let rows = html! { @for row in rows { (row) } };
     html! { div.messages { (ui::table("Messages", &["#Sequence", "Time", "Sender", "Message"], rows)) } }
 }
 
-/// Renders a message as a row of the [`table`]. If a search `excerpt` is given, it is shown instead of the body.
+/// Renders a message as a row of the [`render_table`]. If a search `excerpt` is given, it is shown instead of the body.
 pub fn list_row(page: &Page, message: &Received, refusal: Option<Refusal>, excerpt: Option<Markup>) -> Markup {
     let file = message.blob();
     let (characters_max, headers_max) =
-        if message.ephemeral { (TEXT_CHARACTERS, usize::MAX) } else { (PREVIEW_CHARACTERS, HEADERS_MAX) };
+        if message.ephemeral { (TEXT_CHARACTERS_MAX, usize::MAX) } else { (PREVIEW_CHARACTERS_MAX, HEADERS_MAX) };
     html! {
         tr.whole[message.ephemeral] data-sequence=[stored_sequence(message)] {
-            td.number { @if message.ephemeral { "–" } @else { a href=(path(message)) { (message.sequence.0) } } }
+            td.number { @if message.ephemeral { "–" } @else { a href=(message_url(message)) { (message.sequence.0) } } }
             td.muted { (ui::time(message.time_ms)) }
-            td { (sender(message)) }
+            td { (render_sender(message)) }
             td {
                 p {
                     @if let Some(refusal) = refusal {
-                        (unreadable(message, refusal))
+                        (render_unreadable(message, refusal))
                     } @else if let Some(file) = &file {
-                        (self::file(page, message, file))
+                        (self::render_file_link(page, message, file))
                     } @else if let Some(excerpt) = excerpt {
                         (excerpt)
                     } @else {
@@ -65,7 +65,8 @@ pub fn list_row(page: &Page, message: &Received, refusal: Option<Refusal>, excer
                     p.headers {
                         @for header in message.headers.iter().take(headers_max) {
                             span {
-                                (ui::text(&header.name)) ": " (ui::body(page, header.value.as_bytes(), NAME_CHARACTERS))
+                                (ui::text(&header.name)) ": "
+                                (ui::body(page, header.value.as_bytes(), NAME_CHARACTERS_MAX))
                             }
                             " "
                         }
@@ -98,17 +99,19 @@ pub fn conversation_entry(
     Some(html! {
         li.own[is_own] data-sequence=[stored_sequence(message)] {
             p.about {
-                strong { (sender(message)) }
+                strong { (render_sender(message)) }
                 (ui::time(message.time_ms))
-                @if !message.ephemeral { a href=(path(message)) { "#" (sequence) } }
+                @if !message.ephemeral { a href=(message_url(message)) { "#" (sequence) } }
                 @if let Some((verb, other)) = reference {
                     span { (verb) " " a href={ "rooms/" (message.subject) "/messages/" (other) } { "#" (other) } }
                 }
-                @if let Some(user) = message.addressee() { span { "to " (name(user)) } }
+                @if let Some(user) = message.addressee() { span { "to " (render_short_name(user)) } }
                 @if let Some(other) = envelope.thread.as_deref().filter(|_| thread.is_none()) {
                     // A body can name a thread that is too long for a link.
                     @if other.len() <= HEADER_VALUE_BYTES_MAX {
-                        a.thread href=(link(&conversation, &[("thread", other)])) { "thread " (name(other)) }
+                        a.thread href=(link(&conversation, &[("thread", other)])) {
+                            "thread " (render_short_name(other))
+                        }
                     }
                 }
                 @match outcome_of(message) {
@@ -122,30 +125,30 @@ pub fn conversation_entry(
                     }
                 }
             }
-            div.bubble { (content(page, message, refusal, &envelope)) }
+            div.bubble { (render_content(page, message, refusal, &envelope)) }
         }
     })
 }
 
-/// The content of a message in a conversation.
-pub fn content(page: &Page, message: &Received, refusal: Option<Refusal>, envelope: &Envelope) -> Markup {
+/// Renders the text and the attached files of a message in a conversation, or the reason why it cannot be read.
+pub fn render_content(page: &Page, message: &Received, refusal: Option<Refusal>, envelope: &Envelope) -> Markup {
     if let Some(refusal) = refusal {
-        return unreadable(message, refusal);
+        return render_unreadable(message, refusal);
     }
     if let Some(found) = message.blob() {
-        return file(page, message, &found);
+        return render_file_link(page, message, &found);
     }
     if std::str::from_utf8(&message.body).is_err() {
         return ui::body(page, &message.body, 0);
     }
     html! {
-        p { (ui::body(page, envelope.text.trim_end().as_bytes(), TEXT_CHARACTERS)) }
+        p { (ui::body(page, envelope.text.trim_end().as_bytes(), TEXT_CHARACTERS_MAX)) }
         @for id in envelope.files.iter().take(FILES_MAX) {
             p {
                 (ui::badge(Tone::Accent, "file")) " "
                 @match message_place(id) {
                     Ok(place) => a href={ "rooms/" (place.subject) "/messages/" (place.sequence) } { (place) },
-                    Err(_) => (name(id)),
+                    Err(_) => (render_short_name(id)),
                 }
             }
         }
@@ -153,34 +156,36 @@ pub fn content(page: &Page, message: &Received, refusal: Option<Refusal>, envelo
 }
 
 /// Renders the name of the user who published a message, with a badge if it is unverified.
-pub fn sender(message: &Received) -> Markup {
+pub fn render_sender(message: &Received) -> Markup {
     html! { (ui::text(&message.user)) @if message.is_unverified() { " " (ui::badge(Tone::Warning, "unverified")) } }
 }
 
 /// Renders a stored file's name and size, with a link that downloads it.
-pub fn file(page: &Page, message: &Received, file: &Blob) -> Markup {
+pub fn render_file_link(page: &Page, message: &Received, file: &Blob) -> Markup {
     html! {
         (ui::badge(Tone::Accent, "file")) " "
         @if page.console.hides_bodies {
             span.muted { "hidden" }
         } @else if message.ephemeral {
-            (name(&file.name))
+            (render_short_name(&file.name))
         } @else {
-            a href={ (path(message)) "/download" } { @if file.name.is_empty() { "unnamed" } (name(&file.name)) }
+            a href={ (message_url(message)) "/download" } {
+                @if file.name.is_empty() { "unnamed" } (render_short_name(&file.name))
+            }
         }
         span.muted { ", " (bytes(file.size)) }
     }
 }
 
-fn unreadable(message: &Received, refusal: Refusal) -> Markup {
+fn render_unreadable(message: &Received, refusal: Refusal) -> Markup {
     html! {
         (ui::badge(Tone::Warning, "cannot be read")) " "
-        @if message.ephemeral { (refusal) } @else { a href=(path(message)) { (refusal) } }
+        @if message.ephemeral { (refusal) } @else { a href=(message_url(message)) { (refusal) } }
     }
 }
 
 /// Renders a name that another user has chosen, escaped and truncated to fit on a line.
-pub fn name(name: &str) -> Markup {
-    let end = name.char_indices().nth(NAME_CHARACTERS).map(|(end, _)| end);
+pub fn render_short_name(name: &str) -> Markup {
+    let end = name.char_indices().nth(NAME_CHARACTERS_MAX).map(|(end, _)| end);
     html! { (ui::text(&name[..end.unwrap_or(name.len())])) @if end.is_some() { "…" } }
 }

@@ -12,7 +12,8 @@ use crate::session::During;
 
 /// Maximum number of rows on a page.
 pub const ROWS_MAX: usize = 50;
-/// Time limit for reading one slice. A search then returns the rows that it has found, so that the user sees progress.
+/// Time limit for scanning a room during one page request. A search then returns the rows that it has found so far, so
+/// that the user sees progress.
 const SLICE_TIME_LIMIT: Duration = Duration::from_secs(1);
 /// Maximum number of messages that a search reads per request. Larger requests would not be noticeably faster.
 const READ_BATCH_MAX: usize = 4_096;
@@ -29,7 +30,8 @@ pub struct ScannedRange {
     pub unreadable: u64,
 }
 
-/// Reads from the sequence `before`, or from the room's end, towards its beginning. `render` selects and renders rows.
+/// Reads one page of messages backwards, from the sequence `before` or from the room's end. Messages for which `render`
+/// returns `None` are left out. Stops early at [`SLICE_TIME_LIMIT`].
 pub async fn read_backwards(
     bus: &Unibus,
     room: &ViewedRoom,

@@ -14,8 +14,8 @@ use crate::console::page::{Page, View, link};
 use crate::console::ui;
 
 /// Number of characters that an excerpt shows before a match.
-const CHARACTERS_BEFORE: usize = 30;
-const CHARACTERS_AFTER: usize = 120;
+const CHARACTERS_BEFORE_MATCH: usize = 30;
+const CHARACTERS_AFTER_MATCH: usize = 120;
 
 /// Which part of each message a search examines.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct Query {
 }
 
 impl Query {
-    /// The search that a page asks for, if any.
+    /// Parses the search from the page's query parameters. Returns `None` if they ask for no search.
     pub fn of(page: &Page) -> Result<Option<Self>> {
         let text = lower_case(page.query("q").unwrap_or_default());
         let found = page.query("in").unwrap_or_default();
@@ -56,32 +56,32 @@ impl Query {
         Ok((!text.is_empty() || scope == Scope::Files).then_some(Self { text, scope }))
     }
 
-    /// An excerpt around the first match in a message.
-    fn excerpt(&self, message: &Received) -> Option<Markup> {
+    /// Renders an excerpt around the first match in `message`. Returns `None` if the message does not match.
+    fn excerpt_of_message(&self, message: &Received) -> Option<Markup> {
         let content = || match message.blob() {
-            Some(file) => self.excerpt_of(&file.name),
-            None => self.excerpt_of(&String::from_utf8_lossy(&message.body)),
+            Some(file) => self.excerpt_of_text(&file.name),
+            None => self.excerpt_of_text(&String::from_utf8_lossy(&message.body)),
         };
         let headers = || {
             // A header is found as it is shown, and as `pub --header` takes it.
             let forms = message.headers.iter().flat_map(|header| [": ", ":"].map(|colon| (header, colon)));
             forms
                 .into_iter()
-                .find_map(|(header, colon)| self.excerpt_of(&format!("{}{colon}{}", header.name, header.value)))
+                .find_map(|(header, colon)| self.excerpt_of_text(&format!("{}{colon}{}", header.name, header.value)))
         };
         match self.scope {
             Scope::All => content().or_else(headers),
             Scope::Content => content(),
             Scope::Headers => headers(),
-            Scope::Sender => self.excerpt_of(&message.user),
-            Scope::Files => self.excerpt_of(&message.blob()?.name),
+            Scope::Sender => self.excerpt_of_text(&message.user),
+            Scope::Files => self.excerpt_of_text(&message.blob()?.name),
         }
     }
 
-    fn excerpt_of(&self, text: &str) -> Option<Markup> {
+    fn excerpt_of_text(&self, text: &str) -> Option<Markup> {
         let Range { start, end } = find_ignoring_case(text, &self.text)?;
-        let from = text[..start].char_indices().nth_back(CHARACTERS_BEFORE).map_or(0, |(from, _)| from);
-        let to = text[end..].char_indices().nth(CHARACTERS_AFTER).map_or(text.len(), |(length, _)| end + length);
+        let from = text[..start].char_indices().nth_back(CHARACTERS_BEFORE_MATCH).map_or(0, |(from, _)| from);
+        let to = text[end..].char_indices().nth(CHARACTERS_AFTER_MATCH).map_or(text.len(), |(length, _)| end + length);
         Some(html! {
             span.body {
                 @if from > 0 { "…" }
@@ -119,8 +119,8 @@ fn find_ignoring_case(text: &str, wanted: &str) -> Option<Range<usize>> {
     Some(original(start)..original(start + wanted.len()))
 }
 
-/// The form that starts a search.
-pub fn form(page: &Page, room: &ViewedRoom) -> Markup {
+/// Renders the form that starts a search in the room's messages.
+pub fn render_search_form(page: &Page, room: &ViewedRoom) -> Markup {
     let chosen = page.query("in").unwrap_or_default();
     html! {
         form.toolbar.grow role="search" action=(room.path("messages")) {
@@ -141,8 +141,8 @@ pub fn form(page: &Page, room: &ViewedRoom) -> Markup {
     }
 }
 
-/// Searches one slice, and renders its matches with the progress of the whole search.
-pub async fn page(page: &Page, room: &ViewedRoom, query: &Query) -> Result<View> {
+/// Searches the next range of the room's messages, and renders its matches with the progress of the whole search.
+pub async fn search_results_page(page: &Page, room: &ViewedRoom, query: &Query) -> Result<View> {
     let step = format!("search in {}", room.subject);
     require_visible_bodies(page, &step)?;
     if !room.is_stored() {
@@ -150,7 +150,7 @@ pub async fn page(page: &Page, room: &ViewedRoom, query: &Query) -> Result<View>
             .remedy("open the room's messages without a search to see new ones arrive"));
     }
     let render = |Opened { message, refusal, .. }: &Opened| {
-        let excerpt = query.excerpt(message)?;
+        let excerpt = query.excerpt_of_message(message)?;
         Some(row::list_row(page, message, *refusal, (query.scope != Scope::Sender).then_some(excerpt)))
     };
     let slice = scan::read_backwards(page.bus(), room, page.parse_query("before")?, render).await?;
@@ -167,7 +167,7 @@ pub async fn page(page: &Page, room: &ViewedRoom, query: &Query) -> Result<View>
     let percent = (room.info.head + 1).saturating_sub(slice.from).saturating_mul(100) / entries;
 
     let body = html! {
-        (list::toolbar(page, room))
+        (list::render_toolbar(page, room))
         div.feed.stack {
             div #search.buttons {
                 p role="status" {
@@ -186,11 +186,11 @@ pub async fn page(page: &Page, room: &ViewedRoom, query: &Query) -> Result<View>
                 button.button hidden { "Cancel" }
                 a.button href=(room.path("messages")) { "Close search" }
             }
-            (row::table(&slice.rows))
+            (row::render_table(&slice.rows))
             p.help { "Bodies are searched as they were sent, with any JSON escapes. Files are found by name only." }
         }
     };
-    Ok(room.view(body).actions(actions::list_buttons(page, room)))
+    Ok(room.view(body).actions(actions::render_list_buttons(page, room)))
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use crate::console::page::{Page, link};
 use crate::console::{route, ui};
 
 /// The value of the query parameter `as` that requests conversation entries instead of list rows.
-pub const CONVERSATION: &str = "conversation";
+pub const CONVERSATION_MODE: &str = "conversation";
 /// Maximum number of rows that the browser keeps on a page, and so also the maximum per event.
 const ROWS_MAX: usize = 1_000;
 /// Maximum size in bytes of the rows in one event. It bounds a browser tab's memory when messages are long.
@@ -43,11 +43,11 @@ const EVENT_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_PER_ROW: Duration = Duration::from_micros(900);
 /// Interval between checks that the user can still read the room. A subscription does not end by itself when the room
 /// is removed or the user leaves it.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Renders the status badge and the Pause button of a live tail that starts after the room's newest entry. They are
 /// hidden until the page's script runs.
-pub fn controls(room: &ViewedRoom, query: &[(&str, &str)]) -> Result<Markup> {
+pub fn render_controls(room: &ViewedRoom, query: &[(&str, &str)]) -> Result<Markup> {
     let id = RoomId::from_bytes(&room.info.room_id).map_err(|error| Failure::local(error.to_string()))?;
     Ok(html! {
         div #tail.buttons hidden data-url=(link(&room.path("tail"), query)) data-rows-max=(ROWS_MAX)
@@ -61,7 +61,7 @@ pub fn controls(room: &ViewedRoom, query: &[(&str, &str)]) -> Result<Markup> {
 }
 
 /// Streams a room's messages as server-sent events, starting after the position in the query parameter `after`.
-pub async fn events(page: Page) -> Response {
+pub async fn stream_events(page: Page) -> Response {
     let (sender, mut receiver) = mpsc::channel(1);
     match Tail::new(page.clone(), sender) {
         Ok(tail) => drop(tokio::spawn(tail.run())),
@@ -83,7 +83,7 @@ struct Tail {
 
 impl Tail {
     fn new(page: Page, events: mpsc::Sender<String>) -> Result<Self> {
-        let is_conversation = page.query("as") == Some(CONVERSATION);
+        let is_conversation = page.query("as") == Some(CONVERSATION_MODE);
         if is_conversation {
             require_visible_bodies(&page, "follow the conversation")?;
         }
@@ -94,12 +94,12 @@ impl Tail {
 
     async fn run(self) {
         let error = tokio::select! {
-            Err(error) = Box::pin(self.follow()) => error,
+            Err(error) = Box::pin(self.follow_room()) => error,
             () = self.events.closed() => return,
             () = self.page.console.stop.requested() => return,
         };
         if error.is_transient() {
-            return self.send("state", json!("waiting")).await;
+            return self.send_event("state", json!("waiting")).await;
         }
         let failure = match error.code {
             ErrorCode::RoomNotFound | ErrorCode::RoomClosed => {
@@ -110,23 +110,23 @@ impl Tail {
             _ => Failure::from(error),
         };
         let notice = ui::failure(&failure.during(format!("follow {}", self.subject)));
-        self.send("end", json!({ "html": notice.into_string() })).await;
+        self.send_event("end", json!({ "html": notice.into_string() })).await;
     }
 
-    async fn follow(&self) -> std::result::Result<Infallible, Error> {
+    async fn follow_room(&self) -> std::result::Result<Infallible, Error> {
         let room = self.page.client().room(self.after.room_id).await?;
         let subscribe = self.page.bus().subscribe(self.subject.as_str());
         let is_stored = room.policy.is_some_and(|policy| policy.persist);
         let mut messages = if is_stored { subscribe.after(self.after).await? } else { subscribe.await? };
-        self.send("state", json!("live")).await;
+        self.send_event("state", json!("live")).await;
         tokio::select! {
-            ended = self.relay(&mut messages) => ended,
-            ended = self.check_room() => ended,
+            ended = self.relay_messages(&mut messages) => ended,
+            ended = self.watch_room_access() => ended,
         }
     }
 
     /// Sends the rows of new messages, with a pause after each event.
-    async fn relay(&self, messages: &mut Messages) -> std::result::Result<Infallible, Error> {
+    async fn relay_messages(&self, messages: &mut Messages) -> std::result::Result<Infallible, Error> {
         let mut batch = RowBatch::default();
         let mut pause = pin!(sleep(Duration::ZERO));
         loop {
@@ -135,7 +135,7 @@ impl Tail {
                 () = &mut pause, if !batch.rows.is_empty() => {
                     let shown = batch.rows.len() as u32;
                     let after = messages.last_position().unwrap_or(self.after);
-                    self.send("rows", std::mem::take(&mut batch).into_json(after)).await;
+                    self.send_event("rows", std::mem::take(&mut batch).into_json(after)).await;
                     pause.as_mut().reset(Instant::now() + EVENT_PAUSE + PAUSE_PER_ROW * shown);
                     continue;
                 }
@@ -145,13 +145,13 @@ impl Tail {
                 (Item::Message(message), _) if message.room_id != self.after.room_id => {
                     return Err(Error::new(ErrorCode::RoomClosed, "another room has the subject now"));
                 }
-                (Item::Message(message), refusal) => batch.extend(self.render(&message, refusal)),
+                (Item::Message(message), refusal) => batch.extend(self.render_row(&message, refusal)),
                 _ => {}
             }
         }
     }
 
-    fn render(&self, message: &Received, refusal: Option<Refusal>) -> Option<Markup> {
+    fn render_row(&self, message: &Received, refusal: Option<Refusal>) -> Option<Markup> {
         match self.is_conversation {
             true => row::conversation_entry(&self.page, message, refusal, self.page.query("thread")),
             false => Some(row::list_row(&self.page, message, refusal, None)),
@@ -159,19 +159,19 @@ impl Tail {
     }
 
     /// Reports whether the cluster answers, and fails once the user can no longer read the room.
-    async fn check_room(&self) -> std::result::Result<Infallible, Error> {
+    async fn watch_room_access(&self) -> std::result::Result<Infallible, Error> {
         loop {
-            sleep(CHECK_INTERVAL).await;
+            sleep(ACCESS_CHECK_INTERVAL).await;
             match self.page.client().room(self.after.room_id).await {
-                Ok(_) => self.send("state", json!("live")).await,
-                Err(error) if error.is_transient() => self.send("state", json!("waiting")).await,
+                Ok(_) => self.send_event("state", json!("live")).await,
+                Err(error) if error.is_transient() => self.send_event("state", json!("waiting")).await,
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// Sends an event. JSON has no line breaks, so a message can neither end the event nor begin another.
-    async fn send(&self, event: &str, data: Value) {
+    async fn send_event(&self, event: &str, data: Value) {
         // If the browser has left, `run` ends.
         drop(self.events.send(format!("event: {event}\ndata: {data}\n\n")).await);
     }

@@ -4,7 +4,7 @@
 use maud::{Markup, html};
 use unibus_proto::id::Handle;
 
-use super::shown::{SHOWN_FIELD, same_invitation};
+use super::shown::{SHOWN_STATE_FIELD, verify_invitation_unchanged};
 use super::{ROWS_MAX, is_admin, signed_in_user, user_link, view};
 use crate::base::exit::{Failure, Result};
 use crate::base::parse;
@@ -16,7 +16,7 @@ use crate::operations::people::invitation::{self, EXPIRES_DEFAULT, ListedInvitat
 use crate::operations::people::membership;
 use crate::operations::rooms::role_name;
 
-const SUMMARY: &str = "An invitation lets one person join the cluster and some rooms, once.";
+const PAGE_SUMMARY: &str = "An invitation lets one person join the cluster and some rooms, once.";
 
 pub const ROOMS: Field = Field::option("room", "Rooms")
     .repeated()
@@ -50,7 +50,7 @@ pub const WITHDRAW: Action = Action {
     help: "The token stops working. You can invite the user again.",
     words: &["user", "invitation", "withdraw"],
     fields: &[Field::argument("handle", "User")],
-    verify: Some(same_invitation),
+    verify: Some(verify_invitation_unchanged),
     ..Action::with_run(|cx, values| {
         Box::pin(async move { invitation::withdraw(cx, &values.required("handle", str::parse::<Handle>)?).await })
     })
@@ -68,10 +68,10 @@ fn parse_invite(values: &Values) -> Result<NewInvitation> {
     })
 }
 
-pub async fn invitations(page: Page) -> Result<View> {
+pub async fn invitations_page(page: Page) -> Result<View> {
     if !is_admin(&signed_in_user(&page).await?) {
         let next = html! { "Ask an admin to run " (ui::command("unibusctl user invite NAME")) };
-        return Ok(view(SUMMARY, ui::empty("Only admins of the cluster can invite users", next)));
+        return Ok(view(PAGE_SUMMARY, ui::empty_state("Only admins of the cluster can invite users", next)));
     }
     let mut all = invitation::listed(page.client()).await?;
     all.sort_by_key(|listed| listed.accepted_ms.is_some());
@@ -80,36 +80,43 @@ pub async fn invitations(page: Page) -> Result<View> {
     let columns = ["User", "State", "Rooms", "Invited by", "Expires", "Actions"];
     let body = html! {
         @if shown.is_empty() {
-            (ui::empty("No invitations", html! {
+            (ui::empty_state("No invitations", html! {
                 "Invite a user, who then runs " (ui::command("unibusctl join")) " and pastes the token."
             }))
         } @else {
-            (ui::table("Invitations", &columns, html! { @for listed in shown { (row(&page, listed)) } }))
+            (ui::table("Invitations", &columns, html! {
+                @for listed in shown { (render_invitation_row(&page, listed)) }
+            }))
             p.help { "The nodes do not keep tokens. To replace a lost one, invite the same name again." }
         }
         (pager)
     };
-    Ok(view(SUMMARY, body).actions(INVITE.form_for(&page).primary()).command(&["user", "invitation", "list"]))
+    Ok(view(PAGE_SUMMARY, body).actions(INVITE.form_for(&page).primary_button()).command(&[
+        "user",
+        "invitation",
+        "list",
+    ]))
 }
 
-fn row(page: &Page, listed: &ListedInvitation) -> Markup {
+fn render_invitation_row(page: &Page, listed: &ListedInvitation) -> Markup {
     let ListedInvitation { invitation, rooms, state, accepted_ms } = listed;
     let tone = match *state {
         "open" => Tone::Accent,
         "used" => Tone::Good,
         _ => Tone::Neutral,
     };
-    let withdraw = WITHDRAW.form_for(page).with("handle", &invitation.user).with(SHOWN_FIELD, invitation.expires_ms);
+    let withdraw =
+        WITHDRAW.form_for(page).with("handle", &invitation.user).with(SHOWN_STATE_FIELD, invitation.expires_ms);
     html! {
         tr {
             td { @if accepted_ms.is_some() { (user_link(&invitation.user)) } @else { (ui::text(&invitation.user)) } }
-            td { (ui::badge(tone, state)) @if let Some(ms) = accepted_ms { " " (ui::ago(*ms)) } }
+            td { (ui::badge(tone, state)) @if let Some(ms) = accepted_ms { " " (ui::time_ago(*ms)) } }
             td {
                 @for room in rooms { p { (ui::text(&room.subject)) " " span.muted { (role_name(room.role())) } } }
                 @if rooms.is_empty() { span.muted { "none" } }
             }
             td { (user_link(&invitation.actor_user)) }
-            td { @if accepted_ms.is_none() { (ui::ago(invitation.expires_ms)) } }
+            td { @if accepted_ms.is_none() { (ui::time_ago(invitation.expires_ms)) } }
             td { div.buttons {
                 @if accepted_ms.is_none() { (withdraw.button("Withdraw")) }
             } }

@@ -19,12 +19,12 @@ use crate::session::During;
 /// Maximum number of rows on one page of a list.
 const ROWS_MAX: usize = 50;
 /// Maximum number of concurrent requests with which a page fills its rows.
-const CONCURRENCY: usize = 8;
+const CONCURRENT_REQUESTS_MAX: usize = 8;
 
 /// The actions on users and their rights.
 pub const ACTIONS: &[&Action] = &[
     &users::NEW_SERVICE,
-    &user::ROLE,
+    &user::CHANGE_ROLE,
     &user::REVOKE,
     &user::REINSTATE,
     &user::VERIFY_DEVICE,
@@ -40,10 +40,10 @@ pub const ACTIONS: &[&Action] = &[
 /// Returns the routes of the pages for users, invitations and rights.
 pub fn routes() -> Routes {
     Routes::new()
-        .route("/people", page_handler(users::users))
-        .route("/people/{handle}", page_handler(user::user))
-        .route("/invitations", page_handler(invitations::invitations))
-        .route("/rights", page_handler(rights::rights))
+        .route("/people", page_handler(users::users_page))
+        .route("/people/{handle}", page_handler(user::user_page))
+        .route("/invitations", page_handler(invitations::invitations_page))
+        .route("/rights", page_handler(rights::rights_page))
 }
 
 /// Wraps `body` in a view with the tabs Users, Invitations and Rights.
@@ -62,7 +62,7 @@ fn is_admin(user: &User) -> bool {
     user.role() == UserRole::Admin
 }
 
-/// The link to the page of a user.
+/// Renders a user's handle as a link to that user's page.
 fn user_link(handle: &str) -> Markup {
     html! { a href={ "people/" (handle) } { (ui::text(handle)) } }
 }

@@ -8,7 +8,7 @@ use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{ClusterPolicy, PrincipalGrants, User};
 
-use super::shown::{SHOWN_FIELD, same_exceptions};
+use super::shown::{SHOWN_STATE_FIELD, verify_exceptions_unchanged};
 use super::{ROWS_MAX, is_admin, signed_in_user, user_link, view};
 use crate::base::exit::{Failure, Result};
 use crate::base::parse;
@@ -20,7 +20,7 @@ use crate::operations::cluster::policy;
 use crate::operations::people::grant::{self, RightArg};
 use crate::session::During;
 
-const GRANT: &[Field] = &[
+const GRANT_FIELDS: &[Field] = &[
     Field::argument("principal", "To").help("A user, or @member or @admin for all users with that role."),
     Field::argument("rights", "Rights")
         .example("publish,subscribe")
@@ -36,7 +36,7 @@ pub const ADD: Action = Action {
     help: "Gives rights on all rooms that match a filter, including later ones. A grant lets nobody read an \
            encrypted room.",
     words: &["grant", "add"],
-    fields: GRANT,
+    fields: GRANT_FIELDS,
     ..Action::with_run(|cx, values| {
         Box::pin(async move { Ok(grant::add(cx, parse_grant_change(values)?).await?.summary()) })
     })
@@ -46,7 +46,7 @@ pub const REMOVE: Action = Action {
     label: "Remove grant",
     help: "Takes the rights away, and closes the open streams that depend on them.",
     words: &["grant", "remove"],
-    fields: GRANT,
+    fields: GRANT_FIELDS,
     ..Action::with_run(|cx, values| {
         Box::pin(async move { Ok(grant::remove(cx, parse_grant_change(values)?).await?.summary()) })
     })
@@ -67,7 +67,7 @@ pub const FORBID_PLAINTEXT: Action = Action {
         .repeated()
         .example("metrics.>")
         .help("One filter on each line. They replace all earlier exceptions.")],
-    verify: Some(same_exceptions),
+    verify: Some(verify_exceptions_unchanged),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let except = values.repeated("except", str::parse::<SubjectFilter>)?;
@@ -84,36 +84,36 @@ fn parse_grant_change(values: &Values) -> Result<grant::GrantChange> {
     })
 }
 
-pub async fn rights(page: Page) -> Result<View> {
+pub async fn rights_page(page: Page) -> Result<View> {
     let client = page.client();
     let me = signed_in_user(&page).await?;
     let may_manage = is_admin(&me);
     let found = match may_manage {
         true => client.list_grants(None).await.during("list grants")?,
-        false => grants_of(client, &me, &client.identity().handle).await?,
+        false => fetch_user_grants(client, &me, &client.identity().handle).await?,
     };
     let grants = html! {
-        (table(&page, &found, |_| may_manage)?)
+        (render_grants_table(&page, &found, |_| may_manage)?)
         @if !may_manage { p.help { "Only admins of the cluster can list the grants of other users." } }
     };
-    let answer = check_result(&page).await.unwrap_or_else(|failure| ui::failure(&failure));
-    let plaintext = plaintext(&page, may_manage).await.unwrap_or_else(|failure| ui::failure(&failure));
+    let answer = check_right_and_render(&page).await.unwrap_or_else(|failure| ui::failure(&failure));
+    let plaintext = render_plaintext_policy(&page, may_manage).await.unwrap_or_else(|failure| ui::failure(&failure));
 
     let body = html! {
-        (ui::card("Check a right", html! { (check_form(&page, may_manage)) (answer) }))
+        (ui::card("Check a right", html! { (render_right_check_form(&page, may_manage)) (answer) }))
         (ui::card("Grants", grants))
         (ui::card("Plaintext rooms", plaintext))
     };
     let view =
         view("Members of a room have the rights of their role there. Grants give rights on many rooms at once.", body);
     Ok(match may_manage {
-        true => view.actions(ADD.form_for(&page).primary()).command(&["grant", "list"]),
+        true => view.actions(ADD.form_for(&page).primary_button()).command(&["grant", "list"]),
         false => view.command(&["grant", "list", &me.handle]),
     })
 }
 
-/// The grants to a user, and those to the user's role.
-pub async fn grants_of(client: &Client, user: &User, handle: &Handle) -> Result<Vec<PrincipalGrants>> {
+/// Fetches the grants that apply to a user: those to the user, and those to the user's cluster role.
+pub async fn fetch_user_grants(client: &Client, user: &User, handle: &Handle) -> Result<Vec<PrincipalGrants>> {
     let mut found = Vec::new();
     for principal in [Principal::User(handle.clone()), Principal::Role(user.role())] {
         found.extend(client.list_grants(Some(&principal)).await.during(format!("list the grants of {principal}"))?);
@@ -122,10 +122,14 @@ pub async fn grants_of(client: &Client, user: &User, handle: &Handle) -> Result<
 }
 
 /// Renders one page of grants as a table. A grant has a Remove button if `may_remove` returns true for its principal.
-pub fn table(page: &Page, found: &[PrincipalGrants], may_remove: impl Fn(&str) -> bool) -> Result<Markup> {
+pub fn render_grants_table(
+    page: &Page,
+    found: &[PrincipalGrants],
+    may_remove: impl Fn(&str) -> bool,
+) -> Result<Markup> {
     let all: Vec<_> = found.iter().flat_map(|of| of.grants.iter().map(|grant| (&of.principal, grant))).collect();
     if all.is_empty() {
-        return Ok(ui::empty(
+        return Ok(ui::empty_state(
             "No grants",
             html! { "Without a grant, a user's rights on a room come from membership." },
         ));
@@ -148,7 +152,7 @@ pub fn table(page: &Page, found: &[PrincipalGrants], may_remove: impl Fn(&str) -
     Ok(html! { (ui::table("Grants", &["To", "Rights", "On rooms", "Actions"], rows)) (pager) })
 }
 
-fn check_form(page: &Page, may_manage: bool) -> Markup {
+fn render_right_check_form(page: &Page, may_manage: bool) -> Markup {
     html! {
         form.toolbar action="rights" {
             @if may_manage {
@@ -178,7 +182,7 @@ fn check_form(page: &Page, may_manage: bool) -> Markup {
 }
 
 /// Checks the right that the query parameters name, and renders the answer with the rule that decides it.
-async fn check_result(page: &Page) -> Result<Markup> {
+async fn check_right_and_render(page: &Page) -> Result<Markup> {
     let Some(subject) = page.parse_query::<Subject>("subject")? else {
         return Ok(html! { p.help { "The answer names the rule that decides. The room does not have to exist." } });
     };
@@ -199,10 +203,10 @@ async fn check_result(page: &Page) -> Result<Markup> {
     Ok(ui::notice(if answer.allowed { Tone::Good } else { Tone::Warning }, content))
 }
 
-async fn plaintext(page: &Page, may_manage: bool) -> Result<Markup> {
+async fn render_plaintext_policy(page: &Page, may_manage: bool) -> Result<Markup> {
     let policy = page.client().policy().await.during("read the policy")?;
     let forbid = FORBID_PLAINTEXT.form_for(page).suggest("except", policy.plaintext_exceptions.join("\n"));
-    let forbid = forbid.with(SHOWN_FIELD, policy.plaintext_exceptions.join(" "));
+    let forbid = forbid.with(SHOWN_STATE_FIELD, policy.plaintext_exceptions.join(" "));
     Ok(html! {
         p { "The policy: " strong { (ui::text(&policy::describe_policy(&policy))) } }
         p.help { "The nodes can read the messages and values of a plaintext room. The policy applies to new rooms." }

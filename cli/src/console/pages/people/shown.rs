@@ -10,11 +10,12 @@ use crate::console::page::Page;
 use crate::operations::people::{invitation, user};
 use crate::session::During;
 
-/// Name of the fixed form value that records what the page showed, such as a key's fingerprint.
-pub const SHOWN_FIELD: &str = "_shown";
+/// Name of the hidden form value that records what the page showed, such as a key's fingerprint. The submission is
+/// refused if that has changed.
+pub const SHOWN_STATE_FIELD: &str = "_shown";
 
 /// Fails unless the user has the key whose fingerprint the page has shown.
-pub fn same_key<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
+pub fn verify_key_unchanged<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
     let compare = async {
         let Ok(handle) = values.get("handle").parse::<Handle>() else { return Ok(()) };
         let found = page.client().user(&handle).await.during(format!("user {handle}"))?;
@@ -24,7 +25,7 @@ pub fn same_key<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<
 }
 
 /// Fails if the user was invited again since the page was loaded, which is detected by a changed expiry time.
-pub fn same_invitation<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
+pub fn verify_invitation_unchanged<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
     let compare = async {
         let handle = values.get("handle");
         let all = invitation::listed(page.client()).await?;
@@ -36,7 +37,7 @@ pub fn same_invitation<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, 
 
 /// Fails if the plaintext policy's exceptions have changed since the page was loaded. The form holds them separated by
 /// spaces.
-pub fn same_exceptions<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
+pub fn verify_exceptions_unchanged<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
     let compare = async {
         let policy = page.client().policy().await.during("read the policy")?;
         require_unchanged(values, &policy.plaintext_exceptions.join(" "), "the exceptions were changed")
@@ -45,5 +46,5 @@ pub fn same_exceptions<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, 
 }
 
 fn require_unchanged(values: &Values, found: &str, change: &str) -> Result<()> {
-    if values.get(SHOWN_FIELD) == found { Ok(()) } else { Err(outdated_form_error(change)) }
+    if values.get(SHOWN_STATE_FIELD) == found { Ok(()) } else { Err(outdated_form_error(change)) }
 }

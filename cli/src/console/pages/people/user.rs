@@ -7,9 +7,9 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceEnd, Room, User, UserStatus};
 
-use super::shown::{SHOWN_FIELD, same_key};
-use super::users::{role, state};
-use super::{CONCURRENCY, ROWS_MAX, is_admin, rights, signed_in_user};
+use super::shown::{SHOWN_STATE_FIELD, verify_key_unchanged};
+use super::users::{role_badge, status_badge};
+use super::{CONCURRENT_REQUESTS_MAX, ROWS_MAX, is_admin, rights, signed_in_user};
 use crate::base::exit::Result;
 use crate::base::parse;
 use crate::console::action::{Action, Effect, Field};
@@ -22,15 +22,15 @@ use crate::operations::rooms;
 use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::During;
 
-const HANDLE: Field = Field::argument("handle", "User");
+const USER_HANDLE: Field = Field::argument("handle", "User");
 
-pub const ROLE: Action = Action {
+pub const CHANGE_ROLE: Action = Action {
     name: "user-role",
     label: "Change role",
     help: "A member may create rooms and use the rooms they belong to. An admin may also manage users and nodes.",
     words: &["user", "role"],
-    fields: &[HANDLE, Field::argument("role", "Role").choice(&["member", "admin"])],
-    verify: Some(same_key),
+    fields: &[USER_HANDLE, Field::argument("role", "Role").choice(&["member", "admin"])],
+    verify: Some(verify_key_unchanged),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let handle = values.required("handle", str::parse::<Handle>)?;
@@ -44,9 +44,9 @@ pub const REVOKE: Action = Action {
     help: "Ends the access of all the user's devices. The result says whether every node has confirmed it, and names \
            those that have not.",
     words: &["user", "revoke"],
-    fields: &[HANDLE],
+    fields: &[USER_HANDLE],
     effect: Effect::Destroys,
-    verify: Some(same_key),
+    verify: Some(verify_key_unchanged),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let handle = values.required("handle", str::parse::<Handle>)?;
@@ -59,8 +59,8 @@ pub const REINSTATE: Action = Action {
     label: "Reinstate user",
     help: "Lets the user sign in again with the same key. If that key was stolen, run `unibusctl user rekey` instead.",
     words: &["user", "reinstate"],
-    fields: &[HANDLE],
-    verify: Some(same_key),
+    fields: &[USER_HANDLE],
+    verify: Some(verify_key_unchanged),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let handle = values.required("handle", str::parse::<Handle>)?;
@@ -76,7 +76,7 @@ pub const VERIFY_DEVICE: Action = Action {
     words: &["device", "verify"],
     fields: &[
         Field::argument("id", "Device id").help("The 32 digits that `unibusctl whoami` prints on the user's machine."),
-        HANDLE,
+        USER_HANDLE,
     ],
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
@@ -101,7 +101,7 @@ pub const REVOKE_DEVICE: Action = Action {
     })
 };
 
-pub async fn user(page: Page) -> Result<View> {
+pub async fn user_page(page: Page) -> Result<View> {
     let client = page.client();
     let handle: Handle = page.parameter("handle")?;
     let user = client.user(&handle).await.during(format!("user {handle}"))?;
@@ -111,12 +111,12 @@ pub async fn user(page: Page) -> Result<View> {
     // A part that fails must not hide the button that revokes the user.
     let shown = |part: Result<Markup>| part.unwrap_or_else(|failure| ui::failure(&failure));
     let (key, devices) = match device::look_up(client, &handle).await {
-        Ok((devices, trust)) => (key(&page, &user, &trust), devices_table(&page, &user, &devices, is_me)),
+        Ok((devices, trust)) => (render_user_key(&page, &user, &trust), devices_table(&page, &user, &devices, is_me)),
         Err(failure) => (ui::failure(&failure), html! { p.muted { "The devices cannot be listed." } }),
     };
-    let rooms = shown(rooms(&page, &handle).await);
+    let rooms = shown(render_user_rooms(&page, &handle).await);
     let grants = match may_manage || is_me {
-        true => shown(grants(&page, &user, &handle, may_manage).await),
+        true => shown(render_user_grants(&page, &user, &handle, may_manage).await),
         false => html! { p.muted { "Only admins of the cluster can list the grants of other users." } },
     };
 
@@ -125,24 +125,25 @@ pub async fn user(page: Page) -> Result<View> {
         (ui::card("Devices", devices))
         div.columns { (ui::card("Rooms", rooms)) (ui::card("Grants", grants)) }
     };
-    let offer =
-        |action: &'static Action| action.form_for(&page).with("handle", &handle).with(SHOWN_FIELD, fingerprint(&user));
+    let offer = |action: &'static Action| {
+        action.form_for(&page).with("handle", &handle).with(SHOWN_STATE_FIELD, fingerprint(&user))
+    };
     let actions = html! {
         @if may_manage {
-            (offer(&ROLE).suggest("role", role_name(user.role())).button(ROLE.label))
+            (offer(&CHANGE_ROLE).suggest("role", role_name(user.role())).button(CHANGE_ROLE.label))
             @if user.status() == UserStatus::Revoked {
-                (offer(&REINSTATE).primary())
+                (offer(&REINSTATE).primary_button())
             } @else if !is_me {
                 (offer(&REVOKE).button(REVOKE.label))
             }
         }
     };
-    let summary = html! { (role(&user)) " " (state(&user)) " Added " (ui::time(user.created_ms)) };
+    let summary = html! { (role_badge(&user)) " " (status_badge(&user)) " Added " (ui::time(user.created_ms)) };
     let view = View::new(handle.as_str(), body).breadcrumb("People", "people").summary(summary);
     Ok(view.actions(actions).command(&["user", "info", handle.as_str()]))
 }
 
-fn key(page: &Page, user: &User, trust: &KeyTrust<'_>) -> Markup {
+fn render_user_key(page: &Page, user: &User, trust: &KeyTrust<'_>) -> Markup {
     let (kind, why) = trust.reason();
     let tone = match kind {
         "own" | "verified" | "certified" => Tone::Good,
@@ -159,7 +160,7 @@ fn key(page: &Page, user: &User, trust: &KeyTrust<'_>) -> Markup {
             .map(|change| ("Replaced", html! { (ui::time(change.created_ms)) " by " (ui::text(&change.actor_user)) })),
     );
     html! {
-        (ui::facts(&facts))
+        (ui::fact_list(&facts))
         @if tone != Tone::Good {
             p.buttons { (VERIFY_DEVICE.form_for(page).with("handle", &user.handle).button(VERIFY_DEVICE.label)) }
         }
@@ -168,7 +169,7 @@ fn key(page: &Page, user: &User, trust: &KeyTrust<'_>) -> Markup {
 
 fn devices_table(page: &Page, user: &User, devices: &[Device], is_me: bool) -> Markup {
     if devices.is_empty() {
-        return ui::empty("No devices", html! { "The first device appears when the user signs in." });
+        return ui::empty_state("No devices", html! { "The first device appears when the user signs in." });
     }
     let this_device = page.client().identity().device_id();
     let rows = html! {
@@ -184,8 +185,11 @@ fn devices_table(page: &Page, user: &User, devices: &[Device], is_me: bool) -> M
                 }
                 @if let Some(bundle) = &device.bundle {
                     td { (ui::text(&device::kind(bundle))) }
-                    td { (ui::ago(bundle.created_ms)) }
-                    td { @if bundle.expires_ms == 0 { span.muted { "never" } } @else { (ui::ago(bundle.expires_ms)) } }
+                    td { (ui::time_ago(bundle.created_ms)) }
+                    td {
+                        @if bundle.expires_ms == 0 { span.muted { "never" } }
+                        @else { (ui::time_ago(bundle.expires_ms)) }
+                    }
                 } @else {
                     td colspan="3" {}
                 }
@@ -213,13 +217,13 @@ fn devices_table(page: &Page, user: &User, devices: &[Device], is_me: bool) -> M
 
 /// Renders the rooms of which `handle` is a member. Each request searches one page of the rooms that the signed-in user
 /// may read.
-async fn rooms(page: &Page, handle: &Handle) -> Result<Markup> {
+async fn render_user_rooms(page: &Page, handle: &Handle) -> Result<Markup> {
     let client = page.client();
     let token = page.query("rooms").unwrap_or_default();
     let (mut rooms, next) = client.list_rooms_page(None, ROWS_MAX as u32, token).await.during("list rooms")?;
     rooms.retain(|room| !is_scratch_room(&room.subject));
-    let roles: Vec<_> = rooms.iter().map(|room| role_in(page, room, handle)).collect();
-    let roles: Vec<_> = stream::iter(roles).buffered(CONCURRENCY).collect().await;
+    let roles: Vec<_> = rooms.iter().map(|room| render_role_in_room(page, room, handle)).collect();
+    let roles: Vec<_> = stream::iter(roles).buffered(CONCURRENT_REQUESTS_MAX).collect().await;
     let joined: Vec<_> = rooms.iter().zip(roles).filter_map(|(room, role)| Some((room, role?))).collect();
 
     let rows = html! {
@@ -232,7 +236,9 @@ async fn rooms(page: &Page, handle: &Handle) -> Result<Markup> {
     };
     Ok(html! {
         @if joined.is_empty() {
-            (ui::empty("No rooms found", html! { "An admin of a room can add the user on the room's tab Members." }))
+            (ui::empty_state("No rooms found", html! {
+                "An admin of a room can add the user on the room's tab Members."
+            }))
         } @else {
             (ui::table("Rooms", &["Room", "Role"], rows))
         }
@@ -247,8 +253,9 @@ async fn rooms(page: &Page, handle: &Handle) -> Result<Markup> {
     })
 }
 
-/// The role of a user in the verified roster of a room; `None` for somebody who is not a member.
-async fn role_in(page: &Page, room: &Room, handle: &Handle) -> Option<Markup> {
+/// Renders a user's role from the room's signed member list, or a badge if that list cannot be verified. Returns `None`
+/// if the user is not a member.
+async fn render_role_in_room(page: &Page, room: &Room, handle: &Handle) -> Option<Markup> {
     let subject: Subject = room.subject.parse().ok()?;
     match page.bus().keys().room_with_members(&subject).await {
         Ok((_, members)) => {
@@ -261,11 +268,11 @@ async fn role_in(page: &Page, room: &Room, handle: &Handle) -> Option<Markup> {
     }
 }
 
-async fn grants(page: &Page, user: &User, handle: &Handle, may_manage: bool) -> Result<Markup> {
-    let found = rights::grants_of(page.client(), user, handle).await?;
+async fn render_user_grants(page: &Page, user: &User, handle: &Handle, may_manage: bool) -> Result<Markup> {
+    let found = rights::fetch_user_grants(page.client(), user, handle).await?;
     Ok(html! {
         // Removing a grant to a role would affect other users too.
-        (rights::table(page, &found, |principal| may_manage && principal == handle.as_str())?)
+        (rights::render_grants_table(page, &found, |principal| may_manage && principal == handle.as_str())?)
         @if may_manage {
             p.buttons {
                 (rights::ADD.form_for(page).with("principal", handle).button(rights::ADD.label))

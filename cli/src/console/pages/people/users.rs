@@ -7,7 +7,7 @@ use unibus_proto::id::Handle;
 use unibus_proto::v1::{User, UserStatus};
 
 use super::invitations::{INVITE, ROOMS};
-use super::{CONCURRENCY, ROWS_MAX, is_admin, signed_in_user, user_link, view};
+use super::{CONCURRENT_REQUESTS_MAX, ROWS_MAX, is_admin, signed_in_user, user_link, view};
 use crate::base::exit::{Failure, Result};
 use crate::console::action::{Action, Field, Values};
 use crate::console::page::{Page, View};
@@ -29,10 +29,10 @@ pub const NEW_SERVICE: Action = Action {
     words: &["service", "new", "--out", "-"],
     fields: &[Field::argument("name", "Name").example("billing"), ROOMS],
     shows_bodies: true,
-    ..Action::with_run(|cx, values| Box::pin(new_service(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(create_service(cx, values)))
 };
 
-async fn new_service(cx: &Context, values: &Values) -> Result<Summary> {
+async fn create_service(cx: &Context, values: &Values) -> Result<Summary> {
     let name = values.required("name", str::parse)?;
     let rooms = values.repeated("room", membership)?;
     let input = NewService { name, rooms, file: None, keeper: None, creates: Vec::new() };
@@ -41,7 +41,7 @@ async fn new_service(cx: &Context, values: &Values) -> Result<Summary> {
     Ok(created.summary())
 }
 
-pub async fn users(page: Page) -> Result<View> {
+pub async fn users_page(page: Page) -> Result<View> {
     let client = page.client();
     let me = signed_in_user(&page).await?;
     let may_manage = is_admin(&me);
@@ -50,8 +50,8 @@ pub async fn users(page: Page) -> Result<View> {
         true => client.list_users_page(ROWS_MAX as u32, token).await.during("list users")?,
         false => (vec![me], String::new()),
     };
-    let rows: Vec<_> = users.into_iter().map(|user| row(client.clone(), user)).collect();
-    let rows: Vec<Markup> = stream::iter(rows).buffered(CONCURRENCY).collect().await;
+    let rows: Vec<_> = users.into_iter().map(|user| render_user_row(client.clone(), user)).collect();
+    let rows: Vec<Markup> = stream::iter(rows).buffered(CONCURRENT_REQUESTS_MAX).collect().await;
 
     let columns = ["User", "Kind", "Role", "State", "#Devices", "Added", "Key fingerprint"];
     let body = html! {
@@ -69,13 +69,14 @@ pub async fn users(page: Page) -> Result<View> {
     if !may_manage {
         return Ok(view.command(&["whoami"]));
     }
-    let actions = html! { (NEW_SERVICE.form_for(&page).button(NEW_SERVICE.label)) (INVITE.form_for(&page).primary()) };
+    let actions =
+        html! { (NEW_SERVICE.form_for(&page).button(NEW_SERVICE.label)) (INVITE.form_for(&page).primary_button()) };
     Ok(view.actions(actions).command(&["user", "list"]))
 }
 
-async fn row(client: Client, user: User) -> Markup {
+async fn render_user_row(client: Client, user: User) -> Markup {
     let fingerprint = fingerprint(&user);
-    let (kinds, devices) = match live_device_kinds(&client, &user).await {
+    let (kinds, devices) = match fetch_live_device_kinds(&client, &user).await {
         Ok(kinds) if kinds.is_empty() => (html! { span.muted { "no device" } }, html! { "0" }),
         Ok(mut kinds) => {
             let devices = html! { (kinds.len()) };
@@ -92,17 +93,17 @@ async fn row(client: Client, user: User) -> Markup {
                 @if user.handle == client.identity().handle.as_str() { " " span.muted { "(you)" } }
             }
             td { (kinds) }
-            td { (role(&user)) }
-            td { (state(&user)) }
+            td { (role_badge(&user)) }
+            td { (status_badge(&user)) }
             td.number { (devices) }
-            td { (ui::ago(user.created_ms)) }
+            td { (ui::time_ago(user.created_ms)) }
             td.mono.muted { (fingerprint[..FINGERPRINT_DIGITS]) "…" }
         }
     }
 }
 
-/// The kind of each device with which a user can sign in.
-async fn live_device_kinds(client: &Client, user: &User) -> Result<Vec<String>> {
+/// Fetches the devices with which `user` can sign in, and returns the kind of each, such as person or service.
+async fn fetch_live_device_kinds(client: &Client, user: &User) -> Result<Vec<String>> {
     let handle = user.handle.parse::<Handle>().map_err(|why| Failure::local(why.to_string()))?;
     let (devices, _) = device::devices(client, &handle, "list devices").await?;
     let live = devices.iter().filter(|device| device.is_live());
@@ -110,11 +111,11 @@ async fn live_device_kinds(client: &Client, user: &User) -> Result<Vec<String>> 
 }
 
 /// Renders a badge with the user's role in the cluster.
-pub fn role(user: &User) -> Markup {
+pub fn role_badge(user: &User) -> Markup {
     ui::badge(if is_admin(user) { Tone::Accent } else { Tone::Neutral }, role_name(user.role()))
 }
 
 /// Renders a badge with the user's status, such as active or revoked.
-pub fn state(user: &User) -> Markup {
+pub fn status_badge(user: &User) -> Markup {
     ui::badge(if user.status() == UserStatus::Active { Tone::Good } else { Tone::Bad }, status_name(user.status()))
 }

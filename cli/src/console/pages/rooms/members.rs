@@ -21,7 +21,7 @@ use crate::session::During;
 /// Number of members per page.
 const PAGE_SIZE: usize = 100;
 /// Maximum number of users that are looked up concurrently.
-const CONCURRENCY: usize = 16;
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 
 const USER: Field = Field::argument("user", "User");
 const ROLES: &[&str] = &["member", "reader", "admin"];
@@ -47,7 +47,7 @@ pub(super) const ADD: Action = Action {
         })
     })
 };
-pub(super) const ROLE: Action = Action {
+pub(super) const CHANGE_ROLE: Action = Action {
     name: "member-role",
     label: "Change role",
     help: "The new role applies at once, also to programs that are running.",
@@ -59,7 +59,7 @@ pub(super) const ROLE: Action = Action {
         })
     })
 };
-pub(super) const SHARE: Action = Action {
+pub(super) const SHARE_KEYS: Action = Action {
     name: "member-share",
     label: "Share keys",
     help: "Gives the member's devices the keys of the earlier messages that the member may read. Use this for a device \
@@ -91,14 +91,15 @@ fn parse_role(text: &str) -> std::result::Result<RoomRole, String> {
     found.ok_or_else(|| format!("found {text:?}, expected reader, member or admin"))
 }
 
-pub(super) async fn members(page: Page) -> Result<View> {
+pub(super) async fn members_page(page: Page) -> Result<View> {
     let subject = page.subject()?;
     let found = page.bus().keys().room_with_members(&subject).await;
     let (room, members) = found.during(format!("members of room {subject}"))?;
     let (shown, pager) = paginate(&page, &members, PAGE_SIZE)?;
     let marks: Vec<_> = shown.iter().map(|member| status_badge(page.client(), member)).collect();
-    let marks: Vec<Markup> = stream::iter(marks).buffered(CONCURRENCY).collect().await;
-    let rows = html! { @for (member, mark) in shown.iter().zip(&marks) { (row(&page, &room, member, mark)) } };
+    let marks: Vec<Markup> = stream::iter(marks).buffered(CONCURRENT_REQUESTS_MAX).collect().await;
+    let rows =
+        html! { @for (member, mark) in shown.iter().zip(&marks) { (render_member_row(&page, &room, member, mark)) } };
 
     let columns = ["User", "Role", "#Since sequence", "Key fingerprint", "Actions"];
     let body = html! {
@@ -107,7 +108,7 @@ pub(super) async fn members(page: Page) -> Result<View> {
         p.help { (ROLES_HELP) " A fingerprint is the SHA-256 of the user's key at the time when the user was added." }
     };
     let view = View::of_room(&subject, body).summary(badges(&room));
-    let add = ADD.form_for(&page).with("subject", &subject).primary();
+    let add = ADD.form_for(&page).with("subject", &subject).primary_button();
     Ok(view.actions(add).command(&["room", "member", "list", subject.as_str()]))
 }
 
@@ -122,7 +123,7 @@ async fn status_badge(client: &Client, member: &RoomMember) -> Markup {
     }
 }
 
-fn row(page: &Page, room: &Room, member: &RoomMember, mark: &Markup) -> Markup {
+fn render_member_row(page: &Page, room: &Room, member: &RoomMember, mark: &Markup) -> Markup {
     let form =
         |action: &'static Action| action.form_for(page).with("subject", &room.subject).with("user", &member.user);
     let role = role_name(member.role());
@@ -139,9 +140,9 @@ fn row(page: &Page, room: &Room, member: &RoomMember, mark: &Markup) -> Markup {
             td.mono.muted { span.digest { (hex(&member.key_fingerprint)) } }
             td { div.buttons {
                 @if room.policy.is_some_and(|policy| policy.encrypt && policy.persist) {
-                    (form(&SHARE).button("Share keys"))
+                    (form(&SHARE_KEYS).button("Share keys"))
                 }
-                (form(&ROLE).suggest("role", role).button("Change role"))
+                (form(&CHANGE_ROLE).suggest("role", role).button("Change role"))
                 (form(&REMOVE).button("Remove"))
             } }
         }

@@ -72,11 +72,11 @@ const CREATE: Action = Action {
 pub const ACTIONS: &[&Action] = &[
     &CREATE,
     &members::ADD,
-    &members::ROLE,
-    &members::SHARE,
+    &members::CHANGE_ROLE,
+    &members::SHARE_KEYS,
     &members::REMOVE,
-    &settings::RETENTION,
-    &settings::ACCESS,
+    &settings::CHANGE_RETENTION,
+    &settings::CHANGE_ACCESS,
     &settings::PURGE,
     &settings::REMOVE,
 ];
@@ -84,10 +84,10 @@ pub const ACTIONS: &[&Action] = &[
 /// Returns the routes of the room list, and of each room's Members and Settings pages.
 pub fn routes() -> Routes {
     Routes::new()
-        .route("/rooms", page_handler(rooms))
+        .route("/rooms", page_handler(rooms_page))
         .route("/rooms/{subject}", get(redirect_to_messages))
-        .route("/rooms/{subject}/members", page_handler(members::members))
-        .route("/rooms/{subject}/settings", page_handler(settings::settings))
+        .route("/rooms/{subject}/members", page_handler(members::members_page))
+        .route("/rooms/{subject}/settings", page_handler(settings::settings_page))
 }
 
 /// Returns the link to a tab of the room in the form's subject field, or `None` if the field holds a filter.
@@ -102,7 +102,7 @@ async fn redirect_to_messages(page: Page) -> Response {
     }
 }
 
-async fn rooms(page: Page) -> Result<View> {
+async fn rooms_page(page: Page) -> Result<View> {
     let mut command = vec!["room", "list"];
     command.extend(page.query("filter"));
     command.push("--all");
@@ -112,7 +112,7 @@ async fn rooms(page: Page) -> Result<View> {
             let after = page.query("after").unwrap_or_default().to_owned();
             // Test rooms are listed too: skipping those of a large benchmark would take thousands of requests per page.
             match rooms::page(page.client(), filter.as_ref(), after, PAGE_SIZE, true).await {
-                Ok(found) => list(&page, filter.as_ref(), &found),
+                Ok(found) => render_room_list(&page, filter.as_ref(), &found),
                 // The token of a page names a room, which may have been removed since.
                 Err(failure) if page.query("after").is_some() => html! {
                     (ui::failure(&failure))
@@ -134,22 +134,23 @@ async fn rooms(page: Page) -> Result<View> {
         }
         (list)
     };
-    let actions = html! { a.button href="organization" { "Export and apply" } (CREATE.form_for(&page).primary()) };
+    let actions =
+        html! { a.button href="organization" { "Export and apply" } (CREATE.form_for(&page).primary_button()) };
     let view = View::new("Rooms", body).summary("A room holds messages in order, for its members.");
     Ok(view.actions(actions).command(&command))
 }
 
-fn list(page: &Page, filter: Option<&SubjectFilter>, found: &RoomPage) -> Markup {
+fn render_room_list(page: &Page, filter: Option<&SubjectFilter>, found: &RoomPage) -> Markup {
     let columns = ["Room", "Kind", "Keeps", "#Last sequence", "#Size", "#Members", "Your role"];
     let first = page.query("after").map(|_| page.url_with(&[("after", "")]));
     let next = (!found.token.is_empty()).then(|| page.url_with(&[("after", &found.token)]));
     html! {
         @if !found.rooms.is_empty() {
-            (ui::table("Rooms", &columns, html! { @for room in &found.rooms { (row(room)) } }))
+            (ui::table("Rooms", &columns, html! { @for room in &found.rooms { (render_room_row(room)) } }))
         } @else if first.is_some() {
-            (ui::empty("No more rooms", html! { "The previous page was the last one." }))
+            (ui::empty_state("No more rooms", html! { "The previous page was the last one." }))
         } @else if let Some(filter) = filter {
-            (ui::empty("No room that you may use matches this filter", html! {
+            (ui::empty_state("No room that you may use matches this filter", html! {
                 p { code { "*" } " stands for one part of a name, and " code { ">" } " for all further parts." }
                 @if let Some(subject) = filter.as_subject() {
                     @let below = format!("{subject}.>");
@@ -157,16 +158,16 @@ fn list(page: &Page, filter: Option<&SubjectFilter>, found: &RoomPage) -> Markup
                 }
             }))
         } @else {
-            (ui::empty("No rooms yet", html! {
+            (ui::empty_state("No rooms yet", html! {
                 p { "Create a room, or ask the admin of a room to add you." }
-                p.buttons { (CREATE.form_for(page).primary()) }
+                p.buttons { (CREATE.form_for(page).primary_button()) }
             }))
         }
         (ui::pager(&[("First page", first), ("Next", next)]))
     }
 }
 
-fn row(room: &Room) -> Markup {
+fn render_room_row(room: &Room) -> Markup {
     let policy = room.policy.unwrap_or_default();
     html! {
         tr {

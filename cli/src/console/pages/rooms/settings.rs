@@ -28,7 +28,7 @@ pub(super) const RETAIN_MESSAGES: Field = Field::option("retain-messages", "Maxi
 pub(super) const GUESTS_HELP: &str = "Users with a publish grant may write to the room, but cannot read it.";
 pub(super) const FORWARD_SECRET_HELP: &str = "The nodes keep no keys, so each reader needs a key store on disk.";
 
-pub(super) const RETENTION: Action = Action {
+pub(super) const CHANGE_RETENTION: Action = Action {
     name: "room-retention",
     label: "Change retention",
     help: "An empty field keeps its limit, and the word none removes a limit. The oldest messages are deleted first.",
@@ -49,7 +49,7 @@ pub(super) const RETENTION: Action = Action {
         })
     })
 };
-pub(super) const ACCESS: Action = Action {
+pub(super) const CHANGE_ACCESS: Action = Action {
     name: "room-access",
     label: "Change access",
     help: "A change applies to the messages that are published from now on.",
@@ -137,7 +137,7 @@ pub fn make_position_absolute(values: &mut Values, field: &str, room: &Room) {
     values.set(field, pinned);
 }
 
-pub(super) async fn settings(page: Page) -> Result<View> {
+pub(super) async fn settings_page(page: Page) -> Result<View> {
     let subject = page.subject()?;
     let room = page.client().room(&subject).await.during(format!("room {subject}"))?;
     let policy = room.policy.unwrap_or_default();
@@ -146,18 +146,20 @@ pub(super) async fn settings(page: Page) -> Result<View> {
 
     let body = html! {
         div #settings.columns data-live {
-            (ui::card("Facts", facts(&page, &room)))
+            (ui::card("Facts", render_room_facts(&page, &room)))
             (ui::card("Retention", html! {
                 @if policy.persist {
-                    (retention(&room))
-                    div.buttons { (form(&RETENTION).button(RETENTION.label)) }
+                    (render_retention(&room))
+                    div.buttons { (form(&CHANGE_RETENTION).button(CHANGE_RETENTION.label)) }
                 } @else {
                     p { "The room is ephemeral: it stores no messages, and only current subscribers get them." }
                 }
             }))
             (ui::card("Encryption and access", html! {
-                (access(&room))
-                @if policy.encrypt { div.buttons { (form(&ACCESS).with(unused_switch, "").button(ACCESS.label)) } }
+                (render_access_settings(&room))
+                @if policy.encrypt {
+                    div.buttons { (form(&CHANGE_ACCESS).with(unused_switch, "").button(CHANGE_ACCESS.label)) }
+                }
             }))
             (ui::card("Deletion", html! {
                 p { "Only admins of the room can delete. Deleted messages remain in backups that were taken earlier." }
@@ -171,14 +173,14 @@ pub(super) async fn settings(page: Page) -> Result<View> {
     Ok(View::of_room(&subject, body).summary(badges(&room)).command(&["room", "info", subject.as_str()]).live())
 }
 
-fn facts(page: &Page, room: &Room) -> Markup {
+fn render_room_facts(page: &Page, room: &Room) -> Markup {
     let status = page.console.monitor.health().status;
     let leader = status.iter().flat_map(|status| &status.value.nodes).find(|node| node.node_id == room.leader);
     let sequences = match room.floor > room.head {
         true => format!("none is stored; the last one was {}", thousands(room.head)),
         false => format!("{} to {}", thousands(room.floor), thousands(room.head)),
     };
-    ui::facts(&[
+    ui::fact_list(&[
         ("Created", ui::time(room.created_ms)),
         ("Sequences", html! { (sequences) }),
         ("Size", html! { (bytes(room.size_bytes)) }),
@@ -189,11 +191,11 @@ fn facts(page: &Page, room: &Room) -> Markup {
     ])
 }
 
-fn retention(room: &Room) -> Markup {
+fn render_retention(room: &Room) -> Markup {
     let retention = room.policy.unwrap_or_default().retention.unwrap_or_default();
     let limit = |value: u64, words: fn(u64) -> String| html! { @if value == 0 { "no limit" } @else { (words(value)) } };
     let acknowledged = if room.until_acked { "deleted, once every consumer is done with them" } else { "kept" };
-    ui::facts(&[
+    ui::fact_list(&[
         (RETAIN_AGE.label, limit(retention.max_age_ms, exact_duration)),
         (RETAIN_BYTES.label, limit(retention.max_bytes, bytes)),
         ("Maximum messages", limit(retention.max_messages, thousands)),
@@ -201,7 +203,7 @@ fn retention(room: &Room) -> Markup {
     ])
 }
 
-fn access(room: &Room) -> Markup {
+fn render_access_settings(room: &Room) -> Markup {
     let policy = room.policy.unwrap_or_default();
     let Some(keys) = kind_of_keys(room) else {
         return html! {
@@ -213,7 +215,7 @@ fn access(room: &Room) -> Markup {
     };
     let needs = if room.keyrings { "an identity file is enough to read" } else { "each reader needs a key store" };
     let history = if policy.share_history { "can read earlier messages" } else { "read only later messages" };
-    ui::facts(&[
+    ui::fact_list(&[
         ("Encryption", html! { "end to end: the nodes cannot read bodies" }),
         ("Keys", html! { (keys) ": " (needs) }),
         ("New members", html! { (history) }),

@@ -7,7 +7,7 @@ use unibus_client::state::{Change, Entry, History, RoomState, StateKind};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::STATE_VALUE_BYTES_MAX;
 
-use super::listing::{expiry, unreadable};
+use super::listing::{render_expiry, unreadable_badge};
 use super::{SUBJECT, subject_of};
 use crate::base::exit::{Failure, Result};
 use crate::base::input::{assigned_name, has_stray_newline};
@@ -24,9 +24,9 @@ use crate::operations::{Context, Summary};
 use crate::session::During;
 
 /// Maximum number of changes that a key's history shows.
-const CHANGES_MAX: usize = 20;
+const HISTORY_CHANGES_MAX: usize = 20;
 /// Maximum number of characters shown of each earlier value in a key's history.
-const EARLIER_CHARACTERS_MAX: usize = 2_000;
+const OLD_VALUE_CHARACTERS_MAX: usize = 2_000;
 
 pub const KEY: Field = Field::argument("key", "Key").example("db/password");
 pub const VALUE: Field = Field::text("value", "Value").help("Stored as typed: spaces and line breaks are kept.");
@@ -41,7 +41,7 @@ pub const EDIT: Action = Action {
     words: &["kv", "put"],
     fields: &[SUBJECT, KEY, VALUE, TTL, REVISION],
     ..Action::with_run(|cx, values| {
-        Box::pin(async move { put(cx, values, values.required("if-revision", parse::number)?).await })
+        Box::pin(async move { put_key(cx, values, values.required("if-revision", parse::number)?).await })
     })
 };
 pub const UPLOAD: Action = Action {
@@ -64,11 +64,11 @@ pub const DELETE: Action = Action {
         name: values.get("key").trim().into(),
     }),
     next: Some(|values| format!("rooms/{}/keys", values.get("subject"))),
-    ..Action::with_run(|cx, values| Box::pin(delete(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(delete_key(cx, values)))
 };
 
 /// Stores the form's value if the key is at `revision`. Revision 0 means that the key must not exist.
-pub async fn put(cx: &Context, values: &Values, revision: u64) -> Result<Summary> {
+pub async fn put_key(cx: &Context, values: &Values, revision: u64) -> Result<Summary> {
     let subject = subject_of(values)?;
     let put = keys::PutKey {
         name: values.required("key", parse::state_name(StateKind::Key))?,
@@ -85,19 +85,19 @@ pub async fn put(cx: &Context, values: &Values, revision: u64) -> Result<Summary
     Ok(keys::put(StateSource::Direct(&cx.client, &subject), put).await?.summary())
 }
 
-async fn delete(cx: &Context, values: &Values) -> Result<Summary> {
+async fn delete_key(cx: &Context, values: &Values) -> Result<Summary> {
     let subject = subject_of(values)?;
     let name = values.required("key", parse::state_name(StateKind::Key))?;
     let conditions = Conditions { if_revision: Some(values.required("if-revision", parse::number)?), fence: None };
     Ok(keys::delete(StateSource::Direct(&cx.client, &subject), &name, conditions).await?.summary())
 }
 
-/// The link to the page of a key.
-pub fn link_to(subject: &str, name: &str) -> String {
+/// Returns the URL of the page of the key `name` in the room `subject`.
+pub fn key_page_url(subject: &str, name: &str) -> String {
     link(&format!("rooms/{subject}/key"), &[("name", name)])
 }
 
-/// The key that the query parameter `name` selects.
+/// The key-value entry that a page shows. The query parameter `name` selects it.
 struct ViewedKey<'a> {
     page: &'a Page,
     state: RoomState,
@@ -121,13 +121,13 @@ impl<'a> ViewedKey<'a> {
         let revision = self.entry.as_ref().map_or(0, |entry| entry.revision);
         let form = action.form_for(self.page).with("subject", self.state.subject()).with("key", self.name);
         let form = form.with("if-revision", revision);
-        match self.entry.as_ref().and_then(ttl) {
+        match self.entry.as_ref().and_then(format_ttl) {
             Some(ttl) => form.suggest("ttl", ttl),
             None => form,
         }
     }
 
-    fn value_cards(&self, entry: &Entry) -> Markup {
+    fn render_value_cards(&self, entry: &Entry) -> Markup {
         let page = self.page;
         let value = match entry.value() {
             Ok(value) => html! {
@@ -146,19 +146,25 @@ impl<'a> ViewedKey<'a> {
         let mut facts = vec![
             ("Revision", html! { span.mono { (entry.revision) } }),
             ("Written", html! { (ui::time(entry.time_ms)) " by " (ui::text(&entry.user)) }),
-            ("Expires", html! { (expiry(entry)) @if let Some(ttl) = ttl(entry) { ", with a time to live of " (ttl) } }),
+            (
+                "Expires",
+                html! {
+                    (render_expiry(entry))
+                    @if let Some(ttl) = format_ttl(entry) { ", with a time to live of " (ttl) }
+                },
+            ),
             ("Nodes can read", html! { (readable) }),
         ];
         facts.extend(entry.value().ok().map(|value| ("Size", html! { (bytes(value.len() as u64)) })));
         html! {
             div.columns {
-                (ui::card("Value", html! { (ui::facts(&facts)) (value) }))
-                (ui::card("Edit", self.editor(entry)))
+                (ui::card("Value", html! { (ui::fact_list(&facts)) (value) }))
+                (ui::card("Edit", self.render_editor(entry)))
             }
         }
     }
 
-    fn editor(&self, entry: &Entry) -> Markup {
+    fn render_editor(&self, entry: &Entry) -> Markup {
         let text = match entry.value() {
             _ if self.page.console.hides_bodies => Err("Values are hidden, so this one can only be replaced."),
             Err(_) => Err("This device cannot read the value, so it can only be replaced."),
@@ -169,7 +175,7 @@ impl<'a> ViewedKey<'a> {
         };
         match text {
             Ok(text) => {
-                html! { p.muted { (EDIT.help) } (self.conditional_form(&EDIT).suggest("value", text).inline()) }
+                html! { p.muted { (EDIT.help) } (self.conditional_form(&EDIT).suggest("value", text).render_inline()) }
             }
             Err(why) => {
                 html! { p.muted { (why) } p.buttons { (self.conditional_form(&EDIT).button("Replace with text")) } }
@@ -177,23 +183,23 @@ impl<'a> ViewedKey<'a> {
         }
     }
 
-    fn absent_notice(&self) -> Markup {
+    fn render_absent_notice(&self) -> Markup {
         let next = html! {
             "It was deleted, has expired, or was never written."
             p.buttons { (self.conditional_form(&EDIT).button("Create it")) }
         };
-        ui::empty("This key does not exist", next)
+        ui::empty_state("This key does not exist", next)
     }
 }
 
-pub async fn key(page: Page) -> Result<View> {
+pub async fn key_page(page: Page) -> Result<View> {
     let key = ViewedKey::read(&page).await?;
     let subject = key.state.subject();
-    let history = key.state.history(key.name, CHANGES_MAX).await.during("read the history of the key");
-    let history = history.map_or_else(|failure| ui::failure(&failure), |history| changes(&page, &history));
+    let history = key.state.history(key.name, HISTORY_CHANGES_MAX).await.during("read the history of the key");
+    let history = history.map_or_else(|failure| ui::failure(&failure), |history| render_key_history(&page, &history));
     let body = html! {
         h2.key { (ui::text(key.name)) }
-        @if let Some(entry) = &key.entry { (key.value_cards(entry)) } @else { (key.absent_notice()) }
+        @if let Some(entry) = &key.entry { (key.render_value_cards(entry)) } @else { (key.render_absent_notice()) }
         (ui::card("History", history))
     };
     let actions = html! {
@@ -208,11 +214,11 @@ pub async fn key(page: Page) -> Result<View> {
 }
 
 /// Answers with the exact bytes of a value, as a file that browsers save and do not run.
-pub async fn download(page: Page) -> Response {
-    value_file(&page).await.unwrap_or_else(|failure| route::error_page(&page, &failure))
+pub async fn download_value(page: Page) -> Response {
+    build_value_download(&page).await.unwrap_or_else(|failure| route::error_page(&page, &failure))
 }
 
-async fn value_file(page: &Page) -> Result<Response> {
+async fn build_value_download(page: &Page) -> Result<Response> {
     if page.console.hides_bodies {
         let refusal =
             Failure::of_code(ErrorCode::Forbidden, "download a value: the console was started with --no-bodies");
@@ -230,27 +236,27 @@ fn editable_text(value: &[u8]) -> Option<&str> {
 }
 
 /// Formats the entry's time to live in the syntax of `--ttl`.
-fn ttl(entry: &Entry) -> Option<String> {
+fn format_ttl(entry: &Entry) -> Option<String> {
     entry.ttl().map(|ttl| exact_duration(ttl.as_millis() as u64))
 }
 
-fn changes(page: &Page, history: &History) -> Markup {
+fn render_key_history(page: &Page, history: &History) -> Markup {
     let rows = html! {
         @for change in &history.changes {
             tr {
                 td.mono { (change.revision()) }
                 @match change {
                     Change::Put(entry) => {
-                        td { (ui::badge(Tone::Good, "written")) " " (ui::ago(entry.time_ms)) }
+                        td { (ui::badge(Tone::Good, "written")) " " (ui::time_ago(entry.time_ms)) }
                         td { (ui::text(&entry.user)) }
                         td.name {
                             @if let Ok(value) = entry.value() {
                                 details {
                                     summary { (bytes(value.len() as u64)) }
-                                    (ui::body(page, value, EARLIER_CHARACTERS_MAX))
+                                    (ui::body(page, value, OLD_VALUE_CHARACTERS_MAX))
                                 }
                             }
-                            (unreadable(entry))
+                            (unreadable_badge(entry))
                         }
                     }
                     Change::Removed { user: Some(user), .. } => {
@@ -269,7 +275,7 @@ fn changes(page: &Page, history: &History) -> Markup {
                 (Some(since_ms), false) => { "These are the changes since " (ui::time(since_ms)) ". " }
                 (None, _) => {}
             }
-            "The cluster keeps changes for about an hour, and this page shows the last " (CHANGES_MAX) "."
+            "The cluster keeps changes for about an hour, and this page shows the last " (HISTORY_CHANGES_MAX) "."
         }
     }
 }

@@ -4,8 +4,8 @@ use maud::html;
 use unibus_client::state::StateKind;
 
 use super::SUBJECT;
-use super::key::{KEY, TTL, VALUE, link_to, put};
-use super::listing::{Listing, expiry, unreadable};
+use super::key::{KEY, TTL, VALUE, key_page_url, put_key};
+use super::listing::{Listing, render_expiry, unreadable_badge};
 use crate::base::exit::Result;
 use crate::base::output::bytes;
 use crate::console::action::Action;
@@ -19,21 +19,21 @@ pub const CREATE: Action = Action {
            read the value, but they can read the key.",
     words: &["kv", "put", "--if-absent"],
     fields: &[SUBJECT, KEY, VALUE, TTL],
-    next: Some(|values| link_to(values.get("subject"), values.get("key"))),
-    ..Action::with_run(|cx, values| Box::pin(put(cx, values, 0)))
+    next: Some(|values| key_page_url(values.get("subject"), values.get("key"))),
+    ..Action::with_run(|cx, values| Box::pin(put_key(cx, values, 0)))
 };
 
-pub async fn keys(page: Page) -> Result<View> {
+pub async fn keys_page(page: Page) -> Result<View> {
     let listing = Listing::read(&page, StateKind::Key).await?;
     let subject = listing.subject.as_str();
     let rows = html! {
         @for key in &listing.entries {
             tr {
-                td.name { a.mono href=(link_to(subject, &key.name)) { (ui::text(&key.name)) } }
-                td.number { @if let Ok(value) = key.value() { (bytes(value.len() as u64)) } (unreadable(key)) }
-                td { (ui::ago(key.time_ms)) }
+                td.name { a.mono href=(key_page_url(subject, &key.name)) { (ui::text(&key.name)) } }
+                td.number { @if let Ok(value) = key.value() { (bytes(value.len() as u64)) } (unreadable_badge(key)) }
+                td { (ui::time_ago(key.time_ms)) }
                 td { (ui::text(&key.user)) }
-                td { (expiry(key)) }
+                td { (render_expiry(key)) }
                 td.number.muted { (key.revision) }
             }
         }
@@ -44,6 +44,6 @@ pub async fn keys(page: Page) -> Result<View> {
     };
     let first_step = html! { "A key holds a current value, such as a setting or a password. Create the first one." };
 
-    let create = html! { @if listing.is_stored { (CREATE.form_for(&page).with("subject", subject).primary()) } };
+    let create = html! { @if listing.is_stored { (CREATE.form_for(&page).with("subject", subject).primary_button()) } };
     Ok(listing.view(["kv", "list"], table, first_step).actions(create))
 }

@@ -72,13 +72,15 @@ impl<'a> Listing<'a> {
             }
             div #entries data-live {
                 @if !self.is_stored {
-                    (ui::empty("This room is ephemeral", html! { "Only a stored room can have " (noun) "s." }))
+                    (ui::empty_state("This room is ephemeral", html! { "Only a stored room can have " (noun) "s." }))
                 } @else if !self.entries.is_empty() {
                     (table)
                 } @else if is_selection {
-                    (ui::empty(&format!("No {noun} matches"), html! { a href=(page.path) { "Show all " (noun) "s" } }))
+                    (ui::empty_state(&format!("No {noun} matches"), html! {
+                        a href=(page.path) { "Show all " (noun) "s" }
+                    }))
                 } @else {
-                    (ui::empty(&format!("This room has no {noun}s"), first_step))
+                    (ui::empty_state(&format!("This room has no {noun}s"), first_step))
                 }
                 (ui::pager(&[
                     ("First page", is_later.then(|| page.url_with(&[("after", "")]))),
@@ -94,13 +96,13 @@ impl<'a> Listing<'a> {
     }
 }
 
-/// The beginning of an entry's value, or the reason why it cannot be read.
-pub fn preview(page: &Page, entry: &Entry) -> Markup {
-    entry.value().map_or_else(|_| unreadable(entry), |value| ui::body(page, value, PREVIEW_CHARACTERS))
+/// Renders the beginning of an entry's value, or the reason why the value cannot be read.
+pub fn render_value_preview(page: &Page, entry: &Entry) -> Markup {
+    entry.value().map_or_else(|_| unreadable_badge(entry), |value| ui::body(page, value, PREVIEW_CHARACTERS))
 }
 
-/// A badge for an entry whose value this device cannot read; nothing for others.
-pub fn unreadable(entry: &Entry) -> Markup {
+/// Renders a warning badge if this device cannot read the entry's value, and nothing otherwise.
+pub fn unreadable_badge(entry: &Entry) -> Markup {
     html! {
         @if let Err(unreadable) = entry.value() {
             (ui::badge(Tone::Warning, &format!("unreadable: {}", unreadable.refusal.as_str())))
@@ -109,6 +111,6 @@ pub fn unreadable(entry: &Entry) -> Markup {
 }
 
 /// Renders when a key or lock expires, relative to now, or `never`.
-pub fn expiry(entry: &Entry) -> Markup {
-    entry.due_ms.map_or_else(|| html! { span.muted { "never" } }, ui::ago)
+pub fn render_expiry(entry: &Entry) -> Markup {
+    entry.due_ms.map_or_else(|| html! { span.muted { "never" } }, ui::time_ago)
 }

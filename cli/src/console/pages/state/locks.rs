@@ -3,7 +3,7 @@
 use maud::html;
 use unibus_client::state::StateKind;
 
-use super::listing::{Listing, expiry, preview};
+use super::listing::{Listing, render_expiry, render_value_preview};
 use crate::base::exit::Result;
 use crate::base::parse;
 use crate::console::action::{Action, Effect, Field};
@@ -26,7 +26,7 @@ pub const BREAK: Action = Action {
     })
 };
 
-pub async fn locks(page: Page) -> Result<View> {
+pub async fn locks_page(page: Page) -> Result<View> {
     let listing = Listing::read(&page, StateKind::Lock).await?;
     let subject = &listing.subject;
     let rows = html! {
@@ -35,9 +35,9 @@ pub async fn locks(page: Page) -> Result<View> {
             tr {
                 td.name.mono { (ui::text(&lock.name)) }
                 td { (ui::text(&lock.user)) }
-                td.name { (preview(&page, lock)) }
-                td { (ui::ago(lock.time_ms)) }
-                td { (expiry(lock)) }
+                td.name { (render_value_preview(&page, lock)) }
+                td { (ui::time_ago(lock.time_ms)) }
+                td { (render_expiry(lock)) }
                 td.number { (lock.revision) }
                 td { div.buttons { (form.with("if-revision", lock.revision).button("Break")) } }
             }

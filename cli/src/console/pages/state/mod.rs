@@ -35,10 +35,10 @@ fn subject_of(values: &Values) -> Result<Subject> {
 /// Returns the routes of the pages for keys, locks and schedules.
 pub fn routes() -> Routes {
     Routes::new()
-        .route("/state", page_handler(rooms::rooms))
-        .route("/rooms/{subject}/keys", page_handler(keys::keys))
-        .route("/rooms/{subject}/key", page_handler(key::key))
-        .route("/rooms/{subject}/key/value", get(key::download))
-        .route("/rooms/{subject}/locks", page_handler(locks::locks))
-        .route("/rooms/{subject}/schedules", page_handler(schedules::schedules))
+        .route("/state", page_handler(rooms::state_overview_page))
+        .route("/rooms/{subject}/keys", page_handler(keys::keys_page))
+        .route("/rooms/{subject}/key", page_handler(key::key_page))
+        .route("/rooms/{subject}/key/value", get(key::download_value))
+        .route("/rooms/{subject}/locks", page_handler(locks::locks_page))
+        .route("/rooms/{subject}/schedules", page_handler(schedules::schedules_page))
 }

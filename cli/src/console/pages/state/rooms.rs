@@ -18,7 +18,7 @@ use crate::session::During;
 /// Number of rooms per page. Each room takes three requests.
 const ROOMS_MAX: u32 = 50;
 /// Maximum number of rooms whose entries are counted concurrently. Each response can be 2 MiB.
-const CONCURRENCY: usize = 8;
+const CONCURRENT_REQUESTS_MAX: usize = 8;
 const KINDS: [StateKind; 3] = [StateKind::Key, StateKind::Lock, StateKind::Schedule];
 
 /// A room with its numbers of keys, locks and schedules. The flag beside each number says whether it is only a lower
@@ -45,7 +45,7 @@ impl RoomCounts {
     }
 }
 
-pub async fn rooms(page: Page) -> Result<View> {
+pub async fn state_overview_page(page: Page) -> Result<View> {
     let client = page.client();
     let filter: Option<SubjectFilter> = page.parse_query("filter")?;
     let token = page.query("page").unwrap_or_default();
@@ -53,7 +53,7 @@ pub async fn rooms(page: Page) -> Result<View> {
     rooms.retain(|room| room.policy.is_some_and(|policy| policy.persist) && !is_scratch_room(&room.subject));
 
     let counting: Vec<_> = rooms.into_iter().map(|room| RoomCounts::of(client.clone(), room)).collect();
-    let mut rooms: Vec<RoomCounts> = stream::iter(counting).buffered(CONCURRENCY).collect().await;
+    let mut rooms: Vec<RoomCounts> = stream::iter(counting).buffered(CONCURRENT_REQUESTS_MAX).collect().await;
     rooms.sort_by_key(RoomCounts::is_empty);
 
     let body = html! {
@@ -66,13 +66,13 @@ pub async fn rooms(page: Page) -> Result<View> {
             button.button { "Filter" }
         }
         @if rooms.is_empty() {
-            (ui::empty("No stored rooms here", html! {
+            (ui::empty_state("No stored rooms here", html! {
                 "Keys, locks and schedules belong to a stored room. "
                 a href="rooms" { "Create a room" } ", and open its tab Keys."
             }))
         } @else {
             (ui::table("Rooms", &["Room", "#Keys", "#Locks held", "#Schedules"], html! {
-                @for room in &rooms { (row(room)) }
+                @for room in &rooms { (render_counts_row(room)) }
             }))
             p.help { "On each page, the rooms that have keys, locks or schedules come first." }
         }
@@ -87,7 +87,7 @@ pub async fn rooms(page: Page) -> Result<View> {
     ))
 }
 
-fn row(RoomCounts { room, counts }: &RoomCounts) -> Markup {
+fn render_counts_row(RoomCounts { room, counts }: &RoomCounts) -> Markup {
     let tab = |kind: StateKind| format!("rooms/{}/{}s", room.subject, kind.noun());
     html! {
         tr {

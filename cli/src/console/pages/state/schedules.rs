@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use unibus_client::state::{Entry, StateKind};
 use unibus_proto::subject::Subject;
 
-use super::listing::{Listing, preview};
+use super::listing::{Listing, render_value_preview};
 use super::{SUBJECT, subject_of};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::thousands;
@@ -22,7 +22,7 @@ use crate::operations::{Context, Summary};
 
 /// Maximum number of characters of a header value that a table row shows.
 const HEADER_CHARACTERS_MAX: usize = 40;
-/// Name of the fixed form value that holds the schedule's revision at the time the page was loaded.
+/// Name of the hidden form value that holds the schedule's revision at the time the page was loaded.
 const REVISION_FIELD: &str = "_revision";
 const NAME: Field = Field::argument("name", "Name").example("nightly");
 
@@ -47,8 +47,8 @@ pub const PUT: Action = Action {
             .help("NAME:VALUE on each line. They are never encrypted.")
             .advanced(),
     ],
-    check: Some(check_name),
-    ..Action::with_run(|cx, values| Box::pin(put(cx, values)))
+    check: Some(reject_leading_dash),
+    ..Action::with_run(|cx, values| Box::pin(put_schedule(cx, values)))
 };
 pub const RESUME: Action = Action {
     name: "schedule-resume",
@@ -56,8 +56,8 @@ pub const RESUME: Action = Action {
     help: "Signs the schedule again with the same times and message. It then publishes under your name.",
     words: &["schedule", "resume"],
     fields: &[SUBJECT, NAME],
-    verify: Some(same_revision),
-    ..Action::with_run(|cx, values| Box::pin(resume(cx, values)))
+    verify: Some(verify_schedule_unchanged),
+    ..Action::with_run(|cx, values| Box::pin(resume_schedule(cx, values)))
 };
 pub const REMOVE: Action = Action {
     name: "schedule-remove",
@@ -74,16 +74,16 @@ pub const REMOVE: Action = Action {
         ),
         name: values.get("name").trim().into(),
     }),
-    ..Action::with_run(|cx, values| Box::pin(remove(cx, values)))
+    ..Action::with_run(|cx, values| Box::pin(remove_schedule(cx, values)))
 };
 
-fn name_of(values: &Values) -> Result<String> {
+fn parse_schedule_name(values: &Values) -> Result<String> {
     values.required("name", parse::state_name(StateKind::Schedule))
 }
 
-async fn put(cx: &Context, values: &Values) -> Result<Summary> {
+async fn put_schedule(cx: &Context, values: &Values) -> Result<Summary> {
     let subject = subject_of(values)?;
-    let name = name_of(values)?;
+    let name = parse_schedule_name(values)?;
     let timing = Timing {
         delay: values.optional("in", parse::duration)?,
         at: values.optional("at", parse_moment)?,
@@ -97,21 +97,22 @@ async fn put(cx: &Context, values: &Values) -> Result<Summary> {
     Ok(schedules::put(StateSource::Direct(&cx.client, &subject), put).await?.summary())
 }
 
-async fn resume(cx: &Context, values: &Values) -> Result<Summary> {
-    let done = schedules::resume(cx, Some(&subject_of(values)?), &[name_of(values)?]).await?;
+async fn resume_schedule(cx: &Context, values: &Values) -> Result<Summary> {
+    let done = schedules::resume(cx, Some(&subject_of(values)?), &[parse_schedule_name(values)?]).await?;
     check_none_left(&done)?;
     Ok(handover_summary(&done))
 }
 
-async fn remove(cx: &Context, values: &Values) -> Result<Summary> {
+async fn remove_schedule(cx: &Context, values: &Values) -> Result<Summary> {
     let subject = subject_of(values)?;
     let conditions = Conditions { if_revision: values.optional("if-revision", parse::number)?, fence: None };
-    let removed = schedules::remove(StateSource::Direct(&cx.client, &subject), &name_of(values)?, conditions).await?;
+    let removed =
+        schedules::remove(StateSource::Direct(&cx.client, &subject), &parse_schedule_name(values)?, conditions).await?;
     Ok(removed.require_found()?.summary())
 }
 
-/// Fails unless the schedule is the one that the page has shown.
-fn same_revision<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
+/// Fails if the schedule was changed or removed since the page was loaded.
+fn verify_schedule_unchanged<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
     let compare = async {
         let Ok(subject) = values.get("subject").parse::<Subject>() else { return Ok(()) };
         let name = values.get("name");
@@ -126,7 +127,7 @@ fn same_revision<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result
 
 /// Rejects a schedule name that starts with a dash. Such a name needs `--` before it, and `schedule put` then cannot
 /// read the body from standard input.
-fn check_name(values: &Values) -> Result<()> {
+fn reject_leading_dash(values: &Values) -> Result<()> {
     let name = values.get("name");
     if !name.starts_with('-') {
         return Ok(());
@@ -135,22 +136,24 @@ fn check_name(values: &Values) -> Result<()> {
     Err(Failure::usage(message).remedy("choose another name"))
 }
 
-pub async fn schedules(page: Page) -> Result<View> {
+pub async fn schedules_page(page: Page) -> Result<View> {
     let listing = Listing::read(&page, StateKind::Schedule).await?;
     let subject = listing.subject.as_str();
     let columns = ["Schedule", "Times", "Next occurrence", "Message", "#Published", "Author", "Actions"];
     let table = html! {
-        (ui::table("Schedules", &columns, html! { @for entry in &listing.entries { (row(&page, subject, entry)) } }))
+        (ui::table("Schedules", &columns, html! {
+            @for entry in &listing.entries { (render_schedule_row(&page, subject, entry)) }
+        }))
         p.help { "Each occurrence is stored once. Occurrences that the cluster has missed become one message." }
     };
     let first_step =
         html! { "A schedule has the cluster publish a message later, once or repeatedly. Put the first one." };
 
-    let put = html! { @if listing.is_stored { (PUT.form_for(&page).with("subject", subject).primary()) } };
+    let put = html! { @if listing.is_stored { (PUT.form_for(&page).with("subject", subject).primary_button()) } };
     Ok(listing.view(["schedule", "list"], table, first_step).actions(put).live())
 }
 
-fn row(page: &Page, subject: &str, schedule: &Entry) -> Markup {
+fn render_schedule_row(page: &Page, subject: &str, schedule: &Entry) -> Markup {
     let resume = RESUME
         .form_for(page)
         .with("subject", subject)
@@ -175,12 +178,12 @@ fn row(page: &Page, subject: &str, schedule: &Entry) -> Markup {
                     (ui::badge(Tone::Warning, "suspended"))
                     p.help { (ui::text(reason)) }
                 } @else if let Some(due_ms) = schedule.due_ms {
-                    (ui::ago(due_ms))
+                    (ui::time_ago(due_ms))
                     p.help { (ui::time(due_ms)) }
                 }
             }
             td.name {
-                (preview(page, schedule))
+                (render_value_preview(page, schedule))
                 @for header in schedule.headers() {
                     @let value = ui::body(page, header.value.as_bytes(), HEADER_CHARACTERS_MAX);
                     p.help { (ui::text(&header.name)) ": " (value) }
