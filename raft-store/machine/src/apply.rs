@@ -50,7 +50,7 @@ pub struct Machine<R> {
 }
 
 impl<R: Rows> Machine<R> {
-    /// Creates the machine of a group. All its state is in the rows.
+    /// Creates the state machine of one Raft group on top of `rows`, the key-value store that holds all its state.
     pub fn new(group: GroupId, cluster: ClusterId, rows: R) -> Self {
         Self { group, cluster, rows, segment_bytes_max: SEGMENT_BYTES, limits: Limits::default() }
     }
@@ -72,9 +72,9 @@ impl<R: Rows> Machine<R> {
         debug_assert_eq!(entry.group, self.group, "an entry of another group's log");
         let mut step = Step::begin(self, proposal.at_ms);
         let unstarted = step.group.state;
-        state::note_start(&mut step.group);
+        state::raise_revision_on_first_entry(&mut step.group);
         let started = step.group.state;
-        let answer = dispatch(&mut step, proposal.command).unwrap_or_else(|reject| {
+        let answer = dispatch_command(&mut step, proposal.command).unwrap_or_else(|reject| {
             // A rejected command must not count as the first entry after a restore. If it has removed an expired key or
             // lock, however, the revision and the totals of that removal must stay.
             if step.group.state == started {
@@ -88,10 +88,11 @@ impl<R: Rows> Machine<R> {
     /// Checks the invariants of the rows, which requires reading all of them. The error names the first violated
     /// invariant.
     pub fn check(&self) -> Result<(), String> {
-        invariants::check(self)
+        invariants::check_all_invariants(self)
     }
 
-    /// Returns the earliest log time at which a `Tick` has work to do, or `None` if nothing can expire.
+    /// Returns the earliest log time at which the periodic `Tick` command has work to do, or `None` if nothing can
+    /// expire.
     pub fn next_deadline(&self) -> Option<u64> {
         expiry::next_deadline(&self.rows)
     }
@@ -112,76 +113,79 @@ impl<R: Rows> Machine<R> {
     }
 }
 
-pub(crate) fn dispatch<R: Rows>(step: &mut Step<'_, R>, command: Option<Command>) -> Result<CommandReply, Reject> {
+pub(crate) fn dispatch_command<R: Rows>(
+    step: &mut Step<'_, R>,
+    command: Option<Command>,
+) -> Result<CommandReply, Reject> {
     let command = command.ok_or_else(|| invalid("proposal without a command, or of a kind unknown to this version"))?;
-    check_group(step.group_id, &command)?;
+    check_command_fits_group(step.group_id, &command)?;
     match command {
-        Command::ClusterInit(init) => cluster::init(step, init),
-        Command::UserAdd(add) => user::add(step, add),
-        Command::UserChange(change) => user::change(step, change),
-        Command::UserRekey(rekey) => user::rekey(step, rekey),
-        Command::PolicySet(set) => policy::set(step, &set),
-        Command::CertificatePut(put) => certificate::put(step, &put),
+        Command::ClusterInit(init) => cluster::init_cluster(step, init),
+        Command::UserAdd(add) => user::add_user(step, add),
+        Command::UserChange(change) => user::change_user(step, change),
+        Command::UserRekey(rekey) => user::rekey_user(step, rekey),
+        Command::PolicySet(set) => policy::set_policy(step, &set),
+        Command::CertificatePut(put) => certificate::put_certificate(step, &put),
         Command::BackupStored(stored) => cluster::record_backup(step, stored),
-        Command::QuotaSet(set) => quota::set(step, &set),
-        Command::InvitationPut(put) => invitation::put(step, &put),
-        Command::InvitationWithdraw(withdraw) => invitation::withdraw(step, &withdraw),
-        Command::InvitationAccept(accept) => invitation::accept(step, &accept),
-        Command::RoomReserve(reserve) => directory::reserve(step, reserve),
-        Command::RoomActivate(activate) => directory::activate(step, activate),
-        Command::RoomCreate(create) => room::create(step, create),
+        Command::QuotaSet(set) => quota::set_quota(step, &set),
+        Command::InvitationPut(put) => invitation::put_invitation(step, &put),
+        Command::InvitationWithdraw(withdraw) => invitation::withdraw_invitation(step, &withdraw),
+        Command::InvitationAccept(accept) => invitation::accept_invitation(step, &accept),
+        Command::RoomReserve(reserve) => directory::reserve_room(step, reserve),
+        Command::RoomActivate(activate) => directory::activate_room(step, activate),
+        Command::RoomCreate(create) => room::create_room(step, create),
         Command::RosterAppend(append) => room::append_roster(step, append),
-        Command::PublishBatch(batch) => publish::batch(step, batch),
-        Command::UserAttach(attach) => device::attach(step, attach),
-        Command::DeviceListPut(put) => device::put_list(step, put),
-        Command::Tick(tick) => expiry::tick(step, tick),
-        Command::SegmentSealed(sealed) => timeline::seal(step, sealed),
-        Command::CommandBatch(commands) => batch::apply(step, commands),
-        Command::NodeAdd(add) => node::add(step, add),
-        Command::NodeDrain(drain) => node::drain(step, drain),
-        Command::NodeRekey(rekey) => node::rekey(step, &rekey),
+        Command::PublishBatch(batch) => publish::apply_publish_batch(step, batch),
+        Command::UserAttach(attach) => device::register_user_key(step, attach),
+        Command::DeviceListPut(put) => device::put_device_list(step, put),
+        Command::Tick(tick) => expiry::apply_tick(step, tick),
+        Command::SegmentSealed(sealed) => timeline::seal_segment(step, sealed),
+        Command::CommandBatch(commands) => batch::apply_command_batch(step, commands),
+        Command::NodeAdd(add) => node::add_node(step, add),
+        Command::NodeDrain(drain) => node::drain_node(step, drain),
+        Command::NodeRekey(rekey) => node::replace_node_key(step, &rekey),
         Command::ClusterFound(found) => spare::add_first_admin(step, &found),
-        Command::SparesSet(set) => spare::set(step, &set),
-        Command::NodeHeal(heal) => spare::heal(step, &heal),
+        Command::SparesSet(set) => spare::set_spares(step, &set),
+        Command::NodeHeal(heal) => spare::replace_node_with_spare(step, &heal),
         Command::NodeMove(moved) => node::change_addresses(step, moved),
-        Command::NodeRemove(remove) => node::remove(step, remove),
+        Command::NodeRemove(remove) => node::remove_node(step, remove),
         Command::NodeGone(gone) => node::mark_removed(step, &gone),
-        Command::GrantChange(change) => grant::change(step, change),
-        Command::AccessChanged(told) => grant::store_in_shard(step, told),
-        Command::AccessSettled(settled) => grant::clear_pending(step, &settled),
-        Command::KeysPublish(publish) => keys::publish(step, publish),
-        Command::KeysClaim(claim) => keys::claim(step, &claim),
-        Command::MailSend(send) => mailbox::send(step, &send),
-        Command::MailTaken(taken) => mailbox::take(step, &taken),
-        Command::BackupBegin(begin) => backup::begin(step, begin),
-        Command::BackupPut(put) => backup::put(step, put),
-        Command::EpochBumps(bumps) => epoch::bump(step, &bumps),
-        Command::RevocationSettled(settled) => epoch::settle(step, &settled),
-        Command::Recovery(recovery) => recovery::apply(step, &recovery),
-        Command::RestoreNoticePut(put) => recovery::put_notice(step, &put),
-        Command::ConsumerPut(put) => consumer::put(step, put),
-        Command::ConsumerRestore(restore) => consumer::restore::apply(step, restore),
-        Command::ConsumerRemove(remove) => consumer::remove(step, &remove),
-        Command::ConsumerFetch(fetch) => consumer::fetch(step, &fetch),
-        Command::ConsumerAck(ack) => consumer::ack(step, &ack),
-        Command::FilterChange(change) => consumer::filter::change(step, change),
-        Command::FeatureLevel(raise) => cluster::raise_level(step, raise),
+        Command::GrantChange(change) => grant::change_grant(step, change),
+        Command::AccessChanged(told) => grant::store_access_in_shard(step, told),
+        Command::AccessSettled(settled) => grant::clear_pending_access(step, &settled),
+        Command::KeysPublish(publish) => keys::publish_one_time_keys(step, publish),
+        Command::KeysClaim(claim) => keys::claim_one_time_keys(step, &claim),
+        Command::MailSend(send) => mailbox::send_letters(step, &send),
+        Command::MailTaken(taken) => mailbox::delete_taken_letters(step, &taken),
+        Command::BackupBegin(begin) => backup::begin_key_backup(step, begin),
+        Command::BackupPut(put) => backup::put_backed_up_keys(step, put),
+        Command::EpochBumps(bumps) => epoch::apply_epoch_bumps(step, &bumps),
+        Command::RevocationSettled(settled) => epoch::clear_pending_revocation(step, &settled),
+        Command::Recovery(recovery) => recovery::apply_recovery(step, &recovery),
+        Command::RestoreNoticePut(put) => recovery::put_restore_notice(step, &put),
+        Command::ConsumerPut(put) => consumer::put_consumer(step, put),
+        Command::ConsumerRestore(restore) => consumer::restore::restore_consumer(step, restore),
+        Command::ConsumerRemove(remove) => consumer::remove_consumer(step, &remove),
+        Command::ConsumerFetch(fetch) => consumer::fetch_jobs(step, &fetch),
+        Command::ConsumerAck(ack) => consumer::settle_jobs(step, &ack),
+        Command::FilterChange(change) => consumer::filter::apply_filter_change(step, change),
+        Command::FeatureLevel(raise) => cluster::raise_feature_level(step, raise),
         Command::RoomForget(forget) => closing::forget_in_directory(step, &forget),
         Command::RoomFree(free) => room::abandoned::remove_room(step, &free),
-        Command::ConsumerHandOver(command) => consumer::hand_over(step, &command),
-        Command::RoomPurge(purge) => closing::purge(step, &purge),
+        Command::ConsumerHandOver(command) => consumer::hand_over_consumer(step, &command),
+        Command::RoomPurge(purge) => closing::purge_room(step, &purge),
         Command::RoomReclaim(reclaim) => closing::purge_as_cluster_admin(step, &reclaim),
-        Command::KeyringPut(put) => keyring::put(step, put),
-        Command::InviteeSet(set) => keyring::invitees::set(step, set),
+        Command::KeyringPut(put) => keyring::put_keyring(step, put),
+        Command::InviteeSet(set) => keyring::invitees::set_invitee(step, set),
         Command::WrapsAdd(add) => keyring::add_wraps(step, add),
-        Command::SegmentRewrite(command) => rewrite::apply(step, command),
-        Command::WipeBegin(_) => wipe::begin(step),
-        Command::WipeDone(done) => wipe::finish(step, done),
-        Command::MessageErase(command) => erase::apply(step, &command),
-        Command::StateWrite(write) => state::write(step, write),
-        Command::LockRenew(renew) => state::renew(step, renew),
-        Command::StateTick(tick) => state::tick(step, &tick),
-        Command::LocksOrphaned(orphaned) => state::orphans::pause(step, &orphaned),
+        Command::SegmentRewrite(command) => rewrite::apply_segment_rewrite(step, command),
+        Command::WipeBegin(_) => wipe::begin_wipe_if_needed(step),
+        Command::WipeDone(done) => wipe::finish_wipe(step, done),
+        Command::MessageErase(command) => erase::erase_message(step, &command),
+        Command::StateWrite(write) => state::apply_state_write(step, write),
+        Command::LockRenew(renew) => state::renew_lock(step, renew),
+        Command::StateTick(tick) => state::apply_state_tick(step, &tick),
+        Command::LocksOrphaned(orphaned) => state::orphans::pause_orphaned_locks(step, &orphaned),
     }
 }
 
@@ -193,7 +197,7 @@ enum GroupKind {
     Any,
 }
 
-fn check_group(group: GroupId, command: &Command) -> Result<(), Reject> {
+fn check_command_fits_group(group: GroupId, command: &Command) -> Result<(), Reject> {
     let (name, kind) = match command {
         Command::ClusterInit(_) => ("ClusterInit", GroupKind::Meta),
         Command::UserAdd(_) => ("UserAdd", GroupKind::Meta),

@@ -6,18 +6,21 @@ use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{CommandBatch, CommandBatchReply, Reply};
 use unibus_proto::v1::Reject;
 
-use crate::apply::dispatch;
-use crate::fields::{at_most, invalid};
+use crate::apply::dispatch_command;
+use crate::fields::{invalid, require_at_most};
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step};
 
-pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, batch: CommandBatch) -> Result<CommandReply, Reject> {
-    at_most(batch.commands.len(), COMMANDS_PER_ENTRY_MAX, "commands of an entry")?;
+pub(crate) fn apply_command_batch<R: Rows>(
+    step: &mut Step<'_, R>,
+    batch: CommandBatch,
+) -> Result<CommandReply, Reject> {
+    require_at_most(batch.commands.len(), COMMANDS_PER_ENTRY_MAX, "commands of an entry")?;
     let mut replies = Vec::with_capacity(batch.commands.len());
     for proposal in batch.commands {
         let answer = match proposal.command {
             Some(Command::CommandBatch(_)) => Err(invalid("a batch of commands within another one")),
-            command => dispatch(step, command),
+            command => dispatch_command(step, command),
         };
         let reply = Some(answer.unwrap_or_else(CommandReply::Rejected));
         replies.push(Reply { at_ms: step.now(), reply });

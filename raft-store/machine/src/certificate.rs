@@ -17,7 +17,7 @@ use crate::signatures;
 const CERTIFICATE_BYTES_MAX: usize = 18 << 10;
 /// Number of hexadecimal digits in the suffix of `agent.NAME.to.USER.SUFFIX`. The room for an agent's answers gets this
 /// suffix once either user has a new key.
-const ANSWERS_SUFFIX_DIGITS: usize = 8;
+const ANSWER_ROOM_SUFFIX_DIGITS: usize = 8;
 
 /// The user name and the rights that certificates confirm for a user key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,8 @@ impl Certified {
             return self.is_admin || self.creates.iter().any(|filter| filter.matches(subject));
         };
         let user = self.user.as_str();
-        let is_suffix = |text: &str| text.len() == ANSWERS_SUFFIX_DIGITS && text.bytes().all(|c| c.is_ascii_hexdigit());
+        let is_suffix =
+            |text: &str| text.len() == ANSWER_ROOM_SUFFIX_DIGITS && text.bytes().all(|c| c.is_ascii_hexdigit());
         agent == user
             || asker == user
             || asker.rsplit_once('.').is_some_and(|(name, end)| name == user && is_suffix(end))
@@ -60,9 +61,9 @@ impl Certified {
 
     /// Extracts the user and the rights that one certificate states. Does not check its signature.
     pub(crate) fn stated_by(certificate: &UserCertificate) -> Result<Self, CertificateError> {
-        let creates = certificate.creates.iter().map(|filter| filter.parse().map_err(forged));
+        let creates = certificate.creates.iter().map(|filter| filter.parse().map_err(forgery_error));
         Ok(Self {
-            user: certificate.user.parse().map_err(forged)?,
+            user: certificate.user.parse().map_err(forgery_error)?,
             is_admin: certificate.is_admin,
             creates: creates.collect::<Result<_, _>>()?,
             is_spare_admin: certificate.is_spare_admin,
@@ -101,12 +102,12 @@ impl fmt::Display for CertificateError {
 
 impl std::error::Error for CertificateError {}
 
-fn forged(problem: impl fmt::Display) -> CertificateError {
+fn forgery_error(problem: impl fmt::Display) -> CertificateError {
     CertificateError::Forged(problem.to_string())
 }
 
-fn require(holds: bool, problem: &str) -> Result<(), CertificateError> {
-    if holds { Ok(()) } else { Err(forged(problem)) }
+fn require_authentic(holds: bool, problem: &str) -> Result<(), CertificateError> {
+    if holds { Ok(()) } else { Err(forgery_error(problem)) }
 }
 
 /// Verifies the certificate paths from a user key to the root, and returns the union of their rights. `root` and `key`
@@ -124,7 +125,7 @@ pub fn verify_certificates(
     let mut all = verify_path(cluster, root, key, first)?;
     for path in others {
         let one = verify_path(cluster, root, key, path)?;
-        require(one.user == all.user, "its paths name different users")?;
+        require_authentic(one.user == all.user, "its paths name different users")?;
         all.is_admin |= one.is_admin;
         all.is_spare_admin |= one.is_spare_admin;
         all.creates.extend(one.creates);
@@ -138,19 +139,22 @@ fn verify_path(
     key: &[u8; 32],
     path: &CertificatePath,
 ) -> Result<Certified, CertificateError> {
-    let certificate = verify_links(cluster, root, &path.links)?;
+    let certificate = verify_certificate_chain(cluster, root, &path.links)?;
     let is_for_key = match (&path.acceptance, certificate.is_invitation) {
         (None, false) => certificate.key_fingerprint == key[..],
-        (Some(acceptance), true) => accepted_key(cluster, &certificate, acceptance)? == *key,
-        _ => return Err(forged("an invitation needs an acceptance, and nothing else has one")),
+        (Some(acceptance), true) => verify_accepted_user_key(cluster, &certificate, acceptance)? == *key,
+        _ => return Err(forgery_error("an invitation needs an acceptance, and nothing else has one")),
     };
-    require(is_for_key, "it is for another key")?;
-    require(key != root || (path.links.len() == 1 && certificate.is_admin), "only the root certifies its own key")?;
+    require_authentic(is_for_key, "it is for another key")?;
+    require_authentic(
+        key != root || (path.links.len() == 1 && certificate.is_admin),
+        "only the root certifies its own key",
+    )?;
     Certified::stated_by(&certificate)
 }
 
 /// Verifies that a chain of certificates leads to `root`, and returns the first certificate of the chain.
-pub(crate) fn verify_links(
+pub(crate) fn verify_certificate_chain(
     cluster: ClusterId,
     root: &[u8; 32],
     links: &[CertificateLink],
@@ -158,14 +162,17 @@ pub(crate) fn verify_links(
     if links.len() > CERTIFICATE_LINKS_MAX {
         return Err(CertificateError::Overlong);
     }
-    let (first, issuers) = links.split_first().ok_or_else(|| forged("its path is empty"))?;
+    let (first, issuers) = links.split_first().ok_or_else(|| forgery_error("its path is empty"))?;
     let (certificate, mut issuer) = verify_link(cluster, root, first)?;
     for link in issuers {
         let (of_issuer, next) = verify_link(cluster, root, link)?;
-        require(of_issuer.key_fingerprint == issuer[..] && of_issuer.is_admin, "its issuer is no certified admin")?;
+        require_authentic(
+            of_issuer.key_fingerprint == issuer[..] && of_issuer.is_admin,
+            "its issuer is no certified admin",
+        )?;
         issuer = next;
     }
-    require(issuer == *root, "its path does not end at the root")?;
+    require_authentic(issuer == *root, "its path does not end at the root")?;
     Ok(certificate)
 }
 
@@ -175,11 +182,11 @@ fn verify_link(
     root: &[u8; 32],
     link: &CertificateLink,
 ) -> Result<(UserCertificate, [u8; 32]), CertificateError> {
-    let incomplete = || forged("a link lacks its certificate or its issuer");
+    let incomplete = || forgery_error("a link lacks its certificate or its issuer");
     let signed = link.certificate.as_ref().ok_or_else(incomplete)?;
     let issuer = link.issuer.as_ref().ok_or_else(incomplete)?;
     let bundle = issuer.bundle.as_ref().ok_or_else(incomplete)?;
-    let certificate: UserCertificate = signed.decode_unverified().map_err(forged)?;
+    let certificate: UserCertificate = signed.decode_unverified().map_err(forgery_error)?;
     if signed.encoded_len() > CERTIFICATE_BYTES_MAX || certificate.creates.len() > CERTIFICATE_FILTERS_MAX {
         return Err(CertificateError::Overlong);
     }
@@ -187,32 +194,36 @@ fn verify_link(
         return Err(CertificateError::OtherRoot);
     }
 
-    let name = bundle.decode_unverified::<DeviceBundle>().map_err(forged)?.user.parse().map_err(forged)?;
-    let device = verify_bundle(cluster, bundle, &name, &issuer.user_key).map_err(|reject| forged(reject.message))?;
-    signatures::verify::<UserCertificate>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(forged)?;
+    let name =
+        bundle.decode_unverified::<DeviceBundle>().map_err(forgery_error)?.user.parse().map_err(forgery_error)?;
+    let device =
+        verify_bundle(cluster, bundle, &name, &issuer.user_key).map_err(|reject| forgery_error(reject.message))?;
+    signatures::verify_cached::<UserCertificate>(cluster, signed, &[&device.bundle.ed25519_key])
+        .map_err(forgery_error)?;
 
     let issuer = sha256(&issuer.user_key);
     let is_of_root = certificate.key_fingerprint == root[..];
     let has_rights = certificate.is_admin || !certificate.creates.is_empty();
-    require(!is_of_root || issuer == *root, "only the root certifies its own key")?;
-    require(is_of_root || !certificate.is_spare_admin, "only the root can be the spare admin")?;
-    require(!(certificate.is_invitation && has_rights), "an invitation gives no rights")?;
+    require_authentic(!is_of_root || issuer == *root, "only the root certifies its own key")?;
+    require_authentic(is_of_root || !certificate.is_spare_admin, "only the root can be the spare admin")?;
+    require_authentic(!(certificate.is_invitation && has_rights), "an invitation gives no rights")?;
     Ok((certificate, issuer))
 }
 
 /// Verifies the acceptance of a certified invitation, and returns the fingerprint of the user key that the invited user
 /// chose.
-fn accepted_key(
+fn verify_accepted_user_key(
     cluster: ClusterId,
     certificate: &UserCertificate,
     signed: &Signed,
 ) -> Result<[u8; 32], CertificateError> {
-    let acceptance: Acceptance = signed.decode_unverified().map_err(forged)?;
+    let acceptance: Acceptance = signed.decode_unverified().map_err(forgery_error)?;
     let mut signers = signed.signatures.iter().map(|signature| &signature.public_key);
     let invitation_key = signers
         .find(|key| certificate.key_fingerprint == sha256(key)[..])
-        .ok_or_else(|| forged("the invitation's key has not signed the acceptance"))?;
-    signatures::verify::<Acceptance>(cluster, signed, &[invitation_key, &acceptance.user_key]).map_err(forged)?;
-    require(acceptance.user == certificate.user, "the acceptance names another user")?;
+        .ok_or_else(|| forgery_error("the invitation's key has not signed the acceptance"))?;
+    signatures::verify_cached::<Acceptance>(cluster, signed, &[invitation_key, &acceptance.user_key])
+        .map_err(forgery_error)?;
+    require_authentic(acceptance.user == certificate.user, "the acceptance names another user")?;
     Ok(sha256(&acceptance.user_key))
 }

@@ -16,22 +16,23 @@ use crate::deletion::rewrite::Rewrite;
 pub struct Entry {
     /// The Raft group whose log contains the entry.
     pub group: GroupId,
-    /// Raft index.
+    /// The entry's index in the Raft log.
     pub index: u64,
-    /// Raft term.
+    /// The Raft term in which the entry was created.
     pub term: u64,
 }
 
 /// The result of applying a log entry. It is the same on every replica.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
-    /// The answer for the proposer.
+    /// The reply for the node that proposed the entry.
     pub reply: log::Reply,
-    /// The events, in order.
+    /// The changes that the entry has caused and that the node must act on, in order.
     pub events: Vec<Event>,
 }
 
-/// A change that the node acts on.
+/// A change that results from applying a log entry, and on which the node acts by updating files or notifying
+/// subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Consecutive entries were added to one room. The node must append them to the shard's open segment.
@@ -57,7 +58,7 @@ pub enum Event {
         /// BLAKE3 hash of the segment file.
         hash: [u8; 32],
     },
-    /// All entries of a sealed segment are below the floors of their rooms: nobody reads the file any more.
+    /// All entries of a sealed segment file were deleted from their rooms, so nobody reads the file any more.
     SegmentDropped {
         /// Number of the dropped segment. For a rewritten file, this is its last segment.
         segment: u64,

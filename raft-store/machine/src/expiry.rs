@@ -18,8 +18,8 @@ use crate::step::{CommandReply, Step, done};
 const DEADLINE_KINDS: [u8; 4] =
     [ordinal::REQUEST_EXPIRY, ordinal::PRODUCER_EXPIRY, ordinal::TICKET_DUE, ordinal::KEYRING_DUE];
 
-pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<CommandReply, Reject> {
-    step.tick(tick.in_doubt);
+pub(crate) fn apply_tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<CommandReply, Reject> {
+    step.record_tick_time(tick.in_doubt);
     let mut budget = retention::DeletionBudget::default();
     for kind in DEADLINE_KINDS {
         let (from, _) = range_of_kind(kind);
@@ -27,22 +27,24 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<Comman
         for (key, _) in step.rows.scan(&from, &to, step.limits.tick_rows) {
             step.rows.delete(&key);
             match Key::parse(&key) {
-                Some(Key::RequestExpiry(_, id)) => request::forget(step, id),
-                Some(Key::ProducerExpiry(_, room, producer)) => producer::expire(step, room, producer),
+                Some(Key::RequestExpiry(_, id)) => request::forget_answer(step, id),
+                Some(Key::ProducerExpiry(_, room, producer)) => producer::expire_producer_if_idle(step, room, producer),
                 Some(Key::TicketDue(_, room, keyring, session)) => {
-                    keyring::collect_ticket(step, room, keyring, session)
+                    keyring::delete_ticket_if_unused(step, room, keyring, session)
                 }
-                Some(Key::KeyringDue(_, room, keyring)) => keyring::collect_keyring(step, room, keyring, &mut budget),
+                Some(Key::KeyringDue(_, room, keyring)) => {
+                    keyring::delete_keyring_if_unused(step, room, keyring, &mut budget)
+                }
                 other => unreachable!("{other:?} among the deadlines"),
             }
         }
     }
-    ids::tick(step);
-    filter::tick(step);
-    retention::tick(step);
-    for (room, expired) in backlog::tick(step) {
+    ids::delete_expired_ids(step);
+    filter::continue_sweeps(step);
+    retention::enforce_in_due_rooms(step);
+    for (room, expired) in backlog::skip_expired_messages(step) {
         if step.has_jobs_level() {
-            deleted::settle_marked(step, room, &expired);
+            deleted::remove_from_all_consumers(step, room, &expired);
         }
     }
     Ok(done())

@@ -41,7 +41,7 @@ pub(crate) fn parse_hash(bytes: &[u8], what: &str) -> Result<[u8; 32], Reject> {
 /// Parses an Ed25519 key, and refuses keys under which signatures cannot be trusted.
 pub(crate) fn parse_public_key(bytes: &[u8], what: &str) -> Result<[u8; 32], Reject> {
     let key = parse_hash(bytes, what)?;
-    match signatures::is_usable(&key) {
+    match signatures::is_safe_public_key(&key) {
         true => Ok(key),
         false => {
             Err(invalid(format!("{what}: found 32 bytes that are no usable Ed25519 public key; make a new identity")))
@@ -50,11 +50,11 @@ pub(crate) fn parse_public_key(bytes: &[u8], what: &str) -> Result<[u8; 32], Rej
 }
 
 /// Rejects a count or length `found` that exceeds `max`. `what` names the quantity in the error message.
-pub(crate) fn at_most(found: usize, max: usize, what: &str) -> Result<(), Reject> {
+pub(crate) fn require_at_most(found: usize, max: usize, what: &str) -> Result<(), Reject> {
     if found <= max { Ok(()) } else { Err(invalid(format!("{what}: found {found}, expected at most {max}"))) }
 }
 
-/// Refuses with `problem` unless the condition holds.
+/// Returns the rejection that `problem` builds, unless `holds` is true.
 pub(crate) fn require(holds: bool, problem: impl FnOnce() -> Reject) -> Result<(), Reject> {
     if holds { Ok(()) } else { Err(problem()) }
 }

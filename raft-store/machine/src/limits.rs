@@ -2,7 +2,8 @@
 
 use unibus_proto::limits::WAITING_MAX;
 
-/// Limits of `apply`. All replicas of a cluster must use the same ones, so nodes always use the defaults.
+/// Internal limits of the state machine, which simulations lower. All replicas of a cluster must use the same ones, so
+/// nodes always use the defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {

@@ -18,7 +18,7 @@ use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
 
-const LIFETIME_MS: u64 = millis(REQUEST_LIFETIME);
+const ANSWER_LIFETIME_MS: u64 = millis(REQUEST_LIFETIME);
 
 const fn millis(duration: Duration) -> u64 {
     duration.as_millis() as u64
@@ -29,22 +29,22 @@ const fn millis(duration: Duration) -> u64 {
 ///
 /// The answer is stored in a row, including the text of a rejection. These texts must therefore stay as released, or
 /// replicas that run different versions would diverge.
-pub(crate) fn audit_once<R: Rows, D: AuditedCommand>(
+pub(crate) fn run_audited_once<R: Rows, D: AuditedCommand>(
     step: &mut Step<'_, R>,
     audited: &D,
     decide: impl FnOnce(&mut Step<'_, R>) -> Result<CommandReply, Reject>,
 ) -> Result<CommandReply, Reject> {
     let command = audited.without_origin().encode_to_vec();
-    deduplicate(step, audited.audit_line().request_id, D::NAME, &command, |step| {
+    run_once_per_request(step, audited.audit_line().request_id, D::NAME, &command, |step| {
         let answer = decide(step).unwrap_or_else(CommandReply::Rejected);
-        audit::record(step, audited.audit_line(), &answer);
+        audit::append_entry(step, audited.audit_line(), &answer);
         answer
     })
 }
 
 /// Runs `decide` at most once per `request_id`, and stores its answer for retries. `name` distinguishes commands of
 /// different types that have the same bytes.
-pub(crate) fn deduplicate<R: Rows>(
+pub(crate) fn run_once_per_request<R: Rows>(
     step: &mut Step<'_, R>,
     request_id: &[u8],
     name: &str,
@@ -66,16 +66,16 @@ pub(crate) fn deduplicate<R: Rows>(
     let at_ms = step.now();
     let reply = Some(Reply { at_ms, reply: Some(answer.clone()) });
     rows::put(step.rows, &Key::Request(id), &RequestRow { reply, at_ms, command_hash: hash.to_vec().into() });
-    step.rows.put(Key::RequestExpiry(expires_ms(at_ms), id).encode(), Default::default());
+    step.rows.put(Key::RequestExpiry(answer_expiry_ms(at_ms), id).encode(), Default::default());
     Ok(answer)
 }
 
-/// The log time at which an answer given at `at_ms` is forgotten.
-pub(crate) fn expires_ms(at_ms: u64) -> u64 {
-    at_ms.saturating_add(LIFETIME_MS)
+/// Returns the log time at which the remembered answer to a request from `at_ms` is deleted.
+pub(crate) fn answer_expiry_ms(at_ms: u64) -> u64 {
+    at_ms.saturating_add(ANSWER_LIFETIME_MS)
 }
 
-/// Deletes a remembered answer.
-pub(crate) fn forget<R: Rows>(step: &mut Step<'_, R>, id: RequestId) {
+/// Deletes the answer that was remembered for retries of the request `id`.
+pub(crate) fn forget_answer<R: Rows>(step: &mut Step<'_, R>, id: RequestId) {
     rows::delete(step.rows, &Key::Request(id));
 }

@@ -17,34 +17,38 @@ use unibus_proto::v1::Signed;
 const CACHE_CAPACITY: usize = 8_192;
 
 #[derive(Default)]
-struct Cache {
+struct VerifiedDigestCache {
     digests: BTreeSet<[u8; 32]>,
     order: VecDeque<[u8; 32]>,
 }
 
-static CACHE: Mutex<Option<Cache>> = Mutex::new(None);
+static CACHE: Mutex<Option<VerifiedDigestCache>> = Mutex::new(None);
 
 /// Checks that each of `keys` has signed the document, and decodes it.
-pub(crate) fn verify<D: Document>(cluster: ClusterId, signed: &Signed, keys: &[&[u8]]) -> Result<D, SignatureError> {
-    let digest = digest::<D>(cluster, signed, keys);
+pub(crate) fn verify_cached<D: Document>(
+    cluster: ClusterId,
+    signed: &Signed,
+    keys: &[&[u8]],
+) -> Result<D, SignatureError> {
+    let digest = compute_cache_key::<D>(cluster, signed, keys);
     if is_cached(&digest) {
         return signed.decode_unverified();
     }
     let document = signed.verify(cluster, keys)?;
-    remember(digest);
+    add_to_cache(digest);
     Ok(document)
 }
 
 /// Returns whether an Ed25519 public key is safe for verifying signatures: it is a valid curve point, and not of small
 /// order.
-pub(crate) fn is_usable(key: &[u8; 32]) -> bool {
+pub(crate) fn is_safe_public_key(key: &[u8; 32]) -> bool {
     let digest = sha256(&[&b"key"[..], key].concat());
     if is_cached(&digest) {
         return true;
     }
     let usable = VerifyingKey::from_bytes(key).is_ok_and(|point| !point.is_weak());
     if usable {
-        remember(digest);
+        add_to_cache(digest);
     }
     usable
 }
@@ -53,7 +57,7 @@ fn is_cached(digest: &[u8; 32]) -> bool {
     with_cache(|cache| cache.digests.contains(digest))
 }
 
-fn remember(digest: [u8; 32]) {
+fn add_to_cache(digest: [u8; 32]) {
     with_cache(|cache| {
         if cache.digests.insert(digest) {
             cache.order.push_back(digest);
@@ -66,12 +70,12 @@ fn remember(digest: [u8; 32]) {
     });
 }
 
-fn with_cache<T>(read: impl FnOnce(&mut Cache) -> T) -> T {
+fn with_cache<T>(read: impl FnOnce(&mut VerifiedDigestCache) -> T) -> T {
     read(CACHE.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default())
 }
 
 /// Computes the cache key of a signature check: a SHA-256 over all its inputs, each preceded by its length.
-fn digest<D: Document>(cluster: ClusterId, signed: &Signed, keys: &[&[u8]]) -> [u8; 32] {
+fn compute_cache_key<D: Document>(cluster: ClusterId, signed: &Signed, keys: &[&[u8]]) -> [u8; 32] {
     let signatures = signed.signatures.iter().flat_map(|one| [&one.public_key[..], &one.signature[..]]);
     let parts = [&cluster.0[..], D::TYPE.as_bytes(), signed.r#type.as_bytes(), &signed.payload[..]];
     let counts = [keys.len(), signed.signatures.len()].map(|count| (count as u64).to_le_bytes());
@@ -95,9 +99,9 @@ mod tests {
         let (mut weak, no_point) = ([0; 32], [2; 32]);
         weak[0] = 1;
         for _ in 0..2 {
-            assert!(is_usable(SigningKey::from_bytes(&[1; 32]).verifying_key().as_bytes()));
-            assert!(!is_usable(&weak), "the identity element");
-            assert!(VerifyingKey::from_bytes(&no_point).is_err() && !is_usable(&no_point));
+            assert!(is_safe_public_key(SigningKey::from_bytes(&[1; 32]).verifying_key().as_bytes()));
+            assert!(!is_safe_public_key(&weak), "the identity element");
+            assert!(VerifyingKey::from_bytes(&no_point).is_err() && !is_safe_public_key(&no_point));
         }
     }
 
@@ -109,16 +113,16 @@ mod tests {
         let (cluster, other) = (ClusterId([7; 16]), ClusterId([8; 16]));
         let signed = Signed::sign(cluster, &claims, &[&alice]);
         for _ in 0..2 {
-            assert_eq!(verify::<TokenClaims>(cluster, &signed, &[alices.as_bytes()]), Ok(claims.clone()));
-            assert!(verify::<TokenClaims>(other, &signed, &[alices.as_bytes()]).is_err());
-            assert!(verify::<TokenClaims>(cluster, &signed, &[bobs.as_bytes()]).is_err());
-            assert!(verify::<TokenClaims>(cluster, &signed, &[alices.as_bytes(), bobs.as_bytes()]).is_err());
+            assert_eq!(verify_cached::<TokenClaims>(cluster, &signed, &[alices.as_bytes()]), Ok(claims.clone()));
+            assert!(verify_cached::<TokenClaims>(other, &signed, &[alices.as_bytes()]).is_err());
+            assert!(verify_cached::<TokenClaims>(cluster, &signed, &[bobs.as_bytes()]).is_err());
+            assert!(verify_cached::<TokenClaims>(cluster, &signed, &[alices.as_bytes(), bobs.as_bytes()]).is_err());
             let mut altered = signed.clone();
             altered.payload = [&signed.payload[..], &[0x30, 1]].concat().into();
-            assert!(verify::<TokenClaims>(cluster, &altered, &[alices.as_bytes()]).is_err());
+            assert!(verify_cached::<TokenClaims>(cluster, &altered, &[alices.as_bytes()]).is_err());
             let mut altered = signed.clone();
             altered.signatures[0].signature = vec![3; 64].into();
-            assert!(verify::<TokenClaims>(cluster, &altered, &[alices.as_bytes()]).is_err());
+            assert!(verify_cached::<TokenClaims>(cluster, &altered, &[alices.as_bytes()]).is_err());
         }
     }
 }

@@ -85,7 +85,7 @@ impl<'a, R: Rows> Step<'a, R> {
 
     /// Records what a tick reports about time: whether log time is in doubt, and the time on which most clocks agree,
     /// which is the proposal's time.
-    pub(crate) fn tick(&mut self, in_doubt: bool) {
+    pub(crate) fn record_tick_time(&mut self, in_doubt: bool) {
         self.group.time_in_doubt = in_doubt;
         self.agreed_ms = self.proposed_ms;
     }
@@ -100,7 +100,7 @@ impl<'a, R: Rows> Step<'a, R> {
     }
 }
 
-/// The answer to a command that returns nothing.
+/// Builds the reply to a successful command that returns no data.
 pub(crate) fn done() -> CommandReply {
     CommandReply::Done(log::Done {})
 }

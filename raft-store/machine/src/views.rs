@@ -29,10 +29,14 @@ const MAIL_PAGE_BYTES: usize = 1 << 20;
 const BACKUP_PAGE_KEYS_MAX: usize = 1_000;
 /// An open segment whose entries are all deleted is completed early, but only once it has reached the full segment size
 /// divided by this number.
-const EARLY_CUT_DIVISOR: u64 = 16;
+const EARLY_SEGMENT_CUT_SIZE_DIVISOR: u64 = 16;
 
 /// Reads and decodes the first `limit` rows of a key range, and returns them with their keys.
-fn scan<R: Rows, M: Message + Default>(rows: &R, range: (Vec<u8>, Vec<u8>), limit: usize) -> Vec<(Bytes, M)> {
+fn scan_decoded_rows<R: Rows, M: Message + Default>(
+    rows: &R,
+    range: (Vec<u8>, Vec<u8>),
+    limit: usize,
+) -> Vec<(Bytes, M)> {
     let found = rows.scan(&range.0, &range.1, limit);
     let decode = |(key, value): (Bytes, Bytes)| {
         let row = rows::decode(&key, value);
@@ -42,7 +46,7 @@ fn scan<R: Rows, M: Message + Default>(rows: &R, range: (Vec<u8>, Vec<u8>), limi
 }
 
 /// Parses a handle from a key; the machine checked it before it wrote the key.
-fn handle(name: &str) -> Handle {
+fn parse_stored_handle(name: &str) -> Handle {
     name.parse().expect("keys hold valid handles")
 }
 
@@ -68,7 +72,8 @@ impl<R: Rows> Machine<R> {
         rows::get(&self.rows, &Key::Group).unwrap_or_default()
     }
 
-    /// A number that changes with each restore or recovery of the group; 0 before the first.
+    /// Returns the history id: a number that changes with each restore or recovery of the group. It is 0 before the
+    /// first.
     pub fn history(&self) -> u64 {
         let row = self.group_row();
         // A restore by a program below level 9 is only counted.
@@ -88,27 +93,28 @@ impl<R: Rows> Machine<R> {
 
     /// All nodes with their wanted states, including removed ones, ascending by id. Meta only.
     pub fn node_rows(&self) -> Vec<NodeRow> {
-        node::all(&self.rows)
+        node::read_all_nodes(&self.rows)
     }
 
     /// Returns the Megolm session id and message index of the newest message that a device has encrypted for a room.
     /// Returns `None` if the device has sent none for a day. Shards only.
     pub fn last_sealed(&self, room: RoomId, device: DeviceId) -> Option<(Bytes, u32)> {
-        let producers = scan::<_, ProducerRow>(&self.rows, key::range_of_producers(room), usize::MAX);
+        let producers = scan_decoded_rows::<_, ProducerRow>(&self.rows, key::range_of_producers(room), usize::MAX);
         let of_device = producers.into_iter().map(|(_, row)| row).filter(|row| row.device_id == device.0[..]);
         let newest =
             of_device.filter(|row| !row.sealed_session.is_empty()).max_by_key(|row| (row.used_ms, row.sealed_index))?;
         Some((newest.sealed_session, newest.sealed_index))
     }
 
-    /// The letters of a device after this sequence, in order: up to 1 MiB, but at least one if there is any. Shards
-    /// only.
+    /// Returns the letters in a device's mailbox after the sequence `after`, in order: up to 1 MiB, but at least one if
+    /// there is any. Shards only.
     pub fn mail(&self, user: &Handle, device: DeviceId, after: u64) -> Vec<v1::Mail> {
         let from = key::after(&Key::Letter(user.as_str(), device, after));
         let (_, to) = key::range_of_device(ordinal::LETTER, user.as_str(), device);
         let mut bytes = 0;
-        let letters =
-            scan::<_, v1::Mail>(&self.rows, (from, to), MAIL_PAGE_LETTERS_MAX).into_iter().map(|(_, mail)| mail);
+        let letters = scan_decoded_rows::<_, v1::Mail>(&self.rows, (from, to), MAIL_PAGE_LETTERS_MAX)
+            .into_iter()
+            .map(|(_, mail)| mail);
         letters
             .take_while(|mail| {
                 let fits = bytes < MAIL_PAGE_BYTES;
@@ -128,7 +134,7 @@ impl<R: Rows> Machine<R> {
     pub fn backed_up_keys(&self, user: &Handle, version: u64, after: Option<[u8; 32]>) -> Vec<v1::BackedUpKey> {
         let (first, to) = key::range_of_backups(user.as_str(), version, version + 1);
         let from = after.map_or(first, |session| key::after(&Key::BackedUpKey(user.as_str(), version, session)));
-        scan::<_, v1::BackedUpKey>(&self.rows, (from, to), BACKUP_PAGE_KEYS_MAX)
+        scan_decoded_rows::<_, v1::BackedUpKey>(&self.rows, (from, to), BACKUP_PAGE_KEYS_MAX)
             .into_iter()
             .map(|(_, key)| key)
             .collect()
@@ -150,19 +156,22 @@ impl<R: Rows> Machine<R> {
         rows::get::<UserRow>(&self.rows, &Key::User(user.as_str()))?.user
     }
 
-    /// Users in ascending order of handle, after the given one. Meta only.
+    /// Lists up to `limit` users in ascending order of handle, starting after the handle `after`. Meta only.
     pub fn users(&self, after: Option<&Handle>, limit: usize) -> Vec<v1::User> {
         let (mut from, to) = key::range_of_kind(ordinal::USER);
         if let Some(after) = after {
             from = key::after(&Key::User(after.as_str()));
         }
-        scan::<_, UserRow>(&self.rows, (from, to), limit).into_iter().filter_map(|(_, row)| row.user).collect()
+        scan_decoded_rows::<_, UserRow>(&self.rows, (from, to), limit)
+            .into_iter()
+            .filter_map(|(_, row)| row.user)
+            .collect()
     }
 
     /// Returns the grants, status and role of a user or cluster role, without room memberships. Meta returns the
     /// original, and a shard returns its copy.
     pub fn access(&self, principal: &Principal) -> AccessRow {
-        access::row(&self.rows, self.group.is_meta(), &principal.to_string())
+        access::read_access_row(&self.rows, self.group.is_meta(), &principal.to_string())
     }
 
     /// Returns a user's status, cluster role and grants: everything that access decisions need, except room
@@ -171,13 +180,14 @@ impl<R: Rows> Machine<R> {
         Standing::of(&self.rows, self.group.is_meta(), user.as_str())
     }
 
-    /// Users and cluster roles whose access was ever changed, in ascending order, after the given one. Meta only.
+    /// Lists up to `limit` users and cluster roles whose access was ever changed, in ascending order, starting after
+    /// `after`. Meta only.
     pub fn access_page(&self, after: Option<&Principal>, limit: usize) -> Vec<(Principal, AccessRow)> {
         let (mut from, to) = key::range_of_kind(ordinal::ACCESS);
         if let Some(after) = after {
             from = key::after(&Key::Access(&after.to_string()));
         }
-        let page = scan::<_, AccessRow>(&self.rows, (from, to), limit);
+        let page = scan_decoded_rows::<_, AccessRow>(&self.rows, (from, to), limit);
         let of = |(key, row): (Bytes, AccessRow)| match Key::parse(&key)? {
             Key::Access(name) => Some((name.parse().ok()?, row)),
             _ => None,
@@ -188,11 +198,11 @@ impl<R: Rows> Machine<R> {
     /// Returns up to `limit` entries of the audit log, starting at the sequence `from`. Meta only.
     pub fn audit(&self, from: u64, limit: usize) -> Vec<v1::AuditEntry> {
         let (_, to) = key::range_of_kind(ordinal::AUDIT);
-        let found = scan::<_, AuditRow>(&self.rows, (Key::Audit(from).encode(), to), limit);
+        let found = scan_decoded_rows::<_, AuditRow>(&self.rows, (Key::Audit(from).encode(), to), limit);
         found.into_iter().filter_map(|(_, row)| row.entry).collect()
     }
 
-    /// Users and cluster roles whose access some shard has not been told of yet. Meta only.
+    /// Lists up to `limit` users and cluster roles whose changed access has not reached every shard yet. Meta only.
     pub fn pending_access(&self, limit: usize) -> Vec<Principal> {
         let (from, to) = key::range_of_kind(ordinal::PENDING_ACCESS);
         let of = |(key, _): &(Bytes, Bytes)| match Key::parse(key)? {
@@ -208,7 +218,7 @@ impl<R: Rows> Machine<R> {
         self.any_room_access(room, user).filter(|(row, _)| !closing::is_closed(row))
     }
 
-    /// A removed room whose roster is still kept, with the rights that the user would have in it. Shards only.
+    /// Returns a removed room whose roster is still kept, with the rights that the user would have in it. Shards only.
     pub fn removed_room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {
         self.any_room_access(room, user).filter(|(row, _)| closing::is_closed(row))
     }
@@ -217,12 +227,12 @@ impl<R: Rows> Machine<R> {
     /// only.
     #[deprecated(note = "use `RoomAccess::decide`")]
     pub fn check_member_key(&self, room: &RoomRow, access: &RoomAccess, user: &Handle) -> Result<(), v1::Reject> {
-        access::check_key(&self.rows, room, access, user.as_str())
+        access::check_key_matches_roster(&self.rows, room, access, user.as_str())
     }
 
     fn any_room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {
         let row = self.room(room)?;
-        let access = access::in_room(&self.rows, room, &row, user.as_str());
+        let access = access::rights_in_room(&self.rows, room, &row, user.as_str());
         Some((row, access))
     }
 
@@ -248,13 +258,14 @@ impl<R: Rows> Machine<R> {
         rows::get(&self.rows, &Key::Directory(room))
     }
 
-    /// Subjects and their rooms in ascending order of subject, after the given one. Meta only.
+    /// Lists up to `limit` subjects with their room ids in ascending order, starting after the subject `after`. Meta
+    /// only.
     pub fn directory_page(&self, after: Option<&Subject>, limit: usize) -> Vec<(Subject, RoomId)> {
         let (mut from, to) = key::range_of_kind(ordinal::SUBJECT);
         if let Some(after) = after {
             from = key::after(&Key::Subject(after.as_str()));
         }
-        let page = scan::<_, SubjectRow>(&self.rows, (from, to), limit);
+        let page = scan_decoded_rows::<_, SubjectRow>(&self.rows, (from, to), limit);
         page.iter()
             .filter_map(|(key, row)| match Key::parse(key)? {
                 Key::Subject(subject) => Some((subject.parse().ok()?, RoomId::from_bytes(&row.room_id).ok()?)),
@@ -263,7 +274,8 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// Reserved rooms that their shard has not confirmed, by id. Meta only.
+    /// Lists up to `limit` rooms that are reserved but whose creation their shard has not confirmed, sorted by id. Meta
+    /// only.
     pub fn pending_rooms(&self, limit: usize) -> Vec<(RoomId, DirectoryRow)> {
         let (from, to) = key::range_of_kind(ordinal::PENDING_ROOM);
         let pending = self.rows.scan(&from, &to, limit);
@@ -286,33 +298,39 @@ impl<R: Rows> Machine<R> {
         rows::get(&self.rows, &Key::Member(room, user.as_str()))
     }
 
-    /// Members of a room in ascending order of handle, after the given one. Shards only.
+    /// Lists up to `limit` members of a room in ascending order of handle, starting after the handle `after`. Shards
+    /// only.
     pub fn members(&self, room: RoomId, after: Option<&Handle>, limit: usize) -> Vec<(Handle, MemberRow)> {
         let (mut from, to) = key::range_of(&Key::Member(room, "").encode());
         if let Some(after) = after {
             from = key::after(&Key::Member(room, after.as_str()));
         }
-        let page = scan::<_, MemberRow>(&self.rows, (from, to), limit);
+        let page = scan_decoded_rows::<_, MemberRow>(&self.rows, (from, to), limit);
         page.into_iter()
             .filter_map(|(key, row)| match Key::parse(&key)? {
-                Key::Member(_, user) => Some((handle(user), row)),
+                Key::Member(_, user) => Some((parse_stored_handle(user), row)),
                 _ => None,
             })
             .collect()
     }
 
-    /// Roster events of a room, ascending from `from_height` on. Shards only.
+    /// Lists up to `limit` events of a room's roster (its signed history of members and settings), starting at the
+    /// index `from_height`. Shards only.
     pub fn roster(&self, room: RoomId, from_height: u64, limit: usize) -> Vec<v1::RosterEntry> {
         let (_, to) = key::range_of(&[&[ordinal::ROSTER], &room.0[..]].concat());
         let from = Key::Roster(room, from_height).encode();
-        scan::<_, RosterRow>(&self.rows, (from, to), limit).into_iter().filter_map(|(_, row)| row.entry).collect()
+        scan_decoded_rows::<_, RosterRow>(&self.rows, (from, to), limit)
+            .into_iter()
+            .filter_map(|(_, row)| row.entry)
+            .collect()
     }
 
-    /// Epochs of a room that began without a roster event, ascending from `from_epoch` on. Shards only.
+    /// Lists up to `limit` epochs (generations of encryption keys) of a room that began without a roster event, in
+    /// ascending order from `from_epoch` on. Shards only.
     pub fn epoch_bumps(&self, room: RoomId, from_epoch: u64, limit: usize) -> Vec<v1::EpochBump> {
         let (_, to) = key::range_of(&[&[ordinal::EPOCH_BUMP], &room.0[..]].concat());
         let from = Key::EpochBump(room, from_epoch).encode();
-        scan::<_, v1::EpochBump>(&self.rows, (from, to), limit).into_iter().map(|(_, bump)| bump).collect()
+        scan_decoded_rows::<_, v1::EpochBump>(&self.rows, (from, to), limit).into_iter().map(|(_, bump)| bump).collect()
     }
 
     /// Scans up to `limit` rooms by id, starting after `after`, and returns the encrypted ones of which `user` is a
@@ -352,7 +370,7 @@ impl<R: Rows> Machine<R> {
     pub fn pending_revocations(&self, limit: usize) -> Vec<Handle> {
         let (from, to) = key::range_of_kind(ordinal::REVOCATION);
         let of = |(key, _): &(Bytes, Bytes)| match Key::parse(key)? {
-            Key::Revocation(user) => Some(handle(user)),
+            Key::Revocation(user) => Some(parse_stored_handle(user)),
             _ => None,
         };
         self.rows.scan(&from, &to, limit).iter().filter_map(of).collect()
@@ -370,7 +388,7 @@ impl<R: Rows> Machine<R> {
 
     /// Returns the signed bundles of all active devices of a user, sorted by device id. Call it on the user's shard.
     pub fn device_bundles(&self, user: &Handle) -> Vec<v1::Signed> {
-        let devices = scan::<_, DeviceRow>(&self.rows, key::range_of_devices(user.as_str()), usize::MAX);
+        let devices = scan_decoded_rows::<_, DeviceRow>(&self.rows, key::range_of_devices(user.as_str()), usize::MAX);
         devices.into_iter().filter_map(|(_, row)| row.bundle).collect()
     }
 
@@ -383,7 +401,7 @@ impl<R: Rows> Machine<R> {
     /// entries are deleted. Shards only.
     pub fn spent_segment(&self) -> Option<u64> {
         let group = self.group_row();
-        let is_worth_it = group.segment_bytes >= self.segment_bytes_max / EARLY_CUT_DIVISOR;
+        let is_worth_it = group.segment_bytes >= self.segment_bytes_max / EARLY_SEGMENT_CUT_SIZE_DIVISOR;
         (is_worth_it && timeline::is_open_segment_deleted(&group)).then_some(group.segment)
     }
 

@@ -5,58 +5,59 @@ use std::collections::{BTreeMap, BTreeSet};
 use unibus_proto::id::RoomId;
 use unibus_proto::row::{ExpiringRow, RoomRow, RosterRow, SkipPageRow};
 
-use super::expiring::end;
-use super::skips::{self, PAGE_ENTRIES, page_of, sum_range_end};
-use crate::invariants::{Result, count, each_row, ensure};
+use super::expiring::end_sequence;
+use super::skips::{self, ENTRIES_PER_PAGE, fenwick_range_end, page_of};
+use crate::invariants::{Result, check_each_row, count_rows, ensure};
 use crate::key::{Key, ordinal};
 use crate::rows::{self, Rows};
 
-pub(crate) fn check<R: Rows>(rows: &R) -> Result {
+pub(crate) fn check_invariants<R: Rows>(rows: &R) -> Result {
     let mut rooms = BTreeMap::<RoomId, BTreeMap<u64, SkipPageRow>>::new();
     let mut due = 0;
-    each_row::<_, SkipPageRow>(rows, &[ordinal::SKIP_PAGE], |key, row| {
+    check_each_row::<_, SkipPageRow>(rows, &[ordinal::SKIP_PAGE], |key, row| {
         let Key::SkipPage(id, page) = key else { return Ok(()) };
         if row.due_ms != 0 {
             due += 1;
-            page_has_its_runs(rows, id, page, row.due_ms)?;
+            check_expiring_page(rows, id, page, row.due_ms)?;
         }
         rooms.entry(id).or_default().insert(page, row);
         Ok(())
     })?;
-    let found = count(rows, &[ordinal::EXPIRING]);
+    let found = count_rows(rows, &[ordinal::EXPIRING]);
     ensure(found == due, || format!("{found} rows of expiring messages, but {due} pages have one"))?;
 
     for (id, pages) in rooms {
-        marks_are_summed_up(rows, id, &pages).map_err(|why| format!("skipped entries of room {id}: {why}"))?;
+        check_skip_mark_sums(rows, id, &pages).map_err(|why| format!("skipped entries of room {id}: {why}"))?;
     }
     Ok(())
 }
 
-fn page_has_its_runs<R: Rows>(rows: &R, id: RoomId, page: u64, due_ms: u64) -> Result {
+fn check_expiring_page<R: Rows>(rows: &R, id: RoomId, page: u64, due_ms: u64) -> Result {
     let runs = rows::get::<ExpiringRow>(rows, &Key::Expiring(due_ms, id, page)).unwrap_or_default().runs;
     let first_ms = runs.iter().map(|run| run.expires_ms).min();
     ensure(first_ms == Some(due_ms), || format!("due at {due_ms}, but its first message expires at {first_ms:?}"))?;
-    let is_inside = runs.iter().all(|run| page_of(run.first_sequence) == page && page_of(end(run) - 1) == page);
+    let is_inside =
+        runs.iter().all(|run| page_of(run.first_sequence) == page && page_of(end_sequence(run) - 1) == page);
     ensure(is_inside, || "it has expiring messages of another page".into())
 }
 
-fn marks_are_summed_up<R: Rows>(rows: &R, id: RoomId, pages: &BTreeMap<u64, SkipPageRow>) -> Result {
+fn check_skip_mark_sums<R: Rows>(rows: &R, id: RoomId, pages: &BTreeMap<u64, SkipPageRow>) -> Result {
     let room: RoomRow = rows::get(rows, &Key::Room(id)).ok_or("the room is not there")?;
     let mut marks = BTreeSet::new();
     for (page, row) in pages {
-        let entries = page * PAGE_ENTRIES..(page + 1) * PAGE_ENTRIES;
+        let entries = page * ENTRIES_PER_PAGE..(page + 1) * ENTRIES_PER_PAGE;
         let is_kept = entries.start.max(room.floor) < entries.end.min(room.next_sequence);
         ensure(is_kept, || format!("the room has no entry of page {page}"))?;
-        marks.extend(entries.filter(|sequence| skips::has_bit(row, *sequence)));
+        marks.extend(entries.filter(|sequence| skips::is_marked_in_page(row, *sequence)));
     }
     ensure(marks.last() < Some(&room.next_sequence), || "an entry above the head is marked".into())?;
 
     for page in page_of(room.floor) + 1..=page_of(room.next_sequence) {
-        let found = marks.range(page * PAGE_ENTRIES..sum_range_end(page) * PAGE_ENTRIES).count() as u64;
+        let found = marks.range(page * ENTRIES_PER_PAGE..fenwick_range_end(page) * ENTRIES_PER_PAGE).count() as u64;
         let sum = pages.get(&page).map_or(0, |row| row.sum);
         ensure(found == sum, || format!("page {page} sums up {found} marks as {sum}"))?;
     }
-    each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &id.0[..]].concat(), |_, row| {
+    check_each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &id.0[..]].concat(), |_, row| {
         let is_marked = row.entry.is_some_and(|entry| marks.contains(&entry.sequence));
         ensure(!is_marked, || "a roster event is marked, and so is left out twice".into())
     })

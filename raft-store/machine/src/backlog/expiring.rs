@@ -15,32 +15,35 @@ use crate::step::Step;
 
 const SECOND_MS: u64 = 1_000;
 /// Maximum number of pages that one tick processes, so that a tick cannot stall the Raft group.
-const TICK_PAGES_MAX: usize = 256;
+const PAGES_PER_TICK_MAX: usize = 256;
 
-/// Creates a run that holds a single message, with its expiry time rounded up to a whole second.
-pub(super) fn single_run(sequence: u64, expires_ms: u64) -> ExpiringRun {
+/// Creates a run (a range of messages that expire together) that holds a single message. Its expiry time is rounded up
+/// to a whole second.
+pub(super) fn single_message_run(sequence: u64, expires_ms: u64) -> ExpiringRun {
     let expires_ms = expires_ms.div_ceil(SECOND_MS).saturating_mul(SECOND_MS);
     ExpiringRun { first_sequence: sequence, count: 1, expires_ms }
 }
 
-/// The first sequence after a run.
-pub(super) fn end(run: &ExpiringRun) -> u64 {
+/// Returns the sequence that follows the last message in `run`.
+pub(super) fn end_sequence(run: &ExpiringRun) -> u64 {
     run.first_sequence + run.count
 }
 
 /// Appends `run` to `runs`, or merges it into the last run if the two are adjacent and expire at the same time.
 pub(super) fn push_run(runs: &mut Vec<ExpiringRun>, run: ExpiringRun) {
     match runs.last_mut() {
-        Some(last) if end(last) == run.first_sequence && last.expires_ms == run.expires_ms => last.count += run.count,
+        Some(last) if end_sequence(last) == run.first_sequence && last.expires_ms == run.expires_ms => {
+            last.count += run.count
+        }
         _ => runs.push(run),
     }
 }
 
-/// Adds runs of newly stored messages with a time to live to the rows of their pages.
-pub(super) fn add<R: Rows>(rows: &mut R, id: RoomId, runs: &[ExpiringRun]) {
+/// Stores the expiry times of newly stored messages, so that a later tick can remove them from the room's backlogs.
+pub(super) fn store_expiring_runs<R: Rows>(rows: &mut R, id: RoomId, runs: &[ExpiringRun]) {
     let mut parts = Vec::new();
     for run in runs {
-        for (page, part) in skips::by_page(run.first_sequence..end(run)) {
+        for (page, part) in skips::split_by_page(run.first_sequence..end_sequence(run)) {
             parts.push((page, ExpiringRun { first_sequence: part.start, count: part.end - part.start, ..*run }));
         }
     }
@@ -54,7 +57,8 @@ pub(super) fn add<R: Rows>(rows: &mut R, id: RoomId, runs: &[ExpiringRun]) {
     }
 }
 
-/// Replaces the expiring runs of a page, and moves their row to the key of the new earliest expiry time.
+/// Replaces the list of expiring messages for one page of a room's entries. The list's row moves to the key of the new
+/// earliest expiry time.
 fn replace_runs<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<ExpiringRun>) {
     let mut row = skips::read_page(rows, id, page);
     let due_ms = runs.iter().map(|run| run.expires_ms).min().unwrap_or(0);
@@ -71,20 +75,20 @@ fn replace_runs<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<Expiring
 }
 
 /// Marks the messages that have expired as skipped. Returns their sequence ranges by room.
-pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap<RoomId, Vec<Range<u64>>> {
+pub(crate) fn skip_expired_messages<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap<RoomId, Vec<Range<u64>>> {
     let mut expired = BTreeMap::<_, Vec<_>>::new();
     let now_ms = step.expiry_clock_ms();
     let (from, _) = range_of_kind(ordinal::EXPIRING);
     let to = [&[ordinal::EXPIRING], &now_ms.saturating_add(1).to_be_bytes()[..]].concat();
-    for (key, value) in step.rows.scan(&from, &to, TICK_PAGES_MAX) {
+    for (key, value) in step.rows.scan(&from, &to, PAGES_PER_TICK_MAX) {
         let Some(Key::Expiring(_, id, page)) = Key::parse(&key) else {
             unreachable!("{key:?} among the expiring messages")
         };
         let room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a page has its room");
         let mut runs = rows::decode::<ExpiringRow>(&key, value).runs;
         for run in runs.extract_if(.., |run| run.expires_ms <= now_ms) {
-            skips::mark(step.rows, (id, &room), run.first_sequence..end(&run));
-            expired.entry(id).or_default().push(run.first_sequence.max(room.floor)..end(&run));
+            skips::mark_skipped(step.rows, (id, &room), run.first_sequence..end_sequence(&run));
+            expired.entry(id).or_default().push(run.first_sequence.max(room.floor)..end_sequence(&run));
         }
         replace_runs(step.rows, id, page, runs);
     }

@@ -16,9 +16,9 @@ use unibus_proto::id::RoomId;
 use unibus_proto::row::{ExpiringRun, RoomRow, RosterRow};
 use unibus_proto::v1::{Header, OutgoingMessage};
 
-pub(crate) use self::check::check;
-pub(crate) use self::expiring::tick;
-pub(crate) use self::skips::{by_page, delete_pages_below, is_marked, marked_in, page_of};
+pub(crate) use self::check::check_invariants;
+pub(crate) use self::expiring::skip_expired_messages;
+pub(crate) use self::skips::{delete_pages_below, is_marked, page_of, skipped_ranges_in, split_by_page};
 use crate::apply::Machine;
 use crate::key::Key;
 use crate::room::retention;
@@ -38,10 +38,14 @@ pub fn is_search(headers: &[Header]) -> bool {
 /// Marks entries as skipped, so that no backlog of their room counts them. The call is idempotent, does not change the
 /// room's row, and ignores sequences that the room does not have. `sequences` must be either a single entry of any
 /// kind, or a range without roster events.
-pub(crate) fn exclude<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
-    let events_from = |sequence| roster_events_from(step.rows, (id, room), sequence);
+pub(crate) fn exclude_from_backlogs<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &RoomRow),
+    sequences: Range<u64>,
+) {
+    let events_from = |sequence| count_roster_events_from(step.rows, (id, room), sequence);
     if step.has_work_queues_level() && events_from(sequences.start) == events_from(sequences.end) {
-        skips::mark(step.rows, (id, room), sequences);
+        skips::mark_skipped(step.rows, (id, room), sequences);
     }
 }
 
@@ -55,55 +59,56 @@ pub(crate) struct PendingSkips {
 impl PendingSkips {
     /// Records the message at `sequence` if consumers must skip it, or if it will expire. A `ttl_ms` of 0 means that it
     /// never expires.
-    pub(crate) fn note(&mut self, sequence: u64, message: &OutgoingMessage, now_ms: u64, ttl_ms: u64) {
+    pub(crate) fn record_message(&mut self, sequence: u64, message: &OutgoingMessage, now_ms: u64, ttl_ms: u64) {
         if message.part || is_search(&message.headers) {
             skips::push_sequence(&mut self.skipped, sequence);
         } else if ttl_ms > 0 {
             expiring::push_run(
                 &mut self.expiring,
-                expiring::single_run(sequence, retention::expires_ms(now_ms, ttl_ms)),
+                expiring::single_message_run(sequence, retention::expires_ms(now_ms, ttl_ms)),
             );
         }
     }
 
-    /// Writes the collected marks and expiry times to the rows. Call it before retention raises the room's floor.
+    /// Stores which of the collected messages consumers must skip, and when the others expire. Call it before retention
+    /// raises the room's floor (its lowest stored sequence).
     pub(crate) fn flush<R: Rows>(self, step: &mut Step<'_, R>, (id, room): (RoomId, &RoomRow)) {
         if !step.has_work_queues_level() {
             return;
         }
         for sequences in self.skipped {
-            exclude(step, (id, room), sequences);
+            exclude_from_backlogs(step, (id, room), sequences);
         }
-        expiring::add(step.rows, id, &self.expiring);
+        expiring::store_expiring_runs(step.rows, id, &self.expiring);
     }
 }
 
 /// Counts the jobs that a room still stores at or after the sequence `from`.
-pub(crate) fn jobs_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
+pub(crate) fn count_jobs_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let from = from.max(room.floor);
     if from >= room.next_sequence {
         return 0;
     }
-    let skipped = roster_events_from(rows, (id, room), from) + skips::count_from(rows, (id, room), from);
+    let skipped = count_roster_events_from(rows, (id, room), from) + skips::count_skipped_from(rows, (id, room), from);
     (room.next_sequence - from).saturating_sub(skipped)
 }
 
-/// The number of jobs that a room still has within a range.
-pub(crate) fn jobs_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
-    jobs_from(rows, room, range.start).saturating_sub(jobs_from(rows, room, range.end))
+/// Counts the jobs (the entries that consumers deliver) that a room still stores within `range`.
+pub(crate) fn count_jobs_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
+    count_jobs_from(rows, room, range.start).saturating_sub(count_jobs_from(rows, room, range.end))
 }
 
 /// Counts the entries in `range` that are not roster events, including entries below the room's floor.
-pub(crate) fn messages_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
+pub(crate) fn count_messages_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
     if range.is_empty() {
         return 0;
     }
-    let events = roster_events_from(rows, room, range.start) - roster_events_from(rows, room, range.end);
+    let events = count_roster_events_from(rows, room, range.start) - count_roster_events_from(rows, room, range.end);
     range.end - range.start - events
 }
 
 /// Counts the room's roster events at or after the sequence `from`.
-fn roster_events_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
+fn count_roster_events_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let is_earlier = |height| {
         let entry = rows::get::<RosterRow>(rows, &Key::Roster(id, height)).and_then(|row| row.entry);
         entry.is_none_or(|entry| entry.sequence < from)
@@ -130,8 +135,8 @@ impl<R: Rows> Machine<R> {
     pub fn next_job(&self, id: RoomId, from: u64) -> Option<u64> {
         let room = self.room(id)?;
         let from = from.max(room.floor);
-        let all = jobs_from(&self.rows, (id, &room), from);
-        let is_before = |sequence: u64| jobs_from(&self.rows, (id, &room), sequence + 1) == all;
+        let all = count_jobs_from(&self.rows, (id, &room), from);
+        let is_before = |sequence: u64| count_jobs_from(&self.rows, (id, &room), sequence + 1) == all;
         (all > 0).then(|| if is_before(from) { partition_point(from..room.next_sequence, is_before) } else { from })
     }
 }

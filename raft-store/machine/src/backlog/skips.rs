@@ -16,54 +16,56 @@ use crate::rows::{self, Rows};
 
 /// Number of entries per page. Larger pages would save rows in a busy room, but each message with a time to live
 /// rewrites all expiring runs of its page.
-pub(super) const PAGE_ENTRIES: u64 = 256;
+pub(super) const ENTRIES_PER_PAGE: u64 = 256;
 const WORD_BITS: u64 = u64::BITS as u64;
 
-/// Returns the number of the page that contains `sequence`.
+/// Returns the number of the page of the skip bitmap that contains the bit for `sequence`.
 pub(crate) fn page_of(sequence: u64) -> u64 {
-    sequence / PAGE_ENTRIES
+    sequence / ENTRIES_PER_PAGE
 }
 
 /// Returns the first page after the range of pages whose marks `page` sums in the Fenwick tree. The range of page 0 is
 /// empty.
-pub(super) fn sum_range_end(page: u64) -> u64 {
+pub(super) fn fenwick_range_end(page: u64) -> u64 {
     page + (page & page.wrapping_neg())
 }
 
 /// Splits a range of sequences at page boundaries. Yields each page number with its part of the range.
-pub(crate) fn by_page(sequences: Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> {
-    let pages = page_of(sequences.start)..sequences.end.div_ceil(PAGE_ENTRIES);
-    let part = move |page: u64| sequences.start.max(page * PAGE_ENTRIES)..sequences.end.min((page + 1) * PAGE_ENTRIES);
+pub(crate) fn split_by_page(sequences: Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> {
+    let pages = page_of(sequences.start)..sequences.end.div_ceil(ENTRIES_PER_PAGE);
+    let part =
+        move |page: u64| sequences.start.max(page * ENTRIES_PER_PAGE)..sequences.end.min((page + 1) * ENTRIES_PER_PAGE);
     pages.map(move |page| (page, part(page))).filter(|(_, part)| !part.is_empty())
 }
 
-/// Reads the row of a page, or returns an empty row if the page has none.
+/// Reads one page of the bitmap that marks a room's skipped entries. Returns an empty page if none is stored.
 pub(super) fn read_page<R: Rows>(rows: &R, id: RoomId, page: u64) -> SkipPageRow {
     rows::get(rows, &Key::SkipPage(id, page)).unwrap_or_default()
 }
 
 /// Returns the position of an entry's mark in its page: the index of the word, and the bit mask within that word.
 fn bit_position(sequence: u64) -> (usize, u64) {
-    ((sequence % PAGE_ENTRIES / WORD_BITS) as usize, 1 << (sequence % WORD_BITS))
+    ((sequence % ENTRIES_PER_PAGE / WORD_BITS) as usize, 1 << (sequence % WORD_BITS))
 }
 
 /// Returns whether `row` marks the entry as skipped. `row` must be the page that contains `sequence`.
-pub(super) fn has_bit(row: &SkipPageRow, sequence: u64) -> bool {
+pub(super) fn is_marked_in_page(row: &SkipPageRow, sequence: u64) -> bool {
     let (word, bit) = bit_position(sequence);
     row.bits.get(word).is_some_and(|word| word & bit != 0)
 }
 
 /// Returns whether an entry is marked as skipped.
 pub(crate) fn is_marked<R: Rows>(rows: &R, id: RoomId, sequence: u64) -> bool {
-    has_bit(&read_page(rows, id, page_of(sequence)), sequence)
+    is_marked_in_page(&read_page(rows, id, page_of(sequence)), sequence)
 }
 
 /// Returns the entries within `sequences` that are marked as skipped, as ascending ranges.
-pub(crate) fn marked_in<R: Rows>(rows: &R, id: RoomId, sequences: Range<u64>) -> Vec<Range<u64>> {
+pub(crate) fn skipped_ranges_in<R: Rows>(rows: &R, id: RoomId, sequences: Range<u64>) -> Vec<Range<u64>> {
     let mut marked = Vec::new();
-    for (page, part) in by_page(sequences) {
+    for (page, part) in split_by_page(sequences) {
         let Some(row) = rows::get::<SkipPageRow>(rows, &Key::SkipPage(id, page)) else { continue };
-        part.filter(|sequence| has_bit(&row, *sequence)).for_each(|sequence| push_sequence(&mut marked, sequence));
+        part.filter(|sequence| is_marked_in_page(&row, *sequence))
+            .for_each(|sequence| push_sequence(&mut marked, sequence));
     }
     marked
 }
@@ -77,10 +79,10 @@ pub(super) fn push_sequence(ranges: &mut Vec<Range<u64>>, sequence: u64) {
 }
 
 /// Marks entries as skipped. Ignores sequences that the room does not store, or that are already marked.
-pub(super) fn mark<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
-    for (page, part) in by_page(sequences.start.max(room.floor)..sequences.end.min(room.next_sequence)) {
+pub(super) fn mark_skipped<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
+    for (page, part) in split_by_page(sequences.start.max(room.floor)..sequences.end.min(room.next_sequence)) {
         let mut row = read_page(rows, id, page);
-        row.bits.resize((PAGE_ENTRIES / WORD_BITS) as usize, 0);
+        row.bits.resize((ENTRIES_PER_PAGE / WORD_BITS) as usize, 0);
         let mut added = 0;
         for (word, bit) in part.map(bit_position) {
             added += u64::from(row.bits[word] & bit == 0);
@@ -103,14 +105,16 @@ pub(super) fn mark<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), sequen
     }
 }
 
-/// Counts the marked entries at or after `from`, which must not be below the room's floor.
-pub(super) fn count_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
+/// Counts the entries at or after `from` that are marked as skipped. `from` must not be below the room's floor (its
+/// lowest stored sequence).
+pub(super) fn count_skipped_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let first = read_page(rows, id, page_of(from));
     let mut page = page_of(from) + 1;
-    let mut count = (from..page * PAGE_ENTRIES).filter(|sequence| has_bit(&first, *sequence)).count() as u64;
-    while page * PAGE_ENTRIES < room.next_sequence {
+    let mut count =
+        (from..page * ENTRIES_PER_PAGE).filter(|sequence| is_marked_in_page(&first, *sequence)).count() as u64;
+    while page * ENTRIES_PER_PAGE < room.next_sequence {
         count += read_page(rows, id, page).sum;
-        page = sum_range_end(page);
+        page = fenwick_range_end(page);
     }
     count
 }
@@ -156,13 +160,13 @@ mod tests {
             let mut room = RoomRow { next_sequence: 9_000, ..RoomRow::default() };
             let mut model = BTreeSet::new();
             for (first, count, dropped) in steps {
-                mark(&mut rows, (id, &room), first..first + count);
+                mark_skipped(&mut rows, (id, &room), first..first + count);
                 model.extend(first..room.next_sequence.min(first + count));
                 delete_pages_below(&mut rows, (id, &room), room.floor + dropped);
                 room.floor += dropped;
 
                 for from in (room.floor..room.next_sequence).step_by(1_111) {
-                    prop_assert_eq!(count_from(&rows, (id, &room), from), model.range(from..).count() as u64);
+                    prop_assert_eq!(count_skipped_from(&rows, (id, &room), from), model.range(from..).count() as u64);
                 }
             }
             delete_pages_below(&mut rows, (id, &room), room.next_sequence);

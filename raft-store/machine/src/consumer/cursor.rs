@@ -9,7 +9,7 @@ use unibus_proto::row::{ConsumerRow, FailureRow, GroupRow, RoomRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, FailureReason, Reject, Settlement};
 
-use super::unacked::{KEY_WAIT_DUE_MS, Unacked, end, waits_for_key};
+use super::unacked::{KEY_WAIT_DUE_MS, Unacked, end_sequence, waits_for_ordering_key};
 use super::{dead, in_order, rate};
 use crate::fields::invalid;
 use crate::limits::Limits;
@@ -19,7 +19,7 @@ use crate::step::Step;
 
 /// Maximum number of failure reasons in a consumer's row below feature level 9. It is small because every fetch
 /// rewrites the row.
-pub(super) const FAILURES_MAX: usize = 128;
+pub(super) const FAILURE_REASONS_MAX: usize = 128;
 /// Maximum length of a stored failure reason, in characters. Longer reasons are truncated.
 pub(super) const REASON_CHARS_MAX: usize = 200;
 const DEFAULT_REASON: &str = "failed, and its worker gave no reason";
@@ -35,10 +35,11 @@ pub(super) struct Cursor {
     pub(super) fetch_id: u64,
     /// Whether the shard's feature level stores each dead letter in a row of its own.
     pub(super) has_dead_letter_rows: bool,
-    /// New entries are handed out only below this sequence. It is the next dead letter that lies ahead after a reset,
-    /// or `u64::MAX`.
+    /// The sequence at which deliveries of new entries must stop: the next dead letter that lies ahead of the consumer
+    /// after a reset, or `u64::MAX` if there is none.
     pub(super) new_entries_end: u64,
-    /// Maximum number of slots that waiting entries may occupy in the consumer's main row.
+    /// Maximum number of slots that waiting entries may occupy in the consumer's main row. An entry takes one slot, but
+    /// adjacent entries that wait only for their ordering key share one.
     pub(super) waiting_max: u32,
     /// Whether the shard's feature level moves waiting entries to overflow rows when the main row is full.
     pub(super) has_overflow: bool,
@@ -48,20 +49,21 @@ pub(super) struct Cursor {
     pub(super) delay_ms_max: u64,
     /// The ordering keys of upcoming entries that also have earlier entries waiting in the overflow rows.
     pub(super) keys_in_overflow: BTreeSet<u64>,
-    /// A copy of the runs from the last time that the ordering rules of `waiting.rs` held.
-    pub(super) last_ordered: Unacked,
-    /// The ordering keys whose entries in the overflow rows have changed since the ordering rules last held.
-    pub(super) touched_keys: BTreeSet<u64>,
+    /// A copy of the unacknowledged entries from the last time that the main row and the overflow rows were in a valid
+    /// order (see `waiting.rs`). A comparison with it shows which ordering keys have changed since.
+    pub(super) unacked_at_last_order_check: Unacked,
+    /// The ordering keys whose entries in the overflow rows have changed, so that their order must be checked again.
+    pub(super) changed_ordering_keys: BTreeSet<u64>,
 }
 
 impl Cursor {
-    /// Creates a cursor for a consumer's row, with the log time and the feature level of `group`.
+    /// Creates a working copy of a consumer's row, with the log time and the feature level of `group`.
     pub(super) fn new(mut row: ConsumerRow, group: &GroupRow, limits: Limits) -> Self {
         let unacked = Unacked::new(std::mem::take(&mut row.unacked));
         Self {
             settings: row.settings.unwrap_or_default(),
             row,
-            last_ordered: unacked.clone(),
+            unacked_at_last_order_check: unacked.clone(),
             unacked,
             now: group.at_ms,
             fetch_id: 0,
@@ -72,27 +74,31 @@ impl Cursor {
             is_confirmed: false,
             delay_ms_max: RETRY_MS_MAX,
             keys_in_overflow: BTreeSet::new(),
-            touched_keys: BTreeSet::new(),
+            changed_ordering_keys: BTreeSet::new(),
         }
     }
 
-    /// Creates a cursor for a consumer's row, for the command that `step` applies.
+    /// Creates a working copy of a consumer's row, with the log time, feature level and limits of the current log
+    /// entry.
     pub(super) fn for_step<R: Rows>(row: ConsumerRow, step: &Step<'_, R>) -> Self {
         Self::new(row, &step.group, step.limits)
     }
 
-    /// Returns the ordering keys whose entries have changed since the ordering rules last held, and clears
-    /// `touched_keys`.
-    pub(super) fn take_touched_keys(&mut self) -> BTreeSet<u64> {
-        let mut keys = std::mem::take(&mut self.touched_keys);
+    /// Returns the ordering keys whose entries have changed since their order was last checked, and clears
+    /// `changed_ordering_keys`.
+    pub(super) fn take_changed_ordering_keys(&mut self) -> BTreeSet<u64> {
+        let mut keys = std::mem::take(&mut self.changed_ordering_keys);
         keys.extend(
-            self.unacked.not_in(&self.last_ordered).chain(self.last_ordered.not_in(&self.unacked)).map(|run| run.key),
+            self.unacked
+                .runs_not_in(&self.unacked_at_last_order_check)
+                .chain(self.unacked_at_last_order_check.runs_not_in(&self.unacked))
+                .map(|run| run.key),
         );
         keys
     }
 
     /// Returns the sequence of the first entry that is neither acknowledged nor a dead letter.
-    pub(super) fn acked_to(&self) -> u64 {
+    pub(super) fn first_unacked_sequence(&self) -> u64 {
         let in_row = self.unacked.runs().iter().find(|run| !run.dead).map(|run| run.first_sequence);
         let revived = self.row.revived.map(|shelf| shelf.first_sequence);
         let in_overflow = self.row.overflow.map(|summary| summary.first_sequence);
@@ -101,8 +107,8 @@ impl Cursor {
 
     /// Counts the entries that wait for a delivery, in the main row and the overflow. Retried dead letters count only
     /// once they are back among those entries.
-    pub(super) fn waiting(&self) -> u32 {
-        self.unacked.waiting() + self.row.overflow.map_or(0, |summary| summary.count)
+    pub(super) fn waiting_count(&self) -> u32 {
+        self.unacked.waiting_count() + self.row.overflow.map_or(0, |summary| summary.count)
     }
 
     pub(super) fn into_row(mut self) -> ConsumerRow {
@@ -115,16 +121,16 @@ impl Cursor {
         self.fetch_id != 0 && run.fetch_id == self.fetch_id
     }
 
-    /// Iterates over the runs that the current fetch has leased, and that were neither settled nor given to another
-    /// fetch since.
-    fn held_by_fetch(&self) -> impl Iterator<Item = &UnackedRun> {
+    /// Iterates over the ranges of entries that the current fetch has leased, and that were neither settled nor given
+    /// to another fetch since.
+    fn runs_held_by_fetch(&self) -> impl Iterator<Item = &UnackedRun> {
         self.unacked.runs().iter().filter(|run| self.is_held_by_fetch(run))
     }
 
     /// Renews the leases of the entries that the current fetch holds.
-    pub(super) fn renew(&mut self) {
-        for held in self.held_by_fetch().copied().collect::<Vec<_>>() {
-            self.unacked.take(held.first_sequence, end(&held));
+    pub(super) fn renew_leases(&mut self) {
+        for held in self.runs_held_by_fetch().copied().collect::<Vec<_>>() {
+            self.unacked.take(held.first_sequence, end_sequence(&held));
             self.unacked.put(UnackedRun { due_ms: self.renewed_lease_end_ms(&held), ..held });
         }
     }
@@ -142,7 +148,8 @@ impl Cursor {
         }
         let failures = &mut self.row.failures;
         failures.retain(|failure| failure.sequence != *sequence);
-        let excess = if self.has_dead_letter_rows { 0 } else { (failures.len() + 1).saturating_sub(FAILURES_MAX) };
+        let excess =
+            if self.has_dead_letter_rows { 0 } else { (failures.len() + 1).saturating_sub(FAILURE_REASONS_MAX) };
         failures.drain(..excess);
         let reason = reason.chars().take(REASON_CHARS_MAX).collect();
         failures.push(FailureRow { sequence: *sequence, reason, at_ms: self.now });
@@ -152,7 +159,7 @@ impl Cursor {
     /// reason would mean that the lease expired.
     fn record_default_reason(&mut self, from: u64, to: u64) {
         let runs = self.unacked.runs().iter().filter(|run| self.has_dead_letter_rows && run.dead);
-        let dead: Vec<u64> = runs.flat_map(|run| run.first_sequence.max(from)..end(run).min(to)).collect();
+        let dead: Vec<u64> = runs.flat_map(|run| run.first_sequence.max(from)..end_sequence(run).min(to)).collect();
         for sequence in dead {
             if self.row.failures.iter().all(|failure| failure.sequence != sequence) {
                 self.record_failure(&FailureReason { sequence, reason: DEFAULT_REASON.into() });
@@ -161,13 +168,13 @@ impl Cursor {
     }
 
     /// Returns how many more entries workers may lease before the consumer reaches its limit of unacknowledged entries.
-    pub(super) fn free_leases(&self) -> u64 {
-        self.settings.unacked_max.saturating_sub(self.unacked.leased()).into()
+    pub(super) fn free_lease_count(&self) -> u64 {
+        self.settings.unacked_max.saturating_sub(self.unacked.leased_count()).into()
     }
 
     /// Returns whether the number of waiting entries is low enough that new entries may be handed out.
     fn may_deliver_new(&self) -> bool {
-        (self.has_overflow || self.unacked.waiting_slots() < self.waiting_max) && self.waiting() < QUEUED_MAX
+        (self.has_overflow || self.unacked.waiting_slots() < self.waiting_max) && self.waiting_count() < QUEUED_MAX
     }
 
     /// Returns whether this fetch hands out new entries before retries.
@@ -219,32 +226,32 @@ impl Cursor {
             count: run.count,
             deliveries: run.deliveries,
         };
-        let runs: Vec<_> = self.held_by_fetch().filter(|run| run.due_ms > self.now).map(repeated).collect();
+        let runs: Vec<_> = self.runs_held_by_fetch().filter(|run| run.due_ms > self.now).map(repeated).collect();
         if !runs.is_empty() {
-            self.renew();
+            self.renew_leases();
         }
         runs
     }
 
     /// Hands out at most `left` entries: new ones, and entries in the main row that are due for redelivery.
-    pub(super) fn hand_out_any(&mut self, mut left: u64, room: &RoomRow, keys: &EntryKeys) -> Vec<HandedOut> {
+    pub(super) fn hand_out_new_and_due(&mut self, mut left: u64, room: &RoomRow, keys: &EntryKeys) -> Vec<HandedOut> {
         let mut runs = Vec::new();
         let first_new = self.row.next_sequence;
         if self.serves_new_first() {
             left -= self.hand_out_new(left, room, keys, &mut runs);
         }
-        left = self.hand_out_again(left, first_new, &mut runs);
+        left = self.redeliver_due(left, first_new, &mut runs);
         self.hand_out_new(left, room, keys, &mut runs);
         runs.sort_by_key(|run| run.first_sequence);
         runs
     }
 
-    /// Builds the reply to a fetch that has handed out `runs`.
-    pub(super) fn reply(&self, runs: Vec<HandedOut>) -> FetchReply {
+    /// Builds the reply to a fetch. `runs` are the ranges of entries that the fetch delivers.
+    pub(super) fn build_fetch_reply(&self, runs: Vec<HandedOut>) -> FetchReply {
         FetchReply {
             runs,
             until_ms: self.lease_end_ms(),
-            confirm: self.held_by_fetch().any(|run| run.unconfirmed),
+            confirm: self.runs_held_by_fetch().any(|run| run.unconfirmed),
             ack_wait_ms: if self.fetch_id == 0 { 0 } else { self.settings.ack_wait_ms },
         }
     }
@@ -255,16 +262,16 @@ impl Cursor {
         if self.row.paused {
             return u64::MAX;
         }
-        if self.held_by_fetch().any(|run| run.due_ms > self.now) {
+        if self.runs_held_by_fetch().any(|run| run.due_ms > self.now) {
             return 0;
         }
-        self.next_due_ms(self.row.next_sequence < room.next_sequence).max(rate::ready_ms(&self.row))
+        self.next_due_ms(self.row.next_sequence < room.next_sequence).max(rate::next_delivery_ms(&self.row))
     }
 
     /// Returns the earliest log time at which an entry is due, ignoring the consumer's pause and rate limit. `has_new`
     /// says whether the room has entries that were never delivered.
     pub(super) fn next_due_ms(&self, has_new: bool) -> u64 {
-        let has_free_leases = self.free_leases() > 0;
+        let has_free_leases = self.free_lease_count() > 0;
         if has_new && has_free_leases && self.may_deliver_new() {
             return 0;
         }
@@ -287,7 +294,7 @@ impl Cursor {
 
     /// Redelivers at most `left` entries that are due, and gives up those that have used all their deliveries. Returns
     /// how much of `left` remains.
-    fn hand_out_again(&mut self, mut left: u64, first_new: u64, out: &mut Vec<HandedOut>) -> u64 {
+    fn redeliver_due(&mut self, mut left: u64, first_new: u64, out: &mut Vec<HandedOut>) -> u64 {
         let mut due = in_order::redelivery_candidates(self.unacked.runs());
         due.retain(|run| run.due_ms <= self.now);
         // An entry that this fetch has just queued behind one in the overflow looks like the first of its key.
@@ -297,14 +304,14 @@ impl Cursor {
                 (run.unconfirmed || self.is_held_by_fetch(&run)) && !mutants::is(mutants::LOST_DELIVERY_COUNTED);
             let deliveries = run.deliveries.saturating_sub(was_lost.into());
             if mutants::is(mutants::REDELIVERY_DROPPED) {
-                self.unacked.take(run.first_sequence, end(&run));
+                self.unacked.take(run.first_sequence, end_sequence(&run));
             } else if deliveries >= self.settings.deliveries_max {
-                self.give_up(run.first_sequence, end(&run), run.waits);
+                self.turn_into_dead_letters(run.first_sequence, end_sequence(&run), run.waits);
                 if run.waits {
-                    self.record_default_reason(run.first_sequence, end(&run));
+                    self.record_default_reason(run.first_sequence, end_sequence(&run));
                 }
             } else {
-                let room = if run.waits { self.free_leases() } else { u64::MAX };
+                let room = if run.waits { self.free_lease_count() } else { u64::MAX };
                 let count = left.min(run.count.into()).min(room);
                 if count > 0 {
                     left -= count;
@@ -324,9 +331,9 @@ impl Cursor {
         let first = self.row.next_sequence;
         let there = room.next_sequence.min(self.new_entries_end).saturating_sub(first);
         if !self.row.key_header.is_empty() {
-            return self.hand_out_in_order(left.min(self.free_leases()), there, keys, out);
+            return self.hand_out_in_order(left.min(self.free_lease_count()), there, keys, out);
         }
-        let count = left.min(self.free_leases()).min(there);
+        let count = left.min(self.free_lease_count()).min(there);
         if count > 0 {
             self.row.next_sequence += count;
             self.hand_out(first, count, 1, 0, out);
@@ -341,13 +348,15 @@ impl Cursor {
         if keys.header != self.row.key_header {
             return 0;
         }
-        let mut taken = in_order::unfinished_keys(self.unacked.runs());
+        let mut taken = in_order::unfinished_ordering_keys(self.unacked.runs());
         taken.extend(&self.keys_in_overflow);
         let mut count = 0;
         let mut may_wait = if self.has_overflow { u32::MAX } else { self.waiting_max - self.unacked.waiting_slots() };
         let due_ms = if self.has_dead_letter_rows { KEY_WAIT_DUE_MS } else { self.now };
         for sequence in (self.row.next_sequence..).take(there as usize) {
-            let Some(key) = in_order::key_of(keys, sequence).filter(|_| count < left && may_wait > 0) else { break };
+            let Some(key) = in_order::ordering_key_of(keys, sequence).filter(|_| count < left && may_wait > 0) else {
+                break;
+            };
             self.row.next_sequence += 1;
             if key == 0 || taken.insert(key) || mutants::is(mutants::KEY_IGNORED) {
                 self.hand_out(sequence, 1, 1, key, out);
@@ -397,9 +406,9 @@ impl Cursor {
         match settlement.outcome() {
             Outcome::Ack if mutants::is(mutants::ACK_FORGOTTEN) => {}
             Outcome::Ack => self.unacked.acknowledge(first, end),
-            Outcome::Nak => self.change_runs(first, end, |cursor, run| cursor.for_retry(run, delay_ms, waits)),
+            Outcome::Nak => self.change_runs(first, end, |cursor, run| cursor.schedule_retry(run, delay_ms, waits)),
             Outcome::Term => {
-                self.give_up(first, end, waits);
+                self.turn_into_dead_letters(first, end, waits);
                 self.record_default_reason(first, end);
             }
             Outcome::Due if self.has_dead_letter_rows => self.make_due(first, end),
@@ -407,7 +416,9 @@ impl Cursor {
                 true => run,
                 false => UnackedRun { due_ms: cursor.renewed_lease_end_ms(&run), waits: false, ..run },
             }),
-            Outcome::Release => self.change_runs(first, end, |cursor, run| cursor.for_release(run, delay_ms, waits)),
+            Outcome::Release => {
+                self.change_runs(first, end, |cursor, run| cursor.schedule_release(run, delay_ms, waits))
+            }
             Outcome::Unspecified | Outcome::Due => return Err(invalid("settlement: its outcome is not set")),
         }
         Ok(())
@@ -420,10 +431,10 @@ impl Cursor {
         }
     }
 
-    /// Applies `change` to the runs in `from..to`, and detaches them from their fetch. Skips runs that wait only for
-    /// their ordering key.
+    /// Applies `change` to the unacknowledged entries in `from..to`, and detaches them from the fetch that delivered
+    /// them. Skips entries that wait only for their ordering key.
     fn change_runs(&mut self, from: u64, to: u64, change: impl Fn(&Self, UnackedRun) -> UnackedRun) {
-        for run in self.unacked.take_if(from..to, |run| !waits_for_key(run)) {
+        for run in self.unacked.take_if(from..to, |run| !waits_for_ordering_key(run)) {
             let run = change(self, UnackedRun { fetch_id: 0, unconfirmed: false, ..run });
             self.unacked.put(run);
         }
@@ -431,7 +442,7 @@ impl Cursor {
 
     /// Returns `run` scheduled for a retry after `delay_ms`, or with exponential backoff if `delay_ms` is 0. A dead
     /// letter is due at once, and its delivery count is reset.
-    fn for_retry(&self, run: UnackedRun, delay_ms: u64, waits: bool) -> UnackedRun {
+    fn schedule_retry(&self, run: UnackedRun, delay_ms: u64, waits: bool) -> UnackedRun {
         let deliveries = if run.dead { 0 } else { run.deliveries };
         let doubled = self.settings.retry_ms.saturating_mul(1 << deliveries.saturating_sub(1).min(32));
         let pause = match delay_ms {
@@ -443,7 +454,7 @@ impl Cursor {
     }
 
     /// Returns `run` scheduled for another delivery, without counting the current delivery as an attempt.
-    fn for_release(&self, run: UnackedRun, delay_ms: u64, waits: bool) -> UnackedRun {
+    fn schedule_release(&self, run: UnackedRun, delay_ms: u64, waits: bool) -> UnackedRun {
         if run.dead || !waits {
             let deliveries = run.deliveries.saturating_sub(u32::from(!run.dead));
             return UnackedRun { deliveries, due_ms: self.now.min(run.due_ms), ..run };
@@ -461,15 +472,16 @@ impl Cursor {
     pub(super) fn give_up_exhausted(&mut self) {
         for sequence in self.row.failures.iter().map(|failure| failure.sequence).collect::<Vec<_>>() {
             if self.is_given_up(sequence) && self.unacked.find(sequence).is_some_and(|run| run.waits) {
-                self.give_up(sequence, sequence + 1, true);
+                self.turn_into_dead_letters(sequence, sequence + 1, true);
             }
         }
     }
 
     /// Turns the entries in `from..to` into dead letters. If the consumer has reached its limit of dead letters, the
     /// entries are retried after the longest delay instead, so none is dropped.
-    fn give_up(&mut self, from: u64, to: u64, waits: bool) {
-        let space = if self.has_dead_letter_rows { DEAD_LETTERS_MAX - dead::count(self.row.dead) } else { DEAD_MAX };
+    fn turn_into_dead_letters(&mut self, from: u64, to: u64, waits: bool) {
+        let space =
+            if self.has_dead_letter_rows { DEAD_LETTERS_MAX - dead::shelf_row_count(self.row.dead) } else { DEAD_MAX };
         self.change_runs(from, to, |cursor, run| {
             let dead = run.dead || cursor.unacked.count(true) + run.count <= space;
             let due_ms = if dead { 0 } else { cursor.now + RETRY_MS_MAX };

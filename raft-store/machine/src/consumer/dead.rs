@@ -3,7 +3,7 @@
 //! letters for which the main row has no space yet; and the failure reasons of entries that become dead letters when
 //! their next delivery is due.
 //!
-//! [`Cursor`] marks entries as dead in its runs, and [`move_to_shelves`] then moves them to their shelf. That also
+//! [`Cursor`] marks entries as dead in its runs, and [`shelve_dead_letters`] then moves them to their shelf. That also
 //! migrates the dead letters that a consumer has from an earlier feature level.
 
 use std::ops::Range;
@@ -13,7 +13,7 @@ use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{DeadMessage, FailureReason, Settlement};
 
 use super::cursor::{Cursor, REASON_CHARS_MAX};
-use super::unacked::end;
+use super::unacked::end_sequence;
 use super::{ConsumerId, settled_range};
 use crate::key::Key;
 use crate::mutants;
@@ -40,7 +40,8 @@ impl DeadLetterShelf {
         Key::SetAside(id.room, id.user.as_str(), id.name.as_str(), self as u8, sequence)
     }
 
-    /// Reads the first `limit` rows of this shelf whose sequences are in `range`.
+    /// Reads the first `limit` rows of this shelf (a consumer's list of dead letters, retries or reasons) whose
+    /// sequences are in `range`.
     pub(super) fn read<R: Rows>(
         self,
         rows: &R,
@@ -107,19 +108,20 @@ impl DeadLetterShelf {
     }
 }
 
-/// Returns the number of rows on the shelf that `summary` describes.
-pub(super) fn count(summary: Option<ShelfRow>) -> u32 {
+/// Returns the number of rows in one of a consumer's lists of dead letters, retries or reasons, given the list's
+/// summary.
+pub(super) fn shelf_row_count(summary: Option<ShelfRow>) -> u32 {
     summary.map_or(0, |shelf| shelf.count)
 }
 
-/// Moves the cursor's dead entries and failure reasons to their shelves. Then moves retried dead letters from their
-/// shelf back into the cursor, as far as it has space.
-pub(super) fn move_to_shelves<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+/// Moves new dead letters and failure reasons out of the consumer's main row, into rows of their own (*shelves*). Then
+/// moves retried dead letters back into the main row, as far as it has space.
+pub(super) fn shelve_dead_letters<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
     for run in cursor.unacked.runs().iter().filter(|run| run.dead).copied().collect::<Vec<_>>() {
-        cursor.unacked.take(run.first_sequence, end(&run));
-        for sequence in run.first_sequence..end(&run) {
+        cursor.unacked.take(run.first_sequence, end_sequence(&run));
+        for sequence in run.first_sequence..end_sequence(&run) {
             let failure = cursor.row.failures.iter().find(|failure| failure.sequence == sequence);
-            let reason = failure.map(|failure| reason_of(rows, id, failure)).unwrap_or_default();
+            let reason = failure.map(|failure| read_failure_reason(rows, id, failure)).unwrap_or_default();
             let failed_ms = failure.map_or(cursor.now, |failure| failure.at_ms);
             let dead = DeadRow { deliveries: run.deliveries, key: run.key, reason, failed_ms };
             DeadLetterShelf::Dead.put(rows, (id, &mut cursor.row.dead), sequence, &dead);
@@ -150,7 +152,7 @@ pub(super) fn move_to_shelves<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &m
     }
 }
 
-pub(super) fn reason_of<R: Rows>(rows: &R, id: &ConsumerId, failure: &FailureRow) -> String {
+pub(super) fn read_failure_reason<R: Rows>(rows: &R, id: &ConsumerId, failure: &FailureRow) -> String {
     if !failure.reason.is_empty() {
         return failure.reason.clone();
     }
@@ -158,10 +160,15 @@ pub(super) fn reason_of<R: Rows>(rows: &R, id: &ConsumerId, failure: &FailureRow
 }
 
 /// Applies a settlement to the dead letters in its range: `Ack` deletes them, and `Nak` queues them for a retry.
-pub(super) fn settle<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, settlement: &Settlement) {
+pub(super) fn settle_dead_letters<R: Rows>(
+    rows: &mut R,
+    id: &ConsumerId,
+    row: &mut ConsumerRow,
+    settlement: &Settlement,
+) {
     let range = settled_range(settlement);
     match settlement.outcome() {
-        Outcome::Ack => drop(remove(rows, id, row, range, usize::MAX)),
+        Outcome::Ack => drop(remove_dead_letters(rows, id, row, range, usize::MAX)),
         Outcome::Nak => {
             for (sequence, dead) in DeadLetterShelf::Dead.take(rows, (id, &mut row.dead), range, usize::MAX) {
                 // After a reset, a dead letter may lie ahead of the consumer, which will deliver it as a new entry.
@@ -192,7 +199,7 @@ pub(super) fn record_late_reason<R: Rows>(
 
 /// Removes up to `limit` dead letters within `range`, and up to `limit` that are queued for a retry. Returns their
 /// sequences.
-pub(super) fn remove<R: Rows>(
+pub(super) fn remove_dead_letters<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
     row: &mut ConsumerRow,
@@ -207,7 +214,7 @@ pub(super) fn remove<R: Rows>(
 /// Removes the dead letters below the room's floor, and counts them as missed unless they had expired. Used only below
 /// feature level 13.
 pub(super) fn drop_below_floor<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, room: &RoomRow) {
-    let gone = remove(rows, id, row, 0..room.floor, CLEANUP_ROWS_MAX);
+    let gone = remove_dead_letters(rows, id, row, 0..room.floor, CLEANUP_ROWS_MAX);
     // The cursor counts those that it has yet to reach.
     let missed_below = room.floor.saturating_sub(room.expired).min(row.next_sequence);
     row.missed += gone.into_iter().filter(|sequence| *sequence < missed_below).count() as u64;
@@ -226,10 +233,10 @@ pub(super) fn skip_dead_letters<R: Rows>(rows: &R, id: &ConsumerId, row: &mut Co
     u64::MAX
 }
 
-/// Updates the shelves before a consumer moves to `next_sequence`. A reset (`clears`) keeps all dead letters, and drops
-/// all their queued retries. Any other move drops both from `next_sequence` on, so that those entries are delivered as
-/// new.
-pub(super) fn prepare_move<R: Rows>(
+/// Updates a consumer's dead letters before the consumer moves to `next_sequence`. A reset (`clears`) keeps all dead
+/// letters, and drops all their queued retries. Any other move drops both from `next_sequence` on, so that those
+/// entries are delivered as new.
+pub(super) fn update_before_cursor_move<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
     row: &mut ConsumerRow,
@@ -244,8 +251,8 @@ pub(super) fn prepare_move<R: Rows>(
 }
 
 /// Deletes all rows on a consumer's shelves: its dead letters, their queued retries, and its failure reasons.
-pub(super) fn delete_all<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow) {
-    remove(rows, id, row, ALL_SEQUENCES, usize::MAX);
+pub(super) fn delete_all_shelves<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow) {
+    remove_dead_letters(rows, id, row, ALL_SEQUENCES, usize::MAX);
     for failure in row.failures.iter().filter(|failure| failure.reason.is_empty()) {
         rows::delete(rows, &DeadLetterShelf::Reasons.key(id, failure.sequence));
     }
@@ -253,7 +260,7 @@ pub(super) fn delete_all<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut Consu
 
 /// Lists the first `limit` dead letters of a consumer within `range`, whether they are in its main row or in rows of
 /// their own.
-pub(super) fn list<R: Rows>(
+pub(super) fn list_dead_letters<R: Rows>(
     rows: &R,
     id: &ConsumerId,
     row: &ConsumerRow,
@@ -265,7 +272,8 @@ pub(super) fn list<R: Rows>(
         DeadMessage { sequence, deliveries, reason: failure.reason, failed_ms: failure.at_ms }
     };
     let runs = row.unacked.iter().filter(|run| run.dead);
-    let entries = runs.flat_map(|run| (run.first_sequence..end(run)).map(|sequence| (sequence, run.deliveries)));
+    let entries =
+        runs.flat_map(|run| (run.first_sequence..end_sequence(run)).map(|sequence| (sequence, run.deliveries)));
     let entries = entries.filter(|(sequence, _)| range.contains(sequence)).take(limit);
     let mut found: Vec<_> = entries.map(|(sequence, deliveries)| in_row(sequence, deliveries)).collect();
     // A consumer has its dead letters in only one of the two places.
@@ -280,9 +288,9 @@ pub(super) fn list<R: Rows>(
     found
 }
 
-/// Checks that the summaries in a consumer's main row match its shelves, and that no entry is both on a shelf and in a
-/// run. Returns the number of rows on the shelves.
-pub(super) fn check<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
+/// Checks a consumer's shelves (its lists of dead letters, retries and reasons): their summaries in the main row must
+/// match them, and no entry may also be among the unacknowledged ones. Returns the number of rows on the shelves.
+pub(super) fn check_shelves<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let mut all = 0;
     for (shelf, summary) in [(DeadLetterShelf::Dead, cursor.row.dead), (DeadLetterShelf::Revived, cursor.row.revived)] {
         let found = shelf.read(rows, id, ALL_SEQUENCES, usize::MAX);

@@ -1,5 +1,6 @@
 //! Removes deleted jobs from consumers. Retention and purges delete jobs by raising the room's floor; an erase or an
-//! expired time to live marks single entries. From feature level 13 on, all these cases go through [`remove`].
+//! expired time to live marks single entries. From feature level 13 on, all these cases go through
+//! [`remove_unleased_entries`].
 //!
 //! A worker that holds a deleted job keeps it until it settles the job or its lease expires, so that the next job with
 //! the same ordering key is not handed out early. If a room's floor rises with each message, updating all its consumers
@@ -12,8 +13,11 @@ use unibus_proto::row::RoomRow;
 use unibus_proto::v1::SequenceRange;
 
 use super::cursor::Cursor;
-use super::unacked::{sequences, waits_for_key};
-use super::{ConsumerId, dead, finished_below, first_outside_row, of_room, save_settled, update_room, waiting};
+use super::unacked::{sequences, waits_for_ordering_key};
+use super::{
+    ConsumerId, dead, first_needed_sequence, first_sequence_outside_main_row, read_room_consumers,
+    save_and_schedule_retention, update_room, waiting,
+};
 use crate::backlog;
 use crate::key::Key;
 use crate::room::closing;
@@ -28,20 +32,22 @@ const NON_JOB_RANGES_MAX: usize = 1_024;
 /// Removes the entries in `ranges` from a consumer's main row, overflow and dead letters, unless a worker holds their
 /// lease. `limit` roughly bounds the rows removed per range and place. Returns the removed entries that the consumer
 /// had already reached.
-fn remove<R: Rows>(
+fn remove_unleased_entries<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
     cursor: &mut Cursor,
     ranges: &[Range<u64>],
     limit: usize,
 ) -> Vec<Range<u64>> {
-    let mut removed: Vec<_> =
-        waiting::remove(rows, id, cursor, ranges.iter().cloned(), limit).iter().map(sequences).collect();
+    let mut removed: Vec<_> = waiting::remove_overflow_entries(rows, id, cursor, ranges.iter().cloned(), limit)
+        .iter()
+        .map(sequences)
+        .collect();
     for range in ranges.iter().filter(|range| !range.is_empty()) {
         let now = cursor.now;
         let unheld = cursor.unacked.take_if(range.clone(), |run| run.waits || run.dead || run.due_ms <= now);
         removed.extend(unheld.iter().map(sequences));
-        let letters = dead::remove(rows, id, &mut cursor.row, range.clone(), limit).into_iter();
+        let letters = dead::remove_dead_letters(rows, id, &mut cursor.row, range.clone(), limit).into_iter();
         removed.extend(
             letters.filter(|sequence| *sequence < cursor.row.next_sequence).map(|sequence| sequence..sequence + 1),
         );
@@ -58,7 +64,7 @@ pub(super) fn remove_below_floor<R: Rows>(
     room: &RoomRow,
 ) -> usize {
     let below_floor = 0..room.floor;
-    let mut removed = remove(step.rows, id, cursor, &[below_floor], step.limits.tick_rows);
+    let mut removed = remove_unleased_entries(step.rows, id, cursor, &[below_floor], step.limits.tick_rows);
     if cursor.row.next_sequence < room.floor {
         removed.push(cursor.row.next_sequence..room.floor);
         cursor.row.next_sequence = room.floor;
@@ -66,8 +72,8 @@ pub(super) fn remove_below_floor<R: Rows>(
     cursor.row.set_aside.retain(|range| range.end > room.floor);
 
     for range in &removed {
-        cursor.row.missed += deleted_jobs_in(step.rows, (id.room, room), range.clone());
-        if deleted_jobs_in(step.rows, (id.room, room), range.start.max(room.purged_below)..range.end) > 0 {
+        cursor.row.missed += count_deleted_jobs_in(step.rows, (id.room, room), range.clone());
+        if count_deleted_jobs_in(step.rows, (id.room, room), range.start.max(room.purged_below)..range.end) > 0 {
             cursor.row.missed_ms = step.now();
         }
     }
@@ -75,8 +81,8 @@ pub(super) fn remove_below_floor<R: Rows>(
 }
 
 /// Counts the jobs that were in `range` before they were deleted. The range must lie below the room's floor.
-fn deleted_jobs_in<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), range: Range<u64>) -> u64 {
-    let messages = |start: u64, end: u64| backlog::messages_in(rows, (id, room), start..end);
+fn count_deleted_jobs_in<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), range: Range<u64>) -> u64 {
+    let messages = |start: u64, end: u64| backlog::count_messages_in(rows, (id, room), start..end);
     let end = range.end.min(room.floor.saturating_sub(room.expired));
     let no_jobs = room.unsettled.iter().flat_map(|deleted| &deleted.no_jobs);
     let others: u64 = no_jobs.map(|other| messages(other.start.max(range.start), other.end.min(end))).sum();
@@ -84,12 +90,15 @@ fn deleted_jobs_in<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), range: Ran
 }
 
 /// Removes the entries whose lease has just ended, if they were erased or expired while the worker held them.
-pub(super) fn remove_returned<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
-    let returned = cursor.unacked.not_in(&cursor.last_ordered).filter(|run| run.waits && !waits_for_key(run));
+pub(super) fn remove_deleted_after_lease<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+    let returned = cursor
+        .unacked
+        .runs_not_in(&cursor.unacked_at_last_order_check)
+        .filter(|run| run.waits && !waits_for_ordering_key(run));
     let dead = cursor.unacked.runs().iter().filter(|run| run.dead);
     let marked: Vec<_> =
-        returned.chain(dead).flat_map(|run| backlog::marked_in(rows, id.room, sequences(run))).collect();
-    remove(rows, id, cursor, &marked, usize::MAX);
+        returned.chain(dead).flat_map(|run| backlog::skipped_ranges_in(rows, id.room, sequences(run))).collect();
+    remove_unleased_entries(rows, id, cursor, &marked, usize::MAX);
 }
 
 /// Records that a room's floor is about to rise to `floor`, and which of the deleted entries are not jobs. Call it
@@ -102,12 +111,12 @@ pub(crate) fn record_floor_rise<R: Rows>(
 ) {
     if !step.has_jobs_level()
         || closing::is_closed(room)
-        || room.unsettled.is_none() && of_room(step.rows, id, 1).is_empty()
+        || room.unsettled.is_none() && read_room_consumers(step.rows, id, 1).is_empty()
     {
         return;
     }
     let deleted = room.floor..floor;
-    let ranges = if is_expired { vec![deleted] } else { backlog::marked_in(step.rows, id, deleted) };
+    let ranges = if is_expired { vec![deleted] } else { backlog::skipped_ranges_in(step.rows, id, deleted) };
     let no_jobs = &mut room.unsettled.get_or_insert_default().no_jobs;
     for Range { start, end } in ranges {
         match no_jobs.last_mut() {
@@ -119,20 +128,20 @@ pub(crate) fn record_floor_rise<R: Rows>(
 }
 
 /// Removes the entries below a room's floor from all its consumers, as far as `budget` allows.
-pub(crate) fn settle_floor<R: Rows>(
+pub(crate) fn apply_floor_to_consumers<R: Rows>(
     step: &mut Step<'_, R>,
     (room_id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) {
     if room.unsettled.is_some() && !closing::is_closed(room) {
-        for (id, row) in of_room(step.rows, room_id, usize::MAX) {
-            let finished = finished_below(&row);
+        for (id, row) in read_room_consumers(step.rows, room_id, usize::MAX) {
+            let finished = first_needed_sequence(&row);
             let mut cursor = Cursor::for_step(row, step);
             let before = cursor.row.clone();
             let removed = remove_below_floor(step, &id, &mut cursor, room);
-            let has_more = first_outside_row(&cursor.row) < room.floor;
+            let has_more = first_sequence_outside_main_row(&cursor.row) < room.floor;
             if removed > 0 || cursor.row != before {
-                save_settled(step, &id, cursor, room, finished);
+                save_and_schedule_retention(step, &id, cursor, room, finished);
                 budget.spend(removed.max(1));
                 if has_more || budget.left() == 0 {
                     return;
@@ -144,27 +153,27 @@ pub(crate) fn settle_floor<R: Rows>(
 }
 
 /// Removes erased or expired entries from all consumers of their room.
-pub(crate) fn settle_marked<R: Rows>(step: &mut Step<'_, R>, room_id: RoomId, ranges: &[Range<u64>]) {
+pub(crate) fn remove_from_all_consumers<R: Rows>(step: &mut Step<'_, R>, room_id: RoomId, ranges: &[Range<u64>]) {
     let room: RoomRow = rows::get(step.rows, &Key::Room(room_id)).expect("an entry has its room");
     if closing::is_closed(&room) {
         return;
     }
     update_room(step, (room_id, &room), |step, room| {
-        for (id, row) in of_room(step.rows, room_id, usize::MAX) {
-            let finished = finished_below(&row);
+        for (id, row) in read_room_consumers(step.rows, room_id, usize::MAX) {
+            let finished = first_needed_sequence(&row);
             let mut cursor = Cursor::for_step(row, step);
             let before = cursor.clone();
             if step.has_jobs_level() {
-                remove(step.rows, &id, &mut cursor, ranges, usize::MAX);
+                remove_unleased_entries(step.rows, &id, &mut cursor, ranges, usize::MAX);
             } else {
                 // Older nodes make the entry due, and the next fetch passes over it.
                 for range in ranges {
                     cursor.make_due(range.start, range.end);
-                    dead::remove(step.rows, &id, &mut cursor.row, range.clone(), usize::MAX);
+                    dead::remove_dead_letters(step.rows, &id, &mut cursor.row, range.clone(), usize::MAX);
                 }
             }
             if cursor != before {
-                save_settled(step, &id, cursor, room, finished);
+                save_and_schedule_retention(step, &id, cursor, room, finished);
             }
         }
     });

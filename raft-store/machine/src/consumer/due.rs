@@ -8,7 +8,7 @@ use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::row::{ConsumerRow, RoomRow};
 
 use super::cursor::Cursor;
-use super::{ConsumerId, of_room};
+use super::{ConsumerId, read_room_consumers};
 use crate::apply::Machine;
 use crate::key::Key;
 use crate::mutants;
@@ -16,15 +16,15 @@ use crate::rows::{self, Rows};
 use crate::step::Step;
 
 /// Number of index rows that one scan reads.
-const SCAN_ROWS: usize = 64;
+const ROWS_PER_SCAN: usize = 64;
 
-fn key(id: &ConsumerId, due_ms: u64) -> Key<'_> {
+fn due_index_key(id: &ConsumerId, due_ms: u64) -> Key<'_> {
     Key::WorkDue(id.user.as_str(), id.name.as_str(), due_ms, id.room)
 }
 
 /// Updates a consumer's row in the index to the time at which it next has work. A consumer that is already due keeps
 /// its position, unless `has_had_its_turn` says that a fetch has just served it.
-pub(super) fn update<R: Rows>(
+pub(super) fn update_due_index<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
     row: &mut ConsumerRow,
@@ -43,29 +43,29 @@ pub(super) fn update<R: Rows>(
     };
     room.wakes_consumers |= row.next_sequence >= room.next_sequence;
     if due_ms != row.due_ms {
-        remove(step.rows, id, row);
+        remove_from_due_index(step.rows, id, row);
         if due_ms != 0 {
-            step.rows.put(key(id, due_ms).encode(), Default::default());
+            step.rows.put(due_index_key(id, due_ms).encode(), Default::default());
         }
         row.due_ms = due_ms;
     }
 }
 
-/// Takes a consumer out of the index.
-pub(super) fn remove<R: Rows>(rows: &mut R, id: &ConsumerId, row: &ConsumerRow) {
+/// Removes a consumer from the index of rooms that have work due.
+pub(super) fn remove_from_due_index<R: Rows>(rows: &mut R, id: &ConsumerId, row: &ConsumerRow) {
     if row.due_ms != 0 {
-        rows::delete(rows, &key(id, row.due_ms));
+        rows::delete(rows, &due_index_key(id, row.due_ms));
     }
 }
 
-/// Puts a room's idle consumers back into the index after the room has received messages.
-pub(crate) fn wake<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
+/// Puts a room's idle consumers back into the index of due work, after the room has received messages.
+pub(crate) fn wake_idle_consumers<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
     if !std::mem::take(&mut room.wakes_consumers) || mutants::is(mutants::WORK_NOT_INDEXED) {
         return;
     }
-    for (id, mut row) in of_room(step.rows, id, usize::MAX) {
+    for (id, mut row) in read_room_consumers(step.rows, id, usize::MAX) {
         let before = row.due_ms;
-        update(step, &id, &mut row, room, false);
+        update_due_index(step, &id, &mut row, room, false);
         if row.due_ms != before {
             rows::put(step.rows, &id.key(), &row);
         }
@@ -87,7 +87,7 @@ impl<R: Rows> Machine<R> {
         let to = bound(until_ms.saturating_add(1));
         let mut found = Vec::new();
         loop {
-            let page = self.rows.scan(&from, &to, SCAN_ROWS);
+            let page = self.rows.scan(&from, &to, ROWS_PER_SCAN);
             for (key, _) in &page {
                 if let Some(Key::WorkDue(_, _, due_ms, room)) = Key::parse(key)
                     && found.len() < limit
@@ -97,17 +97,24 @@ impl<R: Rows> Machine<R> {
                 }
             }
             match page.last() {
-                Some((last, _)) if page.len() == SCAN_ROWS && found.len() < limit => from = [&last[..], &[0]].concat(),
+                Some((last, _)) if page.len() == ROWS_PER_SCAN && found.len() < limit => {
+                    from = [&last[..], &[0]].concat()
+                }
                 _ => return found,
             }
         }
     }
 }
 
-/// Checks that a consumer with work is in the index, or will be with the room's next message.
-pub(super) fn check<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor, room: &RoomRow) -> Result<(), String> {
+/// Checks that a consumer with work is in the index of due work, or will be with the room's next message.
+pub(super) fn check_due_index<R: Rows>(
+    rows: &R,
+    id: &ConsumerId,
+    cursor: &Cursor,
+    room: &RoomRow,
+) -> Result<(), String> {
     let ConsumerRow { is_indexed, due_ms, .. } = cursor.row;
-    if due_ms != 0 && !rows::exists(rows, &key(id, due_ms)) {
+    if due_ms != 0 && !rows::exists(rows, &due_index_key(id, due_ms)) {
         return Err("its row of the index is missing".into());
     }
     let is_late = due_ms == 0 || due_ms > cursor.now.max(1);

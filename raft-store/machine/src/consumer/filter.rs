@@ -15,19 +15,21 @@ use unibus_proto::v1::{ConsumerChange, FilterConsumer, Reject, RoomRole};
 
 use super::cursor::Cursor;
 use super::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
-use super::{ConsumerId, delete, new_row, rate, save, update_room, work_queue};
+use super::{ConsumerId, delete_consumer_rows, new_consumer_row, rate, save_consumer, update_room, work_queue};
 use crate::apply::Machine;
-use crate::fields::{at_most, invalid, parse, reject, require};
+use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::{self, Key, ordinal};
 use crate::mutants;
 use crate::room::{access, closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Maximum number of rooms that one log entry sweeps, so that a sweep cannot stall the Raft group.
+/// Maximum number of rooms to which one log entry applies the change of a filter, so that this work cannot stall the
+/// Raft group.
 const SWEEP_ROOMS_MAX: usize = 2_000;
 
-/// Identifies a consumer over a filter, and also its sweep.
+/// Identifies a consumer over a subject filter by its user, name and filter. It also identifies the consumer's sweep,
+/// which applies a change to all matching rooms.
 #[derive(Clone)]
 struct FilterId {
     user: Handle,
@@ -44,7 +46,7 @@ impl FilterId {
         Key::Sweep(self.user.as_str(), self.name.as_str(), self.filter.as_str())
     }
 
-    fn of(key: &[u8]) -> Self {
+    fn from_row_key(key: &[u8]) -> Self {
         let Some(Key::Filter(user, name, filter) | Key::Sweep(user, name, filter)) = Key::parse(key) else {
             unreachable!("{key:?} among the filters")
         };
@@ -56,24 +58,27 @@ impl FilterId {
         }
     }
 
-    fn in_room(&self, room: RoomId) -> ConsumerId {
+    fn consumer_id_in_room(&self, room: RoomId) -> ConsumerId {
         ConsumerId { room, user: self.user.clone(), name: self.name.clone() }
     }
 }
 
 /// Reads the consumers over filters. `names` narrows the result: it is empty for all of them, holds a user, or holds a
 /// user and a consumer name.
-fn filters<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, FilterRow)> {
+fn read_filter_consumers<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, FilterRow)> {
     let mut prefix = vec![ordinal::FILTER];
     names.iter().for_each(|name| prefix.extend(name.bytes().chain([0])));
     let (from, to) = key::range_of(&prefix);
     let found = rows.scan(&from, &to, usize::MAX).into_iter();
-    found.map(|(key, value)| (FilterId::of(&key), rows::decode(&key, value))).collect()
+    found.map(|(key, value)| (FilterId::from_row_key(&key), rows::decode(&key, value))).collect()
 }
 
 /// Creates, changes or removes a consumer over a filter, and starts the sweep that applies the change to the matching
 /// rooms.
-pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_filter_change<R: Rows>(
+    step: &mut Step<'_, R>,
+    command: FilterChange,
+) -> Result<CommandReply, Reject> {
     require(step.has_work_queues_level(), || {
         invalid(format!("a consumer over a filter: this shard is below feature level {WORK_QUEUES_LEVEL}"))
     })?;
@@ -84,12 +89,12 @@ pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> 
     validate_rate(change.rate)?;
     let kind = command.kind();
     match kind {
-        Kind::Put => put(step, &id, &command)?,
+        Kind::Put => create_filter_row(step, &id, &command)?,
         Kind::Change | Kind::Remove => {}
         Kind::Unspecified => return Err(invalid("a consumer over a filter: the kind of change is not set")),
     }
 
-    let same_name = filters(step.rows, &[id.user.as_str(), id.name.as_str()]);
+    let same_name = read_filter_consumers(step.rows, &[id.user.as_str(), id.name.as_str()]);
     for (other, mut row) in same_name.into_iter().filter(|(other, _)| id.filter.covers(&other.filter)) {
         if kind == Kind::Remove {
             rows::delete(step.rows, &other.key());
@@ -98,7 +103,7 @@ pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> 
         row.settings = Some(merge_settings(change.settings.unwrap_or_default(), row.settings.unwrap_or_default()));
         row.paused = change.paused.unwrap_or(row.paused);
         row.shared_with = change.sharing.clone().map_or(row.shared_with, |sharing| sharing.users);
-        row.rate = rate::after_change(row.rate, change.rate);
+        row.rate = rate::rate_after_change(row.rate, change.rate);
         if step.has_jobs_level() {
             row.joins_queues = change.joins_queues.unwrap_or(row.joins_queues);
         }
@@ -120,13 +125,13 @@ pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, command: FilterChange) -> 
 
 /// Creates the row of a consumer over a filter, unless it exists. Fails if the ordering key differs from the existing
 /// one, or a limit is reached.
-fn put<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, command: &FilterChange) -> Result<(), Reject> {
-    at_most(command.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
+fn create_filter_row<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, command: &FilterChange) -> Result<(), Reject> {
+    require_at_most(command.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
     if let Some(known) = rows::get::<FilterRow>(step.rows, &id.key()) {
         let is_same = command.key_header.is_empty() || command.key_header == known.key_header;
         return require(is_same, || key_header_mismatch(&id.name, &known.key_header, &command.key_header));
     }
-    let all = filters(step.rows, &[]);
+    let all = read_filter_consumers(step.rows, &[]);
     let own = all.iter().filter(|(other, _)| other.user == id.user).count();
     require(own < FILTERS_PER_USER_MAX && all.len() < FILTERS_MAX, || {
         let message = format!(
@@ -164,53 +169,54 @@ fn merge_changes(later: ConsumerChange, earlier: ConsumerChange) -> ConsumerChan
     }
 }
 
-/// Starts a sweep for the filters of a user whose access has changed, because the user may now read more rooms. The
-/// change of a role sweeps the filters of all users.
-pub(crate) fn access_changed<R: Rows>(step: &mut Step<'_, R>, principal: &Principal) {
+/// Starts a sweep (a pass over all rooms that creates missing consumers) for the filters of a user whose access has
+/// changed, because the user may now read more rooms. The change of a role sweeps the filters of all users.
+pub(crate) fn sweep_after_access_change<R: Rows>(step: &mut Step<'_, R>, principal: &Principal) {
     let user = match principal {
         Principal::User(user) => Some(user.as_str()),
         _ => None,
     };
     let mut rooms_left = SWEEP_ROOMS_MAX;
-    for (id, _) in filters(step.rows, user.as_slice()) {
+    for (id, _) in read_filter_consumers(step.rows, user.as_slice()) {
         let earlier: SweepRow = rows::get(step.rows, &id.sweep_key()).unwrap_or_default();
         continue_sweep(step, &id, SweepRow { after_room: Default::default(), ..earlier }, &mut rooms_left);
     }
 }
 
-/// Continues the unfinished sweeps, up to the limit of rooms for one log entry.
-pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
+/// Continues the unfinished sweeps, which apply changed filters to all rooms, up to the limit of rooms for one log
+/// entry.
+pub(crate) fn continue_sweeps<R: Rows>(step: &mut Step<'_, R>) {
     let (from, to) = key::range_of_kind(ordinal::SWEEP);
     let mut rooms_left = SWEEP_ROOMS_MAX;
     for (key, value) in step.rows.scan(&from, &to, FILTERS_MAX) {
         if rooms_left > 0 {
-            continue_sweep(step, &FilterId::of(&key), rows::decode(&key, value), &mut rooms_left);
+            continue_sweep(step, &FilterId::from_row_key(&key), rows::decode(&key, value), &mut rooms_left);
         }
     }
 }
 
-/// Returns whether any sweep is unfinished, so that the next tick has work.
+/// Returns whether the change of any filter has yet to reach all rooms, so that the next tick has work.
 pub(crate) fn is_sweeping<R: Rows>(rows: &R) -> bool {
     let (from, to) = key::range_of_kind(ordinal::SWEEP);
     !rows.scan(&from, &to, 1).is_empty()
 }
 
-/// Continues a sweep for at most `rooms_left` rooms, and subtracts the rooms that it examined. Stores the sweep's
-/// progress if more rooms may remain, and deletes the sweep otherwise.
+/// Continues a sweep, which applies a changed filter to each room, for at most `rooms_left` rooms, and subtracts the
+/// rooms that it examined. Stores the sweep's progress if more rooms may remain, and deletes the sweep otherwise.
 fn continue_sweep<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: SweepRow, rooms_left: &mut usize) {
     let (first, to) = key::range_of_kind(ordinal::ROOM);
     let from = RoomId::from_bytes(&sweep.after_room).map_or(first, |room| key::after(&Key::Room(room)));
     let page = step.rows.scan(&from, &to, *rooms_left);
     let is_last = page.len() < *rooms_left;
     *rooms_left -= page.len();
-    let same_name = filters(step.rows, &[id.user.as_str(), id.name.as_str()]);
+    let same_name = read_filter_consumers(step.rows, &[id.user.as_str(), id.name.as_str()]);
     for (key, value) in page {
         let Some(Key::Room(room_id)) = Key::parse(&key) else { unreachable!("{key:?} among the rooms") };
         let before: RoomRow = rows::decode(&key, value);
         sweep.after_room = room_id.to_bytes();
-        if selects(&id.filter, &before) {
+        if filter_selects_room(&id.filter, &before) {
             update_room(step, (room_id, &before), |step, room| {
-                sweep_room(step, (&id.in_room(room_id), room), (&id.filter, &sweep), &same_name)
+                sweep_room(step, (&id.consumer_id_in_room(room_id), room), (&id.filter, &sweep), &same_name)
             });
         }
     }
@@ -227,18 +233,19 @@ fn sweep_room<R: Rows>(
     (swept, sweep): (&SubjectFilter, &SweepRow),
     same_name: &[(FilterId, FilterRow)],
 ) {
-    let filter = narrowest(same_name, room);
+    let filter = narrowest_matching_filter(same_name, room);
     let mut known: Option<ConsumerRow> = rows::get(step.rows, &id.key());
     // A room that another filter still selects needs the consumer, with its position.
-    let is_needed = same_name.iter().any(|(other, _)| !swept.covers(&other.filter) && selects(&other.filter, room));
+    let is_needed =
+        same_name.iter().any(|(other, _)| !swept.covers(&other.filter) && filter_selects_room(&other.filter, room));
     if let Some(row) = known.take_if(|row| row.created_ms < sweep.removes_before_ms && !is_needed) {
-        work_queue::record_vacancy(step, room, id, &row);
-        delete(step, id, row);
+        work_queue::record_removed_consumer(step, room, id, &row);
+        delete_consumer_rows(step, id, row);
         retention::schedule_queue_check(step, (id.room, room));
         exclude_room(step, id, room);
     }
-    if (sweep.fills_gaps || filter.is_none()) && rows::exists(step.rows, &id.left_out_key()) {
-        rows::delete(step.rows, &id.left_out_key());
+    if (sweep.fills_gaps || filter.is_none()) && rows::exists(step.rows, &id.filter_exclusion_key()) {
+        rows::delete(step.rows, &id.filter_exclusion_key());
     }
     let Some(known) = known else {
         return filter.into_iter().for_each(|filter| create_from_filter(step, (id, room), filter));
@@ -253,43 +260,43 @@ fn sweep_room<R: Rows>(
         is_indexed: known.is_indexed || filter.is_some(),
         ..known.clone()
     };
-    rate::change(&mut row, change.rate, step.now());
+    rate::change_rate(&mut row, change.rate, step.now());
     if row != known {
         let mut cursor = Cursor::for_step(row, step);
         cursor.keep_ack_wait(earlier, &step.group);
-        save(step, id, cursor, room, false);
+        save_consumer(step, id, cursor, room, false);
     }
 }
 
-fn selects(filter: &SubjectFilter, room: &RoomRow) -> bool {
+fn filter_selects_room(filter: &SubjectFilter, room: &RoomRow) -> bool {
     let is_matched = || room.subject.parse::<Subject>().is_ok_and(|subject| filter.matches(&subject));
     !is_ephemeral(room) && !closing::is_closed(room) && is_matched()
 }
 
 /// Returns the most specific of the filters in `same_name` that match the room. The room's consumer takes its settings
 /// from that filter.
-fn narrowest<'a>(same_name: &'a [(FilterId, FilterRow)], room: &RoomRow) -> Option<&'a FilterRow> {
-    let selecting = same_name.iter().filter(|(id, _)| selects(&id.filter, room));
+fn narrowest_matching_filter<'a>(same_name: &'a [(FilterId, FilterRow)], room: &RoomRow) -> Option<&'a FilterRow> {
+    let selecting = same_name.iter().filter(|(id, _)| filter_selects_room(&id.filter, room));
     let narrowest = selecting.reduce(|best, other| if best.0.filter.covers(&other.0.filter) { other } else { best });
     narrowest.map(|(_, row)| row)
 }
 
 /// Returns whether a consumer over a filter with the same user and name matches the room.
-pub(super) fn is_selected<R: Rows>(rows: &R, id: &ConsumerId, room: &RoomRow) -> bool {
-    narrowest(&filters(rows, &[id.user.as_str(), id.name.as_str()]), room).is_some()
+pub(super) fn is_selected_by_filter<R: Rows>(rows: &R, id: &ConsumerId, room: &RoomRow) -> bool {
+    narrowest_matching_filter(&read_filter_consumers(rows, &[id.user.as_str(), id.name.as_str()]), room).is_some()
 }
 
 /// Records that a consumer was removed from one room, so that its filters do not recreate it there until one of them is
 /// put again.
 pub(super) fn exclude_room<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) {
-    if is_selected(step.rows, id, room) {
-        step.rows.put(id.left_out_key().encode(), Default::default());
+    if is_selected_by_filter(step.rows, id, room) {
+        step.rows.put(id.filter_exclusion_key().encode(), Default::default());
     }
 }
 
 /// Creates a consumer in the room for each filter that matches it. For a new room, `member` is `None` and all users'
 /// filters count. For a new member, only that member's filters count.
-pub(crate) fn create_matching<R: Rows>(
+pub(crate) fn create_matching_consumers<R: Rows>(
     step: &mut Step<'_, R>,
     (room_id, room): (RoomId, &mut RoomRow),
     member: Option<&Handle>,
@@ -297,10 +304,10 @@ pub(crate) fn create_matching<R: Rows>(
     if !step.has_work_queues_level() || mutants::is(mutants::LATE_ROOM_IGNORED) {
         return;
     }
-    let all = filters(step.rows, member.map(Handle::as_str).as_slice());
+    let all = read_filter_consumers(step.rows, member.map(Handle::as_str).as_slice());
     for same_name in all.chunk_by(|(one, _), (other, _)| (&one.user, &one.name) == (&other.user, &other.name)) {
-        let id = same_name[0].0.in_room(room_id);
-        let Some(filter) = narrowest(same_name, room) else { continue };
+        let id = same_name[0].0.consumer_id_in_room(room_id);
+        let Some(filter) = narrowest_matching_filter(same_name, room) else { continue };
         if !rows::exists(step.rows, &id.key()) {
             create_from_filter(step, (&id, room), filter);
         }
@@ -310,7 +317,7 @@ pub(crate) fn create_matching<R: Rows>(
 /// Creates a consumer in a work queue for each filter that has `joins_queues` set. `user` is a new member, or `None`
 /// for all members of a room that has just become a work queue. Each consumer starts at the sequence at which its user
 /// joined.
-pub(crate) fn join_queue<R: Rows>(
+pub(crate) fn create_work_queue_consumers<R: Rows>(
     step: &mut Step<'_, R>,
     (room_id, room): (RoomId, &mut RoomRow),
     user: Option<&Handle>,
@@ -318,16 +325,16 @@ pub(crate) fn join_queue<R: Rows>(
     if !room.until_acked {
         return;
     }
-    let all = filters(step.rows, user.map(Handle::as_str).as_slice());
+    let all = read_filter_consumers(step.rows, user.map(Handle::as_str).as_slice());
     for (id, filter) in all.into_iter().filter(|(_, filter)| filter.joins_queues) {
-        let id = id.in_room(room_id);
-        let may = access::in_room(step.rows, room_id, room, id.user.as_str());
+        let id = id.consumer_id_in_room(room_id);
+        let may = access::rights_in_room(step.rows, room_id, room, id.user.as_str());
         let Some(member) = may.member.filter(|member| member.role() >= RoomRole::Member) else { continue };
         if rows::exists(step.rows, &id.key()) {
             continue;
         }
         // A user who has the maximum number of consumers here gets no further one.
-        let Ok(new) = new_row(step, &id, room) else { continue };
+        let Ok(new) = new_consumer_row(step, &id, room) else { continue };
 
         let next_sequence = room.floor.max(member.since_sequence);
         let mut row = ConsumerRow {
@@ -339,15 +346,15 @@ pub(crate) fn join_queue<R: Rows>(
             rate: filter.rate,
             ..new
         };
-        work_queue::note_skipped(step.rows, (room_id, room), &mut row, room.floor..next_sequence);
-        save(step, &id, Cursor::for_step(row, step), room, false);
+        work_queue::record_skipped_entries(step.rows, (room_id, room), &mut row, room.floor..next_sequence);
+        save_consumer(step, &id, Cursor::for_step(row, step), room, false);
     }
 }
 
 /// Creates a filter's consumer in one room, unless the user may not read the room, or the consumer was removed from it.
 fn create_from_filter<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow), filter: &FilterRow) {
-    let may = access::in_room(step.rows, id.room, room, id.user.as_str());
-    if !may.subscribe || rows::exists(step.rows, &id.left_out_key()) {
+    let may = access::rights_in_room(step.rows, id.room, room, id.user.as_str());
+    if !may.subscribe || rows::exists(step.rows, &id.filter_exclusion_key()) {
         return;
     }
     let has_messages = room.next_sequence > room.roster_height + 1;
@@ -371,9 +378,9 @@ fn create_from_filter<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId,
     };
     if !may.manage && step.has_jobs_level() {
         let skipped = room.floor..row.next_sequence;
-        work_queue::note_skipped(step.rows, (id.room, room), &mut row, skipped);
+        work_queue::record_skipped_entries(step.rows, (id.room, room), &mut row, skipped);
     }
-    save(step, id, Cursor::for_step(row, step), room, false);
+    save_consumer(step, id, Cursor::for_step(row, step), room, false);
     retention::schedule_queue_check(step, (id.room, room));
 }
 
@@ -393,7 +400,7 @@ impl<R: Rows> Machine<R> {
             joins_queues: row.joins_queues,
             rate: row.rate,
         };
-        filters(&self.rows, &names).into_iter().map(describe).collect()
+        read_filter_consumers(&self.rows, &names).into_iter().map(describe).collect()
     }
 
     /// Returns whether the last change of a consumer over a filter is still being applied to the rooms. Shards only.
@@ -404,14 +411,20 @@ impl<R: Rows> Machine<R> {
 
 /// Checks that the room has a consumer for each filter that matches it. The check is skipped while any sweep is
 /// unfinished.
-pub(super) fn check<R: Rows>(rows: &R, room_id: RoomId, room: &RoomRow) -> Result<(), String> {
+pub(super) fn check_room_has_filter_consumers<R: Rows>(
+    rows: &R,
+    room_id: RoomId,
+    room: &RoomRow,
+) -> Result<(), String> {
     if is_sweeping(rows) {
         return Ok(());
     }
-    for (filter, _) in filters(rows, &[]).into_iter().filter(|(id, _)| selects(&id.filter, room)) {
-        let id = filter.in_room(room_id);
-        let is_due =
-            access::in_room(rows, room_id, room, id.user.as_str()).subscribe && !rows::exists(rows, &id.left_out_key());
+    for (filter, _) in
+        read_filter_consumers(rows, &[]).into_iter().filter(|(id, _)| filter_selects_room(&id.filter, room))
+    {
+        let id = filter.consumer_id_in_room(room_id);
+        let is_due = access::rights_in_room(rows, room_id, room, id.user.as_str()).subscribe
+            && !rows::exists(rows, &id.filter_exclusion_key());
         if is_due && !rows::get::<ConsumerRow>(rows, &id.key()).is_some_and(|row| row.is_indexed) {
             return Err(format!(
                 "it lacks consumer {} of {}, whose filter {} selects it",

@@ -29,12 +29,12 @@ pub(super) fn redelivery_candidates(runs: &[UnackedRun]) -> Vec<UnackedRun> {
 }
 
 /// Returns the ordering keys that have an entry which is neither acknowledged nor dead.
-pub(super) fn unfinished_keys(runs: &[UnackedRun]) -> BTreeSet<u64> {
+pub(super) fn unfinished_ordering_keys(runs: &[UnackedRun]) -> BTreeSet<u64> {
     runs.iter().filter(|run| !run.dead).map(|run| run.key).collect()
 }
 
 /// Returns the hash of an entry's ordering key, or `None` if the fetch did not include it in `keys`.
-pub(super) fn key_of(keys: &EntryKeys, sequence: u64) -> Option<u64> {
+pub(super) fn ordering_key_of(keys: &EntryKeys, sequence: u64) -> Option<u64> {
     let at = sequence.checked_sub(keys.first_sequence)?;
     keys.hashes.get(usize::try_from(at).ok()?).copied()
 }

@@ -40,14 +40,14 @@ use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, Co
 use unibus_proto::row::{ConsumerRow, RoomRow};
 use unibus_proto::v1::{PutConsumerResponse, Reject, Settlement};
 
-pub(crate) use self::check::check;
+pub(crate) use self::check::check_invariants;
 use self::cursor::Cursor;
-pub(crate) use self::due::wake;
+pub(crate) use self::due::wake_idle_consumers;
 use self::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
-pub(crate) use self::succession::hand_over;
-pub(crate) use self::work_queue::finished_by_all;
+pub(crate) use self::succession::hand_over_consumer;
+pub(crate) use self::work_queue::first_sequence_to_keep;
 use crate::backlog;
-use crate::fields::{at_most, invalid, parse, reject, require, room_not_found};
+use crate::fields::{invalid, parse, reject, require, require_at_most, room_not_found};
 use crate::key::{self, Key, ordinal};
 use crate::meta::recovery;
 use crate::mutants;
@@ -60,7 +60,7 @@ use crate::step::{CommandReply, Step, done};
 /// batch size because many of those entries may have to wait.
 pub const KEYS_AHEAD_MAX: usize = 4 * BATCH_MESSAGES_MAX;
 
-/// The identity of a consumer.
+/// Identifies a consumer by its room, the user who owns it, and its name.
 struct ConsumerId {
     room: RoomId,
     user: Handle,
@@ -68,7 +68,7 @@ struct ConsumerId {
 }
 
 impl ConsumerId {
-    fn of(consumer: Option<&ConsumerRef>) -> Result<Self, Reject> {
+    fn from_reference(consumer: Option<&ConsumerRef>) -> Result<Self, Reject> {
         let consumer = consumer.ok_or_else(|| invalid("consumer: not set"))?;
         Ok(Self {
             room: RoomId::from_bytes(&consumer.room_id).map_err(invalid)?,
@@ -81,25 +81,25 @@ impl ConsumerId {
         Key::Consumer(self.room, self.user.as_str(), self.name.as_str())
     }
 
-    fn left_out_key(&self) -> Key<'_> {
+    fn filter_exclusion_key(&self) -> Key<'_> {
         Key::LeftOut(self.room, self.user.as_str(), self.name.as_str())
     }
 
     /// Reads the consumer's room. Fails if the room was removed, or if the consumer's user may not read it at this
     /// point in the log.
-    fn room<R: Rows>(&self, rows: &R) -> Result<RoomRow, Reject> {
+    fn require_readable_room<R: Rows>(&self, rows: &R) -> Result<RoomRow, Reject> {
         let room: Option<RoomRow> = rows::get(rows, &Key::Room(self.room));
-        let may_read = |room: &RoomRow| access::in_room(rows, self.room, room, self.user.as_str()).subscribe;
+        let may_read = |room: &RoomRow| access::rights_in_room(rows, self.room, room, self.user.as_str()).subscribe;
         let room = room.filter(may_read).ok_or_else(|| room_not_found(self.room))?;
-        require(!closing::is_closed(&room), || closing::room_closed(&room))?;
+        require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
         Ok(room)
     }
 
-    fn row<R: Rows>(&self, rows: &R) -> Result<ConsumerRow, Reject> {
-        rows::get(rows, &self.key()).ok_or_else(|| self.not_found())
+    fn require_row<R: Rows>(&self, rows: &R) -> Result<ConsumerRow, Reject> {
+        rows::get(rows, &self.key()).ok_or_else(|| self.not_found_error())
     }
 
-    fn not_found(&self) -> Reject {
+    fn not_found_error(&self) -> Reject {
         let message = format!(
             "consumer {} was not found: user {} has no consumer with that name in room {}; create it with `unibusctl \
              consumer put`",
@@ -110,7 +110,11 @@ impl ConsumerId {
 }
 
 /// Reads the first `limit` consumers in a range of row keys.
-fn in_range<R: Rows>(rows: &R, (from, to): (Vec<u8>, Vec<u8>), limit: usize) -> Vec<(ConsumerId, ConsumerRow)> {
+fn read_consumers_in_range<R: Rows>(
+    rows: &R,
+    (from, to): (Vec<u8>, Vec<u8>),
+    limit: usize,
+) -> Vec<(ConsumerId, ConsumerRow)> {
     let decode = |(key, value): (Bytes, Bytes)| {
         let Some(Key::Consumer(room, user, name)) = Key::parse(&key) else {
             unreachable!("{key:?} among the consumers")
@@ -124,14 +128,14 @@ fn in_range<R: Rows>(rows: &R, (from, to): (Vec<u8>, Vec<u8>), limit: usize) -> 
     rows.scan(&from, &to, limit).into_iter().map(decode).collect()
 }
 
-/// The first `limit` consumers of a room.
-fn of_room<R: Rows>(rows: &R, room: RoomId, limit: usize) -> Vec<(ConsumerId, ConsumerRow)> {
-    in_range(rows, key::range_of_room(ordinal::CONSUMER, room), limit)
+/// Reads the first `limit` consumers of a room, sorted by their row keys.
+fn read_room_consumers<R: Rows>(rows: &R, room: RoomId, limit: usize) -> Vec<(ConsumerId, ConsumerRow)> {
+    read_consumers_in_range(rows, key::range_of_room(ordinal::CONSUMER, room), limit)
 }
 
 /// Writes a consumer's main row, its dead letters and overflow rows, and its position in the index of due work. Returns
 /// the main row. The caller must write `room` if this call has changed it.
-fn save<R: Rows>(
+fn save_consumer<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
     mut cursor: Cursor,
@@ -139,24 +143,24 @@ fn save<R: Rows>(
     has_had_its_turn: bool,
 ) -> ConsumerRow {
     if cursor.has_overflow {
-        deleted::remove_returned(step.rows, id, &mut cursor);
-        waiting::make_space(step.rows, id, &mut cursor);
+        deleted::remove_deleted_after_lease(step.rows, id, &mut cursor);
+        waiting::spill_to_overflow(step.rows, id, &mut cursor);
     }
     if cursor.has_dead_letter_rows {
-        dead::move_to_shelves(step.rows, id, &mut cursor);
+        dead::shelve_dead_letters(step.rows, id, &mut cursor);
     }
-    waiting::restore_order(step.rows, id, &mut cursor);
+    waiting::restore_key_order(step.rows, id, &mut cursor);
     let mut row = cursor.into_row();
-    due::update(step, id, &mut row, room, has_had_its_turn);
+    due::update_due_index(step, id, &mut row, room, has_had_its_turn);
     rows::put(step.rows, &id.key(), &row);
     row
 }
 
-fn delete<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, mut row: ConsumerRow) {
-    dead::delete_all(step.rows, id, &mut row);
-    due::remove(step.rows, id, &row);
+fn delete_consumer_rows<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, mut row: ConsumerRow) {
+    dead::delete_all_shelves(step.rows, id, &mut row);
+    due::remove_from_due_index(step.rows, id, &row);
     let mut cursor = Cursor::for_step(row, step);
-    waiting::remove(step.rows, id, &mut cursor, Some(0..u64::MAX), usize::MAX);
+    waiting::remove_overflow_entries(step.rows, id, &mut cursor, Some(0..u64::MAX), usize::MAX);
     rows::delete(step.rows, &id.key());
 }
 
@@ -174,9 +178,9 @@ fn update_room<R: Rows, T>(
     result
 }
 
-pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<CommandReply, Reject> {
-    let id = ConsumerId::of(put.consumer.as_ref())?;
-    let room = id.room(step.rows)?;
+pub(crate) fn put_consumer<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<CommandReply, Reject> {
+    let id = ConsumerId::from_reference(put.consumer.as_ref())?;
+    let room = id.require_readable_room(step.rows)?;
     require(!is_ephemeral(&room), || {
         invalid(format!(
             "cannot create a consumer: room {} is ephemeral and stores no messages; subscribe to the room instead",
@@ -185,7 +189,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
     })?;
     let known: Option<ConsumerRow> = rows::get(step.rows, &id.key());
     let created = known.is_none();
-    require(!created || !put.must_exist, || id.not_found())?;
+    require(!created || !put.must_exist, || id.not_found_error())?;
     require(put.paused != Some(false) || known.as_ref().is_none_or(|row| !row.is_held), || {
         invalid(format!(
             "cannot resume consumer {}: it does not have its position from the backup yet, and would repeat finished \
@@ -198,7 +202,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
         Some(row) if put.keeps_unset => merge_settings(named, row.settings.unwrap_or_default()),
         _ => named,
     })?;
-    at_most(put.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
+    require_at_most(put.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
     if let Some(ConsumerRow { key_header, .. }) = &known {
         let is_same = put.key_header.is_empty() || put.key_header == *key_header;
         require(is_same, || key_header_mismatch(&id.name, key_header, &put.key_header))?;
@@ -210,79 +214,82 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<C
     let moved_from = known.as_ref().filter(|_| put.moves).map(|row| row.next_sequence);
     let first_skipped = match &known {
         None => Some(room.floor),
-        Some(row) if put.clears => moved_from.map(|_| finished_below(row)),
+        Some(row) if put.clears => moved_from.map(|_| first_needed_sequence(row)),
         Some(_) => moved_from,
     };
     let mut row = match known {
         Some(row) => row,
-        None => ConsumerRow { next_sequence, key_header: put.key_header, ..new_row(step, &id, &room)? },
+        None => ConsumerRow { next_sequence, key_header: put.key_header, ..new_consumer_row(step, &id, &room)? },
     };
     if let Some(first) = first_skipped {
         // Moving backwards undoes an earlier skip.
         row.skipped_to = row.skipped_to.min(next_sequence);
-        set_aside::truncate(&mut row.set_aside, next_sequence);
+        set_aside::truncate_ranges(&mut row.set_aside, next_sequence);
         let keeps_skipped = put.keeps_skipped && !mutants::is(mutants::READER_DELETES_JOBS);
         let skipped = if keeps_skipped { first..next_sequence } else { 0..0 };
-        work_queue::note_skipped(step.rows, (id.room, &room), &mut row, skipped);
+        work_queue::record_skipped_entries(step.rows, (id.room, &room), &mut row, skipped);
     }
     let earlier = row.settings.replace(settings).unwrap_or_default();
     row.paused = put.paused.unwrap_or(row.paused);
     row.shared_with = put.sharing.map_or(row.shared_with, |sharing| sharing.users);
-    rate::change(&mut row, put.rate, step.now());
+    rate::change_rate(&mut row, put.rate, step.now());
     let mut cursor = Cursor::for_step(row, step);
     cursor.keep_ack_wait(earlier, &step.group);
     if moved_from.is_some() {
         if cursor.has_dead_letter_rows {
-            dead::move_to_shelves(step.rows, &id, &mut cursor);
-            dead::prepare_move(step.rows, &id, &mut cursor.row, next_sequence, put.clears);
+            dead::shelve_dead_letters(step.rows, &id, &mut cursor);
+            dead::update_before_cursor_move(step.rows, &id, &mut cursor.row, next_sequence, put.clears);
         }
         let first_dropped = if put.clears { 0 } else { next_sequence };
-        waiting::remove(step.rows, &id, &mut cursor, Some(first_dropped..u64::MAX), usize::MAX);
+        waiting::remove_overflow_entries(step.rows, &id, &mut cursor, Some(first_dropped..u64::MAX), usize::MAX);
         cursor.move_to(next_sequence, put.clears);
     }
 
     let row = update_room(step, (id.room, &room), |step, room| {
         retention::schedule_queue_check(step, (id.room, room));
         if cursor.has_dead_letter_rows {
-            return save(step, &id, cursor, room, false);
+            return save_consumer(step, &id, cursor, room, false);
         }
         // Older nodes keep all reasons here, and replicas must have the same bytes.
         let row = ConsumerRow { unacked: cursor.unacked.into_runs(), ..cursor.row };
         rows::put(step.rows, &id.key(), &row);
         row
     });
-    let consumer = Some(views::describe(step.rows, &id, Cursor::for_step(row, step)));
+    let consumer = Some(views::describe_consumer(step.rows, &id, Cursor::for_step(row, step)));
     Ok(CommandReply::Consumer(PutConsumerResponse { consumer, created, moved_from }))
 }
 
 /// Builds the row of a new consumer. Fails if the user has reached the limit of consumers in the room.
-fn new_row<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) -> Result<ConsumerRow, Reject> {
+fn new_consumer_row<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) -> Result<ConsumerRow, Reject> {
     let (from, to) = key::range_of_consumers(id.room, id.user.as_str());
     let others = step.rows.scan(&from, &to, CONSUMERS_PER_USER_MAX).len();
     require(others < CONSUMERS_PER_USER_MAX, || {
         let message = format!("{} has {others} consumers in the room, the most; remove one", id.user);
         reject(ErrorCode::QuotaExceeded, message)
     })?;
-    if rows::exists(step.rows, &id.left_out_key()) {
-        rows::delete(step.rows, &id.left_out_key());
+    if rows::exists(step.rows, &id.filter_exclusion_key()) {
+        rows::delete(step.rows, &id.filter_exclusion_key());
     }
     Ok(ConsumerRow {
         created_ms: step.now(),
-        is_indexed: filter::is_selected(step.rows, id, room),
+        is_indexed: filter::is_selected_by_filter(step.rows, id, room),
         ..ConsumerRow::default()
     })
 }
 
-pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: &ConsumerRemove) -> Result<CommandReply, Reject> {
-    let id = ConsumerId::of(remove.consumer.as_ref())?;
+pub(crate) fn remove_consumer<R: Rows>(
+    step: &mut Step<'_, R>,
+    remove: &ConsumerRemove,
+) -> Result<CommandReply, Reject> {
+    let id = ConsumerId::from_reference(remove.consumer.as_ref())?;
     let Some(room) = rows::get::<RoomRow>(step.rows, &Key::Room(id.room)) else { return Ok(done()) };
     update_room(step, (id.room, &room), |step, room| {
         match rows::get(step.rows, &id.key()) {
             // Its rows are being deleted.
             Some(_) if step.has_work_queues_level() && closing::is_closed(room) => {}
             Some(row) => {
-                work_queue::record_vacancy(step, room, &id, &row);
-                delete(step, &id, row);
+                work_queue::record_removed_consumer(step, room, &id, &row);
+                delete_consumer_rows(step, &id, row);
                 filter::exclude_room(step, &id, room);
             }
             None => {}
@@ -292,16 +299,20 @@ pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: &ConsumerRemove) -
     Ok(done())
 }
 
-pub(crate) fn fetch<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> Result<CommandReply, Reject> {
-    let id = ConsumerId::of(fetch.consumer.as_ref())?;
-    let room = id.room(step.rows)?;
-    let mut cursor = Cursor { fetch_id: fetch.fetch_id, ..Cursor::for_step(id.row(step.rows)?, step) };
+pub(crate) fn fetch_jobs<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> Result<CommandReply, Reject> {
+    let id = ConsumerId::from_reference(fetch.consumer.as_ref())?;
+    let room = id.require_readable_room(step.rows)?;
+    let mut cursor = Cursor { fetch_id: fetch.fetch_id, ..Cursor::for_step(id.require_row(step.rows)?, step) };
     cursor.is_confirmed = fetch.confirmed;
     if cursor.row.paused {
         return Ok(CommandReply::Fetched(FetchReply { until_ms: cursor.lease_end_ms(), ..FetchReply::default() }));
     }
     let keys = fetch.keys.clone().unwrap_or_default();
-    at_most(keys.hashes.len(), if step.has_jobs_level() { KEYS_AHEAD_MAX } else { BATCH_MESSAGES_MAX }, "keys")?;
+    require_at_most(
+        keys.hashes.len(),
+        if step.has_jobs_level() { KEYS_AHEAD_MAX } else { BATCH_MESSAGES_MAX },
+        "keys",
+    )?;
 
     let before = cursor.clone();
     if step.has_jobs_level() {
@@ -311,58 +322,60 @@ pub(crate) fn fetch<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> R
         cursor.drop_below_floor(&room);
     }
     if let Some(from) = fetch.takes_declined_from {
-        set_aside::take_declined(step.rows, &id, &mut cursor, from)?;
+        set_aside::make_declined_jobs_due(step.rows, &id, &mut cursor, from)?;
     }
     cursor.new_entries_end = dead::skip_dead_letters(step.rows, &id, &mut cursor.row);
 
     let mut runs = cursor.repeat_fetch();
     if runs.is_empty() {
-        let count_max = rate::allowance(&cursor.row, cursor.now).min(fetch.count_max.into());
-        runs = waiting::hand_out(step.rows, &id, &mut cursor, count_max, &room, &keys);
+        let count_max = rate::allowed_deliveries(&cursor.row, cursor.now).min(fetch.count_max.into());
+        runs = waiting::hand_out_entries(step.rows, &id, &mut cursor, count_max, &room, &keys);
         if cursor.row.rate.is_some() {
             let sequences = |run: &HandedOut| run.first_sequence..run.first_sequence + u64::from(run.count);
-            let jobs = runs.iter().map(|run| backlog::jobs_in(step.rows, (id.room, &room), sequences(run))).sum();
-            rate::charge(&mut cursor.row, jobs, cursor.now);
+            let jobs = runs.iter().map(|run| backlog::count_jobs_in(step.rows, (id.room, &room), sequences(run))).sum();
+            rate::charge_deliveries(&mut cursor.row, jobs, cursor.now);
         }
     }
-    let reply = cursor.reply(runs);
+    let reply = cursor.build_fetch_reply(runs);
     if cursor != before || cursor.row.is_indexed {
-        update_room(step, (id.room, &room), |step, room| save(step, &id, cursor, room, true));
+        update_room(step, (id.room, &room), |step, room| save_consumer(step, &id, cursor, room, true));
     }
     Ok(CommandReply::Fetched(reply))
 }
 
-pub(crate) fn ack<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<CommandReply, Reject> {
-    at_most(ack.settlements.len(), BATCH_MESSAGES_MAX, "settlements")?;
-    if recovery::is_other_history(&step.group, ack.history) && !mutants::is(mutants::LOST_JOB_ACKNOWLEDGED) {
+pub(crate) fn settle_jobs<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<CommandReply, Reject> {
+    require_at_most(ack.settlements.len(), BATCH_MESSAGES_MAX, "settlements")?;
+    if recovery::was_restored_since(&step.group, ack.history) && !mutants::is(mutants::LOST_JOB_ACKNOWLEDGED) {
         // After a restore, the sequences may name other messages. Jobs that survived the restore are delivered again.
         return Ok(done());
     }
-    let id = ConsumerId::of(ack.consumer.as_ref())?;
-    let row = id.row(step.rows)?;
+    let id = ConsumerId::from_reference(ack.consumer.as_ref())?;
+    let row = id.require_row(step.rows)?;
     let room: RoomRow = rows::get(step.rows, &Key::Room(id.room)).expect("a consumer has its room");
-    require(!(step.has_work_queues_level() && closing::is_closed(&room)), || id.not_found())?;
-    at_most(ack.reasons.len(), BATCH_MESSAGES_MAX, "reasons")?;
+    require(!(step.has_work_queues_level() && closing::is_closed(&room)), || id.not_found_error())?;
+    require_at_most(ack.reasons.len(), BATCH_MESSAGES_MAX, "reasons")?;
 
-    let finished = finished_below(&row);
+    let finished = first_needed_sequence(&row);
     let mut cursor = Cursor { fetch_id: ack.fetch_id, ..Cursor::for_step(row, step) };
     if ack.long_delays {
         cursor.delay_ms_max = DELAY_MS_MAX;
     }
-    cursor.renew();
-    let leased = cursor.unacked.leased();
+    cursor.renew_leases();
+    let leased = cursor.unacked.leased_count();
     ack.settlements.iter().try_for_each(|settlement| cursor.settle(settlement))?;
     if ack.unreadable {
-        rate::refund(&mut cursor.row, leased.saturating_sub(cursor.unacked.leased()).into());
+        rate::refund_deliveries(&mut cursor.row, leased.saturating_sub(cursor.unacked.leased_count()).into());
     }
 
     // Rows change only now that nothing can be refused any more.
-    waiting::settle(step.rows, &id, &mut cursor, &ack.settlements)?;
+    waiting::settle_overflow_entries(step.rows, &id, &mut cursor, &ack.settlements)?;
     ack.reasons.iter().for_each(|reason| cursor.record_failure(reason));
-    ack.settlements.iter().for_each(|settlement| dead::settle(step.rows, &id, &mut cursor.row, settlement));
+    ack.settlements
+        .iter()
+        .for_each(|settlement| dead::settle_dead_letters(step.rows, &id, &mut cursor.row, settlement));
     ack.reasons.iter().for_each(|reason| dead::record_late_reason(step.rows, &id, &cursor, reason));
-    ack.set_aside.iter().for_each(|range| set_aside::apply(step, &id, &mut cursor, &room, range));
-    set_aside::decline(&mut cursor, &ack.settlements, ack.member_since);
+    ack.set_aside.iter().for_each(|range| set_aside::set_range_aside(step, &id, &mut cursor, &room, range));
+    set_aside::record_declined_jobs(&mut cursor, &ack.settlements, ack.member_since);
     if step.has_jobs_level() {
         deleted::remove_below_floor(step, &id, &mut cursor, &room);
     } else {
@@ -370,21 +383,28 @@ pub(crate) fn ack<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<
     }
     for range in ack.settlements.iter().filter(|_| ack.keeps_skipped).map(settled_range) {
         let skipped = range.start.max(finished)..range.end.min(cursor.row.next_sequence);
-        work_queue::note_skipped(step.rows, (id.room, &room), &mut cursor.row, skipped);
+        work_queue::record_skipped_entries(step.rows, (id.room, &room), &mut cursor.row, skipped);
     }
-    update_room(step, (id.room, &room), |step, room| save_settled(step, &id, cursor, room, finished));
+    update_room(step, (id.room, &room), |step, room| save_and_schedule_retention(step, &id, cursor, room, finished));
     Ok(done())
 }
 
-/// Returns the range of sequences to which a settlement applies.
+/// Returns the range of sequences to which a settlement (a worker's acknowledgement, retry request or the like)
+/// applies.
 fn settled_range(settlement: &Settlement) -> Range<u64> {
     settlement.first_sequence..settlement.first_sequence.saturating_add(settlement.count.max(1).into())
 }
 
 /// Saves a consumer, and schedules a retention check if it has made progress. `finished` is the first sequence that the
 /// consumer still needed before the command.
-fn save_settled<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, cursor: Cursor, room: &mut RoomRow, finished: u64) {
-    if finished_below(&save(step, id, cursor, room, false)) > finished {
+fn save_and_schedule_retention<R: Rows>(
+    step: &mut Step<'_, R>,
+    id: &ConsumerId,
+    cursor: Cursor,
+    room: &mut RoomRow,
+    finished: u64,
+) {
+    if first_needed_sequence(&save_consumer(step, id, cursor, room, false)) > finished {
         retention::schedule_queue_check(step, (id.room, room));
     }
 }
@@ -397,19 +417,19 @@ pub(crate) fn delete_for_removed_room<R: Rows>(rows: &mut R, room: RoomId, budge
     {
         return false;
     }
-    for (id, row) in of_room(rows, room, budget.left()) {
-        due::remove(rows, &id, &row);
+    for (id, row) in read_room_consumers(rows, room, budget.left()) {
+        due::remove_from_due_index(rows, &id, &row);
     }
     budget.delete(rows, key::range_of_room(ordinal::CONSUMER, room))
 }
 
 /// Returns the first sequence that a consumer still needs. Dead letters count as needed, because they can be retried.
-fn finished_below(row: &ConsumerRow) -> u64 {
-    row.unacked.first().map_or(row.next_sequence, |run| run.first_sequence).min(first_outside_row(row))
+fn first_needed_sequence(row: &ConsumerRow) -> u64 {
+    row.unacked.first().map_or(row.next_sequence, |run| run.first_sequence).min(first_sequence_outside_main_row(row))
 }
 
 /// Returns the lowest sequence among a consumer's dead letters and overflow rows, or `u64::MAX` if it has none.
-fn first_outside_row(row: &ConsumerRow) -> u64 {
+fn first_sequence_outside_main_row(row: &ConsumerRow) -> u64 {
     let on_shelves = [row.dead, row.revived].into_iter().flatten().map(|shelf| shelf.first_sequence);
     on_shelves.chain(row.overflow.map(|summary| summary.first_sequence)).min().unwrap_or(u64::MAX)
 }

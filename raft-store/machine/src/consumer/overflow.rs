@@ -9,8 +9,8 @@ use std::ops::Range;
 use unibus_proto::row::{OverflowPageRow, OverflowRow, UnackedRun};
 
 use super::ConsumerId;
-use super::unacked::{Unacked, end, sequences, waits_for_key};
-use crate::backlog::{by_page, page_of};
+use super::unacked::{Unacked, end_sequence, sequences, waits_for_ordering_key};
+use crate::backlog::{page_of, split_by_page};
 use crate::invariants::ensure;
 use crate::key::Key;
 use crate::rows::{self, Rows};
@@ -18,7 +18,7 @@ use crate::rows::{self, Rows};
 /// One of the three tables of a consumer's overflow: the pages, and their two indexes. The numbers are part of the row
 /// keys.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Table {
+enum OverflowTable {
     Pages = 0,
     ByKey = 1,
     ByDue = 2,
@@ -28,12 +28,12 @@ enum Table {
 /// pages.
 type TableKey = (u64, u64);
 
-impl Table {
+impl OverflowTable {
     fn key(self, id: &ConsumerId, (value, page): TableKey) -> Key<'_> {
         Key::Overflow(id.room, id.user.as_str(), id.name.as_str(), self as u8, value, page)
     }
 
-    /// Returns the first key within `range` that has a row in this table.
+    /// Returns the first key within `range` that has a row in this table of the consumer's overflow.
     fn first<R: Rows>(self, rows: &R, id: &ConsumerId, range: Range<TableKey>) -> Option<TableKey> {
         let (key, _) = rows.scan(&self.key(id, range.start).encode(), &self.key(id, range.end).encode(), 1).pop()?;
         let Some(Key::Overflow(.., value, page)) = Key::parse(&key) else {
@@ -44,20 +44,20 @@ impl Table {
 }
 
 fn read_page<R: Rows>(rows: &R, id: &ConsumerId, page: u64) -> Unacked {
-    Unacked::new(rows::get::<OverflowPageRow>(rows, &Table::Pages.key(id, (0, page))).unwrap_or_default().runs)
+    Unacked::new(rows::get::<OverflowPageRow>(rows, &OverflowTable::Pages.key(id, (0, page))).unwrap_or_default().runs)
 }
 
 /// Returns the index rows that a page needs, each as a table and an indexed value.
-fn index_rows(page: &Unacked) -> BTreeSet<(Table, u64)> {
-    let keys = page.runs().iter().filter(|run| run.key != 0).map(|run| (Table::ByKey, run.key));
-    keys.chain(due_ms(page).map(|due_ms| (Table::ByDue, due_ms))).collect()
+fn index_rows_for_page(page: &Unacked) -> BTreeSet<(OverflowTable, u64)> {
+    let keys = page.runs().iter().filter(|run| run.key != 0).map(|run| (OverflowTable::ByKey, run.key));
+    keys.chain(earliest_due_ms(page).map(|due_ms| (OverflowTable::ByDue, due_ms))).collect()
 }
 
-fn due_ms(page: &Unacked) -> Option<u64> {
-    page.runs().iter().filter(|run| !waits_for_key(run)).map(|run| run.due_ms.max(1)).min()
+fn earliest_due_ms(page: &Unacked) -> Option<u64> {
+    page.runs().iter().filter(|run| !waits_for_ordering_key(run)).map(|run| run.due_ms.max(1)).min()
 }
 
-fn key_bit(key: u64) -> u64 {
+fn ordering_key_bit(key: u64) -> u64 {
     1 << (key % u64::from(u64::BITS))
 }
 
@@ -88,22 +88,22 @@ impl<'a> Overflow<'a> {
         self.page(rows, page_of(sequence)).find(sequence).copied()
     }
 
-    fn first_page_with<R: Rows>(&self, rows: &R, key: u64) -> Option<u64> {
+    fn first_page_with_key<R: Rows>(&self, rows: &R, key: u64) -> Option<u64> {
         // The overflow usually has few keys, so the bit mask saves most keys an index lookup.
-        if key == 0 || self.summary.key_bits & key_bit(key) == 0 {
+        if key == 0 || self.summary.key_bits & ordering_key_bit(key) == 0 {
             return None;
         }
         let pages = (key, page_of(self.summary.first_sequence))..(key, u64::MAX);
-        Table::ByKey.first(rows, self.id, pages).map(|(_, page)| page)
+        OverflowTable::ByKey.first(rows, self.id, pages).map(|(_, page)| page)
     }
 
     pub(super) fn has_key<R: Rows>(&self, rows: &R, key: u64) -> bool {
-        self.first_page_with(rows, key).is_some()
+        self.first_page_with_key(rows, key).is_some()
     }
 
-    /// Returns the runs with this ordering key from the first page that has any.
-    pub(super) fn first_runs<R: Rows>(&mut self, rows: &R, key: u64) -> Vec<UnackedRun> {
-        let Some(page) = self.first_page_with(rows, key) else { return Vec::new() };
+    /// Returns the waiting entries with this ordering key from the first overflow page that has any.
+    pub(super) fn first_runs_with_key<R: Rows>(&mut self, rows: &R, key: u64) -> Vec<UnackedRun> {
+        let Some(page) = self.first_page_with_key(rows, key) else { return Vec::new() };
         self.page(rows, page).runs().iter().filter(|run| run.key == key).copied().collect()
     }
 
@@ -117,7 +117,7 @@ impl<'a> Overflow<'a> {
             taken.extend(self.page(rows, number).take(range.start, range.end));
             let last = page_of(range.end - 1);
             if number < last {
-                next = Table::Pages.first(rows, self.id, (0, number + 1)..(0, last + 1)).map(|(_, page)| page);
+                next = OverflowTable::Pages.first(rows, self.id, (0, number + 1)..(0, last + 1)).map(|(_, page)| page);
             }
         }
         taken
@@ -129,11 +129,11 @@ impl<'a> Overflow<'a> {
         let mut left = count_max;
         let mut from = (self.summary.due_ms, 0);
         while left > 0
-            && let Some((due_ms, number)) = Table::ByDue.first(rows, self.id, from..(now, u64::MAX))
+            && let Some((due_ms, number)) = OverflowTable::ByDue.first(rows, self.id, from..(now, u64::MAX))
         {
             let page = self.page(rows, number);
             for run in page.runs().to_vec() {
-                if left > 0 && !waits_for_key(&run) && run.due_ms <= now {
+                if left > 0 && !waits_for_ordering_key(&run) && run.due_ms <= now {
                     let count = left.min(run.count.into());
                     taken.extend(page.take(run.first_sequence, run.first_sequence + count));
                     left -= count;
@@ -144,9 +144,10 @@ impl<'a> Overflow<'a> {
         taken
     }
 
-    /// Adds a run to the overflow. Its entries must not be in any other run.
+    /// Adds a range of waiting entries to the consumer's overflow rows. The consumer must not track these entries
+    /// elsewhere.
     pub(super) fn put<R: Rows>(&mut self, rows: &R, run: UnackedRun) {
-        for (number, part) in by_page(sequences(&run)) {
+        for (number, part) in split_by_page(sequences(&run)) {
             let count = (part.end - part.start) as u32;
             self.page(rows, number).put(UnackedRun { first_sequence: part.start, count, ..run });
         }
@@ -161,8 +162,8 @@ impl<'a> Overflow<'a> {
         // Start the scan as late as possible, because a scan also walks over deleted rows.
         let mut earliest_ms = if summary.due_ms == 0 { u64::MAX } else { summary.due_ms };
         for (number, (stored, page)) in pages {
-            let before = index_rows(&stored);
-            let after = index_rows(&page);
+            let before = index_rows_for_page(&stored);
+            let after = index_rows_for_page(&page);
             for (table, value) in before.difference(&after) {
                 rows::delete(rows, &table.key(id, (*value, number)));
             }
@@ -170,11 +171,11 @@ impl<'a> Overflow<'a> {
                 rows.put(table.key(id, (*value, number)).encode(), Default::default());
             }
 
-            summary.count = summary.count + page.waiting() - stored.waiting();
-            summary.end_sequence = summary.end_sequence.max(page.runs().last().map_or(0, end));
-            summary.key_bits = page.runs().iter().fold(summary.key_bits, |bits, run| bits | key_bit(run.key));
-            earliest_ms = earliest_ms.min(due_ms(&page).unwrap_or(u64::MAX));
-            let key = Table::Pages.key(id, (0, number));
+            summary.count = summary.count + page.waiting_count() - stored.waiting_count();
+            summary.end_sequence = summary.end_sequence.max(page.runs().last().map_or(0, end_sequence));
+            summary.key_bits = page.runs().iter().fold(summary.key_bits, |bits, run| bits | ordering_key_bit(run.key));
+            earliest_ms = earliest_ms.min(earliest_due_ms(&page).unwrap_or(u64::MAX));
+            let key = OverflowTable::Pages.key(id, (0, number));
             if page.runs().is_empty() {
                 rows::delete(rows, &key);
             } else {
@@ -183,16 +184,17 @@ impl<'a> Overflow<'a> {
         }
 
         if has_other_first {
-            let (_, first) = Table::Pages.first(rows, id, (0, first_changed)..(0, u64::MAX))?;
+            let (_, first) = OverflowTable::Pages.first(rows, id, (0, first_changed)..(0, u64::MAX))?;
             summary.first_sequence = read_page(rows, id, first).runs()[0].first_sequence;
         }
-        summary.due_ms = Table::ByDue.first(rows, id, (earliest_ms, 0)..(u64::MAX, 1)).map_or(0, |(due_ms, _)| due_ms);
+        summary.due_ms =
+            OverflowTable::ByDue.first(rows, id, (earliest_ms, 0)..(u64::MAX, 1)).map_or(0, |(due_ms, _)| due_ms);
         Some(summary)
     }
 }
 
 /// Checks that the indexes and the summary agree with the pages. Returns all runs, and the number of rows.
-pub(super) fn check<R: Rows>(
+pub(super) fn check_overflow_indexes<R: Rows>(
     rows: &R,
     id: &ConsumerId,
     summary: Option<OverflowRow>,
@@ -200,9 +202,9 @@ pub(super) fn check<R: Rows>(
     let mut runs = Vec::new();
     let mut row_count = 0;
     let mut from = 0;
-    while let Some((_, number)) = Table::Pages.first(rows, id, (0, from)..(0, u64::MAX)) {
+    while let Some((_, number)) = OverflowTable::Pages.first(rows, id, (0, from)..(0, u64::MAX)) {
         let page = read_page(rows, id, number);
-        let index = index_rows(&page);
+        let index = index_rows_for_page(&page);
         let is_indexed = index.iter().all(|(table, value)| rows::exists(rows, &table.key(id, (*value, number))));
         ensure(is_indexed, || format!("page {number} of its waiting entries is missing from an index"))?;
         row_count += 1 + index.len() as u64;
@@ -212,11 +214,12 @@ pub(super) fn check<R: Rows>(
 
     let all = Unacked::new(runs);
     let summary = summary.unwrap_or_default();
-    let is_covered =
-        |run: &UnackedRun| run.waits && end(run) <= summary.end_sequence && summary.key_bits & key_bit(run.key) != 0;
-    let agrees = summary.count == all.waiting()
+    let is_covered = |run: &UnackedRun| {
+        run.waits && end_sequence(run) <= summary.end_sequence && summary.key_bits & ordering_key_bit(run.key) != 0
+    };
+    let agrees = summary.count == all.waiting_count()
         && summary.first_sequence == all.runs().first().map_or(0, |run| run.first_sequence)
-        && summary.due_ms == due_ms(&all).unwrap_or(0)
+        && summary.due_ms == earliest_due_ms(&all).unwrap_or(0)
         && all.runs().iter().all(is_covered);
     ensure(agrees, || "its row does not sum up its pages of waiting entries".into())?;
     Ok((all, row_count))

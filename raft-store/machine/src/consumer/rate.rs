@@ -7,47 +7,50 @@ use unibus_proto::v1::Rate;
 
 /// How far the time of the next allowed delivery may lag behind log time, in microseconds. It covers a few commits, and
 /// is a twentieth of the shortest period.
-const SLACK_US: u64 = 50_000;
+const BURST_ALLOWANCE_US: u64 = 50_000;
 
-fn interval_us(rate: Rate) -> u64 {
-    (rate.period_ms * 1_000 + SLACK_US).div_ceil(rate.count.into())
+fn delivery_interval_us(rate: Rate) -> u64 {
+    (rate.period_ms * 1_000 + BURST_ALLOWANCE_US).div_ceil(rate.count.into())
 }
 
-fn due_us(row: &ConsumerRow, now_ms: u64) -> u64 {
-    row.rate_due_us.max(now_ms.saturating_mul(1_000).saturating_sub(SLACK_US))
+fn next_delivery_us(row: &ConsumerRow, now_ms: u64) -> u64 {
+    row.rate_due_us.max(now_ms.saturating_mul(1_000).saturating_sub(BURST_ALLOWANCE_US))
 }
 
 /// Returns the rate that results from applying `change` to `known`. A change with a count of 0 removes the limit.
-pub(super) fn after_change(known: Option<Rate>, change: Option<Rate>) -> Option<Rate> {
+pub(super) fn rate_after_change(known: Option<Rate>, change: Option<Rate>) -> Option<Rate> {
     change.or(known).filter(|rate| rate.count > 0)
 }
 
 /// Changes a consumer's rate. A higher rate takes effect at once, without waiting for the old rate's interval to end.
-pub(super) fn change(row: &mut ConsumerRow, change: Option<Rate>, now_ms: u64) {
-    row.rate = after_change(row.rate, change);
-    let latest_us = row.rate.map_or(0, |rate| now_ms.saturating_mul(1_000).saturating_add(interval_us(rate)));
+pub(super) fn change_rate(row: &mut ConsumerRow, change: Option<Rate>, now_ms: u64) {
+    row.rate = rate_after_change(row.rate, change);
+    let latest_us = row.rate.map_or(0, |rate| now_ms.saturating_mul(1_000).saturating_add(delivery_interval_us(rate)));
     row.rate_due_us = row.rate_due_us.min(latest_us);
 }
 
 /// Returns the earliest log time at which the rate limit allows the next delivery.
-pub(super) fn ready_ms(row: &ConsumerRow) -> u64 {
+pub(super) fn next_delivery_ms(row: &ConsumerRow) -> u64 {
     row.rate_due_us.div_ceil(1_000)
 }
 
-/// The number of deliveries that the rate allows now.
-pub(super) fn allowance(row: &ConsumerRow, now_ms: u64) -> u64 {
+/// Returns the number of deliveries that the consumer's rate limit allows at `now_ms`.
+pub(super) fn allowed_deliveries(row: &ConsumerRow, now_ms: u64) -> u64 {
     let Some(rate) = row.rate else { return u64::MAX };
-    now_ms.saturating_mul(1_000).checked_sub(due_us(row, now_ms)).map_or(0, |lag_us| lag_us / interval_us(rate) + 1)
+    now_ms
+        .saturating_mul(1_000)
+        .checked_sub(next_delivery_us(row, now_ms))
+        .map_or(0, |lag_us| lag_us / delivery_interval_us(rate) + 1)
 }
 
 /// Charges `deliveries` against the rate limit, which delays the next allowed delivery.
-pub(super) fn charge(row: &mut ConsumerRow, deliveries: u64, now_ms: u64) {
+pub(super) fn charge_deliveries(row: &mut ConsumerRow, deliveries: u64, now_ms: u64) {
     if let Some(rate) = row.rate.filter(|_| deliveries > 0) {
-        row.rate_due_us = due_us(row, now_ms).saturating_add(deliveries * interval_us(rate));
+        row.rate_due_us = next_delivery_us(row, now_ms).saturating_add(deliveries * delivery_interval_us(rate));
     }
 }
 
 /// Refunds deliveries that reached no handler. Otherwise jobs that workers cannot decrypt could use up the whole rate.
-pub(super) fn refund(row: &mut ConsumerRow, deliveries: u64) {
-    row.rate_due_us = row.rate_due_us.saturating_sub(deliveries * row.rate.map_or(0, interval_us));
+pub(super) fn refund_deliveries(row: &mut ConsumerRow, deliveries: u64) {
+    row.rate_due_us = row.rate_due_us.saturating_sub(deliveries * row.rate.map_or(0, delivery_interval_us));
 }

@@ -14,15 +14,20 @@ use super::cursor::{Cursor, REASON_CHARS_MAX};
 use super::dead::{self, DeadLetterShelf};
 use super::settings::{validate_rate, validate_settings, validate_sharing};
 use super::unacked::sequences;
-use super::{ConsumerId, delete, new_row, of_room, overflow, rate, save, update_room};
+use super::{
+    ConsumerId, delete_consumer_rows, new_consumer_row, overflow, rate, read_room_consumers, save_consumer, update_room,
+};
 use crate::apply::Machine;
-use crate::fields::{at_most, invalid, parse, require, room_not_found};
+use crate::fields::{invalid, parse, require, require_at_most, room_not_found};
 use crate::key::Key;
 use crate::room::{closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, restore: ConsumerRestore) -> Result<CommandReply, Reject> {
+pub(crate) fn restore_consumer<R: Rows>(
+    step: &mut Step<'_, R>,
+    restore: ConsumerRestore,
+) -> Result<CommandReply, Reject> {
     require(step.has_jobs_level(), || {
         invalid(format!("restore a consumer: this shard is below feature level {JOBS_LEVEL}"))
     })?;
@@ -31,27 +36,29 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, restore: ConsumerRestore) -
     let room_id = RoomId::from_bytes(&restore.room_id).map_err(invalid)?;
     let id = ConsumerId { room: room_id, user: parse(&saved.user)?, name: parse(&saved.name)? };
     let room: RoomRow = rows::get(step.rows, &Key::Room(room_id)).ok_or_else(|| room_not_found(room_id))?;
-    require(!closing::is_closed(&room), || closing::room_closed(&room))?;
+    require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
     require(!is_ephemeral(&room), || {
         invalid(format!("restore consumer {}: room {} is ephemeral, expected a stored room", id.name, room.subject))
     })?;
 
     let cursor = match (kind, rows::get::<ConsumerRow>(step.rows, &id.key())) {
         (RestoreStep::Unspecified, _) => return Err(invalid("restore a consumer: the step is not set")),
-        (RestoreStep::Hold | RestoreStep::Replace, None) => create_held(step, &id, &room, saved, None)?,
-        (RestoreStep::Replace, Some(row)) if !row.is_restored => create_held(step, &id, &room, saved, Some(row))?,
-        (RestoreStep::Advance | RestoreStep::Finish, None) => return Err(id.not_found()),
+        (RestoreStep::Hold | RestoreStep::Replace, None) => create_paused_for_restore(step, &id, &room, saved, None)?,
+        (RestoreStep::Replace, Some(row)) if !row.is_restored => {
+            create_paused_for_restore(step, &id, &room, saved, Some(row))?
+        }
+        (RestoreStep::Advance | RestoreStep::Finish, None) => return Err(id.not_found_error()),
         (RestoreStep::Advance | RestoreStep::Finish, Some(mut row)) if row.is_held => {
             if kind == RestoreStep::Finish {
                 row.is_held = false;
                 row.paused = saved.paused;
             }
-            advance(Cursor::for_step(row, step), &room, saved)?
+            advance_to_saved_position(Cursor::for_step(row, step), &room, saved)?
         }
         (_, Some(_)) => return Ok(done()),
     };
     update_room(step, (room_id, &room), |step, room| {
-        save(step, &id, cursor, room, false);
+        save_consumer(step, &id, cursor, room, false);
         retention::schedule_queue_check(step, (room_id, room));
     });
     Ok(done())
@@ -59,7 +66,7 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, restore: ConsumerRestore) -
 
 /// Creates a consumer from its backup, paused until its position is restored. If `replaced` is given, that existing
 /// consumer is deleted first.
-fn create_held<R: Rows>(
+fn create_paused_for_restore<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
     room: &RoomRow,
@@ -67,7 +74,7 @@ fn create_held<R: Rows>(
     replaced: Option<ConsumerRow>,
 ) -> Result<Cursor, Reject> {
     let settings = validate_settings(saved.settings.unwrap_or_default())?;
-    at_most(saved.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
+    require_at_most(saved.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
     let sharing = Sharing { users: saved.shared_with };
     validate_sharing(&sharing)?;
     validate_rate(saved.rate)?;
@@ -75,10 +82,10 @@ fn create_held<R: Rows>(
     let new = match replaced {
         Some(old) => {
             let new = ConsumerRow { created_ms: old.created_ms, is_indexed: old.is_indexed, ..ConsumerRow::default() };
-            delete(step, id, old);
+            delete_consumer_rows(step, id, old);
             new
         }
-        None => new_row(step, id, room)?,
+        None => new_consumer_row(step, id, room)?,
     };
     let mut row = ConsumerRow {
         settings: Some(settings),
@@ -90,15 +97,15 @@ fn create_held<R: Rows>(
         is_held: true,
         ..new
     };
-    rate::change(&mut row, saved.rate, step.now());
+    rate::change_rate(&mut row, saved.rate, step.now());
     Ok(Cursor::for_step(row, step))
 }
 
 /// Restores one page of unfinished jobs from `saved`, and advances the consumer to the saved position. Ignores jobs
 /// that the consumer has already passed.
-fn advance(mut cursor: Cursor, room: &RoomRow, saved: SavedConsumer) -> Result<Cursor, Reject> {
+fn advance_to_saved_position(mut cursor: Cursor, room: &RoomRow, saved: SavedConsumer) -> Result<Cursor, Reject> {
     let SavedConsumer { name, next_sequence, mut jobs, .. } = saved;
-    at_most(jobs.len(), BATCH_MESSAGES_MAX, "jobs")?;
+    require_at_most(jobs.len(), BATCH_MESSAGES_MAX, "jobs")?;
     let is_valid = next_sequence <= room.next_sequence
         && jobs.is_sorted_by(|one, next| one.sequence < next.sequence)
         && jobs.iter().all(|job| job.sequence < if job.dead { room.next_sequence } else { next_sequence });
@@ -112,8 +119,8 @@ fn advance(mut cursor: Cursor, room: &RoomRow, saved: SavedConsumer) -> Result<C
     let after_dead = cursor.row.dead.map_or(0, |shelf| shelf.end_sequence);
     let first = cursor.row.next_sequence.max(room.floor).max(after_dead);
     jobs.retain(|job| job.sequence >= first);
-    let dead_letters = dead::count(cursor.row.dead) as usize + jobs.iter().filter(|job| job.dead).count();
-    at_most(dead_letters, DEAD_LETTERS_MAX as usize, "dead letters")?;
+    let dead_letters = dead::shelf_row_count(cursor.row.dead) as usize + jobs.iter().filter(|job| job.dead).count();
+    require_at_most(dead_letters, DEAD_LETTERS_MAX as usize, "dead letters")?;
 
     for job in jobs {
         cursor.unacked.put(UnackedRun {
@@ -136,9 +143,9 @@ fn advance(mut cursor: Cursor, room: &RoomRow, saved: SavedConsumer) -> Result<C
 }
 
 /// Lists a consumer's unfinished jobs and dead letters for a backup, in ascending order of sequence.
-fn jobs_of<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> Result<Vec<SavedJob>, String> {
-    let (overflow, _) = overflow::check(rows, id, row.overflow)?;
-    let has_space = dead::count(row.dead) as usize + row.failures.len() <= DEAD_LETTERS_MAX as usize;
+fn list_unfinished_jobs<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> Result<Vec<SavedJob>, String> {
+    let (overflow, _) = overflow::check_overflow_indexes(rows, id, row.overflow)?;
+    let has_space = dead::shelf_row_count(row.dead) as usize + row.failures.len() <= DEAD_LETTERS_MAX as usize;
     let mut jobs = Vec::new();
     for run in row.unacked.iter().chain(overflow.runs()) {
         for sequence in sequences(run) {
@@ -146,7 +153,12 @@ fn jobs_of<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> Result<Vec<
             // A job with a failure has had its last delivery, and only a dead letter keeps the reason.
             let failure = row.failures.iter().find(|failure| failure.sequence == sequence && has_space);
             jobs.push(if let Some(failure) = failure {
-                SavedJob { dead: true, time_ms: failure.at_ms, reason: dead::reason_of(rows, id, failure), ..job }
+                SavedJob {
+                    dead: true,
+                    time_ms: failure.at_ms,
+                    reason: dead::read_failure_reason(rows, id, failure),
+                    ..job
+                }
             } else if run.dead {
                 SavedJob { dead: true, ..job }
             } else if run.waits {
@@ -177,7 +189,8 @@ impl<R: Rows> Machine<R> {
     pub fn saved_consumers(&self, room: RoomId) -> Result<Vec<SavedConsumer>, String> {
         let describe = |(id, row): (ConsumerId, ConsumerRow)| -> Result<SavedConsumer, String> {
             Ok(SavedConsumer {
-                jobs: jobs_of(&self.rows, &id, &row).map_err(|why| format!("consumer {}: {why}", id.name))?,
+                jobs: list_unfinished_jobs(&self.rows, &id, &row)
+                    .map_err(|why| format!("consumer {}: {why}", id.name))?,
                 user: id.user.to_string(),
                 name: id.name.to_string(),
                 settings: row.settings,
@@ -188,7 +201,7 @@ impl<R: Rows> Machine<R> {
                 next_sequence: row.next_sequence,
             })
         };
-        of_room(&self.rows, room, usize::MAX).into_iter().map(describe).collect()
+        read_room_consumers(&self.rows, room, usize::MAX).into_iter().map(describe).collect()
     }
 
     /// Returns whether a consumer is paused until its position has been restored from a backup. Shards only.

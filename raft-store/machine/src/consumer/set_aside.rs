@@ -23,41 +23,41 @@ use crate::step::Step;
 
 /// Maximum number of set-aside ranges, and of declined ranges, that a consumer remembers. When the oldest range is
 /// dropped, its jobs are no longer reported as set aside, or have to wait for their full delay.
-const RANGES_MAX: usize = 32;
+const REMEMBERED_RANGES_MAX: usize = 32;
 
 /// Sets aside the unfinished entries in `range`, so that the consumer skips them. Dead letters are kept.
-pub(super) fn apply<R: Rows>(
+pub(super) fn set_range_aside<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
     cursor: &mut Cursor,
     room: &RoomRow,
     range: &SequenceRange,
 ) {
-    let start = range.start.max(cursor.acked_to());
+    let start = range.start.max(cursor.first_unacked_sequence());
     let end = range.end.min(room.next_sequence);
     if start >= end.min(cursor.row.next_sequence) {
         return;
     }
     cursor.unacked.take_if(start..end, |run| !run.dead);
     // If more entries wait, the rest are delivered and reported again.
-    waiting::remove(step.rows, id, cursor, Some(start..end), step.limits.tick_rows);
+    waiting::remove_overflow_entries(step.rows, id, cursor, Some(start..end), step.limits.tick_rows);
     cursor.row.next_sequence = cursor.row.next_sequence.max(end);
-    work_queue::note_skipped(step.rows, (id.room, room), &mut cursor.row, start..end);
-    insert(&mut cursor.row.set_aside, start..end);
+    work_queue::record_skipped_entries(step.rows, (id.room, room), &mut cursor.row, start..end);
+    insert_merged_range(&mut cursor.row.set_aside, start..end);
 }
 
-/// Records as declined the settled entries that precede `member_since`, the sequence at which the worker's user joined
-/// the room.
-pub(super) fn decline(cursor: &mut Cursor, settlements: &[Settlement], member_since: u64) {
+/// Records that a worker has declined the entries in `settlements` that precede `member_since`, the sequence at which
+/// its user joined the room. The worker cannot decrypt them, but another user's worker may.
+pub(super) fn record_declined_jobs(cursor: &mut Cursor, settlements: &[Settlement], member_since: u64) {
     for range in settlements.iter().map(settled_range).filter(|range| range.start < member_since) {
-        insert(&mut cursor.row.declined, range.start..range.end.min(member_since));
+        insert_merged_range(&mut cursor.row.declined, range.start..range.end.min(member_since));
     }
-    let acked_to = cursor.acked_to();
+    let acked_to = cursor.first_unacked_sequence();
     cursor.row.declined.retain(|range| range.end > acked_to);
 }
 
 /// Makes the declined entries at or after `from` due at once, for a worker that can decrypt them.
-pub(super) fn take_declined<R: Rows>(
+pub(super) fn make_declined_jobs_due<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
     cursor: &mut Cursor,
@@ -70,29 +70,29 @@ pub(super) fn take_declined<R: Rows>(
         cursor.make_due(first_sequence, range.end);
         due.push(Settlement { first_sequence, count, outcome: Outcome::Due.into(), ..Settlement::default() });
     }
-    truncate(&mut cursor.row.declined, from);
-    waiting::settle(rows, id, cursor, &due)
+    truncate_ranges(&mut cursor.row.declined, from);
+    waiting::settle_overflow_entries(rows, id, cursor, &due)
 }
 
-fn insert(ranges: &mut Vec<SequenceRange>, Range { start, end }: Range<u64>) {
+fn insert_merged_range(ranges: &mut Vec<SequenceRange>, Range { start, end }: Range<u64>) {
     let overlapping = ranges.extract_if(.., |other| other.start <= end && start <= other.end);
     let joined = overlapping.fold(SequenceRange { start, end }, |one, other| SequenceRange {
         start: one.start.min(other.start),
         end: one.end.max(other.end),
     });
     ranges.insert(ranges.partition_point(|other| other.start < start), joined);
-    ranges.drain(..ranges.len().saturating_sub(RANGES_MAX));
+    ranges.drain(..ranges.len().saturating_sub(REMEMBERED_RANGES_MAX));
 }
 
 /// Removes all sequences at or after `end` from `ranges`.
-pub(super) fn truncate(ranges: &mut Vec<SequenceRange>, end: u64) {
+pub(super) fn truncate_ranges(ranges: &mut Vec<SequenceRange>, end: u64) {
     ranges.retain(|range| range.start < end);
     ranges.iter_mut().for_each(|range| range.end = range.end.min(end));
 }
 
-/// The number of jobs that are set aside and still stored.
-pub(super) fn count<R: Rows>(rows: &R, room: (RoomId, &RoomRow), row: &ConsumerRow) -> u64 {
-    row.set_aside.iter().map(|range| backlog::jobs_in(rows, room, range.start..range.end)).sum()
+/// Counts the stored jobs that the consumer has set aside: it skipped them because its workers cannot decrypt them.
+pub(super) fn count_set_aside_jobs<R: Rows>(rows: &R, room: (RoomId, &RoomRow), row: &ConsumerRow) -> u64 {
+    row.set_aside.iter().map(|range| backlog::count_jobs_in(rows, room, range.start..range.end)).sum()
 }
 
 /// Returns the ranges of sequences during which none of `users` was entitled to the room's encryption keys, in

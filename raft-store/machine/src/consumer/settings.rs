@@ -6,7 +6,7 @@ use unibus_proto::limits::{
 };
 use unibus_proto::v1::{ConsumerSettings, Rate, Reject, Sharing};
 
-use crate::fields::{at_most, invalid, parse, require};
+use crate::fields::{invalid, parse, require, require_at_most};
 
 /// Builds the rejection for an attempt to change a consumer's ordering key header. The header cannot change, because
 /// pending messages are already ordered by it.
@@ -51,7 +51,7 @@ pub(super) fn validate_settings(settings: ConsumerSettings) -> Result<ConsumerSe
 }
 
 pub(super) fn validate_sharing(sharing: &Sharing) -> Result<(), Reject> {
-    at_most(sharing.users.len(), SHARED_WITH_MAX, "users who share a consumer")?;
+    require_at_most(sharing.users.len(), SHARED_WITH_MAX, "users who share a consumer")?;
     sharing.users.iter().try_for_each(|user| parse::<Handle>(user).map(drop))
 }
 

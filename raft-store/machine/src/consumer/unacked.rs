@@ -15,28 +15,28 @@ pub(crate) const KEY_WAIT_DUE_MS: u64 = 1;
 
 /// Returns whether a run waits only for an earlier entry with the same ordering key. No settlement may split such a
 /// run, or the row could grow to one run per entry.
-pub(crate) fn waits_for_key(run: &UnackedRun) -> bool {
+pub(crate) fn waits_for_ordering_key(run: &UnackedRun) -> bool {
     run.waits && run.due_ms == KEY_WAIT_DUE_MS
 }
 
 /// Returns the sequence after the run's last entry.
-pub(crate) fn end(run: &UnackedRun) -> u64 {
+pub(crate) fn end_sequence(run: &UnackedRun) -> u64 {
     run.first_sequence + u64::from(run.count)
 }
 
 pub(crate) fn sequences(run: &UnackedRun) -> Range<u64> {
-    run.first_sequence..end(run)
+    run.first_sequence..end_sequence(run)
 }
 
 /// Returns the number of slots that a run occupies in the consumer's row, which is the number of runs into which
 /// settlements could split it.
-pub(crate) fn slots(run: &UnackedRun) -> u32 {
-    if waits_for_key(run) { 1 } else { run.count }
+pub(crate) fn slot_count(run: &UnackedRun) -> u32 {
+    if waits_for_ordering_key(run) { 1 } else { run.count }
 }
 
-/// The part of a run that lies within `from..to`.
-fn clip(run: &UnackedRun, from: u64, to: u64) -> Option<UnackedRun> {
-    let (from, to) = (from.max(run.first_sequence), to.min(end(run)));
+/// Returns the part of a run of entries that lies within the sequences `from..to`, or `None` if there is no such part.
+fn clip_run(run: &UnackedRun, from: u64, to: u64) -> Option<UnackedRun> {
+    let (from, to) = (from.max(run.first_sequence), to.min(end_sequence(run)));
     (from < to).then(|| UnackedRun { first_sequence: from, count: (to - from) as u32, ..*run })
 }
 
@@ -53,9 +53,9 @@ impl Unacked {
         &self.0
     }
 
-    /// Returns the run that contains `sequence`.
+    /// Returns the run (consecutive entries in the same state) that contains `sequence`.
     pub fn find(&self, sequence: u64) -> Option<&UnackedRun> {
-        let at = self.0.partition_point(|run| end(run) <= sequence);
+        let at = self.0.partition_point(|run| end_sequence(run) <= sequence);
         self.0.get(at).filter(|run| run.first_sequence <= sequence)
     }
 
@@ -65,36 +65,39 @@ impl Unacked {
     }
 
     /// Counts the entries that wait for a delivery and are not leased to any worker.
-    pub fn waiting(&self) -> u32 {
+    pub fn waiting_count(&self) -> u32 {
         self.0.iter().filter(|run| run.waits).map(|run| run.count).sum()
     }
 
     /// Counts the slots that waiting entries occupy in the consumer's row: one per entry, but only one for a whole run
     /// that waits only for its ordering key.
     pub fn waiting_slots(&self) -> u32 {
-        self.0.iter().filter(|run| run.waits).map(slots).sum()
+        self.0.iter().filter(|run| run.waits).map(slot_count).sum()
     }
 
     /// Counts the entries that are leased to a worker, including those whose lease has expired.
-    pub fn leased(&self) -> u32 {
-        self.count(false) - self.waiting()
+    pub fn leased_count(&self) -> u32 {
+        self.count(false) - self.waiting_count()
     }
 
     /// Removes and returns the entries within `from..to`.
     pub fn take(&mut self, from: u64, to: u64) -> Vec<UnackedRun> {
-        let first = self.0.partition_point(|run| end(run) <= from);
+        let first = self.0.partition_point(|run| end_sequence(run) <= from);
         let last = self.0.partition_point(|run| run.first_sequence < to).max(first);
         let cut = self.0[first..last].to_vec();
-        let before = cut.first().and_then(|run| clip(run, 0, from));
-        let after = cut.last().and_then(|run| clip(run, to, u64::MAX));
+        let before = cut.first().and_then(|run| clip_run(run, 0, from));
+        let after = cut.last().and_then(|run| clip_run(run, to, u64::MAX));
         self.0.splice(first..last, before.into_iter().chain(after));
-        cut.iter().filter_map(|run| clip(run, from, to)).collect()
+        cut.iter().filter_map(|run| clip_run(run, from, to)).collect()
     }
 
     /// Removes the acknowledged entries in `from..to`. Does nothing if that would split a run that waits only for its
     /// ordering key.
     pub fn acknowledge(&mut self, from: u64, to: u64) {
-        if !self.find(from).is_some_and(|run| waits_for_key(run) && run.first_sequence < from && to < end(run)) {
+        if !self
+            .find(from)
+            .is_some_and(|run| waits_for_ordering_key(run) && run.first_sequence < from && to < end_sequence(run))
+        {
             self.take(from, to);
         }
     }
@@ -107,7 +110,7 @@ impl Unacked {
     }
 
     /// Iterates over the runs that are missing from `other`, or that differ there.
-    pub fn not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a UnackedRun> {
+    pub fn runs_not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a UnackedRun> {
         self.0.iter().filter(|run| other.find(run.first_sequence) != Some(run))
     }
 
@@ -125,7 +128,7 @@ impl Unacked {
     fn merge_with_next(&mut self, at: usize) {
         let [run, next, ..] = &mut self.0[at..] else { return };
         let same = UnackedRun { first_sequence: run.first_sequence, count: run.count, ..*next };
-        if *run == same && end(run) == next.first_sequence {
+        if *run == same && end_sequence(run) == next.first_sequence {
             run.count += next.count;
             self.0.remove(at + 1);
         }
@@ -145,7 +148,9 @@ mod tests {
     }
 
     fn entries(runs: &[UnackedRun]) -> BTreeMap<u64, u32> {
-        let each = |run: &UnackedRun| (run.first_sequence..end(run)).map(|at| (at, run.deliveries)).collect::<Vec<_>>();
+        let each = |run: &UnackedRun| {
+            (run.first_sequence..end_sequence(run)).map(|at| (at, run.deliveries)).collect::<Vec<_>>()
+        };
         runs.iter().flat_map(each).collect()
     }
 
@@ -166,8 +171,9 @@ mod tests {
                 }
                 prop_assert_eq!(&entries(unacked.runs()), &model);
                 let joined = unacked.runs().windows(2).all(|pair| {
-                    end(&pair[0]) < pair[1].first_sequence
-                        || (end(&pair[0]) == pair[1].first_sequence && pair[0].deliveries != pair[1].deliveries)
+                    end_sequence(&pair[0]) < pair[1].first_sequence
+                        || (end_sequence(&pair[0]) == pair[1].first_sequence
+                            && pair[0].deliveries != pair[1].deliveries)
                 });
                 prop_assert!(joined, "{:?}", unacked);
             }

@@ -10,37 +10,37 @@ use unibus_proto::v1::{Consumer, DeadMessage, ExplainDeliveryResponse};
 use super::cursor::Cursor;
 use super::dead::{self, DeadLetterShelf};
 use super::overflow::Overflow;
-use super::unacked::{end, waits_for_key};
-use super::{ConsumerId, in_range, set_aside};
+use super::unacked::{end_sequence, waits_for_ordering_key};
+use super::{ConsumerId, read_consumers_in_range, set_aside};
 use crate::apply::Machine;
 use crate::backlog;
 use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
 
 /// Maximum number of dead letters whose sequences a consumer's description lists.
-const DEAD_SHOWN_MAX: usize = 100;
+const LISTED_DEAD_LETTERS_MAX: usize = 100;
 
 /// Builds the description of a consumer for the API. Dead letters that retention has deleted are reported as missed,
 /// even if the consumer has not removed them yet.
-pub(super) fn describe<R: Rows>(rows: &R, id: &ConsumerId, cursor: Cursor) -> Consumer {
+pub(super) fn describe_consumer<R: Rows>(rows: &R, id: &ConsumerId, cursor: Cursor) -> Consumer {
     let row = ConsumerRow { unacked: cursor.unacked.runs().to_vec(), ..cursor.row.clone() };
     let has_dead = row.dead.is_some() || row.unacked.iter().any(|run| run.dead);
     let needs_room = has_dead || row.rate.is_some() || !row.set_aside.is_empty();
     let room: RoomRow = needs_room.then(|| rows::get(rows, &Key::Room(id.room))).flatten().unwrap_or_default();
-    let deleted = dead::list(rows, id, &row, 0..room.floor, usize::MAX);
+    let deleted = dead::list_dead_letters(rows, id, &row, 0..room.floor, usize::MAX);
     let missed = deleted.iter().filter(|dead| dead.sequence < room.floor.saturating_sub(room.expired)).count();
-    let shown = dead::list(rows, id, &row, room.floor..u64::MAX, DEAD_SHOWN_MAX);
+    let shown = dead::list_dead_letters(rows, id, &row, room.floor..u64::MAX, LISTED_DEAD_LETTERS_MAX);
 
-    let waiting = cursor.waiting() + dead::count(row.revived);
+    let waiting = cursor.waiting_count() + dead::shelf_row_count(row.revived);
     // Entries that wait only for their key have a nominal due time, which counts only if no retry is planned.
-    let in_row = row.unacked.iter().filter(|run| run.waits).map(|run| (waits_for_key(run), run.due_ms));
+    let in_row = row.unacked.iter().filter(|run| run.waits).map(|run| (waits_for_ordering_key(run), run.due_ms));
     let next_retry = in_row.chain(row.overflow.map(|summary| (summary.due_ms == 0, summary.due_ms))).min();
     Consumer {
         name: id.name.to_string(),
         next_sequence: cursor.row.next_sequence,
-        acked_to: cursor.acked_to(),
-        unacked: cursor.unacked.leased() + waiting,
-        dead: cursor.unacked.count(true) + dead::count(cursor.row.dead) - deleted.len() as u32,
+        acked_to: cursor.first_unacked_sequence(),
+        unacked: cursor.unacked.leased_count() + waiting,
+        dead: cursor.unacked.count(true) + dead::shelf_row_count(cursor.row.dead) - deleted.len() as u32,
         dead_sequences: shown.iter().map(|dead| dead.sequence).collect(),
         dead_max: if cursor.has_dead_letter_rows { DEAD_LETTERS_MAX } else { DEAD_MAX },
         missed: cursor.row.missed + missed as u64,
@@ -50,7 +50,7 @@ pub(super) fn describe<R: Rows>(rows: &R, id: &ConsumerId, cursor: Cursor) -> Co
         retry_at_ms: next_retry.map_or(0, |(_, due_ms)| due_ms.max(row.created_ms)),
         rate: row.rate,
         throttled: row.rate.is_some() && !row.paused && has_due_jobs(rows, id, &cursor, &room),
-        set_aside: set_aside::count(rows, (id.room, &room), &row),
+        set_aside: set_aside::count_set_aside_jobs(rows, (id.room, &room), &row),
         missed_ms: row.missed_ms,
         paused: cursor.row.paused,
         key_header: cursor.row.key_header,
@@ -62,12 +62,12 @@ pub(super) fn describe<R: Rows>(rows: &R, id: &ConsumerId, cursor: Cursor) -> Co
 /// Returns whether a consumer has jobs that are due, ignoring its pause and rate limit. Entries that are not jobs, such
 /// as roster events, do not count, because they do not wake the workers of a filter.
 fn has_due_jobs<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor, room: &RoomRow) -> bool {
-    let has_new = backlog::jobs_from(rows, (id.room, room), cursor.row.next_sequence) > 0;
+    let has_new = backlog::count_jobs_from(rows, (id.room, room), cursor.row.next_sequence) > 0;
     cursor.next_due_ms(has_new) <= cursor.now
 }
 
 /// Returns a consumer's backlog: the number of jobs at or after its position, without dead letters.
-fn undelivered<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> u64 {
+fn count_undelivered_jobs<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> u64 {
     let room: RoomRow = rows::get(rows, &Key::Room(id.room)).unwrap_or_default();
     let from = row.next_sequence.max(room.floor);
     // After a reset, dead letters lie ahead. Below feature level 13 they include expired ones; one page is checked for
@@ -75,9 +75,10 @@ fn undelivered<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> u64 {
     let ahead = DeadLetterShelf::Dead.find(rows, (id, row.dead), from..u64::MAX, DEAD_MAX as usize);
     let expired = ahead.iter().filter(|(sequence, _)| backlog::is_marked(rows, id.room, *sequence)).count();
     let behind = || DeadLetterShelf::Dead.find(rows, (id, row.dead), 0..from, usize::MAX).len();
-    let all = if ahead.len() < DEAD_MAX as usize { ahead.len() } else { dead::count(row.dead) as usize - behind() };
+    let all =
+        if ahead.len() < DEAD_MAX as usize { ahead.len() } else { dead::shelf_row_count(row.dead) as usize - behind() };
     let dead = all - expired;
-    backlog::jobs_from(rows, (id.room, &room), from).saturating_sub(dead as u64)
+    backlog::count_jobs_from(rows, (id.room, &room), from).saturating_sub(dead as u64)
 }
 
 impl<R: Rows> Machine<R> {
@@ -91,15 +92,15 @@ impl<R: Rows> Machine<R> {
     fn describe_range(&self, range: (Vec<u8>, Vec<u8>), limit: usize) -> Vec<(ConsumerId, Consumer)> {
         let group = self.group_row();
         let describe = |(id, row): (ConsumerId, _)| {
-            let undelivered = undelivered(&self.rows, &id, &row);
+            let undelivered = count_undelivered_jobs(&self.rows, &id, &row);
             let consumer = Consumer {
                 user: id.user.to_string(),
                 undelivered,
-                ..describe(&self.rows, &id, Cursor::new(row, &group, self.limits))
+                ..describe_consumer(&self.rows, &id, Cursor::new(row, &group, self.limits))
             };
             (id, consumer)
         };
-        in_range(&self.rows, range, limit).into_iter().map(describe).collect()
+        read_consumers_in_range(&self.rows, range, limit).into_iter().map(describe).collect()
     }
 
     /// Lists a user's consumers in a room, sorted by name. Shards only.
@@ -127,7 +128,7 @@ impl<R: Rows> Machine<R> {
     /// Returns a consumer's backlog: the number of jobs that it has yet to deliver. Returns `None` if the consumer does
     /// not exist. Shards only.
     pub fn consumer_backlog(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
-        self.consumer_row(room, user, name).map(|(id, row)| undelivered(&self.rows, &id, &row))
+        self.consumer_row(room, user, name).map(|(id, row)| count_undelivered_jobs(&self.rows, &id, &row))
     }
 
     /// Returns the users with whom a consumer's owner shares it, or `None` if the consumer does not exist. Shards only.
@@ -150,7 +151,7 @@ impl<R: Rows> Machine<R> {
         limit: usize,
     ) -> Option<Vec<DeadMessage>> {
         let (id, row) = self.consumer_row(room, user, name)?;
-        Some(dead::list(&self.rows, &id, &row, from.max(self.room(room)?.floor)..u64::MAX, limit))
+        Some(dead::list_dead_letters(&self.rows, &id, &row, from.max(self.room(room)?.floor)..u64::MAX, limit))
     }
 
     /// Reports the delivery state of one entry in a consumer, such as waiting, held or dead. Returns `None` if the
@@ -165,12 +166,12 @@ impl<R: Rows> Machine<R> {
         let room = self.room(room)?;
         let only = sequence..sequence.saturating_add(1);
         let mut answer = ExplainDeliveryResponse::default();
-        let run = row.unacked.iter().find(|run| (run.first_sequence..end(run)).contains(&sequence));
+        let run = row.unacked.iter().find(|run| (run.first_sequence..end_sequence(run)).contains(&sequence));
         let mut overflow = Overflow::new(&id, row.overflow);
         let run = run.copied().or_else(|| overflow.find(&self.rows, sequence));
         let state = if sequence < room.floor {
             State::Deleted
-        } else if let Some(dead) = dead::list(&self.rows, &id, &row, only.clone(), 1).pop() {
+        } else if let Some(dead) = dead::list_dead_letters(&self.rows, &id, &row, only.clone(), 1).pop() {
             answer.deliveries = dead.deliveries;
             answer.reason = dead.reason;
             State::Dead
@@ -178,7 +179,7 @@ impl<R: Rows> Machine<R> {
             answer.deliveries = run.deliveries;
             answer.due_ms = run.due_ms.max(row.created_ms);
             let has_key = |other: &&UnackedRun| run.key != 0 && other.key == run.key && !other.dead;
-            let in_overflow = overflow.first_runs(&self.rows, run.key);
+            let in_overflow = overflow.first_runs_with_key(&self.rows, run.key);
             let first_of_key =
                 row.unacked.iter().chain(&in_overflow).filter(has_key).map(|run| run.first_sequence).min();
             match first_of_key.filter(|first| *first < sequence) {
@@ -198,7 +199,7 @@ impl<R: Rows> Machine<R> {
             State::New
         };
         answer.set_state(state);
-        answer.consumer = Some(describe(&self.rows, &id, Cursor::new(row, &self.group_row(), self.limits)));
+        answer.consumer = Some(describe_consumer(&self.rows, &id, Cursor::new(row, &self.group_row(), self.limits)));
         Some(answer)
     }
 

@@ -16,20 +16,20 @@ use unibus_proto::v1::{Reject, Settlement};
 
 use super::cursor::Cursor;
 use super::overflow::{self, Overflow};
-use super::unacked::{KEY_WAIT_DUE_MS, end, sequences, slots, waits_for_key};
+use super::unacked::{KEY_WAIT_DUE_MS, end_sequence, sequences, slot_count, waits_for_ordering_key};
 use super::{ConsumerId, in_order, settled_range};
 use crate::invariants::ensure;
 use crate::rows::Rows;
 
-/// While there is other work, only one in this many fetches serves the overflow first. Otherwise overflow entries that
-/// are always due would starve the other entries.
+/// While a consumer has other work, only one in this many fetches starts with the entries in its overflow rows.
+/// Otherwise overflow entries that are always due would starve the other entries.
 const OVERFLOW_TURN_INTERVAL: u32 = 8;
 /// Maximum number of runs of one ordering key that move back to the main row together, so that their overflow page is
 /// not rewritten for each job.
 const REFILL_RUNS_MAX: usize = 16;
 
 /// Hands out up to `count_max` entries: new ones, and due ones from the main row or the overflow.
-pub(super) fn hand_out<R: Rows>(
+pub(super) fn hand_out_entries<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
     cursor: &mut Cursor,
@@ -37,15 +37,15 @@ pub(super) fn hand_out<R: Rows>(
     room: &RoomRow,
     keys: &EntryKeys,
 ) -> Vec<HandedOut> {
-    let Some(summary) = cursor.row.overflow else { return cursor.hand_out_any(count_max, room, keys) };
-    restore_order(rows, id, cursor);
+    let Some(summary) = cursor.row.overflow else { return cursor.hand_out_new_and_due(count_max, room, keys) };
+    restore_key_order(rows, id, cursor);
     let overflow = Overflow::new(id, cursor.row.overflow);
     cursor.keys_in_overflow = keys.hashes.iter().copied().collect();
     cursor.keys_in_overflow.retain(|key| overflow.has_key(rows, *key));
 
     let is_due = (1..=cursor.now).contains(&summary.due_ms) && count_max > 0;
     if !is_due || summary.turns_passed + 1 < OVERFLOW_TURN_INTERVAL {
-        let handed_out = cursor.hand_out_any(count_max, room, keys);
+        let handed_out = cursor.hand_out_new_and_due(count_max, room, keys);
         if !is_due || !handed_out.is_empty() {
             cursor.row.overflow.iter_mut().for_each(|summary| summary.turns_passed += u32::from(is_due));
             return handed_out;
@@ -54,17 +54,18 @@ pub(super) fn hand_out<R: Rows>(
 
     cursor.row.overflow.iter_mut().for_each(|summary| summary.turns_passed = 0);
     let mut overflow = Overflow::new(id, cursor.row.overflow);
-    for run in overflow.take_due(rows, cursor.now, count_max.min(cursor.free_leases())) {
-        cursor.touched_keys.insert(run.key);
+    for run in overflow.take_due(rows, cursor.now, count_max.min(cursor.free_lease_count())) {
+        cursor.changed_ordering_keys.insert(run.key);
         cursor.unacked.put(run);
     }
     cursor.row.overflow = overflow.write(rows);
-    restore_order(rows, id, cursor);
-    cursor.hand_out_any(count_max, room, keys)
+    restore_key_order(rows, id, cursor);
+    cursor.hand_out_new_and_due(count_max, room, keys)
 }
 
-/// Applies settlements to the entries in the overflow. The cursor must already have accepted the same settlements.
-pub(super) fn settle<R: Rows>(
+/// Applies workers' settlements, such as acknowledgements, to the entries in the consumer's overflow rows. `cursor`
+/// must already have accepted the same settlements.
+pub(super) fn settle_overflow_entries<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
     cursor: &mut Cursor,
@@ -72,16 +73,16 @@ pub(super) fn settle<R: Rows>(
 ) -> Result<(), Reject> {
     let mut overflow = Overflow::new(id, cursor.row.overflow);
     // Only a worker whose lease has expired settles waiting entries, and it held no more than fit into the main row.
-    let mut space = WAITING_MAX.saturating_sub(cursor.unacked.leased());
+    let mut space = WAITING_MAX.saturating_sub(cursor.unacked.leased_count());
     for settlement in settlements {
         for run in overflow.take(rows, settled_range(settlement), usize::MAX) {
             match settlement.outcome() {
-                Outcome::Ack => cursor.touched_keys.extend([run.key]),
+                Outcome::Ack => cursor.changed_ordering_keys.extend([run.key]),
                 Outcome::Due => overflow.put(rows, UnackedRun { due_ms: run.due_ms.min(cursor.now), ..run }),
-                _ if waits_for_key(&run) || run.count > space => overflow.put(rows, run),
+                _ if waits_for_ordering_key(&run) || run.count > space => overflow.put(rows, run),
                 _ => {
                     space -= run.count;
-                    cursor.touched_keys.insert(run.key);
+                    cursor.changed_ordering_keys.insert(run.key);
                     cursor.unacked.put(run);
                     cursor.settle(&Settlement {
                         first_sequence: run.first_sequence,
@@ -97,7 +98,7 @@ pub(super) fn settle<R: Rows>(
 }
 
 /// Removes and returns the overflow's entries within `ranges`. `runs_max` roughly bounds the number of runs per range.
-pub(super) fn remove<R: Rows>(
+pub(super) fn remove_overflow_entries<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
     cursor: &mut Cursor,
@@ -106,19 +107,19 @@ pub(super) fn remove<R: Rows>(
 ) -> Vec<UnackedRun> {
     let mut overflow = Overflow::new(id, cursor.row.overflow);
     let removed: Vec<_> = ranges.into_iter().flat_map(|range| overflow.take(rows, range, runs_max)).collect();
-    cursor.touched_keys.extend(removed.iter().map(|run| run.key));
+    cursor.changed_ordering_keys.extend(removed.iter().map(|run| run.key));
     cursor.row.overflow = overflow.write(rows);
     removed
 }
 
-/// Moves entries between the main row and the overflow until this module's two ordering rules hold again for every
-/// changed ordering key.
-pub(super) fn restore_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+/// Moves entries between a consumer's main row and its overflow rows, until the entries of each changed ordering key
+/// will be delivered in order and none is forgotten. The module's documentation states these two rules.
+pub(super) fn restore_key_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
     if cursor.row.overflow.is_none() || cursor.row.key_header.is_empty() {
         return;
     }
     let mut touched: BTreeMap<u64, Vec<UnackedRun>> =
-        cursor.take_touched_keys().into_iter().map(|key| (key, Vec::new())).collect();
+        cursor.take_changed_ordering_keys().into_iter().map(|key| (key, Vec::new())).collect();
     for run in cursor.unacked.runs().iter().filter(|run| !run.dead) {
         touched.entry(run.key).and_modify(|runs| runs.push(*run));
     }
@@ -126,12 +127,12 @@ pub(super) fn restore_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut
     let mut overflow = Overflow::new(id, cursor.row.overflow);
     let mut space = cursor.waiting_max.saturating_sub(cursor.unacked.waiting_slots()) as usize;
     for (key, in_row) in touched {
-        let next = overflow.first_runs(rows, key);
+        let next = overflow.first_runs_with_key(rows, key);
         let Some(&first) = next.first() else { continue };
-        if waits_for_key(&first) && in_row.iter().all(|run| run.first_sequence > first.first_sequence) {
+        if waits_for_ordering_key(&first) && in_row.iter().all(|run| run.first_sequence > first.first_sequence) {
             // Entries of this key in the row may lie between those of the page.
             let count = space.min(if in_row.is_empty() { REFILL_RUNS_MAX } else { 1 });
-            for run in next.into_iter().take_while(waits_for_key).take(count) {
+            for run in next.into_iter().take_while(waits_for_ordering_key).take(count) {
                 overflow.take(rows, sequences(&run), 1);
                 cursor.unacked.put(run);
                 space -= 1;
@@ -142,12 +143,12 @@ pub(super) fn restore_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut
             }
         }
         for run in in_row.into_iter().filter(|run| run.waits && run.first_sequence > first.first_sequence) {
-            cursor.unacked.take(run.first_sequence, end(&run));
+            cursor.unacked.take(run.first_sequence, end_sequence(&run));
             overflow.put(rows, queue_behind_key(run, cursor.now));
         }
     }
     cursor.row.overflow = overflow.write(rows);
-    cursor.last_ordered = cursor.unacked.clone();
+    cursor.unacked_at_last_order_check = cursor.unacked.clone();
 }
 
 /// Returns `run`, marked as waiting only for its ordering key if it is already due. If it stayed due, every fetch would
@@ -157,13 +158,13 @@ fn queue_behind_key(run: UnackedRun, now: u64) -> UnackedRun {
 }
 
 /// If the main row is full, moves its waiting entries to the overflow, except those that can be delivered now. Call
-/// [`restore_order`] afterwards.
-pub(super) fn make_space<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+/// [`restore_key_order`] afterwards.
+pub(super) fn spill_to_overflow<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
     if cursor.unacked.waiting_slots() < cursor.waiting_max {
         return;
     }
     cursor.give_up_exhausted();
-    restore_order(rows, id, cursor);
+    restore_key_order(rows, id, cursor);
     let candidates = in_order::redelivery_candidates(cursor.unacked.runs());
     let firsts: BTreeSet<u64> = candidates.iter().map(|run| run.first_sequence).collect();
 
@@ -171,11 +172,11 @@ pub(super) fn make_space<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cu
     let mut space = WAITING_MAX;
     for run in cursor.unacked.take_if(0..u64::MAX, |run| run.waits) {
         let is_first = firsts.contains(&run.first_sequence);
-        if is_first && run.due_ms <= cursor.now && slots(&run) <= space {
-            space -= slots(&run);
+        if is_first && run.due_ms <= cursor.now && slot_count(&run) <= space {
+            space -= slot_count(&run);
             cursor.unacked.put(run);
         } else {
-            cursor.touched_keys.insert(run.key);
+            cursor.changed_ordering_keys.insert(run.key);
             overflow.put(rows, if is_first { run } else { queue_behind_key(run, cursor.now) });
         }
     }
@@ -183,8 +184,8 @@ pub(super) fn make_space<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cu
 }
 
 /// Checks the overflow's consistency and this module's two ordering rules. Returns the number of overflow rows.
-pub(super) fn check<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
-    let (overflow, row_count) = overflow::check(rows, id, cursor.row.overflow)?;
+pub(super) fn check_overflow_order<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
+    let (overflow, row_count) = overflow::check_overflow_indexes(rows, id, cursor.row.overflow)?;
     let mut keys = BTreeSet::from([0]);
     for run in overflow.runs() {
         let is_elsewhere = |sequence| sequence >= cursor.row.next_sequence || cursor.unacked.find(sequence).is_some();
@@ -192,7 +193,8 @@ pub(super) fn check<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Resu
         if keys.insert(run.key) {
             let mut in_row = cursor.unacked.runs().iter().filter(|other| other.key == run.key);
             let is_passed = in_row.clone().any(|other| other.waits && other.first_sequence > run.first_sequence);
-            let is_forgotten = waits_for_key(run) && in_row.all(|other| other.first_sequence > run.first_sequence);
+            let is_forgotten =
+                waits_for_ordering_key(run) && in_row.all(|other| other.first_sequence > run.first_sequence);
             ensure(!is_passed && !is_forgotten, || format!("{run:?} is passed by a later entry, or waits for none"))?;
         }
     }

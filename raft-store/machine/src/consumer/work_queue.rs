@@ -12,22 +12,27 @@ use unibus_proto::id::RoomId;
 use unibus_proto::limits::JOBS_KEPT_FOR_SUCCESSOR;
 use unibus_proto::row::{ConsumerRow, RoomRow, Vacancy};
 
-use super::{ConsumerId, finished_below, of_room};
-use crate::backlog::jobs_in;
+use super::{ConsumerId, first_needed_sequence, read_room_consumers};
+use crate::backlog::count_jobs_in;
 use crate::mutants;
 use crate::room::{access, retention};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
 /// Maximum number of removed consumers that a room remembers, which keeps its row small.
-const VACANCIES_MAX: usize = 32;
+const REMOVED_CONSUMERS_MAX: usize = 32;
 
 /// Records that a consumer is being removed, so that its work queue keeps the unfinished jobs for a successor.
-pub(super) fn record_vacancy<R: Rows>(step: &Step<'_, R>, room: &mut RoomRow, id: &ConsumerId, row: &ConsumerRow) {
+pub(super) fn record_removed_consumer<R: Rows>(
+    step: &Step<'_, R>,
+    room: &mut RoomRow,
+    id: &ConsumerId,
+    row: &ConsumerRow,
+) {
     if !room.until_acked || !step.has_work_queues_level() {
         return;
     }
-    if room.vacancies.len() == VACANCIES_MAX {
+    if room.vacancies.len() == REMOVED_CONSUMERS_MAX {
         let oldest = room.vacancies.remove(0);
         if step.has_jobs_level() {
             // Merge the oldest vacancy into the next, which then matches no successor. If it were dropped, any reader
@@ -37,20 +42,20 @@ pub(super) fn record_vacancy<R: Rows>(step: &Step<'_, R>, room: &mut RoomRow, id
             next.name.clear();
         }
     }
-    let sequence = unskipped_finished_below(row, room.floor);
+    let sequence = first_unfinished_or_skipped(row, room.floor);
     let user = if step.has_jobs_level() { id.user.to_string() } else { String::new() };
     room.vacancies.push(Vacancy { user, name: id.name.to_string(), sequence, since_ms: step.now() });
 }
 
 /// Records that a user who may not purge has made a consumer skip entries. This is recorded in every room, because any
 /// room may become a work queue later.
-pub(super) fn note_skipped<R: Rows>(
+pub(super) fn record_skipped_entries<R: Rows>(
     rows: &R,
     (id, room): (RoomId, &RoomRow),
     row: &mut ConsumerRow,
     skipped: Range<u64>,
 ) {
-    let has_jobs = |range: &Range<u64>| jobs_in(rows, (id, room), range.clone()) > 0;
+    let has_jobs = |range: &Range<u64>| count_jobs_in(rows, (id, room), range.clone()) > 0;
     let kept = [row.skipped_from..row.skipped_to, skipped].into_iter().filter(has_jobs);
     let kept = kept.reduce(|one, other| one.start.min(other.start)..one.end.max(other.end)).unwrap_or_default();
     row.skipped_from = kept.start;
@@ -59,15 +64,15 @@ pub(super) fn note_skipped<R: Rows>(
 
 /// Returns the sequence below which a consumer has really finished all entries from `floor` on. Entries that it only
 /// skipped do not count as finished.
-fn unskipped_finished_below(row: &ConsumerRow, floor: u64) -> u64 {
-    if row.skipped_to > floor { finished_below(row).min(row.skipped_from) } else { finished_below(row) }
+fn first_unfinished_or_skipped(row: &ConsumerRow, floor: u64) -> u64 {
+    if row.skipped_to > floor { first_needed_sequence(row).min(row.skipped_from) } else { first_needed_sequence(row) }
 }
 
 /// Returns the sequence below which every entry from `floor` on was finished, and not merely skipped, by at least one
 /// of `consumers`.
-fn finished_by_any(consumers: &[ConsumerRow], mut floor: u64) -> u64 {
+fn first_sequence_finished_by_none(consumers: &[ConsumerRow], mut floor: u64) -> u64 {
     while let Some(end) =
-        consumers.iter().map(|row| unskipped_finished_below(row, floor)).max().filter(|end| *end > floor)
+        consumers.iter().map(|row| first_unfinished_or_skipped(row, floor)).max().filter(|end| *end > floor)
     {
         floor = end;
     }
@@ -76,17 +81,20 @@ fn finished_by_any(consumers: &[ConsumerRow], mut floor: u64) -> u64 {
 
 /// Returns the first sequence that a work queue must keep, or `None` if it has no current or recently removed consumer.
 /// Also schedules a retention check for the time at which a removed consumer stops counting.
-pub(crate) fn finished_by_all<R: Rows>(step: &mut Step<'_, R>, (room_id, room): (RoomId, &mut RoomRow)) -> Option<u64> {
+pub(crate) fn first_sequence_to_keep<R: Rows>(
+    step: &mut Step<'_, R>,
+    (room_id, room): (RoomId, &mut RoomRow),
+) -> Option<u64> {
     let mut consumers = Vec::new();
     let mut vacancies = std::mem::take(&mut room.vacancies);
-    for (id, mut row) in of_room(step.rows, room_id, usize::MAX) {
+    for (id, mut row) in read_room_consumers(step.rows, room_id, usize::MAX) {
         let takes_over = |vacancy: &Vacancy| {
             let is_same =
                 vacancy.name == id.name.as_str() && (vacancy.user.is_empty() || vacancy.user == id.user.as_str());
             is_same && row.created_ms >= vacancy.since_ms && row.skipped_to <= vacancy.sequence
         };
         vacancies.retain(|vacancy| !takes_over(vacancy));
-        let may_read = access::in_room(step.rows, room_id, room, id.user.as_str()).subscribe;
+        let may_read = access::rights_in_room(step.rows, room_id, room, id.user.as_str()).subscribe;
         if step.has_work_queues_level() && may_read == (row.orphaned_ms > 0) {
             row.orphaned_ms = if may_read { 0 } else { step.now().max(1) };
             rows::put(step.rows, &id.key(), &row);
@@ -100,8 +108,8 @@ pub(crate) fn finished_by_all<R: Rows>(step: &mut Step<'_, R>, (room_id, room): 
     room.vacancies = vacancies;
 
     let vacated = room.vacancies.iter().map(|vacancy| vacancy.sequence);
-    let released = finished_by_any(&consumers, vacated.clone().fold(room.floor, u64::max));
-    let finished = consumers.iter().map(finished_below).chain(vacated);
+    let released = first_sequence_finished_by_none(&consumers, vacated.clone().fold(room.floor, u64::max));
+    let finished = consumers.iter().map(first_needed_sequence).chain(vacated);
     let finished = if mutants::is(mutants::SLOWEST_IGNORED) { finished.max() } else { finished.min() };
     finished.map(|finished| finished.min(released))
 }

@@ -8,7 +8,7 @@ use unibus_proto::log::MessageErase;
 use unibus_proto::row::ErasingRow;
 use unibus_proto::v1::Reject;
 
-use super::{check_level, wipe};
+use super::{require_wipes_level, wipe};
 use crate::apply::Machine;
 use crate::backlog;
 use crate::consumer;
@@ -19,8 +19,8 @@ use crate::room::closing;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Result<CommandReply, Reject> {
-    check_level(step)?;
+pub(crate) fn erase_message<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Result<CommandReply, Reject> {
+    require_wipes_level(step)?;
     let id = RoomId::from_bytes(&erase.room_id).map_err(invalid)?;
     let sequence = erase.sequence;
     let room = closing::require_manageable(step.rows, id, &erase.user)?;
@@ -33,7 +33,7 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Re
     }
     if sequence < room.floor {
         // Retention was faster, but the bytes may still be there.
-        return wipe::begin(step);
+        return wipe::begin_wipe_if_needed(step);
     }
     let erasing = step.group.wipes.map_or(0, |wipes| wipes.erasing);
     require(erasing < ERASING_MAX, || {
@@ -45,15 +45,16 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Re
     })?;
 
     let erased = sequence..sequence + 1;
-    backlog::exclude(step, (id, &room), erased.clone());
-    consumer::deleted::settle_marked(step, id, &[erased]);
-    let wipe = wipe::begin_next(step);
+    backlog::exclude_from_backlogs(step, (id, &room), erased.clone());
+    consumer::deleted::remove_from_all_consumers(step, id, &[erased]);
+    let wipe = wipe::begin_next_wipe(step);
     rows::put(step.rows, &key, &ErasingRow { wipe });
     step.group.wipes.get_or_insert_default().erasing += 1;
     Ok(done())
 }
 
-/// Deletes the rows that track erased messages, for all wipes up to number `wipe`. Returns the number of deleted rows.
+/// Deletes the rows that track erased messages whose bytes were removed from disk by wipe number `wipe` or an earlier
+/// one. Returns the number of deleted rows.
 pub(super) fn delete_wiped_rows<R: Rows>(rows: &mut R, wipe: u64) -> u32 {
     let (from, to) = range_of_kind(ordinal::ERASING);
     let mut forgotten = 0;

@@ -14,7 +14,7 @@ use crate::step::Step;
 
 /// Refuses an erase, wipe or rewrite if the shard's feature level is too low, because some replicas may not know these
 /// commands.
-fn check_level<R: Rows>(step: &Step<'_, R>) -> Result<(), Reject> {
+fn require_wipes_level<R: Rows>(step: &Step<'_, R>) -> Result<(), Reject> {
     require(step.has_wipes_level(), || {
         invalid(format!("group {} does not have feature level {WIPES_LEVEL} yet", step.group_id))
     })

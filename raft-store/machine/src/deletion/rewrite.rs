@@ -13,10 +13,10 @@ use unibus_proto::row::{RoomRow, SegmentRow};
 use unibus_proto::segment_id::{last_segment, rewritten_id};
 use unibus_proto::v1::Reject;
 
-use super::{check_level, wipe};
+use super::{require_wipes_level, wipe};
 use crate::apply::Machine;
 use crate::event::Event;
-use crate::fields::{at_most, invalid, parse_hash, require};
+use crate::fields::{invalid, parse_hash, require, require_at_most};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::room::retention::is_sealed;
 use crate::rows::{self, Rows};
@@ -64,14 +64,17 @@ impl Omissions {
     }
 }
 
-pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, rewrite: SegmentRewrite) -> Result<CommandReply, Reject> {
-    check_level(step)?;
+pub(crate) fn apply_segment_rewrite<R: Rows>(
+    step: &mut Step<'_, R>,
+    rewrite: SegmentRewrite,
+) -> Result<CommandReply, Reject> {
+    require_wipes_level(step)?;
     let SegmentRewrite { number, length, expires_ms, .. } = rewrite;
     require(Some(number) == step.group.rewrites.checked_add(1), || {
         invalid(format!("rewrite {number} is not the next one; the newest is {}", step.group.rewrites))
     })?;
-    let sources = source_files(step.rows, &rewrite.files)?;
-    let omissions = omissions(step, &rewrite)?;
+    let sources = read_source_files(step.rows, &rewrite.files)?;
+    let omissions = validate_omissions(step, &rewrite)?;
     let hash = parse_hash(&rewrite.hash, "segment hash")?;
     let (Some((oldest, oldest_row)), Some(&(last, _))) = (sources.first(), sources.last()) else {
         return Err(invalid("a rewrite without files"));
@@ -85,7 +88,7 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, rewrite: SegmentRewrite) ->
     rows::put(step.rows, &Key::Segment(last), &row);
     step.group.rewrites = number;
     if expires_ms > 0 {
-        wipe::note_deletion(step, expires_ms);
+        wipe::schedule_wipe_for_deletion(step, expires_ms);
     }
     let id = rewritten_id(last, number);
     step.events.push(Event::SegmentsRewritten(Box::new(Rewrite { id, first, length, hash, omissions })));
@@ -94,8 +97,8 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, rewrite: SegmentRewrite) ->
 
 /// Reads the rows of the segment files that a rewrite replaces. Fails unless the files with these ids exist, are
 /// sealed, and are adjacent.
-fn source_files<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, SegmentRow)>, Reject> {
-    let found = files(rows, ids.first().copied().map_or(0, last_segment), ids.len());
+fn read_source_files<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, SegmentRow)>, Reject> {
+    let found = read_segment_files(rows, ids.first().copied().map_or(0, last_segment), ids.len());
     let sealed = found.iter().filter(|(_, row)| is_sealed(row));
     let is_current = sealed.map(|(last, row)| rewritten_id(*last, row.rewrite)).eq(ids.iter().copied());
     require(is_current, || invalid("the files of the rewrite have changed since it was planned"))?;
@@ -103,14 +106,14 @@ fn source_files<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, SegmentRow)>
 }
 
 /// Parses the omissions of a rewrite. Fails if the rewrite would omit anything that is not deleted.
-fn omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> Result<Omissions, Reject> {
-    at_most(rewrite.floors.len(), FLOORS_MAX, "rooms of a rewrite")?;
+fn validate_omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> Result<Omissions, Reject> {
+    require_at_most(rewrite.floors.len(), FLOORS_MAX, "rooms of a rewrite")?;
     let place = |at: &RoomSequence| Ok((RoomId::from_bytes(&at.room_id).map_err(invalid)?, at.sequence));
     let floors: BTreeMap<_, _> = rewrite.floors.iter().map(place).collect::<Result<_, Reject>>()?;
     let erased: BTreeSet<_> = rewrite.erased.iter().map(place).collect::<Result<_, Reject>>()?;
     let kept = |what: String| invalid(format!("the rewrite would drop {what}, which is not deleted"));
     for (&room, &below) in &floors {
-        let floor = floor(step.rows, room);
+        let floor = first_stored_sequence(step.rows, room);
         require(below <= floor, || kept(format!("sequence {floor} of room {room}")))?;
     }
     for &(room, sequence) in &erased {
@@ -125,13 +128,13 @@ fn omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> Result<Om
 }
 
 /// Returns the first sequence that a room still stores, or `u64::MAX` if the room no longer exists.
-fn floor<R: Rows>(rows: &R, room: RoomId) -> u64 {
+fn first_stored_sequence<R: Rows>(rows: &R, room: RoomId) -> u64 {
     rows::get::<RoomRow>(rows, &Key::Room(room)).map_or(u64::MAX, |row| row.floor)
 }
 
 /// Reads up to `limit` complete segment files whose last segment is `from` or later. Returns each file's last segment
 /// number and its row.
-pub(super) fn files<R: Rows>(rows: &R, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
+pub(super) fn read_segment_files<R: Rows>(rows: &R, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
     let (_, to) = range_of_kind(ordinal::SEGMENT);
     let file = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
         Key::Segment(last) => Some((last, rows::decode(&key, row))),
@@ -141,20 +144,23 @@ pub(super) fn files<R: Rows>(rows: &R, from: u64, limit: usize) -> Vec<(u64, Seg
 }
 
 /// Finds the complete file that contains `segment`. Returns the file's last segment number and its row.
-pub(crate) fn file_with<R: Rows>(rows: &R, segment: u64) -> Option<(u64, SegmentRow)> {
+pub(crate) fn find_file_with_segment<R: Rows>(rows: &R, segment: u64) -> Option<(u64, SegmentRow)> {
     let own = rows::get(rows, &Key::Segment(segment)).map(|row| (segment, row));
-    own.or_else(|| files(rows, segment, 1).pop().filter(|(_, row)| row.rewrite > 0 && row.first <= segment))
+    own.or_else(|| {
+        read_segment_files(rows, segment, 1).pop().filter(|(_, row)| row.rewrite > 0 && row.first <= segment)
+    })
 }
 
 impl<R: Rows> Machine<R> {
     /// Lists up to `limit` complete segment files whose last segment is `from` or later. Returns each file's last
     /// segment number and its row. Shards only.
     pub fn segment_files(&self, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
-        files(&self.rows, from, limit)
+        read_segment_files(&self.rows, from, limit)
     }
 
-    /// The sequence below which a rewrite may omit the entries of a room. Shards only.
+    /// Returns the first sequence of a room that a rewrite of a segment file must keep, or `u64::MAX` if the room no
+    /// longer exists. Shards only.
     pub fn kept_from(&self, room: RoomId) -> u64 {
-        floor(&self.rows, room)
+        first_stored_sequence(&self.rows, room)
     }
 }

@@ -13,7 +13,7 @@ use unibus_proto::log::WipeDone;
 use unibus_proto::row::{GroupRow, Wipes};
 use unibus_proto::v1::Reject;
 
-use super::{check_level, erase, rewrite};
+use super::{erase, require_wipes_level, rewrite};
 use crate::apply::Machine;
 use crate::fields::{invalid, require};
 use crate::key::{ordinal, range_of_room};
@@ -23,13 +23,14 @@ use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
 /// Minimum time between a deletion and the automatic wipe that follows it, so that one wipe covers many deletions.
-const DELAY_MIN: Duration = Duration::from_secs(10 * 60);
+const AUTO_WIPE_DELAY_MIN: Duration = Duration::from_secs(10 * 60);
 /// Automatic wipes start at multiples of this interval in all shards, so that a node replaces its log only once for all
 /// of them.
-const INTERVAL_MS: u64 = WIPE_DELAY_MAX.saturating_sub(DELAY_MIN).as_millis() as u64;
+const AUTO_WIPE_INTERVAL_MS: u64 = WIPE_DELAY_MAX.saturating_sub(AUTO_WIPE_DELAY_MIN).as_millis() as u64;
 
-/// Records that data is deleted at the log time `at_ms`, so that a wipe will follow. The time may be in the future.
-pub(crate) fn note_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms: u64) {
+/// Records that data is deleted at the log time `at_ms`, so that a wipe will later remove its bytes from disk. The time
+/// may be in the future.
+pub(crate) fn schedule_wipe_for_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms: u64) {
     if step.has_wipes_level() {
         let at_ms = at_ms.max(step.now()).max(1);
         let wipes = step.group.wipes.get_or_insert_default();
@@ -39,30 +40,30 @@ pub(crate) fn note_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms: u64) {
 
 /// Records that new messages in the open segment expire at `expires_ms`, so that a wipe will follow. 0 means that they
 /// never expire.
-pub(crate) fn note_expiry<R: Rows>(step: &mut Step<'_, R>, expires_ms: u64) {
+pub(crate) fn schedule_wipe_for_expiry<R: Rows>(step: &mut Step<'_, R>, expires_ms: u64) {
     if expires_ms > 0 && step.has_wipes_level() {
         step.group.segment_expires_ms = min_nonzero(step.group.segment_expires_ms, expires_ms);
-        note_deletion(step, expires_ms);
+        schedule_wipe_for_deletion(step, expires_ms);
     }
 }
 
 /// Schedules a wipe if the shard is about to reach [`VALUE_WIPES_LEVEL`], because earlier wipes may have left deleted
 /// values of keys, locks and schedules on disk.
-pub(crate) fn note_level<R: Rows>(step: &mut Step<'_, R>, level: u32) {
-    if step.group.feature_level < VALUE_WIPES_LEVEL && level >= VALUE_WIPES_LEVEL && has_had_values(&step.group) {
-        note_deletion(step, step.now());
+pub(crate) fn schedule_wipe_for_upgrade<R: Rows>(step: &mut Step<'_, R>, level: u32) {
+    if step.group.feature_level < VALUE_WIPES_LEVEL && level >= VALUE_WIPES_LEVEL && has_had_room_state(&step.group) {
+        schedule_wipe_for_deletion(step, step.now());
     }
 }
 
-fn has_had_values(group: &GroupRow) -> bool {
+fn has_had_room_state(group: &GroupRow) -> bool {
     group.state.is_some_and(|state| state.revision > 0)
 }
 
-/// Begins a wipe, unless the newest one covers all deletions.
-pub(crate) fn begin<R: Rows>(step: &mut Step<'_, R>) -> Result<CommandReply, Reject> {
-    check_level(step)?;
+/// Begins a wipe, which removes the bytes of deleted data from disk, unless the newest wipe covers all deletions.
+pub(crate) fn begin_wipe_if_needed<R: Rows>(step: &mut Step<'_, R>) -> Result<CommandReply, Reject> {
+    require_wipes_level(step)?;
     if step.group.wipes.is_some_and(|wipes| has_unwiped_deletion(&wipes, step.now())) {
-        begin_next(step);
+        begin_next_wipe(step);
     }
     Ok(done())
 }
@@ -71,10 +72,10 @@ fn has_unwiped_deletion(wipes: &Wipes, now_ms: u64) -> bool {
     (1..=now_ms).contains(&wipes.deleted_ms)
 }
 
-/// Begins a wipe, and returns its number.
-pub(super) fn begin_next<R: Rows>(step: &mut Step<'_, R>) -> u64 {
+/// Begins the next wipe, which removes the bytes of deleted data from disk, and returns its number.
+pub(super) fn begin_next_wipe<R: Rows>(step: &mut Step<'_, R>) -> u64 {
     if step.group.segment_bytes > 0 {
-        timeline::cut_segment(step);
+        timeline::complete_open_segment(step);
     }
     let before = step.group.wipes.unwrap_or_default();
     let asked = before.asked + 1;
@@ -82,17 +83,20 @@ pub(super) fn begin_next<R: Rows>(step: &mut Step<'_, R>) -> u64 {
     step.group.wipes = Some(Wipes { asked, below_segment: step.group.segment, expired_ms, deleted_ms: 0, ..before });
 
     // A file in which something has expired reports its next expiry when it is rewritten.
-    let files = rewrite::files(step.rows, 0, usize::MAX);
+    let files = rewrite::read_segment_files(step.rows, 0, usize::MAX);
     if let Some(next_ms) = files.iter().map(|(_, row)| row.expires_ms).filter(|at_ms| *at_ms > expired_ms).min() {
-        note_deletion(step, next_ms);
+        schedule_wipe_for_deletion(step, next_ms);
     }
     asked
 }
 
 /// Records that all segment files are rewritten for the wipe with this number, and forgets the erased messages that it
 /// covered.
-pub(crate) fn finish<R: Rows>(step: &mut Step<'_, R>, WipeDone { number }: WipeDone) -> Result<CommandReply, Reject> {
-    check_level(step)?;
+pub(crate) fn finish_wipe<R: Rows>(
+    step: &mut Step<'_, R>,
+    WipeDone { number }: WipeDone,
+) -> Result<CommandReply, Reject> {
+    require_wipes_level(step)?;
     let wipes = step.group.wipes.unwrap_or_default();
     require(number <= wipes.asked, || invalid(format!("wipe {number} has not begun; the newest is {}", wipes.asked)))?;
     if number > wipes.done {
@@ -103,14 +107,14 @@ pub(crate) fn finish<R: Rows>(step: &mut Step<'_, R>, WipeDone { number }: WipeD
 }
 
 impl<R: Rows> Machine<R> {
-    /// Returns the progress of the shard's wipes. Shards only.
+    /// Returns the progress of the shard's wipes, which remove the bytes of deleted data from disk. Shards only.
     pub fn wipes(&self) -> Wipes {
         self.group_row().wipes.unwrap_or_default()
     }
 
     /// True if any room has ever had keys, locks or schedules. Shards only.
     pub fn has_had_values(&self) -> bool {
-        has_had_values(&self.group_row())
+        has_had_room_state(&self.group_row())
     }
 
     /// True if a room has keys, locks or schedules, or their history. A removed room loses them over several ticks.
@@ -120,7 +124,8 @@ impl<R: Rows> Machine<R> {
         ranges.iter().any(|(from, to)| !self.rows.scan(from, to, 1).is_empty())
     }
 
-    /// True if something was deleted by this log time that no wipe covers yet. Shards only.
+    /// Returns whether data was deleted by the log time `now_ms` whose bytes no wipe will remove from disk yet. Shards
+    /// only.
     pub fn needs_wipe(&self, now_ms: u64) -> bool {
         has_unwiped_deletion(&self.wipes(), now_ms)
     }
@@ -128,6 +133,6 @@ impl<R: Rows> Machine<R> {
     /// Returns the log time at which the next automatic wipe starts, or `None` if nothing needs a wipe. Shards only.
     pub fn wipe_due_ms(&self) -> Option<u64> {
         let deleted_ms = Some(self.wipes().deleted_ms).filter(|at_ms| *at_ms > 0)?;
-        deleted_ms.checked_add(DELAY_MIN.as_millis() as u64)?.checked_next_multiple_of(INTERVAL_MS)
+        deleted_ms.checked_add(AUTO_WIPE_DELAY_MIN.as_millis() as u64)?.checked_next_multiple_of(AUTO_WIPE_INTERVAL_MS)
     }
 }

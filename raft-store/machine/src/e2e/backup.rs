@@ -11,7 +11,7 @@ use unibus_proto::log::{BackupBegin, BackupPut};
 use unibus_proto::row::{DeviceListRow, KeyBackupRow};
 use unibus_proto::v1::{BackedUpKey, KeyBackup, Reject};
 
-use crate::fields::{at_most, invalid, parse, parse_hash, reject, require};
+use crate::fields::{invalid, parse, parse_hash, reject, require, require_at_most};
 use crate::key::{self, Key};
 use crate::rows::{self, Rows};
 use crate::signatures;
@@ -20,13 +20,13 @@ use crate::step::{CommandReply, Step, done};
 /// Maximum number of keys of earlier backups that one command deletes. Deleting all at once would stall the Raft group.
 const DELETE_BATCH_SIZE: usize = 1_000;
 
-pub(crate) fn begin<R: Rows>(step: &mut Step<'_, R>, begin: BackupBegin) -> Result<CommandReply, Reject> {
+pub(crate) fn begin_key_backup<R: Rows>(step: &mut Step<'_, R>, begin: BackupBegin) -> Result<CommandReply, Reject> {
     let signed = begin.backup.as_ref().ok_or_else(|| invalid("no backup"))?;
     let named: KeyBackup = signed.decode_unverified().map_err(invalid)?;
     let user: Handle = parse(&named.user)?;
     let owner: DeviceListRow = rows::get(step.rows, &Key::DeviceList(user.as_str()))
         .ok_or_else(|| reject(ErrorCode::UserNotFound, format!("user {user} has no devices")))?;
-    let backup: KeyBackup = signatures::verify(step.cluster, signed, &[&owner.user_key]).map_err(invalid)?;
+    let backup: KeyBackup = signatures::verify_cached(step.cluster, signed, &[&owner.user_key]).map_err(invalid)?;
     parse_hash(&backup.key_check, "check of the recovery key")?;
     let place = Key::KeyBackup(user.as_str());
     let before: KeyBackupRow = rows::get(step.rows, &place).unwrap_or_default();
@@ -39,10 +39,10 @@ pub(crate) fn begin<R: Rows>(step: &mut Step<'_, R>, begin: BackupBegin) -> Resu
     Ok(done())
 }
 
-pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: BackupPut) -> Result<CommandReply, Reject> {
+pub(crate) fn put_backed_up_keys<R: Rows>(step: &mut Step<'_, R>, put: BackupPut) -> Result<CommandReply, Reject> {
     let user: Handle = parse(&put.user)?;
-    at_most(put.keys.len(), DEVICES_PER_REQUEST_MAX, "keys of a backup")?;
-    let keys: Vec<_> = put.keys.into_iter().map(check).collect::<Result<_, _>>()?;
+    require_at_most(put.keys.len(), DEVICES_PER_REQUEST_MAX, "keys of a backup")?;
+    let keys: Vec<_> = put.keys.into_iter().map(validate_backed_up_key).collect::<Result<_, _>>()?;
     let place = Key::KeyBackup(user.as_str());
     let mut backup: KeyBackupRow = rows::get(step.rows, &place).unwrap_or_default();
     require(backup.version == put.version && put.version > 0, || version_mismatch(&user, put.version, backup.version))?;
@@ -71,8 +71,8 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: BackupPut) -> Result<Com
 }
 
 /// Checks the size of a backed-up key, and returns its session id together with the key.
-fn check(key: BackedUpKey) -> Result<([u8; 32], BackedUpKey), Reject> {
-    at_most(key.encoded_len(), BACKUP_KEY_BYTES_MAX, "bytes of a key of a backup")?;
+fn validate_backed_up_key(key: BackedUpKey) -> Result<([u8; 32], BackedUpKey), Reject> {
+    require_at_most(key.encoded_len(), BACKUP_KEY_BYTES_MAX, "bytes of a key of a backup")?;
     Ok((parse_hash(&key.session_id, "session of a key")?, key))
 }
 

@@ -14,10 +14,10 @@ use unibus_proto::row::{KeyPoolRow, KeyTaker};
 use unibus_proto::v1::{ClaimKeysResponse, ClaimedKey, DeviceName, OneTimeKey, PublishKeysResponse, Reject, Signed};
 
 use crate::e2e::mailbox;
-use crate::fields::{at_most, invalid, parse, parse_hash, reject, require};
+use crate::fields::{invalid, parse, parse_hash, reject, require, require_at_most};
 use crate::key::{self, Key, ordinal};
 use crate::mutants;
-use crate::request::deduplicate;
+use crate::request::run_once_per_request;
 use crate::room::epoch;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
@@ -37,19 +37,22 @@ pub(crate) fn parse_live_device<R: Rows>(rows: &R, name: Option<&DeviceName>) ->
     Ok((user, device))
 }
 
-pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> Result<CommandReply, Reject> {
+pub(crate) fn publish_one_time_keys<R: Rows>(
+    step: &mut Step<'_, R>,
+    publish: KeysPublish,
+) -> Result<CommandReply, Reject> {
     let (user, device) = parse_live_device(step.rows, publish.device.as_ref())?;
     let owner = (user.as_str(), device);
     let before: Option<KeyPoolRow> = rows::get(step.rows, &Key::KeyPool(owner.0, device));
     let needed_letters = before.as_ref().is_some_and(|pool| needs_letters(pool, step.now()));
     let mut pool = before.unwrap_or_default();
-    at_most(publish.one_time_keys.len(), ONE_TIME_KEYS_MAX as usize, "one-time keys")?;
+    require_at_most(publish.one_time_keys.len(), ONE_TIME_KEYS_MAX as usize, "one-time keys")?;
     let (mut new, mut kept) = (Vec::new(), BTreeSet::new());
     for signed in publish.one_time_keys {
-        let id = check(owner, &signed, false)?;
+        let id = validate_one_time_key(owner, &signed, false)?;
         match rows::get::<Signed>(step.rows, &Key::OneTimeKey(owner.0, device, id)) {
             Some(known) => {
-                require(known.payload == signed.payload, || key_id_reused(id))?;
+                require(known.payload == signed.payload, || key_id_reused_error(id))?;
                 kept.insert(id);
             }
             // Claimed already.
@@ -61,15 +64,16 @@ pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> 
     if is_of_before {
         kept.clear();
     }
-    let lost = if publish.replace || is_of_before { keys_not_in(step.rows, owner, &kept) } else { Vec::new() };
+    let lost =
+        if publish.replace || is_of_before { row_keys_of_unlisted_keys(step.rows, owner, &kept) } else { Vec::new() };
     require(new.is_sorted_by(|(before, _), (id, _)| before < id), || invalid("one-time keys: their ids do not rise"))?;
     pool.available -= lost.len() as u32;
-    at_most(pool.available as usize + new.len(), ONE_TIME_KEYS_MAX as usize, "one-time keys of a device")?;
+    require_at_most(pool.available as usize + new.len(), ONE_TIME_KEYS_MAX as usize, "one-time keys of a device")?;
     if publish.replace {
         pool.fallback = None;
     }
     if let Some(fallback) = publish.fallback_key {
-        check(owner, &fallback, true)?;
+        validate_one_time_key(owner, &fallback, true)?;
         pool.fallback_used &= pool.fallback.as_ref().is_some_and(|known| known.payload == fallback.payload);
         pool.fallback = Some(fallback);
     }
@@ -85,7 +89,7 @@ pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> 
         }
         pool.reads_keyrings = publish.reads_keyrings;
         if !publish.reads_keyrings && !needed_letters {
-            epoch::readers_changed(step, owner.0);
+            epoch::record_reader_change(step, owner.0);
         }
     }
     lost.iter().for_each(|key| step.rows.delete(key));
@@ -99,13 +103,14 @@ pub(crate) fn publish<R: Rows>(step: &mut Step<'_, R>, publish: KeysPublish) -> 
     }))
 }
 
-/// Returns whether a device still needs its keys in letters, because it may run a client that cannot read keyrings.
+/// Returns whether a device still needs its keys in letters (encrypted messages to its mailbox), because it may run a
+/// client that cannot read keyrings.
 pub(crate) fn needs_letters(pool: &KeyPoolRow, now_ms: u64) -> bool {
     !pool.reads_keyrings || now_ms < pool.letters_until_ms
 }
 
 /// Returns the row keys of a device's one-time keys whose ids are not in `kept`.
-fn keys_not_in<R: Rows>(rows: &R, (user, device): (&str, DeviceId), kept: &BTreeSet<u64>) -> Vec<Bytes> {
+fn row_keys_of_unlisted_keys<R: Rows>(rows: &R, (user, device): (&str, DeviceId), kept: &BTreeSet<u64>) -> Vec<Bytes> {
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
     let all = rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, _)| key);
     all.filter(|key| !matches!(Key::parse(key), Some(Key::OneTimeKey(.., id)) if kept.contains(&id))).collect()
@@ -113,7 +118,7 @@ fn keys_not_in<R: Rows>(rows: &R, (user, device): (&str, DeviceId), kept: &BTree
 
 /// Checks that a one-time key names this device and has the right `fallback` flag, and returns its id. The signature is
 /// checked elsewhere: by the proposing node, and by the device that claims the key.
-fn check((user, device): (&str, DeviceId), signed: &Signed, fallback: bool) -> Result<u64, Reject> {
+fn validate_one_time_key((user, device): (&str, DeviceId), signed: &Signed, fallback: bool) -> Result<u64, Reject> {
     let key: OneTimeKey = signed.decode_unverified().map_err(invalid)?;
     parse_hash(&key.key, "one-time key")?;
     let is_its_own = key.user == user && key.device_id == device.0[..];
@@ -128,7 +133,7 @@ fn check((user, device): (&str, DeviceId), signed: &Signed, fallback: bool) -> R
     Ok(key.key_id)
 }
 
-fn key_id_reused(id: u64) -> Reject {
+fn key_id_reused_error(id: u64) -> Reject {
     let message = format!(
         "cannot publish one-time key {id}: this device has already used that id for a different key, so its key store \
          was probably rolled back to an older copy; enroll the device again with new keys"
@@ -136,27 +141,35 @@ fn key_id_reused(id: u64) -> Reject {
     reject(ErrorCode::IdReused, message)
 }
 
-pub(crate) fn claim<R: Rows>(step: &mut Step<'_, R>, claim: &KeysClaim) -> Result<CommandReply, Reject> {
-    at_most(claim.devices.len(), DEVICES_PER_REQUEST_MAX, "devices of a claim")?;
+pub(crate) fn claim_one_time_keys<R: Rows>(step: &mut Step<'_, R>, claim: &KeysClaim) -> Result<CommandReply, Reject> {
+    require_at_most(claim.devices.len(), DEVICES_PER_REQUEST_MAX, "devices of a claim")?;
     let taker = claim.claimant.as_ref().map_or("", |claimant| &claimant.user);
-    deduplicate(step, &claim.request_id, "KeysClaim", &claim.encode_to_vec(), |step| {
+    run_once_per_request(step, &claim.request_id, "KeysClaim", &claim.encode_to_vec(), |step| {
         let recoveries = step.group.recoveries;
         let taken = claim.devices.iter().map(|device| {
             let found = parse_live_device(step.rows, Some(device)).ok();
-            let key = found.and_then(|(user, id)| pop_key(step.rows, (user.as_str(), id), taker, recoveries));
+            let key = found.and_then(|(user, id)| pop_one_time_key(step.rows, (user.as_str(), id), taker, recoveries));
             ClaimedKey { device: Some(device.clone()), key }
         });
         CommandReply::Claimed(ClaimKeysResponse { keys: taken.collect() })
     })
 }
 
-fn pop_key<R: Rows>(rows: &mut R, (user, device): (&str, DeviceId), taker: &str, recoveries: u64) -> Option<Signed> {
+fn pop_one_time_key<R: Rows>(
+    rows: &mut R,
+    (user, device): (&str, DeviceId),
+    taker: &str,
+    recoveries: u64,
+) -> Option<Signed> {
     let place = Key::KeyPool(user, device);
     let mut pool: KeyPoolRow = rows::get(rows, &place)?;
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
     // A user who has reached their limit gets the fallback key, so that nobody drains a pool alone.
-    let next =
-        if pool.recoveries == recoveries && may_take(&pool, taker) { rows.scan(&from, &to, 1).pop() } else { None };
+    let next = if pool.recoveries == recoveries && may_claim_key(&pool, taker) {
+        rows.scan(&from, &to, 1).pop()
+    } else {
+        None
+    };
     if next.is_some() {
         count_claim(&mut pool, taker);
     }
@@ -176,7 +189,7 @@ fn pop_key<R: Rows>(rows: &mut R, (user, device): (&str, DeviceId), taker: &str,
     taken
 }
 
-fn may_take(pool: &KeyPoolRow, taker: &str) -> bool {
+fn may_claim_key(pool: &KeyPoolRow, taker: &str) -> bool {
     let known = pool.takers.iter().find(|known| known.user == taker);
     known.is_none_or(|known| known.keys < ONE_TIME_KEYS_PER_TAKER_MAX)
 }
@@ -191,7 +204,7 @@ fn count_claim(pool: &mut KeyPoolRow, taker: &str) {
 }
 
 /// Deletes the one-time keys and the key pool of a retired or revoked device.
-pub(crate) fn forget<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
+pub(crate) fn delete_key_pool<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
     rows.scan(&from, &to, usize::MAX).iter().for_each(|(key, _)| rows.delete(key));
     rows::delete(rows, &Key::KeyPool(user, device));

@@ -13,11 +13,11 @@ use unibus_proto::row::MailboxRow;
 use unibus_proto::v1::{DeviceName, Mail, OutgoingMail, Reject, SendMailResponse, Undelivered};
 
 use crate::e2e::keys::{parse_device, parse_live_device};
-use crate::fields::at_most;
+use crate::fields::require_at_most;
 use crate::key::{self, Key, ordinal};
 use crate::meta::recovery;
 use crate::mutants;
-use crate::request::deduplicate;
+use crate::request::run_once_per_request;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
@@ -26,21 +26,27 @@ use crate::step::{CommandReply, Step, done};
 /// exactly.
 const SEQUENCES_PER_MS: u64 = 1_000;
 
-pub(crate) fn send<R: Rows>(step: &mut Step<'_, R>, send: &MailSend) -> Result<CommandReply, Reject> {
-    at_most(send.mail.len(), DEVICES_PER_REQUEST_MAX, "letters")?;
-    send.mail.iter().try_for_each(|mail| at_most(mail.ciphertext.len(), MAIL_BYTES_MAX, "bytes of a letter"))?;
+pub(crate) fn send_letters<R: Rows>(step: &mut Step<'_, R>, send: &MailSend) -> Result<CommandReply, Reject> {
+    require_at_most(send.mail.len(), DEVICES_PER_REQUEST_MAX, "letters")?;
+    send.mail
+        .iter()
+        .try_for_each(|mail| require_at_most(mail.ciphertext.len(), MAIL_BYTES_MAX, "bytes of a letter"))?;
     // The sender's device list is in another shard; it was checked when they signed in.
     parse_device(send.from.as_ref())?;
-    deduplicate(step, &send.request_id, "MailSend", &send.encode_to_vec(), |step| {
+    run_once_per_request(step, &send.request_id, "MailSend", &send.encode_to_vec(), |step| {
         let undelivered = send.mail.iter().filter_map(|mail| {
-            let code = put(step, send.from.as_ref(), mail).err()?;
+            let code = store_letter(step, send.from.as_ref(), mail).err()?;
             Some(Undelivered { to: mail.to.clone(), code: code.as_str().into() })
         });
         CommandReply::Sent(SendMailResponse { undelivered: undelivered.collect() })
     })
 }
 
-fn put<R: Rows>(step: &mut Step<'_, R>, from: Option<&DeviceName>, mail: &OutgoingMail) -> Result<(), ErrorCode> {
+fn store_letter<R: Rows>(
+    step: &mut Step<'_, R>,
+    from: Option<&DeviceName>,
+    mail: &OutgoingMail,
+) -> Result<(), ErrorCode> {
     let (user, device) = parse_live_device(step.rows, mail.to.as_ref()).map_err(|_| ErrorCode::DeviceNotFound)?;
     let place = Key::Mailbox(user.as_str(), device);
     let mut mailbox: MailboxRow = rows::get(step.rows, &place).unwrap_or_default();
@@ -50,7 +56,7 @@ fn put<R: Rows>(step: &mut Step<'_, R>, from: Option<&DeviceName>, mail: &Outgoi
     }
     let lost_up_to = recovery::last_restore_ms(&step.group).saturating_mul(SEQUENCES_PER_MS);
     if mailbox.last_sequence < lost_up_to && !mutants::is(mutants::LETTER_SEQUENCES_REUSED) {
-        mailbox.taken = Some(last_taken(&mailbox));
+        mailbox.taken = Some(last_taken_sequence_in(&mailbox));
         mailbox.last_sequence = lost_up_to;
     }
     mailbox = MailboxRow { last_sequence: mailbox.last_sequence + 1, letters: mailbox.letters + 1, bytes, ..mailbox };
@@ -66,7 +72,7 @@ fn put<R: Rows>(step: &mut Step<'_, R>, from: Option<&DeviceName>, mail: &Outgoi
     Ok(())
 }
 
-pub(crate) fn take<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result<CommandReply, Reject> {
+pub(crate) fn delete_taken_letters<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result<CommandReply, Reject> {
     let (user, device) = parse_live_device(step.rows, taken.device.as_ref())?;
     let place = Key::Mailbox(user.as_str(), device);
     let Some(mut mailbox) = rows::get::<MailboxRow>(step.rows, &place) else { return Ok(done()) };
@@ -85,15 +91,15 @@ pub(crate) fn take<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result
 
 /// Returns the sequence of the last letter that a device has removed from its mailbox.
 pub(crate) fn last_taken_sequence<R: Rows>(rows: &R, user: &str, device: DeviceId) -> u64 {
-    last_taken(&rows::get(rows, &Key::Mailbox(user, device)).unwrap_or_default())
+    last_taken_sequence_in(&rows::get(rows, &Key::Mailbox(user, device)).unwrap_or_default())
 }
 
-fn last_taken(mailbox: &MailboxRow) -> u64 {
+fn last_taken_sequence_in(mailbox: &MailboxRow) -> u64 {
     mailbox.taken.unwrap_or(mailbox.last_sequence - u64::from(mailbox.letters))
 }
 
 /// Deletes the mailbox and the letters of a retired or revoked device.
-pub(crate) fn forget<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
+pub(crate) fn delete_mailbox<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
     let (from, to) = key::range_of_device(ordinal::LETTER, user, device);
     rows.scan(&from, &to, usize::MAX).iter().for_each(|(key, _)| rows.delete(key));
     rows::delete(rows, &Key::Mailbox(user, device));

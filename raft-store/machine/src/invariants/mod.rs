@@ -41,37 +41,39 @@ use crate::state;
 
 pub(crate) type Result = std::result::Result<(), String>;
 
-pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
+pub(crate) fn check_all_invariants<R: Rows>(machine: &Machine<R>) -> Result {
     let rows = &machine.rows;
-    every_row_belongs_to_the_group(machine)?;
-    rooms_are_counted(machine)?;
-    one_active_admin_stays(rows)?;
-    nodes_are_sound(rows)?;
-    subjects_and_directory_agree(rows)?;
-    pending_rooms_are_the_inactive_ones(rows)?;
-    remembered_answers_expire(rows)?;
-    access_is_sound(rows)?;
-    audit_is_a_chain(machine)?;
-    invitation::check(rows)?;
-    certificate::check(rows)?;
-    quota::check(rows)?;
-    each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| match key {
-        Key::Room(id) => room_is_sound(rows, id, &room),
+    check_rows_belong_to_group(machine)?;
+    check_room_count(machine)?;
+    check_active_admin_exists(rows)?;
+    check_node_registry(rows)?;
+    check_subjects_match_directory(rows)?;
+    check_pending_rooms_are_inactive(rows)?;
+    check_remembered_answers_expire(rows)?;
+    check_access_rows(rows)?;
+    check_audit_chain(machine)?;
+    invitation::check_invariants(rows)?;
+    certificate::check_invariants(rows)?;
+    quota::check_invariants(rows)?;
+    check_each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| match key {
+        Key::Room(id) => check_room(rows, id, &room),
         _ => Ok(()),
     })?;
-    each_row::<_, ProducerRow>(rows, &[ordinal::PRODUCER], |key, row| producer_is_sound(rows, key, &row))?;
-    producers_are_counted(rows)?;
-    answers_have_their_producer(rows)?;
-    deadlines_have_their_producer(rows)?;
-    ids::check(machine)?;
-    each_row::<_, DeviceListRow>(rows, &[ordinal::DEVICE_LIST], |key, row| devices_match_their_list(rows, key, &row))?;
-    consumer::check(machine)?;
-    backlog::check(rows)?;
-    removals_have_their_room(rows)?;
-    keys::check(rows)?;
-    keyring::check(rows)?;
-    state::check(machine)?;
-    retention::check(machine)
+    check_each_row::<_, ProducerRow>(rows, &[ordinal::PRODUCER], |key, row| check_producer(rows, key, &row))?;
+    check_producer_counts(rows)?;
+    check_answers_have_producers(rows)?;
+    check_deadlines_have_producers(rows)?;
+    ids::check_invariants(machine)?;
+    check_each_row::<_, DeviceListRow>(rows, &[ordinal::DEVICE_LIST], |key, row| {
+        check_devices_match_list(rows, key, &row)
+    })?;
+    consumer::check_invariants(machine)?;
+    backlog::check_invariants(rows)?;
+    check_pending_removals(rows)?;
+    keys::check_invariants(rows)?;
+    keyring::check_invariants(rows)?;
+    state::check_invariants(machine)?;
+    retention::check_invariants(machine)
 }
 
 pub(crate) fn ensure(holds: bool, problem: impl FnOnce() -> String) -> Result {
@@ -79,7 +81,7 @@ pub(crate) fn ensure(holds: bool, problem: impl FnOnce() -> String) -> Result {
 }
 
 /// Checks each row whose key starts with `prefix`.
-pub(crate) fn each_row<R: Rows, M: Message + Default>(
+pub(crate) fn check_each_row<R: Rows, M: Message + Default>(
     rows: &R,
     prefix: &[u8],
     mut check: impl FnMut(Key<'_>, M) -> Result,
@@ -93,12 +95,12 @@ pub(crate) fn each_row<R: Rows, M: Message + Default>(
     Ok(())
 }
 
-pub(crate) fn count<R: Rows>(rows: &R, prefix: &[u8]) -> u64 {
+pub(crate) fn count_rows<R: Rows>(rows: &R, prefix: &[u8]) -> u64 {
     let (from, to) = key::range_of(prefix);
     rows.scan(&from, &to, usize::MAX).len() as u64
 }
 
-fn every_row_belongs_to_the_group<R: Rows>(machine: &Machine<R>) -> Result {
+fn check_rows_belong_to_group<R: Rows>(machine: &Machine<R>) -> Result {
     for (bytes, _) in machine.rows.scan(&[], &[u8::MAX], usize::MAX) {
         let key = Key::parse(&bytes).ok_or_else(|| format!("key {bytes:?} does not parse"))?;
         let is_shard_key = (ordinal::ROOM..ordinal::ROOT).contains(&key.ordinal());
@@ -109,16 +111,16 @@ fn every_row_belongs_to_the_group<R: Rows>(machine: &Machine<R>) -> Result {
     Ok(())
 }
 
-fn rooms_are_counted<R: Rows>(machine: &Machine<R>) -> Result {
+fn check_room_count<R: Rows>(machine: &Machine<R>) -> Result {
     let kind = if machine.group.is_meta() { ordinal::DIRECTORY } else { ordinal::ROOM };
-    let (found, counted) = (count(&machine.rows, &[kind]), machine.room_count());
+    let (found, counted) = (count_rows(&machine.rows, &[kind]), machine.room_count());
     ensure(found == counted, || format!("{found} rooms, but the group counts {counted}"))
 }
 
 /// Checks that a cluster that has admins has at least one active admin.
-fn one_active_admin_stays<R: Rows>(rows: &R) -> Result {
+fn check_active_admin_exists<R: Rows>(rows: &R) -> Result {
     let (mut admins, mut active) = (0, 0);
-    each_row::<_, UserRow>(rows, &[ordinal::USER], |key, row| {
+    check_each_row::<_, UserRow>(rows, &[ordinal::USER], |key, row| {
         let user = row.user.ok_or("no user")?;
         ensure(key == Key::User(&user.handle), || format!("it holds {:?}", user.handle))?;
         admins += u64::from(user.role() == UserRole::Admin);
@@ -130,15 +132,15 @@ fn one_active_admin_stays<R: Rows>(rows: &R) -> Result {
 
 /// Checks the node registry. Unless it is empty, at least one node remains a member. Names are unique, a replaced node
 /// and its replacement refer to each other, and each spare is unused and belongs to one node.
-fn nodes_are_sound<R: Rows>(rows: &R) -> Result {
-    let nodes = node::all(rows);
+fn check_node_registry<R: Rows>(rows: &R) -> Result {
+    let nodes = node::read_all_nodes(rows);
     let by_id = |id: u64| nodes.iter().find(|row| row.node.as_ref().is_some_and(|node| node.node_id == id));
     let mut names = BTreeSet::new();
     let mut spares = BTreeSet::new();
     for row in &nodes {
         let node = row.node.as_ref().ok_or("a node row without a node")?;
         let id = node.node_id;
-        let state = node::state(row);
+        let state = node::desired_state(row);
         ensure(state != NodeState::Waiting, || format!("node {id} waits, and is registered"))?;
         ensure(state == NodeState::Removed || is_superseded(&nodes, row) || names.insert(&node.name), || {
             format!("two nodes are named {:?}", node.name)
@@ -156,12 +158,12 @@ fn nodes_are_sound<R: Rows>(rows: &R) -> Result {
     }
     let staying = nodes.iter().filter(|row| node::is_wanted_member(row)).count();
     ensure(nodes.is_empty() || (1..=NODES_MAX).contains(&staying), || format!("{staying} nodes stay"))?;
-    let may_lead = nodes.iter().any(|row| node::state(row) == NodeState::Voter);
+    let may_lead = nodes.iter().any(|row| node::desired_state(row) == NodeState::Voter);
     ensure(nodes.is_empty() || may_lead, || "no node may lead".into())
 }
 
-fn subjects_and_directory_agree<R: Rows>(rows: &R) -> Result {
-    each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |key, row| {
+fn check_subjects_match_directory<R: Rows>(rows: &R) -> Result {
+    check_each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |key, row| {
         let Key::Directory(room) = key else { return Ok(()) };
         row.subject.parse::<Subject>().map_err(|error| error.to_string())?;
         let subject: Option<SubjectRow> = rows::get(rows, &Key::Subject(&row.subject));
@@ -169,32 +171,34 @@ fn subjects_and_directory_agree<R: Rows>(rows: &R) -> Result {
         ensure(agrees, || format!("subject {:?} is not its own", row.subject))?;
         ensure(row.active == row.event.is_none(), || "the event is kept exactly until it is active".into())
     })?;
-    let (rooms, subjects) = (count(rows, &[ordinal::DIRECTORY]), count(rows, &[ordinal::SUBJECT]));
+    let (rooms, subjects) = (count_rows(rows, &[ordinal::DIRECTORY]), count_rows(rows, &[ordinal::SUBJECT]));
     ensure(rooms == subjects, || format!("{rooms} rooms in the directory, but {subjects} subjects"))
 }
 
-fn pending_rooms_are_the_inactive_ones<R: Rows>(rows: &R) -> Result {
+fn check_pending_rooms_are_inactive<R: Rows>(rows: &R) -> Result {
     let mut inactive = 0;
-    each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |key, row| {
+    check_each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |key, row| {
         let Key::Directory(room) = key else { return Ok(()) };
         inactive += u64::from(!row.active);
         let is_pending = rows::exists(rows, &Key::PendingRoom(room));
         ensure(is_pending != row.active, || "pending and active must differ".into())
     })?;
-    let pending = count(rows, &[ordinal::PENDING_ROOM]);
+    let pending = count_rows(rows, &[ordinal::PENDING_ROOM]);
     ensure(pending == inactive, || format!("{pending} rooms are pending, but {inactive} are inactive"))
 }
 
-fn remembered_answers_expire<R: Rows>(rows: &R) -> Result {
-    each_row::<_, RequestRow>(rows, &[ordinal::REQUEST], |key, row| {
+fn check_remembered_answers_expire<R: Rows>(rows: &R) -> Result {
+    check_each_row::<_, RequestRow>(rows, &[ordinal::REQUEST], |key, row| {
         let Key::Request(id) = key else { return Ok(()) };
-        ensure(rows::exists(rows, &Key::RequestExpiry(request::expires_ms(row.at_ms), id)), || "no deadline".into())
+        ensure(rows::exists(rows, &Key::RequestExpiry(request::answer_expiry_ms(row.at_ms), id)), || {
+            "no deadline".into()
+        })
     })?;
-    let (answers, deadlines) = (count(rows, &[ordinal::REQUEST]), count(rows, &[ordinal::REQUEST_EXPIRY]));
+    let (answers, deadlines) = (count_rows(rows, &[ordinal::REQUEST]), count_rows(rows, &[ordinal::REQUEST_EXPIRY]));
     ensure(answers == deadlines, || format!("{answers} remembered answers, but {deadlines} deadlines"))
 }
 
-fn audit_is_a_chain<R: Rows>(machine: &Machine<R>) -> Result {
+fn check_audit_chain<R: Rows>(machine: &Machine<R>) -> Result {
     let group = machine.group_row();
     let head = (group.audit_entries, &group.audit_hash[..]);
     audit::check_chain(&machine.audit(0, usize::MAX), head)
@@ -202,13 +206,13 @@ fn audit_is_a_chain<R: Rows>(machine: &Machine<R>) -> Result {
 
 /// Checks that each principal's grants are sorted and not empty, and that a user's access row in meta agrees with the
 /// user's own row.
-fn access_is_sound<R: Rows>(rows: &R) -> Result {
+fn check_access_rows<R: Rows>(rows: &R) -> Result {
     for kind in [ordinal::ACCESS, ordinal::ACCESS_COPY] {
-        each_row::<_, AccessRow>(rows, &[kind], |key, row| {
+        check_each_row::<_, AccessRow>(rows, &[kind], |key, row| {
             let (Key::Access(name) | Key::AccessCopy(name)) = key else { return Ok(()) };
             let principal: Principal = name.parse().map_err(|error| format!("{error}"))?;
             ensure(grant::is_canonical(&row.grants), || format!("{:?}", row.grants))?;
-            let user = if kind == ordinal::ACCESS { user::find(rows, name) } else { None };
+            let user = if kind == ordinal::ACCESS { user::find_user(rows, name) } else { None };
             let agrees = user.is_none_or(|user| (user.status, user.role) == (row.status, row.role));
             ensure(agrees, || format!("{principal} differs from the user's own row"))
         })?;
@@ -219,9 +223,9 @@ fn access_is_sound<R: Rows>(rows: &R) -> Result {
     ensure(waits.iter().all(|(key, _)| known(key)), || "access waits that was never changed".into())
 }
 
-fn room_is_sound<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
+fn check_room<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
     let (mut members, mut admins) = (0, 0);
-    each_row::<_, MemberRow>(rows, &[&[ordinal::MEMBER], &room.0[..]].concat(), |key, member| {
+    check_each_row::<_, MemberRow>(rows, &[&[ordinal::MEMBER], &room.0[..]].concat(), |key, member| {
         let Key::Member(_, user) = key else { return Ok(()) };
         user.parse::<Handle>().map_err(|error| error.to_string())?;
         members += 1;
@@ -237,20 +241,20 @@ fn room_is_sound<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
         format!("{members} members, {admins} admins; the room counts {} and {}", row.members, row.admins)
     })?;
     ensure(admins >= 1 && members <= ROOM_MEMBERS_MAX, || format!("{admins} admins of {members} members"))?;
-    roster_is_a_chain(rows, room, row)?;
-    epochs_are_numbered(rows, room, row)
+    check_roster_chain(rows, room, row)?;
+    check_epoch_count(rows, room, row)
 }
 
 /// Checks that a room's epoch number equals the number of roster events and epoch bumps that started an epoch.
-fn epochs_are_numbered<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
+fn check_epoch_count<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
     let (mut begun, mut last) = (0, (0, 0));
-    each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |_, roster| {
+    check_each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |_, roster| {
         let event = roster.entry.and_then(|entry| entry.event).ok_or("no event")?;
         let event: RosterEvent = event.decode_unverified().map_err(|error| error.to_string())?;
         begun += u64::from(matches!(event.op(), RosterOp::Remove | RosterOp::Leave | RosterOp::Policy));
         Ok(())
     })?;
-    each_row::<_, EpochBump>(rows, &[&[ordinal::EPOCH_BUMP], &room.0[..]].concat(), |key, bump| {
+    check_each_row::<_, EpochBump>(rows, &[&[ordinal::EPOCH_BUMP], &room.0[..]].concat(), |key, bump| {
         begun += 1;
         ensure(key == Key::EpochBump(room, bump.epoch), || format!("it is of epoch {}", bump.epoch))?;
         let now = (bump.epoch, bump.from_sequence);
@@ -261,9 +265,9 @@ fn epochs_are_numbered<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result
     ensure(begun == row.epoch, || format!("{begun} epochs have begun, it is epoch {}", row.epoch))
 }
 
-fn roster_is_a_chain<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
+fn check_roster_chain<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
     let (mut next_height, mut previous, mut newest) = (0, Vec::new(), None);
-    each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |key, roster| {
+    check_each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |key, roster| {
         let Key::Roster(_, height) = key else { return Ok(()) };
         let entry = roster.entry.ok_or("no entry")?;
         let event = entry.event.ok_or("no event")?;
@@ -281,7 +285,7 @@ fn roster_is_a_chain<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
     ensure(newest < Some(row.next_sequence), || "next sequence is not above the roster's".into())
 }
 
-fn removals_have_their_room<R: Rows>(rows: &R) -> Result {
+fn check_pending_removals<R: Rows>(rows: &R) -> Result {
     let (from, to) = key::range_of_kind(ordinal::PENDING_REMOVAL);
     for (bytes, _) in rows.scan(&from, &to, usize::MAX) {
         let Some(Key::PendingRemoval(id)) = Key::parse(&bytes) else { continue };
@@ -291,9 +295,9 @@ fn removals_have_their_room<R: Rows>(rows: &R) -> Result {
     Ok(())
 }
 
-fn producer_is_sound<R: Rows>(rows: &R, key: Key<'_>, row: &ProducerRow) -> Result {
+fn check_producer<R: Rows>(rows: &R, key: Key<'_>, row: &ProducerRow) -> Result {
     let Key::Producer(room, id) = key else { return Ok(()) };
-    let (runs, digests) = answers::all(rows, room, id);
+    let (runs, digests) = answers::read_all_answers(rows, room, id);
     let room: RoomRow = rows::get(rows, &Key::Room(room)).ok_or("its room is not there")?;
     DeviceId::from_bytes(&row.device_id).map_err(|error| error.to_string())?;
     let mut next = runs.first().map_or(row.last_number + 1, |run| run.first_number);
@@ -316,9 +320,9 @@ fn producer_is_sound<R: Rows>(rows: &R, key: Key<'_>, row: &ProducerRow) -> Resu
     ensure(digests.len() as u64 >= 4 * window, || format!("{} bytes of digests", digests.len()))
 }
 
-fn producers_are_counted<R: Rows>(rows: &R) -> Result {
+fn check_producer_counts<R: Rows>(rows: &R) -> Result {
     let mut counted = 0;
-    each_row::<_, ProducerCountRow>(rows, &[ordinal::PRODUCER_COUNT], |key, row| {
+    check_each_row::<_, ProducerCountRow>(rows, &[ordinal::PRODUCER_COUNT], |key, row| {
         let Key::ProducerCount(room, user) = key else { return Ok(()) };
         let (from, to) = key::range_of(&[&[ordinal::PRODUCER], &room.0[..]].concat());
         let producers = rows.scan(&from, &to, usize::MAX).into_iter();
@@ -328,31 +332,31 @@ fn producers_are_counted<R: Rows>(rows: &R) -> Result {
         let holds = row.count == found && (1..=PRODUCERS_PER_USER_MAX).contains(&found);
         ensure(holds, || format!("{found} producers, counted {}", row.count))
     })?;
-    let producers = count(rows, &[ordinal::PRODUCER]);
+    let producers = count_rows(rows, &[ordinal::PRODUCER]);
     ensure(producers == counted, || format!("{producers} producers, {counted} counted"))
 }
 
-fn answers_have_their_producer<R: Rows>(rows: &R) -> Result {
-    each_row::<_, AnswersRow>(rows, &[ordinal::ANSWERS], |key, _| {
+fn check_answers_have_producers<R: Rows>(rows: &R) -> Result {
+    check_each_row::<_, AnswersRow>(rows, &[ordinal::ANSWERS], |key, _| {
         let Key::Answers(room, producer, _) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::Producer(room, producer)), || "its producer is not there".into())
     })
 }
 
-fn deadlines_have_their_producer<R: Rows>(rows: &R) -> Result {
+fn check_deadlines_have_producers<R: Rows>(rows: &R) -> Result {
     let (from, to) = key::range_of_kind(ordinal::PRODUCER_EXPIRY);
     let deadlines = rows.scan(&from, &to, usize::MAX);
     for (bytes, _) in &deadlines {
         let Some(Key::ProducerExpiry(at, room, id)) = Key::parse(bytes) else { continue };
         let row: Option<ProducerRow> = rows::get(rows, &Key::Producer(room, id));
-        let holds = row.is_some_and(|row| at <= producer::deadline(&row));
+        let holds = row.is_some_and(|row| at <= producer::latest_expiry_check_ms(&row));
         ensure(holds, || format!("deadline {at} of producer {id} in room {room}: not before it expires"))?;
     }
-    let producers = count(rows, &[ordinal::PRODUCER]);
+    let producers = count_rows(rows, &[ordinal::PRODUCER]);
     ensure(producers == deadlines.len() as u64, || format!("{producers} producers, {} deadlines", deadlines.len()))
 }
 
-fn devices_match_their_list<R: Rows>(rows: &R, key: Key<'_>, row: &DeviceListRow) -> Result {
+fn check_devices_match_list<R: Rows>(rows: &R, key: Key<'_>, row: &DeviceListRow) -> Result {
     let Key::DeviceList(user) = key else { return Ok(()) };
     let list = match &row.device_list {
         Some(signed) => {
@@ -367,12 +371,12 @@ fn devices_match_their_list<R: Rows>(rows: &R, key: Key<'_>, row: &DeviceListRow
     ensure(devices.len() == list.bundle_hashes.len(), || format!("{} live devices", devices.len()))?;
     for (key, value) in devices {
         let bundle = rows::decode::<DeviceRow>(&key, value).bundle;
-        device_is_listed(&key, &bundle.ok_or("no bundle")?, &list)?;
+        check_device_is_listed(&key, &bundle.ok_or("no bundle")?, &list)?;
     }
     Ok(())
 }
 
-fn device_is_listed(key: &[u8], signed: &Signed, list: &DeviceList) -> Result {
+fn check_device_is_listed(key: &[u8], signed: &Signed, list: &DeviceList) -> Result {
     let bundle: DeviceBundle = signed.decode_unverified().map_err(|error| error.to_string())?;
     let is_named = list.bundle_hashes.iter().any(|hash| *hash == signed.payload_hash()[..]);
     let has_ended = list.ended.iter().any(|ended| ended.device_id == bundle.device_id);

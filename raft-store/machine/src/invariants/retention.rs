@@ -7,50 +7,50 @@ use unibus_proto::id::RoomId;
 use unibus_proto::row::{ErasingRow, GroupRow, RoomRow, SegmentRow, SpanRow, Wipes};
 
 use crate::apply::Machine;
-use crate::invariants::{Result, count, each_row, ensure};
+use crate::invariants::{Result, check_each_row, count_rows, ensure};
 use crate::key::{Key, ordinal};
 use crate::room::closing;
-use crate::room::retention::{bytes_below, end, is_sealed, policy};
+use crate::room::retention::{end_sequence, estimate_bytes_below, is_sealed, retention_policy};
 use crate::rows::{self, Rows};
 
-pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result {
+pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
     let rows = &machine.rows;
     let group: GroupRow = rows::get(rows, &Key::Group).unwrap_or_default();
     let (mut live, mut spans, mut due) = (BTreeMap::new(), 0, 0);
-    each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| {
+    check_each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| {
         let Key::Room(id) = key else { return Ok(()) };
-        let all = spans_of(rows, id, &room)?;
+        let all = read_room_spans(rows, id, &room)?;
         spans += all.len() - usize::from(room.oldest.is_some()) - usize::from(room.newest.is_some());
         due += u64::from(room.retention_due_ms > 0);
-        spans_are_the_timeline(&room, &all)?;
+        check_spans_cover_timeline(&room, &all)?;
         for span in &all {
-            *live.entry(span.segment).or_insert(0) += end(span) - span.first_sequence.max(room.floor);
+            *live.entry(span.segment).or_insert(0) += end_sequence(span) - span.first_sequence.max(room.floor);
         }
-        policy_holds_or_is_due(&room, &all, group.at_ms)?;
+        check_retention_is_met_or_due(&room, &all, group.at_ms)?;
         let is_noted = room.retention_due_ms == 0 || rows::exists(rows, &Key::RetentionDue(room.retention_due_ms, id));
         ensure(is_noted, || format!("due at {}, but no row says so", room.retention_due_ms))
     })?;
-    let (found, noted) = (count(rows, &[ordinal::SPAN]), count(rows, &[ordinal::RETENTION_DUE]));
+    let (found, noted) = (count_rows(rows, &[ordinal::SPAN]), count_rows(rows, &[ordinal::RETENTION_DUE]));
     ensure(found == spans as u64, || format!("{found} spans, {spans} of them belong to a room"))?;
     ensure(noted == due, || format!("{noted} deadlines of retention, {due} rooms are due"))?;
-    erased_messages_wait_for_a_wipe(rows, &group)?;
-    segments_count_what_is_live(rows, &group, live)
+    check_erased_messages_await_wipe(rows, &group)?;
+    check_live_entry_counts(rows, &group, live)
 }
 
-fn erased_messages_wait_for_a_wipe<R: Rows>(rows: &R, group: &GroupRow) -> Result {
+fn check_erased_messages_await_wipe<R: Rows>(rows: &R, group: &GroupRow) -> Result {
     let Wipes { asked, done, erasing, .. } = group.wipes.unwrap_or_default();
     ensure(done <= asked, || format!("wipe {done} is done, but only {asked} have begun"))?;
-    each_row::<_, ErasingRow>(rows, &[ordinal::ERASING], |_, ErasingRow { wipe }| {
+    check_each_row::<_, ErasingRow>(rows, &[ordinal::ERASING], |_, ErasingRow { wipe }| {
         ensure(done < wipe && wipe <= asked, || format!("waits for wipe {wipe}; {done} of {asked} are done"))
     })?;
-    let found = count(rows, &[ordinal::ERASING]);
+    let found = count_rows(rows, &[ordinal::ERASING]);
     ensure(found == u64::from(erasing), || format!("{found} erased messages, but the group counts {erasing}"))
 }
 
-/// All spans of a room, ascending.
-fn spans_of<R: Rows>(rows: &R, id: RoomId, room: &RoomRow) -> std::result::Result<Vec<SpanRow>, String> {
+/// Reads all spans of a room in ascending order. A span is a range of consecutive entries in one segment file.
+fn read_room_spans<R: Rows>(rows: &R, id: RoomId, room: &RoomRow) -> std::result::Result<Vec<SpanRow>, String> {
     let mut spans: Vec<SpanRow> = room.oldest.into_iter().collect();
-    each_row::<_, SpanRow>(rows, &[&[ordinal::SPAN], &id.0[..]].concat(), |key, span| {
+    check_each_row::<_, SpanRow>(rows, &[&[ordinal::SPAN], &id.0[..]].concat(), |key, span| {
         let is_its_own = matches!(key, Key::Span(_, first) if first == span.first_sequence);
         ensure(is_its_own && room.oldest.is_some(), || "a span in another place, or before the oldest".into())?;
         spans.push(span);
@@ -60,31 +60,31 @@ fn spans_of<R: Rows>(rows: &R, id: RoomId, room: &RoomRow) -> std::result::Resul
     Ok(spans)
 }
 
-fn spans_are_the_timeline(room: &RoomRow, spans: &[SpanRow]) -> Result {
+fn check_spans_cover_timeline(room: &RoomRow, spans: &[SpanRow]) -> Result {
     ensure(room.floor <= room.next_sequence, || format!("floor {} above the head", room.floor))?;
     let first = spans.first().map_or(room.next_sequence, |span| span.first_sequence);
-    let last = spans.last().map_or(room.next_sequence, end);
+    let last = spans.last().map_or(room.next_sequence, end_sequence);
     ensure(first <= room.floor && last == room.next_sequence, || {
         format!("spans reach from {first} to {last}, floor {}, next {}", room.floor, room.next_sequence)
     })?;
-    ensure(spans.first().is_none_or(|span| room.floor < end(span)), || "a span below the floor".into())?;
+    ensure(spans.first().is_none_or(|span| room.floor < end_sequence(span)), || "a span below the floor".into())?;
     ensure(spans.iter().all(|span| span.count > 0), || "a span without entries".into())?;
     let follows = |pair: &[SpanRow]| {
-        end(&pair[0]) == pair[1].first_sequence
+        end_sequence(&pair[0]) == pair[1].first_sequence
             && pair[0].segment <= pair[1].segment
             && pair[0].last_ms <= pair[1].first_ms
     };
     ensure(spans.windows(2).all(follows), || format!("spans do not follow each other: {spans:?}"))?;
     let bytes: u64 = spans.iter().map(|span| span.bytes).sum();
-    let below = spans.first().map_or(0, |span| bytes_below(span, room.floor));
+    let below = spans.first().map_or(0, |span| estimate_bytes_below(span, room.floor));
     ensure(room.size_bytes == bytes - below, || {
         format!("{} bytes, its spans have {bytes}, {below} of them below the floor", room.size_bytes)
     })
 }
 
 /// Checks that a room keeps more than its retention policy allows only if the next tick will trim it.
-fn policy_holds_or_is_due(room: &RoomRow, spans: &[SpanRow], now_ms: u64) -> Result {
-    let (policy, due_ms) = (policy(room), room.retention_due_ms);
+fn check_retention_is_met_or_due(room: &RoomRow, spans: &[SpanRow], now_ms: u64) -> Result {
+    let (policy, due_ms) = (retention_policy(room), room.retention_due_ms);
     let is_due = due_ms > 0 && due_ms <= now_ms;
     let kept = room.next_sequence - room.floor;
     ensure(is_due || room.floor >= room.purged_below, || {
@@ -110,13 +110,13 @@ fn policy_holds_or_is_due(room: &RoomRow, spans: &[SpanRow], now_ms: u64) -> Res
     ensure(due_ms > 0 && due_ms <= expires_ms, || format!("due at {due_ms}, but entries expire at {expires_ms}"))
 }
 
-fn segments_count_what_is_live<R: Rows>(rows: &R, group: &GroupRow, mut live: BTreeMap<u64, u64>) -> Result {
+fn check_live_entry_counts<R: Rows>(rows: &R, group: &GroupRow, mut live: BTreeMap<u64, u64>) -> Result {
     let in_open = live.remove(&group.segment).unwrap_or(0);
     ensure(in_open == group.segment_live, || {
         format!("{in_open} entries live in the open segment, counted {}", group.segment_live)
     })?;
     let mut next = 0;
-    each_row::<_, SegmentRow>(rows, &[ordinal::SEGMENT], |key, row| {
+    check_each_row::<_, SegmentRow>(rows, &[ordinal::SEGMENT], |key, row| {
         let Key::Segment(segment) = key else { return Ok(()) };
         ensure(segment < group.segment, || format!("complete, but {} is the open one", group.segment))?;
         ensure(row.hash.is_empty() || row.hash.len() == 32, || format!("a hash of {} bytes", row.hash.len()))?;

@@ -69,12 +69,12 @@ macro_rules! audited {
     };
 }
 
-audited!(UserAdd, |it| "user.add", format!("{}{}", it.handle, role(it.role())));
-audited!(UserChange, |it| "user.change", format!("{}{}{}", it.handle, role(it.role()), status(it.status())));
+audited!(UserAdd, |it| "user.add", format!("{}{}", it.handle, role_name(it.role())));
+audited!(UserChange, |it| "user.change", format!("{}{}{}", it.handle, role_name(it.role()), status_name(it.status())));
 audited!(UserRekey, |it| "user.rekey", {
     let signed = it.change.as_ref().and_then(|proof| proof.change.as_ref());
     let change: KeyChange = signed.and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();
-    format!("{} key {}", change.user, fingerprint(&change.user_key))
+    format!("{} key {}", change.user, short_fingerprint(&change.user_key))
 });
 audited!(GrantChange, |it| if it.removes { "grant.remove" } else { "grant.add" }, {
     let grant = it.grant.clone().unwrap_or_default();
@@ -89,7 +89,7 @@ audited!(NodeDrain, |it| if it.draining { "node.drain" } else { "node.undrain" }
 audited!(NodeMove, |it| "node.move", format!("node {} to {} and {}", it.node_id, it.client_address, it.peer_address));
 audited!(NodeRekey, |it| "node.rekey", format!("node {}", it.node_id));
 audited!(NodeRemove, |it| "node.remove", format!("node {}", it.node_id));
-audited!(SparesSet, |it| "node.spares", spares(&it.nodes));
+audited!(SparesSet, |it| "node.spares", format_spares(&it.nodes));
 audited!(PolicySet, |it| "policy.plaintext", {
     let policy = it.policy.clone().unwrap_or_default();
     match (policy.forbids_plaintext, &policy.plaintext_exceptions[..]) {
@@ -126,62 +126,73 @@ audited!(CertificatePut, |it| "user.certify", {
 });
 audited!(InvitationWithdraw, |it| "user.uninvite", it.user.clone());
 
-/// The audit entry of a user who has accepted an invitation.
-pub(crate) fn acceptance<'a>(acceptance: &'a Acceptance, inviter: &str, origin: &'a str) -> AuditLine<'a> {
-    let object = format!("{} key {} invited by {inviter}", acceptance.user, fingerprint(&acceptance.user_key));
+/// Builds the audit entry for a user who has accepted an invitation.
+pub(crate) fn describe_accepted_invitation<'a>(
+    acceptance: &'a Acceptance,
+    inviter: &str,
+    origin: &'a str,
+) -> AuditLine<'a> {
+    let object = format!("{} key {} invited by {inviter}", acceptance.user, short_fingerprint(&acceptance.user_key));
     AuditLine { request_id: &[], verb: "user.join", object, actor: &acceptance.user, origin }
 }
 
-/// The audit entry of a purge by an admin of the cluster.
-pub(crate) fn purge<'a>(reclaim: &'a RoomReclaim, subject: &str) -> AuditLine<'a> {
+/// Builds the audit entry for a cluster admin's purge of a room.
+pub(crate) fn describe_purge<'a>(reclaim: &'a RoomReclaim, subject: &str) -> AuditLine<'a> {
     let object = format!("{subject} before sequence {}", reclaim.before_sequence);
     AuditLine { request_id: &[], verb: "room.purge", object, actor: &reclaim.actor, origin: &reclaim.origin }
 }
 
-/// The audit entry of the removal of a room.
-pub(crate) fn removal<'a>(verb: &'static str, subject: String, actor: &'a str, origin: &'a str) -> AuditLine<'a> {
+/// Builds the audit entry for the removal of a room.
+pub(crate) fn describe_room_removal<'a>(
+    verb: &'static str,
+    subject: String,
+    actor: &'a str,
+    origin: &'a str,
+) -> AuditLine<'a> {
     AuditLine { request_id: &[], verb, object: subject, actor, origin }
 }
 
-/// The audit entries of the first admin and the first spares, which come from a node's bundle.
-pub(crate) fn founding(found: &ClusterFound) -> Vec<AuditLine<'_>> {
+/// Builds the audit entries for the cluster's first admin and first spare node identities, which come from a node's
+/// bundle.
+pub(crate) fn describe_cluster_founding(found: &ClusterFound) -> Vec<AuditLine<'_>> {
     let line = |verb, object| AuditLine { request_id: &[], verb, object, actor: LOCAL_ACTOR, origin: &found.origin };
     let mut lines = vec![line("user.add", format!("{} admin", found.handle))];
     if !found.nodes.is_empty() {
-        lines.push(line("node.spares", spares(&found.nodes)));
+        lines.push(line("node.spares", format_spares(&found.nodes)));
     }
     lines
 }
 
-/// The audit entry of a node that has lost its disk and rejoins under a spare identity.
-pub(crate) fn healing<'a>(heal: &'a NodeHeal, name: &str, spare: u64) -> AuditLine<'a> {
+/// Builds the audit entry for a node that has lost its disk and rejoins under a spare identity.
+pub(crate) fn describe_node_heal<'a>(heal: &'a NodeHeal, name: &str, spare: u64) -> AuditLine<'a> {
     let object = format!("{name}: spare {spare} for node {}", heal.replaces);
     AuditLine { request_id: &[], verb: "node.heal", object, actor: LOCAL_ACTOR, origin: &heal.origin }
 }
 
-/// The audit entry of a recovery, which is started on a node and not over the API.
-pub(crate) fn recovery(node: u64, lost: &[u64]) -> AuditLine<'static> {
+/// Builds the audit entry for a recovery from one surviving node. A recovery is started on the node and not over the
+/// API.
+pub(crate) fn describe_recovery(node: u64, lost: &[u64]) -> AuditLine<'static> {
     let lost: Vec<String> = lost.iter().map(u64::to_string).collect();
     let object = format!("node {node} goes on without {}", lost.join(", "));
     AuditLine { request_id: &[], verb: "cluster.recover", object, actor: LOCAL_ACTOR, origin: "" }
 }
 
-/// The audit entry of a restored backup.
-pub(crate) fn restore(nodes: &[PlannedNode]) -> AuditLine<'static> {
+/// Builds the audit entry for the restore of a backup on `nodes`.
+pub(crate) fn describe_restore(nodes: &[PlannedNode]) -> AuditLine<'static> {
     let nodes: Vec<String> = nodes.iter().map(|node| format!("{} (node {})", node.name, node.node_id)).collect();
     let object = format!("a backup goes on with {}", nodes.join(", "));
     AuditLine { request_id: &[], verb: "cluster.restore", object, actor: LOCAL_ACTOR, origin: "" }
 }
 
-/// The audit entry of a signed notice of a restore.
-pub(crate) fn restore_notice(put: &unibus_proto::log::RestoreNoticePut) -> AuditLine<'_> {
+/// Builds the audit entry for storing the signed notice that confirms a restore to clients.
+pub(crate) fn describe_restore_notice(put: &unibus_proto::log::RestoreNoticePut) -> AuditLine<'_> {
     let lost_from_ms = put.notice.as_ref().map_or(0, |notice| notice.lost_from_ms);
     let object = format!("changes since {lost_from_ms} ms may be lost");
     AuditLine { request_id: &[], verb: "cluster.sign-restore", object, actor: &put.actor, origin: &put.origin }
 }
 
 /// Returns the first 16 hexadecimal digits of a user key's fingerprint.
-fn fingerprint(user_key: &[u8]) -> String {
+fn short_fingerprint(user_key: &[u8]) -> String {
     short_hex(&sha256(user_key))
 }
 
@@ -189,7 +200,7 @@ fn short_hex(hash: &[u8]) -> String {
     hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn spares(lists: &[NodeSpares]) -> String {
+fn format_spares(lists: &[NodeSpares]) -> String {
     let describe = |list: &NodeSpares| {
         let ids: Vec<String> = list.spares.iter().map(|spare| spare.node_id.to_string()).collect();
         format!("{}: {}", list.name, if ids.is_empty() { "none".into() } else { ids.join(" ") })
@@ -197,7 +208,7 @@ fn spares(lists: &[NodeSpares]) -> String {
     lists.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
-fn role(role: UserRole) -> &'static str {
+fn role_name(role: UserRole) -> &'static str {
     match role {
         UserRole::Unspecified => "",
         UserRole::Member => " member",
@@ -205,7 +216,7 @@ fn role(role: UserRole) -> &'static str {
     }
 }
 
-fn status(status: UserStatus) -> &'static str {
+fn status_name(status: UserStatus) -> &'static str {
     match status {
         UserStatus::Unspecified => "",
         UserStatus::Active => " reinstated",
@@ -214,7 +225,7 @@ fn status(status: UserStatus) -> &'static str {
 }
 
 /// Appends an entry to the audit log. Deletes the oldest entry if there are more than [`AUDIT_ENTRIES_MAX`].
-pub(crate) fn record<R: Rows>(step: &mut Step<'_, R>, audit_line: AuditLine<'_>, answer: &CommandReply) {
+pub(crate) fn append_entry<R: Rows>(step: &mut Step<'_, R>, audit_line: AuditLine<'_>, answer: &CommandReply) {
     let short = |text: &str| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
     let sequence = step.group.audit_entries + 1;
     let entry = AuditEntry {

@@ -17,12 +17,12 @@ use unibus_proto::v1::{
 };
 
 use crate::apply::Machine;
-use crate::certificate::{Certified, verify_links};
+use crate::certificate::{Certified, verify_certificate_chain};
 use crate::fields::{invalid, parse_hash, reject, require};
-use crate::invariants::{self, each_row, ensure};
+use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::meta::user;
-use crate::request::audit_once;
+use crate::request::run_audited_once;
 use crate::room::access;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
@@ -34,18 +34,18 @@ const ROW_BYTES_MAX: usize = 512 << 10;
 impl<R: Rows> Machine<R> {
     /// Returns the cluster's root of trust, if it has one. Meta only.
     pub fn root(&self) -> Option<ClusterRoot> {
-        root(&self.rows)
+        read_root(&self.rows)
     }
 
     /// Returns the certificate paths from a user key to a root. `key` and `root` are fingerprints. Meta only.
     pub fn certificates(&self, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
-        paths(&self.rows, key, root)
+        read_certificate_paths(&self.rows, key, root)
     }
 
     /// Refuses to create a room if the creator's certificate covers `subject` but the creator has since lost that
     /// right. Services would otherwise trust the room. Meta only.
     pub fn check_entitlement(&self, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
-        check_creation(&self.rows, creator, subject)
+        check_creator_entitlement(&self.rows, creator, subject)
     }
 
     /// Returns the unsigned certificate that an active user still needs for their current key and rights. Returns
@@ -68,16 +68,16 @@ impl<R: Rows> Machine<R> {
     }
 }
 
-fn root<R: Rows>(rows: &R) -> Option<ClusterRoot> {
+fn read_root<R: Rows>(rows: &R) -> Option<ClusterRoot> {
     rows::get(rows, &Key::Root)
 }
 
-fn paths<R: Rows>(rows: &R, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
+fn read_certificate_paths<R: Rows>(rows: &R, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
     rows::get::<CertificatesRow>(rows, &Key::Certificates(key, root)).unwrap_or_default().paths
 }
 
 /// Returns a key's certificate paths, grouped by the fingerprint of their root. A cluster may have had several roots.
-fn paths_by_root<R: Rows>(rows: &R, key: [u8; 32]) -> Vec<([u8; 32], Vec<CertificatePath>)> {
+fn read_paths_by_root<R: Rows>(rows: &R, key: [u8; 32]) -> Vec<([u8; 32], Vec<CertificatePath>)> {
     let (from, to) = key::range_of(&[&[ordinal::CERTIFICATES], &key[..]].concat());
     let found = rows.scan(&from, &to, usize::MAX).into_iter().filter_map(|(place, value)| {
         let Some(Key::Certificates(_, root)) = Key::parse(&place) else { return None };
@@ -99,7 +99,7 @@ fn stated_rights(path: &CertificatePath) -> Option<Certified> {
 /// Returns the rights that a certificate may currently state for a user, based on the user's role and personal grants.
 /// Grants to roles do not count.
 fn current_rights<R: Rows>(rows: &R, user: &User) -> Option<Certified> {
-    let mut grants = access::row(rows, true, &user.handle).grants;
+    let mut grants = access::read_access_row(rows, true, &user.handle).grants;
     grants.retain(|grant| grant.rights.contains(&Right::Create.into()));
     Some(Certified {
         user: user.handle.parse().ok()?,
@@ -109,12 +109,12 @@ fn current_rights<R: Rows>(rows: &R, user: &User) -> Option<Certified> {
     })
 }
 
-pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &CertificatePut) -> Result<CommandReply, Reject> {
-    audit_once(step, put, |step| {
-        user::check_actor(step.rows, &put.actor)?;
+pub(crate) fn put_certificate<R: Rows>(step: &mut Step<'_, R>, put: &CertificatePut) -> Result<CommandReply, Reject> {
+    run_audited_once(step, put, |step| {
+        user::require_admin_actor(step.rows, &put.actor)?;
         let link = put.link.clone().unwrap_or_default();
         let issuer = link.issuer.clone().unwrap_or_default().user_key;
-        require(user::find(step.rows, &put.actor).is_some_and(|admin| admin.user_key == issuer), || {
+        require(user::find_user(step.rows, &put.actor).is_some_and(|admin| admin.user_key == issuer), || {
             reject(ErrorCode::Forbidden, format!("certificate: it is not signed by {}, who sends it", put.actor))
         })?;
         let certificate = decode_certificate(&link);
@@ -123,19 +123,19 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &CertificatePut) -> Resu
         let makes_root = key == root;
         check_root(step.rows, root, makes_root.then_some(&put.replaced_root[..]))?;
 
-        let links = [vec![link], issuer_links(step.rows, &put.actor, sha256(&issuer), root)?].concat();
-        verify_links(step.cluster, &root, &links).map_err(invalid)?;
+        let links = [vec![link], find_issuer_chain(step.rows, &put.actor, sha256(&issuer), root)?].concat();
+        verify_certificate_chain(step.cluster, &root, &links).map_err(invalid)?;
         let stated = Certified::stated_by(&certificate).map_err(invalid)?;
         require(!makes_root || (stated.is_admin && certificate.user == put.actor), || {
             invalid("certificate: a root must certify itself as an admin, under its own name")
         })?;
         let (key, acceptance) = match certificate.is_invitation {
-            true => invited_key(step.rows, &stated.user, key)?,
-            false if is_for_room(step.rows, &stated, key) => (key, None),
-            false => check_rights(step.rows, &stated, key).map(|()| (key, None))?,
+            true => invitee_fingerprint_and_acceptance(step.rows, &stated.user, key)?,
+            false if is_room_certificate(step.rows, &stated, key) => (key, None),
+            false => check_stated_rights(step.rows, &stated, key).map(|()| (key, None))?,
         };
 
-        insert(step.rows, key, root, CertificatePath { links, acceptance })?;
+        store_certificate_path(step.rows, key, root, CertificatePath { links, acceptance })?;
         if makes_root {
             rows::put(step.rows, &Key::Root, &ClusterRoot { user: certificate.user, fingerprint: certificate.root });
         }
@@ -146,7 +146,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &CertificatePut) -> Resu
 /// Checks that a certificate names the cluster's root. If `replaced` is given, the certificate sets a new root, and is
 /// also accepted if the cluster's root is `replaced` or there is none.
 fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[u8]>) -> Result<(), Reject> {
-    let Some(ClusterRoot { user, fingerprint }) = root(rows) else {
+    let Some(ClusterRoot { user, fingerprint }) = read_root(rows) else {
         return require(replaced.is_some(), || {
             let message = "certificate: the cluster has no root; an admin must run: unibusctl trust init";
             reject(ErrorCode::Forbidden, message)
@@ -165,11 +165,18 @@ fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[u8]>) -> Re
 
 /// Returns the shortest certificate chain that certifies the issuer `name` as an admin. The chain is empty if the
 /// issuer is the root.
-fn issuer_links<R: Rows>(rows: &R, name: &str, key: [u8; 32], root: [u8; 32]) -> Result<Vec<CertificateLink>, Reject> {
+fn find_issuer_chain<R: Rows>(
+    rows: &R,
+    name: &str,
+    key: [u8; 32],
+    root: [u8; 32],
+) -> Result<Vec<CertificateLink>, Reject> {
     if key == root {
         return Ok(Vec::new());
     }
-    let as_admin = paths(rows, key, root).into_iter().filter(|path| stated_rights(path).is_some_and(|it| it.is_admin));
+    let as_admin = read_certificate_paths(rows, key, root)
+        .into_iter()
+        .filter(|path| stated_rights(path).is_some_and(|it| it.is_admin));
     let links = as_admin.map(|path| path.links).min_by_key(Vec::len).ok_or_else(|| {
         let message = format!(
             "certificate: {name} is not certified as an admin; the root or a certified admin must run: unibusctl trust init"
@@ -188,7 +195,7 @@ fn issuer_links<R: Rows>(rows: &R, name: &str, key: [u8; 32], root: [u8; 32]) ->
 
 /// Returns whether a certificate is for a single existing room: `creation` is the hash of the room's creation event,
 /// and the certificate states only the room's creator and subject.
-fn is_for_room<R: Rows>(rows: &R, stated: &Certified, creation: [u8; 32]) -> bool {
+fn is_room_certificate<R: Rows>(rows: &R, stated: &Certified, creation: [u8; 32]) -> bool {
     let [subject] = &stated.creates[..] else { return false };
     let entry = rows::get::<SubjectRow>(rows, &Key::Subject(subject.as_str()))
         .and_then(|row| RoomId::from_bytes(&row.room_id).ok())
@@ -201,15 +208,15 @@ fn is_for_room<R: Rows>(rows: &R, stated: &Certified, creation: [u8; 32]) -> boo
 }
 
 /// Deletes the certificates of a removed room.
-pub(crate) fn forget_room<R: Rows>(rows: &mut R, entry: &DirectoryRow) {
+pub(crate) fn delete_room_certificates<R: Rows>(rows: &mut R, entry: &DirectoryRow) {
     let Ok(creation) = <[u8; 32]>::try_from(&entry.event_hash[..]) else { return };
-    for (root, _) in paths_by_root(rows, creation) {
+    for (root, _) in read_paths_by_root(rows, creation) {
         rows::delete(rows, &Key::Certificates(creation, root));
     }
 }
 
 /// Checks that a certificate is for a user's current key, and states no right that the user lacks.
-fn check_rights<R: Rows>(rows: &R, stated: &Certified, key: [u8; 32]) -> Result<(), Reject> {
+fn check_stated_rights<R: Rows>(rows: &R, stated: &Certified, key: [u8; 32]) -> Result<(), Reject> {
     let name = &stated.user;
     let user = user::require_user(rows, name)?;
     require(sha256(&user.user_key) == key, || {
@@ -222,27 +229,36 @@ fn check_rights<R: Rows>(rows: &R, stated: &Certified, key: [u8; 32]) -> Result<
 
 /// Returns the fingerprint under which an invitation's certificate is stored, and the acceptance if there is one. The
 /// fingerprint is that of the invitation's key until the invitation is accepted, and then that of the new user's key.
-fn invited_key<R: Rows>(rows: &R, user: &Handle, key: [u8; 32]) -> Result<([u8; 32], Option<Signed>), Reject> {
+fn invitee_fingerprint_and_acceptance<R: Rows>(
+    rows: &R,
+    user: &Handle,
+    key: [u8; 32],
+) -> Result<([u8; 32], Option<Signed>), Reject> {
     let row = rows::get::<StoredInvitation>(rows, &Key::Invitation(user.as_str()))
-        .filter(|row| invitation_key(row) == Some(key))
+        .filter(|row| invitation_key_fingerprint(row) == Some(key))
         .ok_or_else(|| {
             invalid(format!("certificate: {user} has no invitation with this key; invite the user again"))
         })?;
-    Ok((accepted_key(&row).unwrap_or(key), row.acceptance))
+    Ok((accepted_key_fingerprint(&row).unwrap_or(key), row.acceptance))
 }
 
-fn invitation_key(row: &StoredInvitation) -> Option<[u8; 32]> {
+fn invitation_key_fingerprint(row: &StoredInvitation) -> Option<[u8; 32]> {
     Some(sha256(&row.invitation.as_ref()?.decode_unverified::<Invitation>().ok()?.invitation_key))
 }
 
-fn accepted_key(row: &StoredInvitation) -> Option<[u8; 32]> {
+fn accepted_key_fingerprint(row: &StoredInvitation) -> Option<[u8; 32]> {
     Some(sha256(&row.acceptance.as_ref()?.decode_unverified::<Acceptance>().ok()?.user_key))
 }
 
 /// Stores a verified certificate path, and deletes the paths that it supersedes. Does nothing if an existing path
 /// supersedes the new one.
-fn insert<R: Rows>(rows: &mut R, key: [u8; 32], root: [u8; 32], new: CertificatePath) -> Result<(), Reject> {
-    let mut paths = paths(rows, key, root);
+fn store_certificate_path<R: Rows>(
+    rows: &mut R,
+    key: [u8; 32],
+    root: [u8; 32],
+    new: CertificatePath,
+) -> Result<(), Reject> {
+    let mut paths = read_certificate_paths(rows, key, root);
     let user = |path: &CertificatePath| stated_rights(path).map(|stated| stated.user);
     if let Some(other) = paths.first().and_then(user).filter(|other| Some(other) != user(&new).as_ref()) {
         let message = format!("certificate: this key belongs to {other}; give each user an identity of their own");
@@ -277,26 +293,32 @@ fn insert<R: Rows>(rows: &mut R, key: [u8; 32], root: [u8; 32], new: Certificate
 
 /// Deletes the certificates of an invitation that was accepted, withdrawn or replaced. If it was accepted, the
 /// certificates move to the new user's key.
-pub(crate) fn end_invitation<R: Rows>(rows: &mut R, invitation: &StoredInvitation) {
-    let Some(key) = invitation_key(invitation) else { return };
+pub(crate) fn retire_invitation_certificates<R: Rows>(rows: &mut R, invitation: &StoredInvitation) {
+    let Some(key) = invitation_key_fingerprint(invitation) else { return };
     let is_pending = |path: &CertificatePath| {
         path.acceptance.is_none() && path.links.first().is_some_and(|link| decode_certificate(link).is_invitation)
     };
-    for (root, paths) in paths_by_root(rows, key).into_iter().filter(|(_, paths)| paths.iter().all(is_pending)) {
+    for (root, paths) in read_paths_by_root(rows, key).into_iter().filter(|(_, paths)| paths.iter().all(is_pending)) {
         rows::delete(rows, &Key::Certificates(key, root));
-        let Some(user_key) = accepted_key(invitation) else { continue };
+        let Some(user_key) = accepted_key_fingerprint(invitation) else { continue };
         for path in paths {
             // An invitee who brings another user's key stays uncertified, which `status` reports.
-            insert(rows, user_key, root, CertificatePath { acceptance: invitation.acceptance.clone(), ..path }).ok();
+            store_certificate_path(
+                rows,
+                user_key,
+                root,
+                CertificatePath { acceptance: invitation.acceptance.clone(), ..path },
+            )
+            .ok();
         }
     }
 }
 
 /// Refuses to create a room if the creator's certificate covers `subject` but the creator has since lost that right.
 /// Services would otherwise trust the room.
-pub(crate) fn check_creation<R: Rows>(rows: &R, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
+pub(crate) fn check_creator_entitlement<R: Rows>(rows: &R, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
     let user = user::require_user(rows, creator)?;
-    let mut paths = paths_by_root(rows, sha256(&user.user_key)).into_iter().flat_map(|(_, paths)| paths);
+    let mut paths = read_paths_by_root(rows, sha256(&user.user_key)).into_iter().flat_map(|(_, paths)| paths);
     let is_certified = paths.any(|path| stated_rights(&path).is_some_and(|stated| stated.may_create(subject)));
     require(!is_certified || current_rights(rows, &user).is_some_and(|rights| rights.may_create(subject)), || {
         let message = format!(
@@ -311,7 +333,7 @@ pub(crate) fn check_creation<R: Rows>(rows: &R, creator: &Handle, subject: &Subj
 /// Fails if `user` is the root of trust. The root's key, role and access must not be taken away, because the root must
 /// be able to act after any other loss.
 pub(crate) fn check_not_root<R: Rows>(rows: &R, user: &Handle) -> Result<(), Reject> {
-    require(root(rows).is_none_or(|root| root.user != user.as_str()), || {
+    require(read_root(rows).is_none_or(|root| root.user != user.as_str()), || {
         let message = format!(
             "user {user} is the cluster's root, and keeps its key, role and access. If its identity is lost or has leaked, \
              first run: unibusctl trust init --replace"
@@ -322,12 +344,12 @@ pub(crate) fn check_not_root<R: Rows>(rows: &R, user: &Handle) -> Result<(), Rej
 
 /// Checks that the root is an active admin who still has the root key, and that all paths in a row name the same user
 /// and that row's root.
-pub(crate) fn check<R: Rows>(rows: &R) -> invariants::Result {
-    each_row::<_, ClusterRoot>(rows, &[ordinal::ROOT], |_, root| {
-        let admin = user::find(rows, &root.user).filter(user::is_active_admin);
+pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
+    check_each_row::<_, ClusterRoot>(rows, &[ordinal::ROOT], |_, root| {
+        let admin = user::find_user(rows, &root.user).filter(user::is_active_admin);
         ensure(admin.is_some_and(|it| root.fingerprint == sha256(&it.user_key)[..]), || "no such active admin".into())
     })?;
-    each_row::<_, CertificatesRow>(rows, &[ordinal::CERTIFICATES], |key, row| {
+    check_each_row::<_, CertificatesRow>(rows, &[ordinal::CERTIFICATES], |key, row| {
         let Key::Certificates(_, root) = key else { return Ok(()) };
         let stated: Vec<_> = row.paths.iter().filter_map(|path| path.links.first()).map(decode_certificate).collect();
         ensure(!stated.is_empty() && stated.len() == row.paths.len(), || "it or one of its paths is empty".into())?;

@@ -11,7 +11,7 @@ use unibus_proto::row::{ClusterRow, NodeRow};
 use unibus_proto::v1::{NodeState, Reject};
 
 use crate::deletion::wipe;
-use crate::fields::{at_most, invalid, parse_public_key, reject, require};
+use crate::fields::{invalid, parse_public_key, reject, require, require_at_most};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::meta::node;
 use crate::rows::{self, Rows};
@@ -20,8 +20,8 @@ use crate::step::{CommandReply, Step, done};
 /// Maximum length of a node's name or address, in bytes. A longer value can only be a mistake.
 const NAME_BYTES_MAX: usize = 255;
 
-pub(crate) fn init<R: Rows>(step: &mut Step<'_, R>, init: ClusterInit) -> Result<CommandReply, Reject> {
-    validate(step.cluster, &init)?;
+pub(crate) fn init_cluster<R: Rows>(step: &mut Step<'_, R>, init: ClusterInit) -> Result<CommandReply, Reject> {
+    validate_cluster_init(step.cluster, &init)?;
     if let Some(cluster) = rows::get::<ClusterRow>(step.rows, &Key::Cluster) {
         return check_repeated_init(step, &cluster, init);
     }
@@ -29,25 +29,28 @@ pub(crate) fn init<R: Rows>(step: &mut Step<'_, R>, init: ClusterInit) -> Result
     let cluster = ClusterRow { cluster_id, shards, feature_level: FIRST_LEVEL, ..ClusterRow::default() };
     rows::put(step.rows, &Key::Cluster, &cluster);
     for planned in nodes {
-        node::put(step, NodeState::Voter, NodeRow { node: Some(planned), ..NodeRow::default() });
+        node::store_node(step, NodeState::Voter, NodeRow { node: Some(planned), ..NodeRow::default() });
     }
     Ok(done())
 }
 
 /// Raises the feature level. Proposed once every node knows the commands of that level.
-pub(crate) fn raise_level<R: Rows>(step: &mut Step<'_, R>, raise: FeatureLevel) -> Result<CommandReply, Reject> {
+pub(crate) fn raise_feature_level<R: Rows>(
+    step: &mut Step<'_, R>,
+    raise: FeatureLevel,
+) -> Result<CommandReply, Reject> {
     let known = (FIRST_LEVEL..=FEATURE_LEVEL).contains(&raise.level);
     require(known, || invalid(format!("level {}: this version knows {FIRST_LEVEL} to {FEATURE_LEVEL}", raise.level)))?;
     if !step.group_id.is_meta() {
         require(raise.level >= KEYRINGS_LEVEL, || {
             invalid(format!("FeatureLevel in group {}: it belongs to meta", step.group_id))
         })?;
-        wipe::note_level(step, raise.level);
+        wipe::schedule_wipe_for_upgrade(step, raise.level);
         let knew_wipes = step.has_wipes_level();
         step.group.feature_level = step.group.feature_level.max(raise.level);
         if !knew_wipes && (step.group.segment > 0 || step.group.segment_bytes > 0) {
             // Earlier deletions were not recorded.
-            wipe::note_deletion(step, step.now());
+            wipe::schedule_wipe_for_deletion(step, step.now());
         }
         return Ok(done());
     }
@@ -95,14 +98,14 @@ fn check_repeated_init<R: Rows>(
     Ok(done())
 }
 
-fn validate(cluster: ClusterId, init: &ClusterInit) -> Result<(), Reject> {
+fn validate_cluster_init(cluster: ClusterId, init: &ClusterInit) -> Result<(), Reject> {
     let found = ClusterId::from_bytes(&init.cluster_id).map_err(invalid)?;
     require(found == cluster, || invalid(format!("cluster id: found {found}, expected {cluster}")))?;
     require((1..=SHARDS_MAX).contains(&init.shards), || {
         invalid(format!("shards: found {}, expected 1 to {SHARDS_MAX}", init.shards))
     })?;
     require(!init.nodes.is_empty(), || invalid("a plan without nodes"))?;
-    at_most(init.nodes.len(), NODES_MAX, "nodes of the plan")?;
+    require_at_most(init.nodes.len(), NODES_MAX, "nodes of the plan")?;
     let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
     for node in &init.nodes {
         validate_node(node)?;
@@ -118,7 +121,7 @@ pub(crate) fn validate_node(node: &PlannedNode) -> Result<(), Reject> {
         [("name", &node.name), ("peer address", &node.peer_address), ("client address", &node.client_address)]
     {
         require(!text.is_empty(), || invalid(format!("node {}: its {what} is empty", node.node_id)))?;
-        at_most(text.len(), NAME_BYTES_MAX, &format!("bytes of the {what} of node {}", node.node_id))?;
+        require_at_most(text.len(), NAME_BYTES_MAX, &format!("bytes of the {what} of node {}", node.node_id))?;
     }
     parse_public_key(&node.sign_key, &format!("sign key of node {}", node.node_id))?;
     DirectoryId::from_bytes(&node.directory_id).map_err(invalid)?;

@@ -19,7 +19,7 @@ use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, DeviceList, EndedDev
 use crate::e2e::keys;
 use crate::e2e::mailbox;
 use crate::event::Event;
-use crate::fields::{at_most, invalid, parse, parse_hash, parse_public_key, reject, require};
+use crate::fields::{invalid, parse, parse_hash, parse_public_key, reject, require, require_at_most};
 use crate::key::{self, Key};
 use crate::room::access;
 use crate::room::epoch;
@@ -32,7 +32,7 @@ const ALGORITHMS_MAX: usize = 16;
 /// Maximum length of an algorithm's name in a device bundle, in bytes.
 const ALGORITHM_BYTES_MAX: usize = 64;
 
-/// A device with a verified bundle.
+/// A device whose bundle (its signed public keys) has been verified.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VerifiedDevice {
     /// The device id, which matches its keys.
@@ -66,7 +66,7 @@ pub fn verify_bundle(
     user: &Handle,
     user_key: &[u8],
 ) -> Result<VerifiedDevice, Reject> {
-    at_most(signed.encoded_len(), DEVICE_BUNDLE_BYTES_MAX, "bytes of a device bundle")?;
+    require_at_most(signed.encoded_len(), DEVICE_BUNDLE_BYTES_MAX, "bytes of a device bundle")?;
     let bundle: DeviceBundle = signed.decode_unverified().map_err(invalid)?;
     let key = parse_public_key(&bundle.ed25519_key, "device key")?;
     require(bundle.user == user.as_str(), || {
@@ -76,15 +76,15 @@ pub fn verify_bundle(
         let what = "it was made with another key than the user has; use the identity file that was made last";
         invalid(format!("device bundle of {user}: {what}"))
     })?;
-    signatures::verify::<DeviceBundle>(cluster, signed, &[&key, user_key]).map_err(invalid)?;
+    signatures::verify_cached::<DeviceBundle>(cluster, signed, &[&key, user_key]).map_err(invalid)?;
     let curve = parse_hash(&bundle.curve25519_key, "curve25519 key")?;
     let id = DeviceId::of_keys(&key, &curve);
     require(bundle.device_id == id.0[..], || invalid(format!("device bundle: its keys belong to device id {id}")))?;
-    check_description(&bundle)?;
+    validate_bundle_fields(&bundle)?;
     Ok(VerifiedDevice { id, hash: signed.payload_hash(), bundle })
 }
 
-fn check_description(bundle: &DeviceBundle) -> Result<(), Reject> {
+fn validate_bundle_fields(bundle: &DeviceBundle) -> Result<(), Reject> {
     match DeviceKind::try_from(bundle.kind).unwrap_or_default() {
         DeviceKind::Unspecified => return Err(invalid("device kind: found none, expected service, agent or person")),
         DeviceKind::Agent => drop(parse::<Handle>(&bundle.owner)?),
@@ -95,11 +95,11 @@ fn check_description(bundle: &DeviceBundle) -> Result<(), Reject> {
     require(bundle.expires_ms == 0 || bundle.expires_ms > bundle.created_ms, || {
         invalid("device bundle: it expires before it was created")
     })?;
-    at_most(bundle.algorithms.len(), ALGORITHMS_MAX, "algorithms of a device")?;
+    require_at_most(bundle.algorithms.len(), ALGORITHMS_MAX, "algorithms of a device")?;
     bundle
         .algorithms
         .iter()
-        .try_for_each(|name| at_most(name.len(), ALGORITHM_BYTES_MAX, "bytes of an algorithm's name"))
+        .try_for_each(|name| require_at_most(name.len(), ALGORITHM_BYTES_MAX, "bytes of an algorithm's name"))
 }
 
 /// The changes that a valid device list makes.
@@ -128,24 +128,24 @@ pub fn verify_device_list(
     put: &DeviceListPut,
 ) -> Result<DeviceListChange, Reject> {
     let signed = put.device_list.as_ref().ok_or_else(|| invalid("no device list"))?;
-    at_most(signed.encoded_len(), DEVICE_LIST_BYTES_MAX, "bytes of a device list")?;
+    require_at_most(signed.encoded_len(), DEVICE_LIST_BYTES_MAX, "bytes of a device list")?;
     let list: DeviceList = signed.verify(cluster, &[&row.user_key]).map_err(invalid)?;
     require(list.user == user.as_str(), || invalid(format!("device list: it is of {:?}, expected {user}", list.user)))?;
-    check_chain(row, &list)?;
-    let named = check_shape(&list)?;
-    let live = live_devices(live);
+    check_list_continues_chain(row, &list)?;
+    let named = check_list_size_and_order(&list)?;
+    let live = bundle_hashes_by_device(live);
     let fresh = verify_new_bundles(cluster, user, &row.user_key, &named, &put.bundles)?;
     let kept: BTreeMap<DeviceId, [u8; 32]> =
         live.iter().filter(|(_, hash)| named.contains(*hash)).map(|(&id, &hash)| (id, hash)).collect();
-    check_known(&named, &kept, &fresh)?;
+    check_bundles_are_known(&named, &kept, &fresh)?;
     let gone: Vec<DeviceId> =
         live.keys().filter(|id| !kept.contains_key(id) && !fresh.contains_key(id)).copied().collect();
-    check_ended(row, &list, &live, &gone, kept.keys().chain(fresh.keys()))?;
+    check_ended_devices(row, &list, &live, &gone, kept.keys().chain(fresh.keys()))?;
     let added = fresh.into_iter().map(|(id, (_, signed))| (id, signed)).collect();
     Ok(DeviceListChange { version: list.version, hash: signed.payload_hash(), added, ended: gone })
 }
 
-fn check_chain(row: &DeviceListRow, list: &DeviceList) -> Result<(), Reject> {
+fn check_list_continues_chain(row: &DeviceListRow, list: &DeviceList) -> Result<(), Reject> {
     let next = row.version + 1;
     if list.version == next && list.previous_hash == row.hash {
         return Ok(());
@@ -166,16 +166,16 @@ fn check_chain(row: &DeviceListRow, list: &DeviceList) -> Result<(), Reject> {
 }
 
 /// Checks the size and order of a device list, and returns the bundle hashes that it names.
-fn check_shape(list: &DeviceList) -> Result<BTreeSet<[u8; 32]>, Reject> {
-    at_most(list.bundle_hashes.len(), DEVICES_MAX, "devices of a list")?;
-    at_most(list.ended.len(), ENDED_DEVICES_MAX, "ended devices of a list")?;
+fn check_list_size_and_order(list: &DeviceList) -> Result<BTreeSet<[u8; 32]>, Reject> {
+    require_at_most(list.bundle_hashes.len(), DEVICES_MAX, "devices of a list")?;
+    require_at_most(list.ended.len(), ENDED_DEVICES_MAX, "ended devices of a list")?;
     require(list.bundle_hashes.is_sorted_by(|a, b| a < b), || {
         invalid("device list: its bundle hashes are not ascending")
     })?;
     list.bundle_hashes.iter().map(|bytes| parse_hash(bytes, "bundle hash")).collect()
 }
 
-fn live_devices(live: &[Signed]) -> BTreeMap<DeviceId, [u8; 32]> {
+fn bundle_hashes_by_device(live: &[Signed]) -> BTreeMap<DeviceId, [u8; 32]> {
     let device = |signed: &Signed| {
         let bundle: DeviceBundle = signed.decode_unverified().ok()?;
         Some((DeviceId::from_bytes(&bundle.device_id).ok()?, signed.payload_hash()))
@@ -192,7 +192,7 @@ fn verify_new_bundles(
     named: &BTreeSet<[u8; 32]>,
     bundles: &[Signed],
 ) -> Result<NewBundles, Reject> {
-    at_most(bundles.len(), DEVICES_MAX, "bundles beside a device list")?;
+    require_at_most(bundles.len(), DEVICES_MAX, "bundles beside a device list")?;
     let mut fresh = BTreeMap::new();
     for signed in bundles {
         let device = verify_bundle(cluster, signed, user, user_key)?;
@@ -210,7 +210,7 @@ fn verify_new_bundles(
 
 /// Checks that each bundle hash in a device list belongs to a stored or newly sent bundle, and that no device has two
 /// bundles.
-fn check_known(
+fn check_bundles_are_known(
     named: &BTreeSet<[u8; 32]>,
     kept: &BTreeMap<DeviceId, [u8; 32]>,
     fresh: &NewBundles,
@@ -223,14 +223,14 @@ fn check_known(
     require(devices.len() == named.len(), || invalid("device list: it names two bundles of one device"))
 }
 
-fn check_ended<'a>(
+fn check_ended_devices<'a>(
     row: &DeviceListRow,
     list: &DeviceList,
     live: &BTreeMap<DeviceId, [u8; 32]>,
     gone: &[DeviceId],
     mut now: impl Iterator<Item = &'a DeviceId>,
 ) -> Result<(), Reject> {
-    let before = ended_before(row);
+    let before = previously_ended_devices(row);
     let mut ended = BTreeMap::new();
     for device in &list.ended {
         let id = DeviceId::from_bytes(&device.device_id).map_err(invalid)?;
@@ -265,12 +265,12 @@ fn check_ended<'a>(
     }
 }
 
-fn ended_before(row: &DeviceListRow) -> BTreeMap<DeviceId, DeviceEnd> {
+fn previously_ended_devices(row: &DeviceListRow) -> BTreeMap<DeviceId, DeviceEnd> {
     let list = row.device_list.as_ref().and_then(|signed| signed.decode_unverified::<DeviceList>().ok());
     ended_devices(&list.unwrap_or_default())
 }
 
-/// The devices that a list names as ended, with the reasons.
+/// Returns the devices that a device list names as retired or revoked, each with the reason.
 fn ended_devices(list: &DeviceList) -> BTreeMap<DeviceId, DeviceEnd> {
     let of = |device: &EndedDevice| Some((DeviceId::from_bytes(&device.device_id).ok()?, device.reason()));
     list.ended.iter().filter_map(of).collect()
@@ -282,14 +282,14 @@ fn revokes_device(row: &DeviceListRow, list: &DeviceList) -> bool {
     let revoked = |reasons: &BTreeMap<DeviceId, DeviceEnd>| {
         reasons.values().filter(|reason| **reason == DeviceEnd::Revoked).count()
     };
-    revoked(&ended_devices(list)) > revoked(&ended_before(row))
+    revoked(&ended_devices(list)) > revoked(&previously_ended_devices(row))
 }
 
-pub(crate) fn attach<R: Rows>(step: &mut Step<'_, R>, attach: UserAttach) -> Result<CommandReply, Reject> {
+pub(crate) fn register_user_key<R: Rows>(step: &mut Step<'_, R>, attach: UserAttach) -> Result<CommandReply, Reject> {
     let user: Handle = parse(&attach.handle)?;
     parse_public_key(&attach.user_key, "user key")?;
     // Refuses the previous key from a node that has not learned the user's new one yet.
-    let replaced = access::row(step.rows, false, user.as_str()).user_key;
+    let replaced = access::read_access_row(step.rows, false, user.as_str()).user_key;
     require(replaced.is_empty() || replaced == attach.user_key, || {
         reject(ErrorCode::AlreadyExists, format!("user {user} has another key by now; nothing was changed"))
     })?;
@@ -317,7 +317,7 @@ pub(crate) fn attach<R: Rows>(step: &mut Step<'_, R>, attach: UserAttach) -> Res
 /// The devices' one-time keys and letters are deleted too, and the first device list under the new key is version 1
 /// again. The user's key backup stays: the recovery key still decrypts it, and nobody can sign in with the old key to
 /// fetch it.
-pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user_key: &Bytes) -> bool {
+pub(crate) fn replace_user_key<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user_key: &Bytes) -> bool {
     let Principal::User(user) = principal else { return false };
     let place = Key::DeviceList(user.as_str());
     if rows::get::<DeviceListRow>(step.rows, &place).is_none_or(|row| row.user_key == *user_key) {
@@ -337,11 +337,11 @@ pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user
 /// Deletes a device with its one-time keys and the letters that wait for it.
 fn delete_device<R: Rows>(rows: &mut R, user: &Handle, device: DeviceId) {
     rows::delete(rows, &Key::Device(user.as_str(), device));
-    keys::forget(rows, user.as_str(), device);
-    mailbox::forget(rows, user.as_str(), device);
+    keys::delete_key_pool(rows, user.as_str(), device);
+    mailbox::delete_mailbox(rows, user.as_str(), device);
 }
 
-pub(crate) fn put_list<R: Rows>(step: &mut Step<'_, R>, put: DeviceListPut) -> Result<CommandReply, Reject> {
+pub(crate) fn put_device_list<R: Rows>(step: &mut Step<'_, R>, put: DeviceListPut) -> Result<CommandReply, Reject> {
     let signed = put.device_list.as_ref().ok_or_else(|| invalid("no device list"))?;
     let list: DeviceList = signed.decode_unverified().map_err(invalid)?;
     let user: Handle = parse(&list.user)?;
@@ -357,27 +357,27 @@ pub(crate) fn put_list<R: Rows>(step: &mut Step<'_, R>, put: DeviceListPut) -> R
     if row.version > 0 && row.hash == signed.payload_hash()[..] {
         return Ok(CommandReply::DeviceList(DeviceListReply { version: row.version }));
     }
-    let live = live_bundles(step.rows, &user);
+    let live = read_live_bundles(step.rows, &user);
     let change = verify_device_list(step.cluster, &user, &row, &live, &put)?;
     let version = change.version;
     if revokes_device(&row, &list) {
-        epoch::note_revocation(step, user.as_str());
+        epoch::record_revocation(step, user.as_str());
     } else if row.version > 0 {
         // The first list needs no new keyrings: its signer opens the wraps for the user key.
-        epoch::readers_changed(step, user.as_str());
+        epoch::record_reader_change(step, user.as_str());
     }
-    store(step, &user, row, put.device_list, change);
+    store_device_list(step, &user, row, put.device_list, change);
     step.events.push(Event::DevicesChanged { user });
     Ok(CommandReply::DeviceList(DeviceListReply { version }))
 }
 
-fn live_bundles<R: Rows>(rows: &R, user: &Handle) -> Vec<Signed> {
+fn read_live_bundles<R: Rows>(rows: &R, user: &Handle) -> Vec<Signed> {
     let (from, to) = key::range_of_devices(user.as_str());
     let devices = rows.scan(&from, &to, usize::MAX).into_iter();
     devices.filter_map(|(key, value)| rows::decode::<DeviceRow>(&key, value).bundle).collect()
 }
 
-fn store<R: Rows>(
+fn store_device_list<R: Rows>(
     step: &mut Step<'_, R>,
     user: &Handle,
     row: DeviceListRow,

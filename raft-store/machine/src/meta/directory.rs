@@ -17,7 +17,7 @@ use crate::room::roster::{Creation, verify_create};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn reserve<R: Rows>(step: &mut Step<'_, R>, reserve: RoomReserve) -> Result<CommandReply, Reject> {
+pub(crate) fn reserve_room<R: Rows>(step: &mut Step<'_, R>, reserve: RoomReserve) -> Result<CommandReply, Reject> {
     let event = reserve.event.unwrap_or_default();
     let actor = reserve.actor.unwrap_or_default();
     let creation = verify_create(step.cluster, &event, &actor)?;
@@ -30,21 +30,21 @@ pub(crate) fn reserve<R: Rows>(step: &mut Step<'_, R>, reserve: RoomReserve) -> 
     }
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
     creation.check_level(cluster.feature_level)?;
-    check_shard(cluster.shards, reserve.shard)?;
+    check_shard_number(cluster.shards, reserve.shard)?;
     check_creator(step, &creation, &actor)?;
-    check_available(step, &creation)?;
-    certificate::check_creation(step.rows, &creation.creator, &creation.subject)?;
-    policy::check(&cluster, &creation)?;
+    check_subject_and_room_limit(step, &creation)?;
+    certificate::check_creator_entitlement(step.rows, &creation.creator, &creation.subject)?;
+    policy::check_room_allowed(&cluster, &creation)?;
     let mut creator = String::new();
     if cluster.feature_level >= QUOTAS_LEVEL {
         creator = creation.creator.to_string();
-        quota::charge_room(step.rows, &creator)?;
+        quota::charge_room_quota(step.rows, &creator)?;
     }
-    insert(step, creation, creator, reserve.shard, event, actor);
+    insert_reserved_room(step, creation, creator, reserve.shard, event, actor);
     Ok(room_reply(room, true, reserve.shard))
 }
 
-fn check_shard(shards: u32, shard: u32) -> Result<(), Reject> {
+fn check_shard_number(shards: u32, shard: u32) -> Result<(), Reject> {
     require((1..=shards).contains(&shard), || invalid(format!("shard {shard}: the cluster has shards 1 to {shards}")))
 }
 
@@ -52,7 +52,7 @@ fn check_shard(shards: u32, shard: u32) -> Result<(), Reject> {
 /// with their current key and an unexpired device.
 fn check_creator<R: Rows>(step: &Step<'_, R>, creation: &Creation, actor: &ActorProof) -> Result<(), Reject> {
     let creator = &creation.creator;
-    let user = user::find(step.rows, creator.as_str());
+    let user = user::find_user(step.rows, creator.as_str());
     let active = user.as_ref().is_some_and(|user| user.status() == UserStatus::Active);
     require(active, || {
         reject(
@@ -87,7 +87,7 @@ fn check_creator<R: Rows>(step: &Step<'_, R>, creation: &Creation, actor: &Actor
     })
 }
 
-fn check_available<R: Rows>(step: &Step<'_, R>, creation: &Creation) -> Result<(), Reject> {
+fn check_subject_and_room_limit<R: Rows>(step: &Step<'_, R>, creation: &Creation) -> Result<(), Reject> {
     let subject = &creation.subject;
     require(!rows::exists(step.rows, &Key::Subject(subject.as_str())), || {
         reject(ErrorCode::AlreadyExists, format!("a room with subject {subject} exists; choose another subject"))
@@ -97,7 +97,7 @@ fn check_available<R: Rows>(step: &Step<'_, R>, creation: &Creation) -> Result<(
     })
 }
 
-fn insert<R: Rows>(
+fn insert_reserved_room<R: Rows>(
     step: &mut Step<'_, R>,
     creation: Creation,
     creator: String,
@@ -122,7 +122,7 @@ fn insert<R: Rows>(
     step.events.push(Event::DirectoryChanged { room, subject, shard: GroupId(shard), active: false });
 }
 
-pub(crate) fn activate<R: Rows>(step: &mut Step<'_, R>, activate: RoomActivate) -> Result<CommandReply, Reject> {
+pub(crate) fn activate_room<R: Rows>(step: &mut Step<'_, R>, activate: RoomActivate) -> Result<CommandReply, Reject> {
     let room = RoomId::from_bytes(&activate.room_id).map_err(invalid)?;
     let row: DirectoryRow = rows::get(step.rows, &Key::Directory(room)).ok_or_else(|| room_not_found(room))?;
     if row.active {
@@ -136,13 +136,13 @@ pub(crate) fn activate<R: Rows>(step: &mut Step<'_, R>, activate: RoomActivate) 
 }
 
 /// Deletes a removed room, and frees its subject.
-pub(crate) fn forget<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
+pub(crate) fn delete_room_entry<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
     let Some(row) = rows::get::<DirectoryRow>(step.rows, &Key::Directory(room)) else { return };
     rows::delete(step.rows, &Key::Directory(room));
     rows::delete(step.rows, &Key::Subject(&row.subject));
     rows::delete(step.rows, &Key::PendingRoom(room));
-    certificate::forget_room(step.rows, &row);
-    quota::release_room(step.rows, &row.creator);
+    certificate::delete_room_certificates(step.rows, &row);
+    quota::release_room_quota(step.rows, &row.creator);
     step.group.rooms -= 1;
 }
 

@@ -24,28 +24,28 @@ use crate::meta::device;
 use crate::meta::recovery::LOST_CHANGES_MAX;
 use crate::meta::user;
 use crate::mutants;
-use crate::request::audit_once;
+use crate::request::run_audited_once;
 use crate::room::access;
 use crate::room::epoch;
 use crate::rows::{self, Rows};
 use crate::state::suspension;
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, change: GrantChange) -> Result<CommandReply, Reject> {
-    audit_once(step, &change, |step| apply_change(step, &change))
+pub(crate) fn change_grant<R: Rows>(step: &mut Step<'_, R>, change: GrantChange) -> Result<CommandReply, Reject> {
+    run_audited_once(step, &change, |step| apply_change(step, &change))
 }
 
 fn apply_change<R: Rows>(step: &mut Step<'_, R>, change: &GrantChange) -> Result<CommandReply, Reject> {
-    user::check_actor(step.rows, &change.actor)?;
+    user::require_admin_actor(step.rows, &change.actor)?;
     let principal: Principal = parse(&change.principal)?;
     let grant = change.grant.as_ref().ok_or_else(|| invalid("grant: not set, expected a filter and rights"))?;
     let filter: SubjectFilter = parse(&grant.filter)?;
-    let rights = check_rights(&principal, grant)?;
+    let rights = validate_grant_rights(&principal, grant)?;
     let user = match &principal {
         Principal::User(handle) => Some(user::require_user(step.rows, handle)?),
         Principal::Role(_) => None,
     };
-    let before = access::row(step.rows, true, &change.principal).grants;
+    let before = access::read_access_row(step.rows, true, &change.principal).grants;
     let grants = merge_rights(&before, &filter, &rights, change.removes);
     require(grants.len() <= GRANTS_PER_PRINCIPAL_MAX, || {
         let why =
@@ -59,7 +59,7 @@ fn apply_change<R: Rows>(step: &mut Step<'_, R>, change: &GrantChange) -> Result
     Ok(CommandReply::Grants(GrantReply { grants, access_version }))
 }
 
-fn check_rights(principal: &Principal, grant: &Grant) -> Result<Vec<i32>, Reject> {
+fn validate_grant_rights(principal: &Principal, grant: &Grant) -> Result<Vec<i32>, Reject> {
     let known = |right: &i32| !matches!(Right::try_from(*right), Ok(Right::Unspecified) | Err(_));
     require(!grant.rights.is_empty() && grant.rights.iter().all(known), || {
         invalid("grant: expected one or more of the rights publish, subscribe, create, manage and backup")
@@ -106,7 +106,7 @@ fn store_access<R: Rows>(
     grants: Option<Vec<Grant>>,
 ) -> u64 {
     let name = principal.to_string();
-    let before = access::row(step.rows, true, &name);
+    let before = access::read_access_row(step.rows, true, &name);
     step.group.access_version += 1;
     let version = step.group.access_version;
     let row = AccessRow {
@@ -124,13 +124,13 @@ fn store_access<R: Rows>(
 
 /// Stores a user's changed role or status in the user's access row. Returns the version that must be sent to the
 /// shards.
-pub(crate) fn user_changed<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user: &User) -> u64 {
+pub(crate) fn store_user_access<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user: &User) -> u64 {
     store_access(step, principal, Some(user), None)
 }
 
 /// After a recovery or restore, gives every principal's access a new version and marks it as pending. The shards may
 /// have lost changes that meta had sent, or may know newer changes than meta does.
-pub(crate) fn mark_all_pending<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn mark_all_access_pending<R: Rows>(step: &mut Step<'_, R>) {
     step.group.access_version += LOST_CHANGES_MAX;
     let (from, to) = key::range_of_kind(ordinal::ACCESS);
     for (place, value) in step.rows.scan(&from, &to, usize::MAX) {
@@ -144,7 +144,10 @@ pub(crate) fn mark_all_pending<R: Rows>(step: &mut Step<'_, R>) {
 
 /// Stores in a shard the access of a principal that meta has sent, unless the shard already has that version or a newer
 /// one.
-pub(crate) fn store_in_shard<R: Rows>(step: &mut Step<'_, R>, told: AccessChanged) -> Result<CommandReply, Reject> {
+pub(crate) fn store_access_in_shard<R: Rows>(
+    step: &mut Step<'_, R>,
+    told: AccessChanged,
+) -> Result<CommandReply, Reject> {
     let principal: Principal = parse(&told.principal)?;
     let key = Key::AccessCopy(&told.principal);
     let known: AccessRow = rows::get(step.rows, &key).unwrap_or_default();
@@ -154,16 +157,17 @@ pub(crate) fn store_in_shard<R: Rows>(step: &mut Step<'_, R>, told: AccessChange
         let is_revoked = told.status() == UserStatus::Revoked && known.status() != UserStatus::Revoked;
         let is_reinstated = told.status() != UserStatus::Revoked && known.status() == UserStatus::Revoked;
         let has_devices = rows::exists(step.rows, &Key::DeviceList(&told.principal));
-        let is_rekeyed = has_devices && !told.user_key.is_empty() && device::rekey(step, &principal, &told.user_key);
+        let is_rekeyed =
+            has_devices && !told.user_key.is_empty() && device::replace_user_key(step, &principal, &told.user_key);
         if has_devices && (is_revoked || is_rekeyed) {
-            epoch::note_revocation(step, &told.principal);
+            epoch::record_revocation(step, &told.principal);
         } else if told.is_home && (is_revoked || is_reinstated) {
-            epoch::readers_changed(step, &told.principal);
+            epoch::record_reader_change(step, &told.principal);
         }
         let AccessChanged { version, status, role, key_fingerprint, grants, user_key, .. } = told;
         rows::put(step.rows, &key, &AccessRow { version, status, role, key_fingerprint, grants, user_key });
-        filter::access_changed(step, &principal);
-        suspension::review_shard(step);
+        filter::sweep_after_access_change(step, &principal);
+        suspension::resume_schedules_in_shard(step);
         step.events.push(Event::AccessChanged { principal });
     }
     Ok(done())
@@ -171,8 +175,11 @@ pub(crate) fn store_in_shard<R: Rows>(step: &mut Step<'_, R>, told: AccessChange
 
 /// Clears a principal's pending mark after all shards have received its access. The mark stays if the access has
 /// changed again since.
-pub(crate) fn clear_pending<R: Rows>(step: &mut Step<'_, R>, settled: &AccessSettled) -> Result<CommandReply, Reject> {
-    if access::row(step.rows, true, &settled.principal).version == settled.version {
+pub(crate) fn clear_pending_access<R: Rows>(
+    step: &mut Step<'_, R>,
+    settled: &AccessSettled,
+) -> Result<CommandReply, Reject> {
+    if access::read_access_row(step.rows, true, &settled.principal).version == settled.version {
         rows::delete(step.rows, &Key::PendingAccess(&settled.principal));
     }
     Ok(done())

@@ -9,12 +9,12 @@ use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw};
 use unibus_proto::v1::{Acceptance, ActorProof, Invitation, Reject, Signed, StoredInvitation, UserRole};
 
 use crate::apply::Machine;
-use crate::fields::{at_most, invalid, parse, parse_public_key, reject, require};
-use crate::invariants::{self, each_row, ensure};
+use crate::fields::{invalid, parse, parse_public_key, reject, require, require_at_most};
+use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::meta::device::verify_bundle;
 use crate::meta::{audit, certificate, user};
-use crate::request::audit_once;
+use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::signatures;
 use crate::step::{CommandReply, Step, done};
@@ -35,18 +35,18 @@ pub fn verify_invitation(
     actor: &ActorProof,
 ) -> Result<(Invitation, DeviceId), Reject> {
     let invitation: Invitation = signed.decode_unverified().map_err(invalid)?;
-    at_most(invitation.rooms.len(), INVITATION_ROOMS_MAX, "rooms of an invitation")?;
-    at_most(signed.encoded_len(), INVITATION_BYTES_MAX, "bytes of an invitation")?;
+    require_at_most(invitation.rooms.len(), INVITATION_ROOMS_MAX, "rooms of an invitation")?;
+    require_at_most(signed.encoded_len(), INVITATION_BYTES_MAX, "bytes of an invitation")?;
     let bundle = actor.bundle.as_ref().ok_or_else(|| invalid("invitation: no device bundle"))?;
     let device = verify_bundle(cluster, bundle, &parse(&invitation.actor_user)?, &actor.user_key)?;
     let key = parse_public_key(&invitation.invitation_key, "invitation key")?;
-    signatures::verify::<Invitation>(cluster, signed, &[&device.bundle.ed25519_key, &key]).map_err(invalid)?;
+    signatures::verify_cached::<Invitation>(cluster, signed, &[&device.bundle.ed25519_key, &key]).map_err(invalid)?;
     Ok((invitation, device.id))
 }
 
-pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &InvitationPut) -> Result<CommandReply, Reject> {
-    audit_once(step, put, |step| {
-        user::check_actor(step.rows, &put.actor)?;
+pub(crate) fn put_invitation<R: Rows>(step: &mut Step<'_, R>, put: &InvitationPut) -> Result<CommandReply, Reject> {
+    run_audited_once(step, put, |step| {
+        user::require_admin_actor(step.rows, &put.actor)?;
         let signed = put.invitation.clone().unwrap_or_default();
         let proof = put.proof.clone().unwrap_or_default();
         let (invitation, _) = verify_invitation(step.cluster, &signed, &proof)?;
@@ -54,7 +54,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &InvitationPut) -> Resul
             reject(ErrorCode::Forbidden, format!("invitation: it is not signed by {}, who asks for it", put.actor))
         })?;
         let handle: Handle = parse(&invitation.user)?;
-        user::check_not_reserved(&handle)?;
+        user::check_handle_not_reserved(&handle)?;
         check_handle_free(step.rows, &handle)?;
         let latest_ms = step.now().saturating_add(INVITATION_LIFETIME_MAX.as_millis() as u64 + CLOCK_SKEW_MS);
         require(invitation.expires_ms <= latest_ms, || {
@@ -65,16 +65,19 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: &InvitationPut) -> Resul
         let row = StoredInvitation { invitation: Some(signed), actor: Some(proof), ..StoredInvitation::default() };
         let key = Key::Invitation(handle.as_str());
         if let Some(replaced) = rows::get(step.rows, &key) {
-            certificate::end_invitation(step.rows, &replaced);
+            certificate::retire_invitation_certificates(step.rows, &replaced);
         }
         rows::put(step.rows, &key, &row);
         Ok(done())
     })
 }
 
-pub(crate) fn withdraw<R: Rows>(step: &mut Step<'_, R>, withdraw: &InvitationWithdraw) -> Result<CommandReply, Reject> {
-    audit_once(step, withdraw, |step| {
-        user::check_actor(step.rows, &withdraw.actor)?;
+pub(crate) fn withdraw_invitation<R: Rows>(
+    step: &mut Step<'_, R>,
+    withdraw: &InvitationWithdraw,
+) -> Result<CommandReply, Reject> {
+    run_audited_once(step, withdraw, |step| {
+        user::require_admin_actor(step.rows, &withdraw.actor)?;
         let handle: Handle = parse(&withdraw.user)?;
         let key = Key::Invitation(handle.as_str());
         let row: StoredInvitation = rows::get(step.rows, &key).ok_or_else(|| {
@@ -87,13 +90,16 @@ pub(crate) fn withdraw<R: Rows>(step: &mut Step<'_, R>, withdraw: &InvitationWit
             reject(ErrorCode::AlreadyExists, message)
         })?;
         rows::delete(step.rows, &key);
-        certificate::end_invitation(step.rows, &row);
+        certificate::retire_invitation_certificates(step.rows, &row);
         Ok(done())
     })
 }
 
 /// Adds the invited user. Anybody can send an acceptance, so only one that succeeds is audited.
-pub(crate) fn accept<R: Rows>(step: &mut Step<'_, R>, accept: &InvitationAccept) -> Result<CommandReply, Reject> {
+pub(crate) fn accept_invitation<R: Rows>(
+    step: &mut Step<'_, R>,
+    accept: &InvitationAccept,
+) -> Result<CommandReply, Reject> {
     let signed = accept.acceptance.clone().unwrap_or_default();
     let (handle, acceptance, row) = check_acceptance(step.rows, step.cluster, &signed, step.now())?;
     if row.acceptance.is_some() {
@@ -103,9 +109,9 @@ pub(crate) fn accept<R: Rows>(step: &mut Step<'_, R>, accept: &InvitationAccept)
     let inviter = decode_invitation(&row).actor_user;
     let used = StoredInvitation { acceptance: Some(signed), accepted_ms: step.now(), ..row };
     rows::put(step.rows, &Key::Invitation(handle.as_str()), &used);
-    certificate::end_invitation(step.rows, &used);
-    audit::record(step, audit::acceptance(&acceptance, &inviter, &accept.origin), &done());
-    user::insert(step, handle, acceptance.user_key, UserRole::Member);
+    certificate::retire_invitation_certificates(step.rows, &used);
+    audit::append_entry(step, audit::describe_accepted_invitation(&acceptance, &inviter, &accept.origin), &done());
+    user::insert_active_user(step, handle, acceptance.user_key, UserRole::Member);
     Ok(done())
 }
 
@@ -119,13 +125,13 @@ fn check_acceptance<R: Rows>(
 ) -> Result<(Handle, Acceptance, StoredInvitation), Reject> {
     let refused = |why: &str| reject(ErrorCode::Forbidden, why);
     let unknown = || refused("the cluster does not know this invitation: it was withdrawn, or replaced by a newer one");
-    at_most(signed.encoded_len(), ACCEPTANCE_BYTES_MAX, "bytes of an acceptance")?;
+    require_at_most(signed.encoded_len(), ACCEPTANCE_BYTES_MAX, "bytes of an acceptance")?;
     let acceptance: Acceptance = signed.decode_unverified().map_err(invalid)?;
     let handle: Handle = parse(&acceptance.user)?;
     let user_key = parse_public_key(&acceptance.user_key, "user key")?;
     let row: StoredInvitation = rows::get(rows, &Key::Invitation(handle.as_str())).ok_or_else(unknown)?;
     let invitation = decode_invitation(&row);
-    signatures::verify::<Acceptance>(cluster, signed, &[&invitation.invitation_key, &user_key])
+    signatures::verify_cached::<Acceptance>(cluster, signed, &[&invitation.invitation_key, &user_key])
         .map_err(|_| unknown())?;
 
     if let Some(first) = &row.acceptance {
@@ -147,12 +153,12 @@ fn check_acceptance<R: Rows>(
 
 /// True if the author of an invitation is an active admin who still has the key of the proof.
 fn is_signed_by_admin<R: Rows>(rows: &R, invitation: &Invitation, proof: &ActorProof) -> bool {
-    let author = user::find(rows, &invitation.actor_user);
+    let author = user::find_user(rows, &invitation.actor_user);
     author.is_some_and(|author| user::is_active_admin(&author) && author.user_key == proof.user_key)
 }
 
 fn check_handle_free<R: Rows>(rows: &R, handle: &Handle) -> Result<(), Reject> {
-    require(user::find(rows, handle.as_str()).is_none(), || {
+    require(user::find_user(rows, handle.as_str()).is_none(), || {
         reject(ErrorCode::AlreadyExists, format!("user {handle} exists already, and only new users can be invited"))
     })
 }
@@ -164,11 +170,11 @@ fn decode_invitation(row: &StoredInvitation) -> Invitation {
 
 /// Checks that each invitation is stored under the invited handle, and that the user of each accepted invitation
 /// exists.
-pub(crate) fn check<R: Rows>(rows: &R) -> invariants::Result {
-    each_row::<_, StoredInvitation>(rows, &[ordinal::INVITATION], |key, row| {
+pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
+    check_each_row::<_, StoredInvitation>(rows, &[ordinal::INVITATION], |key, row| {
         let handle = decode_invitation(&row).user;
         ensure(key == Key::Invitation(&handle), || format!("it invites {handle:?}"))?;
-        ensure(row.acceptance.is_none() || user::find(rows, &handle).is_some(), || "used, but no user".into())
+        ensure(row.acceptance.is_none() || user::find_user(rows, &handle).is_some(), || "used, but no user".into())
     })
 }
 

@@ -13,35 +13,37 @@ use crate::fields::{invalid, reject, require};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::meta::cluster::validate_node;
 use crate::meta::recovery::LOST_CHANGES_MAX;
-use crate::meta::user::check_actor;
-use crate::request::audit_once;
+use crate::meta::user::require_admin_actor;
+use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn add<R: Rows>(step: &mut Step<'_, R>, add: NodeAdd) -> Result<CommandReply, Reject> {
-    audit_once(step, &add, |step| add_new(step, &add))
+pub(crate) fn add_node<R: Rows>(step: &mut Step<'_, R>, add: NodeAdd) -> Result<CommandReply, Reject> {
+    run_audited_once(step, &add, |step| register_new_node(step, &add))
 }
 
-fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &NodeAdd) -> Result<CommandReply, Reject> {
-    check_actor(step.rows, &add.actor)?;
+fn register_new_node<R: Rows>(step: &mut Step<'_, R>, add: &NodeAdd) -> Result<CommandReply, Reject> {
+    require_admin_actor(step.rows, &add.actor)?;
     let node = add.node.as_ref().ok_or_else(|| invalid("node: not set, expected the node to take in"))?;
     validate_node(node)?;
-    if let Some(known) = find(step.rows, node.node_id) {
+    if let Some(known) = find_node(step.rows, node.node_id) {
         return check_repeated_add(&known, add, node);
     }
-    let is_spare = all(step.rows).iter().flat_map(|row| &row.spares).any(|spare| spare.node_id == node.node_id);
+    let is_spare =
+        read_all_nodes(step.rows).iter().flat_map(|row| &row.spares).any(|spare| spare.node_id == node.node_id);
     require(!is_spare, || {
         let remedy = "create another node with `unibus-node plan --add`, from the plan that has the spares";
         reject(ErrorCode::AlreadyExists, format!("node {}: a spare has this id; {remedy}", node.node_id))
     })?;
-    let names_taken = all(step.rows).into_iter().filter(|row| state(row) != NodeState::Removed);
+    let names_taken = read_all_nodes(step.rows).into_iter().filter(|row| desired_state(row) != NodeState::Removed);
     let mut named = names_taken.filter_map(|row| row.node).filter(|known| known.name == node.name);
     require(named.next().is_none(), || {
         let why = format!("another node is named {:?}; give the new one another name, or remove that one", node.name);
         reject(ErrorCode::AlreadyExists, format!("node {}: {why}", node.node_id))
     })?;
     let replaced = if add.replaces == 0 { None } else { Some(require_replaceable(step.rows, add.replaces)?) };
-    let staying = all(step.rows).iter().filter(|row| is_wanted_member(row) && id_of(row) != add.replaces).count();
+    let staying =
+        read_all_nodes(step.rows).iter().filter(|row| is_wanted_member(row) && id_of(row) != add.replaces).count();
     require(staying < NODES_MAX, || {
         reject(
             ErrorCode::QuotaExceeded,
@@ -50,11 +52,11 @@ fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &NodeAdd) -> Result<CommandRepl
     })?;
     if let Some(mut replaced) = replaced {
         replaced.replaced_by = node.node_id;
-        put(step, NodeState::Removing, without_spares(replaced));
+        store_node(step, NodeState::Removing, without_spares(replaced));
     }
     withdraw_spares(step, |row| name_of(row) == node.name);
     let row = NodeRow { node: Some(node.clone()), replaces: add.replaces, ..NodeRow::default() };
-    put(step, NodeState::Voter, row);
+    store_node(step, NodeState::Voter, row);
     Ok(done())
 }
 
@@ -74,25 +76,25 @@ fn check_repeated_add(known: &NodeRow, add: &NodeAdd, node: &PlannedNode) -> Res
 
 fn require_replaceable<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
     let row = require_node(rows, id)?;
-    require(state(&row) != NodeState::Removed && row.replaced_by == 0, || {
+    require(desired_state(&row) != NodeState::Removed && row.replaced_by == 0, || {
         let what = if row.replaced_by == 0 { "was removed" } else { "is being replaced" };
         reject(ErrorCode::AlreadyExists, format!("node {id} {what} already; add the new node without replacing one"))
     })?;
     Ok(row)
 }
 
-pub(crate) fn drain<R: Rows>(step: &mut Step<'_, R>, drain: NodeDrain) -> Result<CommandReply, Reject> {
-    audit_once(step, &drain, |step| {
-        check_actor(step.rows, &drain.actor)?;
+pub(crate) fn drain_node<R: Rows>(step: &mut Step<'_, R>, drain: NodeDrain) -> Result<CommandReply, Reject> {
+    run_audited_once(step, &drain, |step| {
+        require_admin_actor(step.rows, &drain.actor)?;
         let row = require_node(step.rows, drain.node_id)?;
-        require(is_wanted_member(&row), || reject_leaving(drain.node_id))?;
+        require(is_wanted_member(&row), || node_leaving_error(drain.node_id))?;
         let wanted = if drain.draining { NodeState::Draining } else { NodeState::Voter };
-        require(!drain.draining || another_may_lead(step.rows, drain.node_id), || {
+        require(!drain.draining || has_other_voter(step.rows, drain.node_id), || {
             let why = "no other node would be left to lead; undrain or add one first";
             reject(ErrorCode::Forbidden, format!("drain node {}: {why}", drain.node_id))
         })?;
-        if state(&row) != wanted {
-            put(step, wanted, row);
+        if desired_state(&row) != wanted {
+            store_node(step, wanted, row);
         }
         Ok(done())
     })
@@ -100,10 +102,10 @@ pub(crate) fn drain<R: Rows>(step: &mut Step<'_, R>, drain: NodeDrain) -> Result
 
 /// Changes the addresses of a node, unless another node has one of them.
 pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove) -> Result<CommandReply, Reject> {
-    audit_once(step, &moved, |step| {
-        check_actor(step.rows, &moved.actor)?;
+    run_audited_once(step, &moved, |step| {
+        require_admin_actor(step.rows, &moved.actor)?;
         let row = require_node(step.rows, moved.node_id)?;
-        require(state(&row) != NodeState::Removed, || reject_leaving(moved.node_id))?;
+        require(desired_state(&row) != NodeState::Removed, || node_leaving_error(moved.node_id))?;
         let node = PlannedNode {
             peer_address: moved.peer_address.clone(),
             client_address: moved.client_address.clone(),
@@ -111,8 +113,9 @@ pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove)
         };
         validate_node(&node)?;
 
-        let others =
-            all(step.rows).into_iter().filter(|other| is_wanted_member(other) && id_of(other) != moved.node_id);
+        let others = read_all_nodes(step.rows)
+            .into_iter()
+            .filter(|other| is_wanted_member(other) && id_of(other) != moved.node_id);
         for other in others.filter_map(|other| other.node) {
             let pairs = [(&node.peer_address, &other.peer_address), (&node.client_address, &other.client_address)];
             if let Some((taken, _)) = pairs.into_iter().find(|(wanted, used)| wanted == used) {
@@ -123,43 +126,46 @@ pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove)
         }
 
         if row.node.as_ref() != Some(&node) {
-            put(step, state(&row), NodeRow { node: Some(node), ..row });
+            store_node(step, desired_state(&row), NodeRow { node: Some(node), ..row });
         }
         Ok(done())
     })
 }
 
 /// Replaces the key with which a node countersigns tokens.
-pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, rekey: &NodeRekey) -> Result<CommandReply, Reject> {
-    audit_once(step, rekey, |step| {
-        check_actor(step.rows, &rekey.actor)?;
+pub(crate) fn replace_node_key<R: Rows>(step: &mut Step<'_, R>, rekey: &NodeRekey) -> Result<CommandReply, Reject> {
+    run_audited_once(step, rekey, |step| {
+        require_admin_actor(step.rows, &rekey.actor)?;
         let row = require_node(step.rows, rekey.node_id)?;
-        require(state(&row) != NodeState::Removed, || reject_leaving(rekey.node_id))?;
+        require(desired_state(&row) != NodeState::Removed, || node_leaving_error(rekey.node_id))?;
         let node = PlannedNode { sign_key: rekey.sign_key.clone(), ..row.node.clone().unwrap_or_default() };
         validate_node(&node)?;
-        put(step, state(&row), NodeRow { node: Some(node), ..row });
+        store_node(step, desired_state(&row), NodeRow { node: Some(node), ..row });
         Ok(done())
     })
 }
 
-pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: NodeRemove) -> Result<CommandReply, Reject> {
-    audit_once(step, &remove, |step| {
-        check_actor(step.rows, &remove.actor)?;
+pub(crate) fn remove_node<R: Rows>(step: &mut Step<'_, R>, remove: NodeRemove) -> Result<CommandReply, Reject> {
+    run_audited_once(step, &remove, |step| {
+        require_admin_actor(step.rows, &remove.actor)?;
         let row = require_node(step.rows, remove.node_id)?;
         if !is_wanted_member(&row) {
             withdraw_spares(step, |row| id_of(row) == remove.node_id);
             return Ok(done());
         }
-        let others = all(step.rows).iter().filter(|row| is_wanted_member(row) && id_of(row) != remove.node_id).count();
+        let others = read_all_nodes(step.rows)
+            .iter()
+            .filter(|row| is_wanted_member(row) && id_of(row) != remove.node_id)
+            .count();
         require(others > 0, || {
             let why = "it is the last node of the cluster; add another one first";
             reject(ErrorCode::Forbidden, format!("remove node {}: {why}", remove.node_id))
         })?;
-        require(another_may_lead(step.rows, remove.node_id), || {
+        require(has_other_voter(step.rows, remove.node_id), || {
             let why = "every other node is drained, none could lead in its place; undrain or add one first";
             reject(ErrorCode::Forbidden, format!("remove node {}: {why}", remove.node_id))
         })?;
-        put(step, NodeState::Removing, without_spares(row));
+        store_node(step, NodeState::Removing, without_spares(row));
         Ok(done())
     })
 }
@@ -168,8 +174,8 @@ pub(crate) fn remove<R: Rows>(step: &mut Step<'_, R>, remove: NodeRemove) -> Res
 pub(crate) fn mark_removed<R: Rows>(step: &mut Step<'_, R>, gone: &NodeGone) -> Result<CommandReply, Reject> {
     let row = require_node(step.rows, gone.node_id)?;
     require(!is_wanted_member(&row), || invalid(format!("node {}: it is wanted, it cannot be gone", gone.node_id)))?;
-    if state(&row) != NodeState::Removed {
-        put(step, NodeState::Removed, row);
+    if desired_state(&row) != NodeState::Removed {
+        store_node(step, NodeState::Removed, row);
     }
     Ok(done())
 }
@@ -177,43 +183,46 @@ pub(crate) fn mark_removed<R: Rows>(step: &mut Step<'_, R>, gone: &NodeGone) -> 
 /// Marks all nodes except the survivor `left` as removed, and returns their ids. The registry's version jumps ahead, so
 /// that a lost node that returns anyway always has an older version. The lost nodes keep their spares, and can rejoin
 /// with them.
-pub(crate) fn remove_all_but<R: Rows>(step: &mut Step<'_, R>, left: u64) -> Result<Vec<u64>, Reject> {
+pub(crate) fn remove_all_nodes_except<R: Rows>(step: &mut Step<'_, R>, left: u64) -> Result<Vec<u64>, Reject> {
     let left = require_node(step.rows, left)?;
-    require(state(&left) != NodeState::Removed, || reject_leaving(id_of(&left)))?;
-    let others =
-        all(step.rows).into_iter().filter(|row| id_of(row) != id_of(&left) && state(row) != NodeState::Removed);
+    require(desired_state(&left) != NodeState::Removed, || node_leaving_error(id_of(&left)))?;
+    let others = read_all_nodes(step.rows)
+        .into_iter()
+        .filter(|row| id_of(row) != id_of(&left) && desired_state(row) != NodeState::Removed);
     let others: Vec<NodeRow> = others.collect();
     let lost = others.iter().map(id_of).collect();
-    others.into_iter().for_each(|row| put(step, NodeState::Removed, row));
+    others.into_iter().for_each(|row| store_node(step, NodeState::Removed, row));
     withdraw_spares(step, |row| name_of(row) == name_of(&left) && id_of(row) != id_of(&left));
-    put(step, NodeState::Voter, NodeRow { replaced_by: 0, ..left });
-    jump_version(step);
+    store_node(step, NodeState::Voter, NodeRow { replaced_by: 0, ..left });
+    jump_registry_version(step);
     Ok(lost)
 }
 
 /// Marks all nodes as removed, and registers the `new` nodes on which a backup is restored.
-pub(crate) fn replace_all<R: Rows>(step: &mut Step<'_, R>, new: &[PlannedNode]) -> Result<(), Reject> {
+pub(crate) fn replace_all_nodes<R: Rows>(step: &mut Step<'_, R>, new: &[PlannedNode]) -> Result<(), Reject> {
     for node in new {
         validate_node(node)?;
         let id = node.node_id;
-        require(find(step.rows, id).is_none(), || invalid(format!("node {id}: its id was used before the backup")))?;
+        require(find_node(step.rows, id).is_none(), || {
+            invalid(format!("node {id}: its id was used before the backup"))
+        })?;
     }
-    let before = all(step.rows);
+    let before = read_all_nodes(step.rows);
     withdraw_spares(step, |_| true);
-    let lost = all(step.rows).into_iter().filter(|row| state(row) != NodeState::Removed);
-    lost.collect::<Vec<_>>().into_iter().for_each(|row| put(step, NodeState::Removed, row));
+    let lost = read_all_nodes(step.rows).into_iter().filter(|row| desired_state(row) != NodeState::Removed);
+    lost.collect::<Vec<_>>().into_iter().for_each(|row| store_node(step, NodeState::Removed, row));
     for node in new {
         let expects_spares = before.iter().any(|row| row.expects_spares && name_of(row) == node.name);
-        put(step, NodeState::Voter, NodeRow { node: Some(node.clone()), expects_spares, ..NodeRow::default() });
+        store_node(step, NodeState::Voter, NodeRow { node: Some(node.clone()), expects_spares, ..NodeRow::default() });
     }
-    jump_version(step);
+    jump_registry_version(step);
     Ok(())
 }
 
-/// Withdraws the spares of the selected nodes.
+/// Removes the unused spare identities of the nodes that `is_selected` accepts.
 fn withdraw_spares<R: Rows>(step: &mut Step<'_, R>, is_selected: impl Fn(&NodeRow) -> bool) {
-    for row in all(step.rows).into_iter().filter(|row| row.expects_spares && is_selected(row)) {
-        put(step, state(&row), without_spares(row));
+    for row in read_all_nodes(step.rows).into_iter().filter(|row| row.expects_spares && is_selected(row)) {
+        store_node(step, desired_state(&row), without_spares(row));
     }
 }
 
@@ -222,37 +231,37 @@ pub(crate) fn without_spares(row: NodeRow) -> NodeRow {
 }
 
 /// Raises the registry's version above any that a lost node may have.
-fn jump_version<R: Rows>(step: &mut Step<'_, R>) {
+fn jump_registry_version<R: Rows>(step: &mut Step<'_, R>) {
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
     let nodes_version = cluster.nodes_version + LOST_CHANGES_MAX;
     rows::put(step.rows, &Key::Cluster, &ClusterRow { nodes_version, ..cluster });
 }
 
-fn another_may_lead<R: Rows>(rows: &R, but: u64) -> bool {
-    all(rows).iter().any(|row| state(row) == NodeState::Voter && id_of(row) != but)
+fn has_other_voter<R: Rows>(rows: &R, but: u64) -> bool {
+    read_all_nodes(rows).iter().any(|row| desired_state(row) == NodeState::Voter && id_of(row) != but)
 }
 
 fn require_node<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
     let unknown = || invalid(format!("node {id}: not known; list the nodes with `unibusctl node list`"));
-    find(rows, id).ok_or_else(unknown)
+    find_node(rows, id).ok_or_else(unknown)
 }
 
-fn reject_leaving(id: u64) -> Reject {
+fn node_leaving_error(id: u64) -> Reject {
     reject(ErrorCode::Forbidden, format!("node {id} leaves or has left the cluster; that cannot be undone"))
 }
 
-fn find<R: Rows>(rows: &R, id: u64) -> Option<NodeRow> {
+fn find_node<R: Rows>(rows: &R, id: u64) -> Option<NodeRow> {
     rows::get(rows, &Key::Node(NodeId(id)))
 }
 
-/// All nodes, removed ones included.
-pub(crate) fn all<R: Rows>(rows: &R) -> Vec<NodeRow> {
+/// Reads the rows of all nodes in the registry, including removed nodes.
+pub(crate) fn read_all_nodes<R: Rows>(rows: &R) -> Vec<NodeRow> {
     let (from, to) = range_of_kind(ordinal::NODE);
     rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, value)| rows::decode(&key, value)).collect()
 }
 
 /// Returns the desired state of a node. An unset state means `Voter`.
-pub(crate) fn state(row: &NodeRow) -> NodeState {
+pub(crate) fn desired_state(row: &NodeRow) -> NodeState {
     match row.state() {
         NodeState::Unspecified => NodeState::Voter,
         state => state,
@@ -261,7 +270,7 @@ pub(crate) fn state(row: &NodeRow) -> NodeState {
 
 /// Returns whether the node should be a member of the cluster: it is neither being removed nor removed.
 pub(crate) fn is_wanted_member(row: &NodeRow) -> bool {
-    matches!(state(row), NodeState::Voter | NodeState::Draining)
+    matches!(desired_state(row), NodeState::Voter | NodeState::Draining)
 }
 
 pub(crate) fn name_of(row: &NodeRow) -> &str {
@@ -273,7 +282,7 @@ pub(crate) fn id_of(row: &NodeRow) -> u64 {
 }
 
 /// Writes a node's row and raises the registry's version.
-pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, state: NodeState, row: NodeRow) {
+pub(crate) fn store_node<R: Rows>(step: &mut Step<'_, R>, state: NodeState, row: NodeRow) {
     let row = NodeRow { state: state.into(), changed_ms: step.now(), ..row };
     rows::put(step.rows, &Key::Node(NodeId(id_of(&row))), &row);
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();

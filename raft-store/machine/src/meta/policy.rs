@@ -8,20 +8,20 @@ use unibus_proto::row::ClusterRow;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::Reject;
 
-use crate::fields::{at_most, invalid, parse, reject, require};
+use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::Key;
 use crate::meta::user;
-use crate::request::audit_once;
+use crate::request::run_audited_once;
 use crate::room::roster::Creation;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: &PolicySet) -> Result<CommandReply, Reject> {
-    audit_once(step, set, |step| {
-        user::check_actor(step.rows, &set.actor)?;
+pub(crate) fn set_policy<R: Rows>(step: &mut Step<'_, R>, set: &PolicySet) -> Result<CommandReply, Reject> {
+    run_audited_once(step, set, |step| {
+        user::require_admin_actor(step.rows, &set.actor)?;
         let policy = set.policy.clone().ok_or_else(|| invalid("policy: not set"))?;
         let exceptions = &policy.plaintext_exceptions;
-        at_most(exceptions.len(), PLAINTEXT_EXCEPTIONS_MAX, "exceptions of the policy")?;
+        require_at_most(exceptions.len(), PLAINTEXT_EXCEPTIONS_MAX, "exceptions of the policy")?;
         exceptions.iter().try_for_each(|filter| parse::<SubjectFilter>(filter).map(drop))?;
         require(policy.forbids_plaintext || exceptions.is_empty(), || {
             invalid("policy: it allows plaintext rooms, so it has no exceptions; leave them out")
@@ -36,7 +36,7 @@ pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: &PolicySet) -> Result<Co
 
 /// Refuses a new plaintext room if the cluster's policy forbids it. An encrypted room never becomes plaintext, so the
 /// policy is checked only at creation.
-pub(crate) fn check(cluster: &ClusterRow, creation: &Creation) -> Result<(), Reject> {
+pub(crate) fn check_room_allowed(cluster: &ClusterRow, creation: &Creation) -> Result<(), Reject> {
     let subject = &creation.subject;
     let is_allowed = cluster.policy.as_ref().is_none_or(|policy| policy.allows_plaintext(subject));
     require(creation.policy.encrypt || is_allowed, || {

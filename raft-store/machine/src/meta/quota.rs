@@ -14,51 +14,51 @@ use unibus_proto::v1::quota_change::Quota;
 use unibus_proto::v1::{Quotas, Reject};
 
 use crate::apply::Machine;
-use crate::fields::{at_most, invalid, parse, reject, require};
-use crate::invariants::{self, each_row, ensure};
+use crate::fields::{invalid, parse, reject, require, require_at_most};
+use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{Key, ordinal};
 use crate::meta::user;
-use crate::request::audit_once;
+use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
 impl<R: Rows> Machine<R> {
-    /// The cluster's quotas. Meta only.
+    /// Returns the cluster's limits on the size of rooms and on the number of rooms per user. Meta only.
     pub fn quotas(&self) -> Quotas {
-        load(&self.rows)
+        load_quotas(&self.rows)
     }
 }
 
-fn load<R: Rows>(rows: &R) -> Quotas {
+fn load_quotas<R: Rows>(rows: &R) -> Quotas {
     rows::get(rows, &Key::Quotas).unwrap_or_default()
 }
 
-pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: &QuotaSet) -> Result<CommandReply, Reject> {
-    audit_once(step, set, |step| {
-        user::check_actor(step.rows, &set.actor)?;
+pub(crate) fn set_quota<R: Rows>(step: &mut Step<'_, R>, set: &QuotaSet) -> Result<CommandReply, Reject> {
+    run_audited_once(step, set, |step| {
+        user::require_admin_actor(step.rows, &set.actor)?;
         let change = set.change.as_ref().filter(|change| change.quota.is_some());
         let change = change.ok_or_else(|| invalid("quota: not set, expected `room` or `rooms_per_user`"))?;
         if let Some(Quota::Room(quota)) = &change.quota {
             parse::<SubjectFilter>(&quota.filter)?;
         }
 
-        let mut quotas = load(step.rows);
+        let mut quotas = load_quotas(step.rows);
         quotas.change(change);
-        at_most(quotas.rooms.len(), ROOM_QUOTAS_MAX, "filters with a quota")?;
+        require_at_most(quotas.rooms.len(), ROOM_QUOTAS_MAX, "filters with a quota")?;
         rows::put(step.rows, &Key::Quotas, &quotas);
         Ok(done())
     })
 }
 
-fn rooms_of<R: Rows>(rows: &R, creator: &str) -> u64 {
+fn count_rooms_created_by<R: Rows>(rows: &R, creator: &str) -> u64 {
     rows::get::<RoomCountRow>(rows, &Key::RoomCount(creator)).map_or(0, |row| row.count)
 }
 
 /// Counts a new room against the quota of its creator, or refuses it.
-pub(crate) fn charge_room<R: Rows>(rows: &mut R, creator: &str) -> Result<(), Reject> {
-    let count = rooms_of(rows, creator);
-    let limit = load(rows).rooms_per_user;
-    let is_admin = user::find(rows, creator).is_some_and(|user| user::is_active_admin(&user));
+pub(crate) fn charge_room_quota<R: Rows>(rows: &mut R, creator: &str) -> Result<(), Reject> {
+    let count = count_rooms_created_by(rows, creator);
+    let limit = load_quotas(rows).rooms_per_user;
+    let is_admin = user::find_user(rows, creator).is_some_and(|user| user::is_active_admin(&user));
     require(limit == 0 || count < limit || is_admin, || {
         let message = format!(
             "{creator} has created {count} of the existing rooms, and {TOO_MANY_ROOMS} {limit}; remove rooms, \
@@ -71,8 +71,8 @@ pub(crate) fn charge_room<R: Rows>(rows: &mut R, creator: &str) -> Result<(), Re
 }
 
 /// Decrements the number of rooms that count against the quota of `creator`, after one was removed.
-pub(crate) fn release_room<R: Rows>(rows: &mut R, creator: &str) {
-    match rooms_of(rows, creator) {
+pub(crate) fn release_room_quota<R: Rows>(rows: &mut R, creator: &str) {
+    match count_rooms_created_by(rows, creator) {
         0 => {}
         1 => rows::delete(rows, &Key::RoomCount(creator)),
         count => rows::put(rows, &Key::RoomCount(creator), &RoomCountRow { count: count - 1 }),
@@ -80,14 +80,14 @@ pub(crate) fn release_room<R: Rows>(rows: &mut R, creator: &str) {
 }
 
 /// Checks that each user's room count equals the number of rooms in the directory that the user created.
-pub(crate) fn check<R: Rows>(rows: &R) -> invariants::Result {
+pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
     let mut created = BTreeMap::<String, u64>::new();
-    each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |_, row| {
+    check_each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |_, row| {
         *created.entry(row.creator).or_default() += 1;
         Ok(())
     })?;
     created.remove("");
-    each_row::<_, RoomCountRow>(rows, &[ordinal::ROOM_COUNT], |key, row| {
+    check_each_row::<_, RoomCountRow>(rows, &[ordinal::ROOM_COUNT], |key, row| {
         let Key::RoomCount(creator) = key else { return Ok(()) };
         let found = created.remove(creator);
         ensure(found == Some(row.count), || format!("{found:?} rooms, counted {}", row.count))

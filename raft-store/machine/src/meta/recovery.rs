@@ -29,25 +29,25 @@ use crate::step::{CommandReply, Step, done};
 /// last known version, so that a new change is never mistaken for an old one.
 pub(crate) const LOST_CHANGES_MAX: u64 = 1 << 32;
 
-pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_recovery<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Result<CommandReply, Reject> {
     if step.group_id.is_meta() {
         let line = if recovery.nodes.is_empty() {
-            audit::recovery(recovery.node_id, &node::remove_all_but(step, recovery.node_id)?)
+            audit::describe_recovery(recovery.node_id, &node::remove_all_nodes_except(step, recovery.node_id)?)
         } else {
-            node::replace_all(step, &recovery.nodes)?;
-            audit::restore(&recovery.nodes)
+            node::replace_all_nodes(step, &recovery.nodes)?;
+            audit::describe_restore(&recovery.nodes)
         };
-        grant::mark_all_pending(step);
-        audit::record(step, line, &done());
+        grant::mark_all_access_pending(step);
+        audit::append_entry(step, line, &done());
     }
     if !mutants::is(mutants::KEYS_SURVIVE_RESTORE) {
         step.group.recoveries += 1;
     }
     if recovery.history > 0 {
-        begin_history(step, recovery);
+        record_restore(step, recovery);
     }
     if !step.group_id.is_meta() {
-        state::note_restore(step, recovery);
+        state::raise_revision_after_restore(step, recovery);
     }
     if step.has_keyrings_level() {
         // Writers must not derive an earlier keyring again: a device that the cluster has forgotten may hold it.
@@ -57,9 +57,9 @@ pub(crate) fn apply<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Res
     Ok(done())
 }
 
-fn begin_history<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
+fn record_restore<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
     // This is refused only in a cluster that never finished its first start, which has no clients.
-    if cluster::raise_level(step, FeatureLevel { level: RESTORES_LEVEL }).is_err() {
+    if cluster::raise_feature_level(step, FeatureLevel { level: RESTORES_LEVEL }).is_err() {
         return;
     }
     // The clock of the new nodes may be behind the log time of the last entry that was kept.
@@ -70,9 +70,12 @@ fn begin_history<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
 
 /// Stores the signed notice of a restore without verifying it. Only devices can verify it, because the state machine
 /// does not have the certificate authority's key.
-pub(crate) fn put_notice<R: Rows>(step: &mut Step<'_, R>, put: &RestoreNoticePut) -> Result<CommandReply, Reject> {
+pub(crate) fn put_restore_notice<R: Rows>(
+    step: &mut Step<'_, R>,
+    put: &RestoreNoticePut,
+) -> Result<CommandReply, Reject> {
     let notice = put.notice.clone().unwrap_or_default();
-    let current = current_history(&step.group);
+    let current = current_history_id(&step.group);
     let Some(restore) = step.group.restores.iter_mut().find(|restore| restore.history == notice.history) else {
         return Err(invalid(format!(
             "restore notice: found the history {}, expected that of a restore of this cluster; the current one is {current}",
@@ -80,12 +83,12 @@ pub(crate) fn put_notice<R: Rows>(step: &mut Step<'_, R>, put: &RestoreNoticePut
         )));
     };
     restore.notice = Some(notice);
-    audit::record(step, audit::restore_notice(put), &done());
+    audit::append_entry(step, audit::describe_restore_notice(put), &done());
     Ok(done())
 }
 
-/// Returns the id of the history that the last restore started, or 0 if the group was never restored.
-pub(crate) fn current_history(group: &GroupRow) -> u64 {
+/// Returns the id of the current history (the period since the last restore), or 0 if the group was never restored.
+pub(crate) fn current_history_id(group: &GroupRow) -> u64 {
     group.restores.last().map_or(0, |restore| restore.history)
 }
 
@@ -102,17 +105,17 @@ pub(crate) fn last_restore_ms(group: &GroupRow) -> u64 {
 
 /// If `sequence` is the room's first entry since the last restore, records it as the room's cut: the point from which
 /// sequences may have been reused.
-pub(crate) fn note_cut(group: &GroupRow, room: &mut RoomRow, sequence: u64) {
+pub(crate) fn record_first_entry_after_restore(group: &GroupRow, room: &mut RoomRow, sequence: u64) {
     let Some(restore) = group.restores.last() else { return };
     if room.cuts.last().is_none_or(|cut| cut.restore_ms != restore.at_ms) {
         room.cuts.push(RoomCut { restore_ms: restore.at_ms, sequence });
     }
 }
 
-/// Returns whether a client's `history` differs from the group's current one, which means that a restore has happened
-/// in between.
-pub(crate) fn is_other_history(group: &GroupRow, history: Option<u64>) -> bool {
-    group.feature_level >= RESTORES_LEVEL && history.is_some_and(|history| history != current_history(group))
+/// Returns whether a restore has happened since a client learned the id `history`. Each restore gives the group a new
+/// history id.
+pub(crate) fn was_restored_since(group: &GroupRow, history: Option<u64>) -> bool {
+    group.feature_level >= RESTORES_LEVEL && history.is_some_and(|history| history != current_history_id(group))
 }
 
 fn is_history_unknown(group: &GroupRow, history: u64) -> bool {
@@ -121,7 +124,7 @@ fn is_history_unknown(group: &GroupRow, history: u64) -> bool {
     is_time && !group.restores.is_empty() && group.restores.iter().all(|restore| restore.history != history)
 }
 
-fn cut_ms(group: &GroupRow, history: u64) -> Option<u64> {
+fn restore_time_after(group: &GroupRow, history: u64) -> Option<u64> {
     let restores = &group.restores;
     if let Some(known) = restores.iter().position(|restore| restore.history == history) {
         return restores.get(known + 1).map(|next| next.at_ms);
@@ -130,37 +133,38 @@ fn cut_ms(group: &GroupRow, history: u64) -> Option<u64> {
     restores.iter().find(|restore| restore.history > history).or(restores.last()).map(|restore| restore.at_ms)
 }
 
-/// Returns the first sequence of a room that may name another entry than it did in `history`, or `None` if `history` is
-/// current. `end` is the first sequence that has not been passed to [`note_cut`] yet.
-fn cut(group: &GroupRow, room: &RoomRow, end: u64, history: u64) -> Option<u64> {
-    let cut_ms = cut_ms(group, history)?;
+/// Returns the first sequence of a room that a restore may have reused since the client learned the history id
+/// `history`, or `None` if no restore has happened since. `end` is the first sequence that has not been passed to
+/// [`record_first_entry_after_restore`] yet.
+fn first_reused_sequence(group: &GroupRow, room: &RoomRow, end: u64, history: u64) -> Option<u64> {
+    let cut_ms = restore_time_after(group, history)?;
     Some(room.cuts.iter().find(|cut| cut.restore_ms >= cut_ms).map_or(end, |cut| cut.sequence))
 }
 
-/// Returns whether `position` certainly still names the entry that the client read, despite any restores. See [`cut`]
-/// for `end`.
+/// Returns whether `position` certainly still names the entry that the client read, despite any restores. See
+/// [`first_reused_sequence`] for `end`.
 pub(crate) fn is_position_valid(group: &GroupRow, room: &RoomRow, end: u64, position: &Position) -> bool {
     !is_history_unknown(group, position.history)
-        && cut(group, room, end, position.history).is_none_or(|cut| position.sequence < cut)
+        && first_reused_sequence(group, room, end, position.history).is_none_or(|cut| position.sequence < cut)
 }
 
 impl<R: Rows> Machine<R> {
     /// Returns the id of the current history, which is the time of the last restore or recovery in milliseconds since
     /// the Unix epoch. It is 0 if there was none, and is the same in all groups.
     pub fn restored_ms(&self) -> u64 {
-        current_history(&self.group_row())
+        current_history_id(&self.group_row())
     }
 
-    /// Returns the log time of the restore that ended `history`. Entries from then on differ from those that a client
-    /// read in `history`. Returns `None` if `history` is current. Shards only.
+    /// Returns the log time of the first restore after a client learned the history id `history`. Entries from then on
+    /// differ from those that the client read. Returns `None` if no restore has happened since. Shards only.
     pub fn cut_ms(&self, history: u64) -> Option<u64> {
-        cut_ms(&self.group_row(), history)
+        restore_time_after(&self.group_row(), history)
     }
 
-    /// Returns the first sequence of a room that may name another entry than it did in `history`, because of a restore.
-    /// Returns `None` if `history` is current. Shards only.
+    /// Returns the first sequence of a room that a restore may have reused since a client learned the history id
+    /// `history`. Returns `None` if no restore has happened since. Shards only.
     pub fn cut(&self, room: &RoomRow, history: u64) -> Option<u64> {
-        cut(&self.group_row(), room, room.next_sequence, history)
+        first_reused_sequence(&self.group_row(), room, room.next_sequence, history)
     }
 
     /// Returns whether `history` was started by a restore that this group has no record of, because a later restore
@@ -170,7 +174,7 @@ impl<R: Rows> Machine<R> {
         is_history_unknown(&self.group_row(), history)
     }
 
-    /// The signed notices of the restores, oldest first. Meta only.
+    /// Returns the signed notices that confirm the cluster's restores to clients, oldest first. Meta only.
     pub fn restore_notices(&self) -> Vec<RestoreNotice> {
         self.group_row().restores.into_iter().filter_map(|restore| restore.notice).collect()
     }

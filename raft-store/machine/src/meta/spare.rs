@@ -12,12 +12,12 @@ use unibus_proto::log::{ClusterFound, NodeHeal, PlannedNode, SparesSet};
 use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{NodeSpares, NodeState, Reject, UserRole};
 
-use crate::fields::{at_most, invalid, parse, parse_public_key, reject, require};
+use crate::fields::{invalid, parse, parse_public_key, reject, require, require_at_most};
 use crate::key::{ordinal, range_of_kind};
 use crate::meta::cluster::validate_node;
-use crate::meta::node::{self, id_of, is_wanted_member, name_of, state, without_spares};
+use crate::meta::node::{self, desired_state, id_of, is_wanted_member, name_of, without_spares};
 use crate::meta::{audit, user};
-use crate::request::audit_once;
+use crate::request::run_audited_once;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
@@ -27,37 +27,37 @@ pub(crate) fn add_first_admin<R: Rows>(step: &mut Step<'_, R>, found: &ClusterFo
     if !step.rows.scan(&from, &to, 1).is_empty() {
         return Ok(done());
     }
-    require(!node::all(step.rows).is_empty(), || invalid("there is no cluster yet"))?;
+    require(!node::read_all_nodes(step.rows).is_empty(), || invalid("there is no cluster yet"))?;
     let handle: Handle = parse(&found.handle)?;
-    user::check_not_reserved(&handle)?;
+    user::check_handle_not_reserved(&handle)?;
     parse_public_key(&found.user_key, "user key")?;
 
-    register(step, &found.nodes)?;
-    let added = user::insert(step, handle, found.user_key.clone(), UserRole::Admin);
-    for line in audit::founding(found) {
-        audit::record(step, line, &added);
+    register_spares(step, &found.nodes)?;
+    let added = user::insert_active_user(step, handle, found.user_key.clone(), UserRole::Admin);
+    for line in audit::describe_cluster_founding(found) {
+        audit::append_entry(step, line, &added);
     }
     Ok(added)
 }
 
-pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: &SparesSet) -> Result<CommandReply, Reject> {
-    audit_once(step, set, |step| {
-        user::check_actor(step.rows, &set.actor)?;
-        register(step, &set.nodes)?;
+pub(crate) fn set_spares<R: Rows>(step: &mut Step<'_, R>, set: &SparesSet) -> Result<CommandReply, Reject> {
+    run_audited_once(step, set, |step| {
+        user::require_admin_actor(step.rows, &set.actor)?;
+        register_spares(step, &set.nodes)?;
         Ok(done())
     })
 }
 
-/// Replaces the spares of the nodes in `lists`. If any list is invalid, nothing changes.
-fn register<R: Rows>(step: &mut Step<'_, R>, lists: &[NodeSpares]) -> Result<(), Reject> {
-    let before = node::all(step.rows);
+/// Replaces the spare identities of the nodes in `lists`. If any list is invalid, nothing changes.
+fn register_spares<R: Rows>(step: &mut Step<'_, R>, lists: &[NodeSpares]) -> Result<(), Reject> {
+    let before = node::read_all_nodes(step.rows);
     let is_spent = |id: u64| before.iter().any(|row| id_of(row) == id || row.withdrawn_spares.contains(&id));
     let mut changed = BTreeMap::new();
     for NodeSpares { name, spares } in lists {
         let Some(holder) = spare_holder(&before, name) else { continue };
         let mut unused = spares.clone();
         unused.retain(|spare| !is_spent(spare.node_id));
-        at_most(unused.len(), SPARES_MAX, &format!("unused spares of {name}"))?;
+        require_at_most(unused.len(), SPARES_MAX, &format!("unused spares of {name}"))?;
         for spare in &unused {
             require(spare.node_id != 0, || invalid(format!("spare of {name}: found the id 0, expected 1 or more")))?;
             parse_public_key(&spare.sign_key, &format!("sign key of spare {}", spare.node_id))?;
@@ -80,17 +80,20 @@ fn register<R: Rows>(step: &mut Step<'_, R>, lists: &[NodeSpares]) -> Result<(),
     }
 
     for row in changed.into_values().filter(|row| !before.contains(row)) {
-        node::put(step, state(&row), row);
+        node::store_node(step, desired_state(&row), row);
     }
     Ok(())
 }
 
 /// Replaces a node with one of its registered spares. Refusals are not audited, because the healing node retries until
 /// it succeeds.
-pub(crate) fn heal<R: Rows>(step: &mut Step<'_, R>, heal: &NodeHeal) -> Result<CommandReply, Reject> {
+pub(crate) fn replace_node_with_spare<R: Rows>(
+    step: &mut Step<'_, R>,
+    heal: &NodeHeal,
+) -> Result<CommandReply, Reject> {
     let spare = heal.spare.clone().unwrap_or_default();
     let id = spare.node_id;
-    let rows = node::all(step.rows);
+    let rows = node::read_all_nodes(step.rows);
     if let Some(used) = rows.iter().find(|row| id_of(row) == id) {
         let is_retry =
             is_wanted_member(used) && used.node.as_ref().is_some_and(|node| node.directory_id == heal.directory_id);
@@ -114,10 +117,10 @@ pub(crate) fn heal<R: Rows>(step: &mut Step<'_, R>, heal: &NodeHeal) -> Result<C
     let mut row = NodeRow { node: Some(healed), replaces: heal.replaces, withdrawn_spares: Vec::new(), ..lost.clone() };
     row.spares.retain(|spare| spare.node_id != id);
     let leaves = if is_wanted_member(lost) { NodeState::Removing } else { NodeState::Removed };
-    let joins = if is_wanted_member(lost) { state(lost) } else { NodeState::Voter };
-    node::put(step, leaves, NodeRow { replaced_by: id, ..without_spares(lost.clone()) });
-    node::put(step, joins, row);
-    audit::record(step, audit::healing(heal, name_of(lost), id), &done());
+    let joins = if is_wanted_member(lost) { desired_state(lost) } else { NodeState::Voter };
+    node::store_node(step, leaves, NodeRow { replaced_by: id, ..without_spares(lost.clone()) });
+    node::store_node(step, joins, row);
+    audit::append_entry(step, audit::describe_node_heal(heal, name_of(lost), id), &done());
     Ok(done())
 }
 
@@ -134,7 +137,7 @@ pub fn healing_obstacle(rows: &[NodeRow], lost: &NodeRow) -> Option<String> {
     let chain = std::iter::successors(Some(lost), |later| rows.iter().find(|row| id_of(row) == later.replaces));
     let predecessors: Vec<u64> = chain.take(rows.len()).map(id_of).collect();
     let others = || rows.iter().filter(|row| !predecessors.contains(&id_of(row)));
-    if let Some(leaving) = others().find(|row| state(row) == NodeState::Removing) {
+    if let Some(leaving) = others().find(|row| desired_state(row) == NodeState::Removing) {
         return Some(format!("node {} ({}) to leave the cluster", id_of(leaving), name_of(leaving)));
     }
 

@@ -12,12 +12,12 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyChange, KeyChangeProof, Reject, User, UserRole, UserStatus};
 
 use crate::event::Event;
-use crate::fields::{at_most, invalid, parse, parse_public_key, reject, require};
+use crate::fields::{invalid, parse, parse_public_key, reject, require, require_at_most};
 use crate::key::{self, Key, ordinal};
 use crate::meta::certificate;
 use crate::meta::device::verify_bundle;
 use crate::meta::grant;
-use crate::request::audit_once;
+use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::signatures;
 use crate::step::{CommandReply, Step};
@@ -25,22 +25,22 @@ use crate::step::{CommandReply, Step};
 /// The actor name of commands that arrive through a node's local socket. No user may have this handle.
 pub const LOCAL_ACTOR: &str = "local";
 /// Number of users that one scan reads in the search for another active admin.
-const SCAN_ROWS: usize = 256;
+const ROWS_PER_SCAN: usize = 256;
 /// Maximum size of a signed key change, in bytes. A typical one takes about 350 bytes.
 const KEY_CHANGE_BYTES_MAX: usize = 1 << 10;
 
-pub(crate) fn add<R: Rows>(step: &mut Step<'_, R>, add: UserAdd) -> Result<CommandReply, Reject> {
-    audit_once(step, &add, |step| add_new(step, &add))
+pub(crate) fn add_user<R: Rows>(step: &mut Step<'_, R>, add: UserAdd) -> Result<CommandReply, Reject> {
+    run_audited_once(step, &add, |step| add_new_user(step, &add))
 }
 
-fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<CommandReply, Reject> {
+fn add_new_user<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<CommandReply, Reject> {
     let handle: Handle = parse(&add.handle)?;
-    check_not_reserved(&handle)?;
+    check_handle_not_reserved(&handle)?;
     parse_public_key(&add.user_key, "user key")?;
     let role = UserRole::try_from(add.role).unwrap_or_default();
     require(role != UserRole::Unspecified, || invalid("user role: found none, expected MEMBER or ADMIN"))?;
-    check_actor(step.rows, &add.actor)?;
-    if let Some(user) = find(step.rows, handle.as_str()) {
+    require_admin_actor(step.rows, &add.actor)?;
+    if let Some(user) = find_user(step.rows, handle.as_str()) {
         require(user.user_key == add.user_key, || {
             reject(
                 ErrorCode::AlreadyExists,
@@ -49,15 +49,20 @@ fn add_new<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<CommandRepl
         })?;
         return Ok(user_reply(user, false, 0));
     }
-    Ok(insert(step, handle, add.user_key.clone(), role))
+    Ok(insert_active_user(step, handle, add.user_key.clone(), role))
 }
 
-pub(crate) fn check_not_reserved(handle: &Handle) -> Result<(), Reject> {
+pub(crate) fn check_handle_not_reserved(handle: &Handle) -> Result<(), Reject> {
     require(handle.as_str() != LOCAL_ACTOR, || invalid(format!("handle {LOCAL_ACTOR:?} is reserved; choose another")))
 }
 
 /// Stores a new active user. The handle must not be in use.
-pub(crate) fn insert<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user_key: Bytes, role: UserRole) -> CommandReply {
+pub(crate) fn insert_active_user<R: Rows>(
+    step: &mut Step<'_, R>,
+    handle: Handle,
+    user_key: Bytes,
+    role: UserRole,
+) -> CommandReply {
     let user = User {
         handle: handle.to_string(),
         user_key,
@@ -66,19 +71,19 @@ pub(crate) fn insert<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user_key: 
         created_ms: step.now(),
         key_change: None,
     };
-    store(step, handle, user, true)
+    store_user(step, handle, user, true)
 }
 
-pub(crate) fn change<R: Rows>(step: &mut Step<'_, R>, change: UserChange) -> Result<CommandReply, Reject> {
-    audit_once(step, &change, |step| change_existing(step, &change))
+pub(crate) fn change_user<R: Rows>(step: &mut Step<'_, R>, change: UserChange) -> Result<CommandReply, Reject> {
+    run_audited_once(step, &change, |step| change_existing_user(step, &change))
 }
 
-fn change_existing<R: Rows>(step: &mut Step<'_, R>, change: &UserChange) -> Result<CommandReply, Reject> {
+fn change_existing_user<R: Rows>(step: &mut Step<'_, R>, change: &UserChange) -> Result<CommandReply, Reject> {
     let handle: Handle = parse(&change.handle)?;
     let role = UserRole::try_from(change.role).map_err(|_| invalid(format!("user role {}: unknown", change.role)))?;
     let status =
         UserStatus::try_from(change.status).map_err(|_| invalid(format!("user status {}: unknown", change.status)))?;
-    check_actor(step.rows, &change.actor)?;
+    require_admin_actor(step.rows, &change.actor)?;
     let before = require_user(step.rows, &handle)?;
     let mut user = before.clone();
     if role != UserRole::Unspecified {
@@ -104,18 +109,18 @@ fn change_existing<R: Rows>(step: &mut Step<'_, R>, change: &UserChange) -> Resu
     if user == before {
         return Ok(user_reply(user, false, 0));
     }
-    Ok(store(step, handle, user, false))
+    Ok(store_user(step, handle, user, false))
 }
 
-pub(crate) fn rekey<R: Rows>(step: &mut Step<'_, R>, rekey: UserRekey) -> Result<CommandReply, Reject> {
-    audit_once(step, &rekey, |step| rekey_existing(step, &rekey))
+pub(crate) fn rekey_user<R: Rows>(step: &mut Step<'_, R>, rekey: UserRekey) -> Result<CommandReply, Reject> {
+    run_audited_once(step, &rekey, |step| rekey_existing_user(step, &rekey))
 }
 
 /// Replaces a user's key, and revokes the user. Each shard deletes the devices of the old key when it learns of the
-/// change (`device::rekey`); only then is the user reinstated.
-fn rekey_existing<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Result<CommandReply, Reject> {
-    check_actor(step.rows, &rekey.actor)?;
-    let admin = find(step.rows, &rekey.actor).ok_or_else(|| {
+/// change (`device::replace_user_key`); only then is the user reinstated.
+fn rekey_existing_user<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Result<CommandReply, Reject> {
+    require_admin_actor(step.rows, &rekey.actor)?;
+    let admin = find_user(step.rows, &rekey.actor).ok_or_else(|| {
         reject(ErrorCode::Forbidden, "change of a key: it takes an admin who signs it, and the local socket has no key")
     })?;
     let proof = rekey.change.as_ref().ok_or_else(|| invalid("change of a key: not set"))?;
@@ -148,7 +153,7 @@ fn rekey_existing<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Result<
     })?;
     let status = UserStatus::Revoked.into();
     let user = User { user_key: change.user_key, status, key_change: rekey.change.clone(), ..before };
-    Ok(store(step, handle, user, false))
+    Ok(store_user(step, handle, user, false))
 }
 
 /// Checks that a change of a user's key is signed by a device of the admin that it names. Does not check that
@@ -157,33 +162,33 @@ pub fn verify_key_change(cluster: ClusterId, proof: &KeyChangeProof) -> Result<K
     let signed = proof.change.as_ref().ok_or_else(|| invalid("change of a key: not set"))?;
     let actor = proof.actor.as_ref().ok_or_else(|| invalid("change of a key: no proof of who signed it"))?;
     let bundle = actor.bundle.as_ref().ok_or_else(|| invalid("change of a key: no device bundle"))?;
-    at_most(signed.encoded_len(), KEY_CHANGE_BYTES_MAX, "bytes of a change of a key")?;
+    require_at_most(signed.encoded_len(), KEY_CHANGE_BYTES_MAX, "bytes of a change of a key")?;
     let change: KeyChange = signed.decode_unverified().map_err(invalid)?;
     let device = verify_bundle(cluster, bundle, &parse(&change.actor_user)?, &actor.user_key)?;
     require(change.actor_device == device.id.0[..], || invalid("change of a key: another device has signed it"))?;
-    signatures::verify::<KeyChange>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
+    signatures::verify_cached::<KeyChange>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
     parse_public_key(&change.user_key, "user key")?;
     Ok(change)
 }
 
 /// Checks that `actor` is the local socket, or an active admin at this point in the log. An admin may have lost the
 /// role since the command was proposed.
-pub(crate) fn check_actor<R: Rows>(rows: &R, actor: &str) -> Result<(), Reject> {
-    let allowed = actor == LOCAL_ACTOR || find(rows, actor).is_some_and(|user| is_active_admin(&user));
+pub(crate) fn require_admin_actor<R: Rows>(rows: &R, actor: &str) -> Result<(), Reject> {
+    let allowed = actor == LOCAL_ACTOR || find_user(rows, actor).is_some_and(|user| is_active_admin(&user));
     require(allowed, || {
         let actor: String = actor.chars().take(80).collect();
         reject(ErrorCode::Forbidden, format!("{actor:?} is no active admin of the cluster; ask one to do this"))
     })
 }
 
-/// The user with this handle.
-pub(crate) fn find<R: Rows>(rows: &R, handle: &str) -> Option<User> {
+/// Reads the user with this handle, or returns `None` if there is none.
+pub(crate) fn find_user<R: Rows>(rows: &R, handle: &str) -> Option<User> {
     rows::get::<UserRow>(rows, &Key::User(handle))?.user
 }
 
 /// Reads the user with this handle. Fails with `UserNotFound` if there is none.
 pub(crate) fn require_user<R: Rows>(rows: &R, handle: &Handle) -> Result<User, Reject> {
-    find(rows, handle.as_str()).ok_or_else(|| {
+    find_user(rows, handle.as_str()).ok_or_else(|| {
         reject(ErrorCode::UserNotFound, format!("user {handle}: not found; list the users with `unibusctl user list`"))
     })
 }
@@ -195,7 +200,7 @@ pub(crate) fn is_active_admin(user: &User) -> bool {
 fn has_other_admin<R: Rows>(rows: &R, except: &str) -> bool {
     let (mut from, to) = key::range_of_kind(ordinal::USER);
     loop {
-        let page = rows.scan(&from, &to, SCAN_ROWS);
+        let page = rows.scan(&from, &to, ROWS_PER_SCAN);
         let Some((last, _)) = page.last() else { return false };
         from = [last, &[0][..]].concat();
         let mut users = page.into_iter().filter_map(|(key, value)| rows::decode::<UserRow>(&key, value).user);
@@ -205,12 +210,12 @@ fn has_other_admin<R: Rows>(rows: &R, except: &str) -> bool {
     }
 }
 
-fn store<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user: User, created: bool) -> CommandReply {
+fn store_user<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user: User, created: bool) -> CommandReply {
     rows::put(step.rows, &Key::User(handle.as_str()), &UserRow { user: Some(user.clone()) });
     step.events.push(Event::UserChanged { user: handle.clone() });
     // The shards treat unknown users as active members.
     let is_usual = created && user.role() == UserRole::Member;
-    let access_version = if is_usual { 0 } else { grant::user_changed(step, &Principal::User(handle), &user) };
+    let access_version = if is_usual { 0 } else { grant::store_user_access(step, &Principal::User(handle), &user) };
     user_reply(user, created, access_version)
 }
 

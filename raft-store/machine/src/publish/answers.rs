@@ -19,12 +19,12 @@ use crate::rows::{self, Rows};
 /// Number of a producer's answers per page. A page is small enough to rewrite for one message, and large enough that
 /// few pages are needed.
 const NUMBERS_PER_PAGE: u64 = 64;
-/// Number of the page that collects the answers of all pages that have left the window.
+/// Number of the special page that collects a producer's answers that are too old for the regular pages.
 const OLDEST_PAGE: u64 = 0;
 /// Number of complete pages of answers that are kept: the current page, and enough full pages to cover
 /// [`PRODUCER_WINDOW`].
 const PAGES_KEPT: u64 = PRODUCER_WINDOW / NUMBERS_PER_PAGE + 1;
-const OLDEST_RUNS_MAX: usize = 64;
+const OLDEST_PAGE_RUNS_MAX: usize = 64;
 const DIGEST_BYTES: usize = 4;
 
 /// The result of looking up a producer's message number that was already answered.
@@ -45,12 +45,12 @@ pub(crate) enum PriorAnswer {
 pub(crate) struct Answers {
     room: RoomId,
     producer: ProducerId,
-    pages: BTreeMap<u64, Page>,
+    pages: BTreeMap<u64, AnswerPage>,
     retired: Vec<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Page {
+struct AnswerPage {
     runs: Vec<AnswerRun>,
     digests: Vec<u8>,
     is_changed: bool,
@@ -67,7 +67,7 @@ fn first_number_of(page: u64) -> u64 {
 }
 
 /// Returns the message number that follows the last one in `run`.
-pub(crate) fn end(run: &AnswerRun) -> u64 {
+pub(crate) fn end_number(run: &AnswerRun) -> u64 {
     run.first_number + u64::from(run.count)
 }
 
@@ -76,7 +76,7 @@ impl Answers {
         Self { room, producer, pages: BTreeMap::new(), retired: Vec::new() }
     }
 
-    /// The key of the producer's row.
+    /// Returns the row key of the producer to which these answers belong.
     pub(crate) fn key(&self) -> Key<'static> {
         Key::Producer(self.room, self.producer)
     }
@@ -87,9 +87,9 @@ impl Answers {
         let found = self.page(rows, page);
         let at = (number - first_number_of(page)) as usize * DIGEST_BYTES;
         match found.digests.get(at..at + DIGEST_BYTES) {
-            Some(kept) if kept == digest.to_le_bytes() => found.answer(number),
+            Some(kept) if kept == digest.to_le_bytes() => found.find_answer(number),
             Some(_) => PriorAnswer::Reused,
-            None => self.page(rows, OLDEST_PAGE).answer(number),
+            None => self.page(rows, OLDEST_PAGE).find_answer(number),
         }
     }
 
@@ -97,34 +97,34 @@ impl Answers {
     pub(crate) fn record_answer<R: Rows>(&mut self, rows: &R, run: AnswerRun, digest: u32) {
         let (number, page) = (run.first_number, page_of(run.first_number));
         if number == first_number_of(page) && page > PAGES_KEPT {
-            self.retire(rows, page - PAGES_KEPT);
+            self.retire_page(rows, page - PAGES_KEPT);
         }
         let page = self.page(rows, page);
         page.digests.extend(digest.to_le_bytes());
         page.push(run);
     }
 
-    /// Deletes a page that has left the window, and moves its runs to page 0. Page 0 keeps only the newest
-    /// [`OLDEST_RUNS_MAX`] runs.
-    fn retire<R: Rows>(&mut self, rows: &R, page: u64) {
+    /// Deletes a page of answers that is too old to be kept whole, and moves its runs of answers to page 0. Page 0
+    /// keeps only the newest [`OLDEST_PAGE_RUNS_MAX`] runs.
+    fn retire_page<R: Rows>(&mut self, rows: &R, page: u64) {
         let runs = std::mem::take(&mut self.page(rows, page).runs);
         self.pages.remove(&page);
         self.retired.push(page);
         let oldest = self.page(rows, OLDEST_PAGE);
         runs.into_iter().for_each(|run| oldest.push(run));
-        let excess = oldest.runs.len().saturating_sub(OLDEST_RUNS_MAX);
+        let excess = oldest.runs.len().saturating_sub(OLDEST_PAGE_RUNS_MAX);
         oldest.runs.drain(..excess);
     }
 
-    fn page<R: Rows>(&mut self, rows: &R, page: u64) -> &mut Page {
+    fn page<R: Rows>(&mut self, rows: &R, page: u64) -> &mut AnswerPage {
         let key = Key::Answers(self.room, self.producer, page);
         self.pages.entry(page).or_insert_with(|| {
             let row: AnswersRow = rows::get(rows, &key).unwrap_or_default();
-            Page { runs: row.runs, digests: row.digests.into(), is_changed: false }
+            AnswerPage { runs: row.runs, digests: row.digests.into(), is_changed: false }
         })
     }
 
-    /// Writes the changed pages and deletes retired ones.
+    /// Writes the changed pages of answers, and deletes the pages that have become too old.
     pub(crate) fn flush<R: Rows>(self, rows: &mut R) {
         for page in self.retired {
             rows::delete(rows, &Key::Answers(self.room, self.producer, page));
@@ -136,11 +136,11 @@ impl Answers {
     }
 }
 
-impl Page {
-    fn answer(&self, number: u64) -> PriorAnswer {
+impl AnswerPage {
+    fn find_answer(&self, number: u64) -> PriorAnswer {
         let after = self.runs.partition_point(|run| run.first_number <= number);
         match after.checked_sub(1).map(|at| &self.runs[at]) {
-            Some(run) if number >= end(run) => PriorAnswer::Forgotten,
+            Some(run) if number >= end_number(run) => PriorAnswer::Forgotten,
             Some(run) if run.reject.is_empty() => {
                 PriorAnswer::Stored(Sequence(run.first_sequence + (number - run.first_number)))
             }
@@ -159,7 +159,7 @@ impl Page {
                 false => last.reject == run.reject,
             };
             let count = last.count.checked_add(run.count);
-            if let Some(count) = count.filter(|_| end(last) == run.first_number && follows) {
+            if let Some(count) = count.filter(|_| end_number(last) == run.first_number && follows) {
                 last.count = count;
                 return;
             }
@@ -169,15 +169,16 @@ impl Page {
 }
 
 /// Removes all answers of a producer.
-pub(crate) fn delete<R: Rows>(rows: &mut R, room: RoomId, producer: ProducerId) {
+pub(crate) fn delete_answers<R: Rows>(rows: &mut R, room: RoomId, producer: ProducerId) {
     let (from, to) = range_of_answers(room, producer);
     for (key, _) in rows.scan(&from, &to, usize::MAX) {
         rows.delete(&key);
     }
 }
 
-/// Reads all runs and all digests of a producer, ascending.
-pub(crate) fn all<R: Rows>(rows: &R, room: RoomId, producer: ProducerId) -> (Vec<AnswerRun>, Vec<u8>) {
+/// Reads all remembered answers of a producer and the checksums of their messages, in ascending order of message
+/// number.
+pub(crate) fn read_all_answers<R: Rows>(rows: &R, room: RoomId, producer: ProducerId) -> (Vec<AnswerRun>, Vec<u8>) {
     let (from, to) = range_of_answers(room, producer);
     let (mut runs, mut digests) = (Vec::new(), Vec::new());
     for (key, value) in rows.scan(&from, &to, usize::MAX) {

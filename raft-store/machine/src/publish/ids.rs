@@ -21,15 +21,15 @@ use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun, Reject};
 
 use super::answers::{self, Answers, PriorAnswer};
 use crate::apply::Machine;
-use crate::fields::{at_most, invalid, require};
-use crate::invariants::{count, each_row, ensure};
+use crate::fields::{invalid, require, require_at_most};
+use crate::invariants::{check_each_row, count_rows, ensure};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-const LIFETIME_MS: u64 = MESSAGE_ID_LIFETIME.as_millis() as u64;
-const LIFETIME_MIN_MS: u64 = MESSAGE_ID_LIFETIME_MIN.as_millis() as u64;
+const ID_LIFETIME_MS: u64 = MESSAGE_ID_LIFETIME.as_millis() as u64;
+const ID_LIFETIME_MIN_MS: u64 = MESSAGE_ID_LIFETIME_MIN.as_millis() as u64;
 /// Number of message ids per page. A page is small enough to rewrite for one message.
 const IDS_PER_PAGE: usize = 64;
 /// Number of message ids that a room keeps for their full lifetime, even if its shard has too many ids.
@@ -38,14 +38,14 @@ const ROOM_IDS_MIN: u64 = 10_000;
 /// speed between two ticks.
 const ROOM_IDS_EXCESS_MAX: u64 = 10_000;
 /// Maximum number of pages of message ids that one tick deletes, so that a tick cannot stall the Raft group.
-const TICK_PAGES_MAX: usize = 32;
+const PAGES_PER_TICK_MAX: usize = 32;
 /// Maximum number of runs of sequences that the row of a batch's id lists. It keeps the row below 1 KiB.
 const BATCH_RUNS_MAX: usize = 64;
 
 /// The hash under which a message id is stored: the first 16 bytes of the SHA-256 of the id and its scope.
 type IdHash = [u8; 16];
 
-/// Checks the fields of an id.
+/// Validates the fields of a message id, by which a room recognises duplicates.
 pub fn check_id(id: &MessageId) -> Result<(), Reject> {
     require((1..=MESSAGE_ID_BYTES_MAX).contains(&id.text.len()) && id.producer_id.len() <= 8, || {
         invalid(format!(
@@ -62,7 +62,7 @@ pub fn check_id(id: &MessageId) -> Result<(), Reject> {
         ))
     })?;
     require(id.batch_size == 0 || id.alias.is_empty(), || invalid("message id: a batch takes no alias; leave it out"))?;
-    at_most(id.alias.len(), MESSAGE_ID_BYTES_MAX, "bytes of an id's alias")
+    require_at_most(id.alias.len(), MESSAGE_ID_BYTES_MAX, "bytes of an id's alias")
 }
 
 /// Returns the lowest feature level that supports every field that `id` uses.
@@ -112,14 +112,14 @@ impl ScopedId<'_> {
         *hash.first_chunk().expect("a hash is longer")
     }
 
-    /// The hashes of the id and of its alias.
+    /// Returns the hashes under which the message id and its alias, if it has one, are stored.
     fn hashes(&self) -> impl Iterator<Item = IdHash> {
         let MessageId { text, alias, batch_size, .. } = self.sent;
         let alias = Some(alias).filter(|alias| !alias.is_empty() && *alias != text && *batch_size == 0);
         std::iter::once(text).chain(alias).map(|text| self.hash(text))
     }
 
-    /// The row of the id, if the room remembers it.
+    /// Reads the row of this message id, or returns `None` if the room does not remember the id.
     pub(crate) fn find<R: Rows>(&self, rows: &R) -> Option<MessageIdRow> {
         self.hashes().find_map(|hash| rows::get(rows, &Key::MessageId(self.room, hash)))
     }
@@ -131,7 +131,7 @@ impl ScopedId<'_> {
 
     /// Compares the content that is sent now with the content for which the id was first used. `crc` is the checksum of
     /// the message if it is plaintext.
-    pub(crate) fn compare(&self, first: &MessageIdRow, crc: Option<u32>) -> ContentMatch {
+    pub(crate) fn compare_content(&self, first: &MessageIdRow, crc: Option<u32>) -> ContentMatch {
         if first.batch.as_ref().map_or(0, |batch| batch.size) != self.sent.batch_size {
             return ContentMatch::Different;
         }
@@ -151,7 +151,7 @@ impl ScopedId<'_> {
         let row = self.find(step.rows);
         let stored = row.as_ref().map_or(0, |row| row.batch.as_ref().map_or(1, |batch| batch.stored));
         if let Some(row) = &row {
-            let differs = self.compare(row, crc) == ContentMatch::Different;
+            let differs = self.compare_content(row, crc) == ContentMatch::Different;
             if differs && crc.is_some() {
                 return IdVerdict::Reused;
             }
@@ -202,7 +202,8 @@ impl ScopedId<'_> {
     /// that stood in for this id.
     fn stored_by_legacy_producer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
         let (producer, _) = self.legacy_producer(rows)?;
-        let stored = answers::all(rows, self.room, producer).0.into_iter().find(|run| run.reject.is_empty())?;
+        let stored =
+            answers::read_all_answers(rows, self.room, producer).0.into_iter().find(|run| run.reject.is_empty())?;
         let compared = |crc| Answers::new(self.room, producer).look_up(rows, stored.first_number, crc);
         Some(crc.map_or(PriorAnswer::Stored(Sequence(stored.first_sequence)), compared))
     }
@@ -239,7 +240,7 @@ impl ScopedId<'_> {
             rows::put(step.rows, &key, &IdPageRow { hashes, last_ms: now });
             ids.count += 1;
             step.group.message_ids += 1;
-            save(step, self.room, ids);
+            save_id_summary(step, self.room, ids);
         }
     }
 }
@@ -273,11 +274,11 @@ fn sequence_at(row: &MessageIdRow, mut index: u32) -> Sequence {
 }
 
 /// Returns the log time at which a room's oldest page of message ids expires.
-fn due_ms<R: Rows>(step: &Step<'_, R>, ids: &RoomIdsRow, oldest: &IdPageRow) -> u64 {
+fn oldest_page_expiry_ms<R: Rows>(step: &Step<'_, R>, ids: &RoomIdsRow, oldest: &IdPageRow) -> u64 {
     let limit = if step.group.message_ids > SHARD_IDS_MAX { ROOM_IDS_MIN } else { ROOM_IDS_MAX };
     let is_surplus = ids.count >= limit + IDS_PER_PAGE as u64 || mutants::is(mutants::IDS_FORGOTTEN_EARLY);
-    let lifetime_min_ms = if mutants::is(mutants::IDS_FORGOTTEN_EARLY) { 0 } else { LIFETIME_MIN_MS };
-    oldest.last_ms.saturating_add(if is_surplus { lifetime_min_ms } else { LIFETIME_MS })
+    let lifetime_min_ms = if mutants::is(mutants::IDS_FORGOTTEN_EARLY) { 0 } else { ID_LIFETIME_MIN_MS };
+    oldest.last_ms.saturating_add(if is_surplus { lifetime_min_ms } else { ID_LIFETIME_MS })
 }
 
 fn oldest_page<R: Rows>(rows: &R, room: RoomId, ids: &RoomIdsRow) -> Option<IdPageRow> {
@@ -286,9 +287,9 @@ fn oldest_page<R: Rows>(rows: &R, room: RoomId, ids: &RoomIdsRow) -> Option<IdPa
 
 /// Writes the summary row of a room's message ids with its expiry deadline, or deletes the row if no id is left. An
 /// existing deadline is only ever moved earlier; a deadline that comes too early is harmless.
-fn save<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut ids: RoomIdsRow) {
+fn save_id_summary<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut ids: RoomIdsRow) {
     let Some(oldest) = oldest_page(step.rows, room, &ids) else { return rows::delete(step.rows, &Key::RoomIds(room)) };
-    let due_ms = due_ms(step, &ids, &oldest);
+    let due_ms = oldest_page_expiry_ms(step, &ids, &oldest);
     if ids.due_ms == 0 || due_ms < ids.due_ms {
         if ids.due_ms != 0 {
             rows::delete(step.rows, &Key::IdsDue(ids.due_ms, room));
@@ -300,23 +301,23 @@ fn save<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut ids: RoomIdsRow) {
 }
 
 /// Deletes the pages of message ids that have expired.
-pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn delete_expired_ids<R: Rows>(step: &mut Step<'_, R>) {
     let (from, _) = range_of_kind(ordinal::IDS_DUE);
     let to = Key::IdsDue(step.expiry_clock_ms().saturating_add(1), RoomId([0; 16])).encode();
-    let mut pages_left = TICK_PAGES_MAX;
-    for (key, _) in step.rows.scan(&from, &to, TICK_PAGES_MAX) {
+    let mut pages_left = PAGES_PER_TICK_MAX;
+    for (key, _) in step.rows.scan(&from, &to, PAGES_PER_TICK_MAX) {
         let Some(Key::IdsDue(_, room)) = Key::parse(&key) else { unreachable!("{key:?} among the deadlines of ids") };
         step.rows.delete(&key);
         let ids = rows::get(step.rows, &Key::RoomIds(room)).expect("a deadline has its ids");
         let mut ids = RoomIdsRow { due_ms: 0, ..ids };
         while pages_left > 0
             && let Some(oldest) = oldest_page(step.rows, room, &ids)
-            && due_ms(step, &ids, &oldest) <= step.expiry_clock_ms()
+            && oldest_page_expiry_ms(step, &ids, &oldest) <= step.expiry_clock_ms()
         {
             delete_oldest_page(step, room, &mut ids, &oldest);
             pages_left -= 1;
         }
-        save(step, room, ids);
+        save_id_summary(step, room, ids);
     }
 }
 
@@ -335,7 +336,7 @@ impl<R: Rows> Machine<R> {
     pub fn find_id(&self, room: RoomId, user: &Handle, sent: &MessageId) -> FoundId {
         let id = ScopedId { room, user: user.as_str(), kind: IdKind::Message, sent };
         let Some(row) = id.find(&self.rows) else { return FoundId::default() };
-        let content = id.compare(&row, None).into();
+        let content = id.compare_content(&row, None).into();
         let single = PartRun { first_sequence: row.sequence, count: 1 };
         FoundId { runs: row.batch.map_or_else(|| vec![single], |batch| batch.runs), content }
     }
@@ -350,17 +351,17 @@ impl<R: Rows> Machine<R> {
     /// Returns how far back from `now_ms` the room still remembers every message id, in milliseconds. Shards only.
     pub fn ids_reach_ms(&self, room: RoomId, now_ms: u64) -> u64 {
         let ids: RoomIdsRow = rows::get(&self.rows, &Key::RoomIds(room)).unwrap_or_default();
-        now_ms.saturating_sub(ids.forgotten_ms).min(LIFETIME_MS)
+        now_ms.saturating_sub(ids.forgotten_ms).min(ID_LIFETIME_MS)
     }
 }
 
 /// Checks that the pages of each room list exactly its ids, and that each room has one deadline.
-pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
+pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     let rows = &machine.rows;
     let mut listed = 0;
     let mut pages = 0;
     let mut rooms = 0;
-    each_row::<_, RoomIdsRow>(rows, &[ordinal::ROOM_IDS], |key, ids| {
+    check_each_row::<_, RoomIdsRow>(rows, &[ordinal::ROOM_IDS], |key, ids| {
         let Key::RoomIds(room) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::IdsDue(ids.due_ms, room)), || "it has no deadline".into())?;
         let page_count = ids.count.div_ceil(IDS_PER_PAGE as u64);
@@ -377,7 +378,7 @@ pub(crate) fn check<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
         rooms += 1;
         ensure(found == ids.count && found > 0, || format!("{found} ids, counted {}", ids.count))
     })?;
-    let found = [ordinal::MESSAGE_ID, ordinal::ID_PAGE, ordinal::IDS_DUE].map(|kind| count(rows, &[kind]));
+    let found = [ordinal::MESSAGE_ID, ordinal::ID_PAGE, ordinal::IDS_DUE].map(|kind| count_rows(rows, &[kind]));
     ensure(found == [listed, pages, rooms], || format!("ids, pages, deadlines: {found:?}, listed {listed}"))?;
     let counted = machine.group_row().message_ids;
     ensure(listed == counted, || format!("{listed} message ids, but the group counts {counted}"))

@@ -34,7 +34,7 @@ use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBo
 use crate::apply::Machine;
 use crate::backlog::PendingSkips;
 use crate::consumer;
-use crate::e2e::keyring::{KeyUses, takes_guests};
+use crate::e2e::keyring::{KeyringUseCache, takes_guests};
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::recovery;
@@ -50,11 +50,14 @@ use crate::room::timeline::{Appender, Sender};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
 
-pub(crate) fn batch<R: Rows>(step: &mut Step<'_, R>, batch: PublishBatch) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_publish_batch<R: Rows>(
+    step: &mut Step<'_, R>,
+    batch: PublishBatch,
+) -> Result<CommandReply, Reject> {
     let mut groups = vec![GroupOutcome::default(); batch.groups.len()];
     let mut cache = BatchCache::default();
     for (at, group) in ordered_groups(batch.groups) {
-        groups[at] = GroupOutcome { outcomes: publish(step, &mut cache, group) };
+        groups[at] = GroupOutcome { outcomes: apply_publish_group(step, &mut cache, group) };
     }
     cache.flush(step);
     Ok(CommandReply::Publish(PublishReply { groups }))
@@ -67,7 +70,7 @@ struct BatchCache {
     rooms: BTreeMap<RoomId, CachedRoom>,
     denied: BTreeMap<(RoomId, Handle), Option<Reject>>,
     producers: BTreeMap<(RoomId, ProducerId), Producer>,
-    keys: KeyUses,
+    keys: KeyringUseCache,
 }
 
 struct CachedRoom {
@@ -81,8 +84,8 @@ impl BatchCache {
         let mut budget = retention::DeletionBudget::default();
         for (id, mut room) in self.rooms.into_iter().filter(|(_, room)| room.is_changed) {
             room.pending_skips.flush(step, (id, &room.row));
-            retention::enforce(step, (id, &mut room.row), &mut budget);
-            consumer::wake(step, id, &mut room.row);
+            retention::enforce_retention(step, (id, &mut room.row), &mut budget);
+            consumer::wake_idle_consumers(step, id, &mut room.row);
             rows::put(step.rows, &Key::Room(id), &room.row);
         }
         budget.finish(step);
@@ -104,10 +107,14 @@ fn ordered_groups(groups: Vec<PublishGroup>) -> Vec<(usize, PublishGroup)> {
     groups
 }
 
-fn publish<R: Rows>(step: &mut Step<'_, R>, cache: &mut BatchCache, group: PublishGroup) -> Vec<PublishOutcome> {
+fn apply_publish_group<R: Rows>(
+    step: &mut Step<'_, R>,
+    cache: &mut BatchCache,
+    group: PublishGroup,
+) -> Vec<PublishOutcome> {
     let (first_number, count) = (group.first_number, group.messages.len() as u32);
     match GroupPublisher::open(step, cache, &group) {
-        Ok(publishing) => publishing.run(step, first_number, group.messages),
+        Ok(publishing) => publishing.publish_messages(step, first_number, group.messages),
         Err(reject) => vec![PublishOutcome { first_number, count, outcome: Some(Outcome::Reject(reject)) }],
     }
 }
@@ -119,7 +126,7 @@ struct GroupPublisher<'a> {
     /// The rejection that every new message gets if the sender may not publish; `None` if the sender may.
     denied: Option<Reject>,
     producer: &'a mut Producer,
-    keys: &'a mut KeyUses,
+    keys: &'a mut KeyringUseCache,
     sender: Sender,
     /// Time to live of the messages in ms; 0 = no limit.
     ttl_ms: u64,
@@ -135,7 +142,7 @@ struct PublisherIds {
 }
 
 impl PublisherIds {
-    fn of(group: &PublishGroup) -> Result<Self, Reject> {
+    fn from_publish_group(group: &PublishGroup) -> Result<Self, Reject> {
         let count = group.messages.len();
         require((1..=BATCH_MESSAGES_MAX).contains(&count), || {
             invalid(format!("messages: found {count}, expected 1 to {BATCH_MESSAGES_MAX}"))
@@ -153,7 +160,7 @@ impl PublisherIds {
 
 impl<'a> GroupPublisher<'a> {
     fn open<R: Rows>(step: &mut Step<'_, R>, cache: &'a mut BatchCache, group: &PublishGroup) -> Result<Self, Reject> {
-        let ids = PublisherIds::of(group)?;
+        let ids = PublisherIds::from_publish_group(group)?;
         let room = match cache.rooms.entry(ids.room) {
             Entry::Occupied(room) => room.into_mut(),
             Entry::Vacant(place) => {
@@ -162,16 +169,16 @@ impl<'a> GroupPublisher<'a> {
             }
         };
         let denied = cache.denied.entry((ids.room, ids.user.clone()));
-        let denied = denied.or_insert_with(|| check_access(step.rows, &ids, &room.row).err()).clone();
-        require(!is_ephemeral(&room.row), || denied.clone().unwrap_or_else(|| ephemeral_not_stored(&ids)))?;
+        let denied = denied.or_insert_with(|| check_publish_access(step.rows, &ids, &room.row).err()).clone();
+        require(!is_ephemeral(&room.row), || denied.clone().unwrap_or_else(|| ephemeral_room_error(&ids)))?;
         let producer = match cache.producers.entry((ids.room, ids.producer)) {
             Entry::Occupied(producer) => producer.into_mut(),
             Entry::Vacant(place) => {
                 let denied = (denied.as_ref(), closing::is_closed(&room.row));
-                place.insert(load_or_open(step, &ids, group, denied)?)
+                place.insert(load_or_open_producer(step, &ids, group, denied)?)
             }
         };
-        check_owner(producer, &ids, denied.as_ref())?;
+        check_producer_owner(producer, &ids, denied.as_ref())?;
         producer.set_lifetime(group.kept_ms);
         let sender = Sender::new(ids.user.as_str(), &group.device_id, &group.producer_id);
         let appender = Appender::for_messages(&sender, &group.messages, group.ttl_ms);
@@ -188,14 +195,14 @@ impl<'a> GroupPublisher<'a> {
         })
     }
 
-    fn run<R: Rows>(
+    fn publish_messages<R: Rows>(
         mut self,
         step: &mut Step<'_, R>,
         first_number: u64,
         messages: Vec<OutgoingMessage>,
     ) -> Vec<PublishOutcome> {
         for (number, message) in (first_number..).zip(messages) {
-            let outcome = self.decide(step, number, message);
+            let outcome = self.process_message(step, number, message);
             push_outcome(&mut self.outcomes, number, outcome);
         }
         if !self.appender.is_empty() {
@@ -205,28 +212,33 @@ impl<'a> GroupPublisher<'a> {
         self.outcomes
     }
 
-    fn decide<R: Rows>(&mut self, step: &mut Step<'_, R>, number: u64, message: OutgoingMessage) -> Outcome {
-        let content = producer::digest(signature::comparable_headers(&self.room.row, &message), &message);
-        let digest = producer::numbered_digest(content, message.id.as_deref());
+    fn process_message<R: Rows>(&mut self, step: &mut Step<'_, R>, number: u64, message: OutgoingMessage) -> Outcome {
+        let content = producer::content_checksum(signature::comparable_headers(&self.room.row, &message), &message);
+        let digest = producer::extend_checksum_with_id(content, message.id.as_deref());
         if let Some(known) = self.producer.look_up(step.rows, number, digest) {
             if mutants::is(mutants::STORED_AGAIN) && matches!(known, PriorAnswer::Stored(_)) {
                 let again = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
                 return Outcome::Stored(Stored { first_sequence: again.0 });
             }
-            return self.first_answer(number, known, &message, body_bytes_max(&step.group, &self.room.row, &message));
+            return self.repeat_prior_answer(
+                number,
+                known,
+                &message,
+                body_bytes_max(&step.group, &self.room.row, &message),
+            );
         }
         let next = self.producer.next_number();
         if number != next {
-            return Outcome::Reject(self.denied.clone().unwrap_or_else(|| out_of_order(number, next)));
+            return Outcome::Reject(self.denied.clone().unwrap_or_else(|| out_of_order_error(number, next)));
         }
         if closing::is_closed(&self.room.row)
             && let Some(reject) = &self.denied
         {
             return Outcome::Reject(reject.clone());
         }
-        let sealed = match self.check(step, &message) {
+        let sealed = match self.validate_message(step, &message) {
             Ok(sealed) => sealed,
-            Err(reject) => return self.refuse(step, reject, digest),
+            Err(reject) => return self.reject_message(step, reject, digest),
         };
         if let Some(sent) = &message.id {
             let id = ScopedId { room: self.ids.room, user: self.ids.user.as_str(), kind: IdKind::Message, sent };
@@ -235,12 +247,12 @@ impl<'a> GroupPublisher<'a> {
                 IdVerdict::Duplicate(sequence) => {
                     return self.answer_duplicate(step, sequence, digest, sealed.as_ref());
                 }
-                IdVerdict::Reused => return self.refuse(step, id_reused(), digest),
-                IdVerdict::Gap => return self.refuse(step, batch_gap(), digest),
+                IdVerdict::Reused => return self.reject_message(step, id_reused_error(), digest),
+                IdVerdict::Gap => return self.reject_message(step, batch_gap_error(), digest),
             }
         }
 
-        self.room.pending_skips.note(self.room.row.next_sequence, &message, step.now(), self.ttl_ms);
+        self.room.pending_skips.record_message(self.room.row.next_sequence, &message, step.now(), self.ttl_ms);
         let sequence = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
         if let Some(sealed) = sealed.as_ref().filter(|_| step.has_keyrings_level()) {
             self.keys.record_stored(self.ids.room, sealed, sequence);
@@ -251,7 +263,7 @@ impl<'a> GroupPublisher<'a> {
     }
 
     /// Rejects the producer's next message. The rejection still consumes its message number.
-    fn refuse<R: Rows>(&mut self, step: &Step<'_, R>, reject: Reject, digest: u32) -> Outcome {
+    fn reject_message<R: Rows>(&mut self, step: &Step<'_, R>, reject: Reject, digest: u32) -> Outcome {
         self.producer.record_rejection(step.rows, &reject.code, digest);
         Outcome::Reject(reject)
     }
@@ -274,25 +286,35 @@ impl<'a> GroupPublisher<'a> {
 
     /// Checks whether the message may be stored. In an encrypted room, returns the decoded envelope of its encrypted
     /// body.
-    fn check<R: Rows>(&mut self, step: &Step<'_, R>, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
+    fn validate_message<R: Rows>(
+        &mut self,
+        step: &Step<'_, R>,
+        message: &OutgoingMessage,
+    ) -> Result<Option<SealedBody>, Reject> {
         if let Some(reject) = &self.denied {
             return Err(reject.clone());
         }
         let room = &self.room.row;
         if let Some(question) = message.reply_to.as_ref().filter(|_| step.group.feature_level >= REPLIES_LEVEL) {
             let is_kept = recovery::is_position_valid(&step.group, room, self.appender.first_sequence(room), question);
-            require(is_kept && question.room_id[..] == self.ids.room.0, || reply_target_lost(message))?;
+            require(is_kept && question.room_id[..] == self.ids.room.0, || reply_target_lost_error(message))?;
         }
         let sealed = check_message(step.rows, &step.group, (self.ids.room, room), self.ids.device, self.keys, message)?;
 
         // Guests cannot send letters, so nobody could read a message of theirs that names no keyring.
         let needs_letters = takes_guests(room) && sealed.as_ref().is_some_and(|sealed| sealed.keyring_id.is_empty());
         let is_member = || rows::exists(step.rows, &Key::Member(self.ids.room, self.ids.user.as_str()));
-        require(!needs_letters || is_member(), || guest_without_keyring(room))?;
+        require(!needs_letters || is_member(), || guest_without_keyring_error(room))?;
         Ok(sealed)
     }
 
-    fn first_answer(&self, number: u64, known: PriorAnswer, message: &OutgoingMessage, body_max: usize) -> Outcome {
+    fn repeat_prior_answer(
+        &self,
+        number: u64,
+        known: PriorAnswer,
+        message: &OutgoingMessage,
+        body_max: usize,
+    ) -> Outcome {
         match known {
             PriorAnswer::Stored(sequence) if mutants::is(mutants::RETRY_ANSWERED_OTHERWISE) => {
                 Outcome::Duplicate(Stored { first_sequence: sequence.0 + 1 })
@@ -316,7 +338,7 @@ impl<R: Rows> Machine<R> {
     /// Returns for each message of `group` whether it is a duplicate, because its number was already answered or its id
     /// is known. Duplicates would not be stored. Shards only.
     pub fn repeats(&self, group: &PublishGroup) -> Vec<bool> {
-        let Ok(ids) = PublisherIds::of(group) else { return vec![false; group.messages.len()] };
+        let Ok(ids) = PublisherIds::from_publish_group(group) else { return vec![false; group.messages.len()] };
         let producer: Option<ProducerRow> = rows::get(&self.rows, &Key::Producer(ids.room, ids.producer));
         let last_number = producer.map_or(0, |producer| producer.last_number);
         let is_repeat = |(message, number): (&OutgoingMessage, u64)| {
@@ -336,7 +358,7 @@ impl<R: Rows> Machine<R> {
     pub fn refusals(&self, room: RoomId, device: DeviceId, messages: &[OutgoingMessage]) -> Vec<Option<Reject>> {
         let Some(row) = self.room(room) else { return vec![Some(room_not_found(room)); messages.len()] };
         let group = self.group_row();
-        let mut keys = KeyUses::default();
+        let mut keys = KeyringUseCache::default();
         messages
             .iter()
             .map(|message| check_message(&self.rows, &group, (room, &row), device, &mut keys, message).err())
@@ -351,26 +373,26 @@ fn check_message<R: Rows>(
     group: &GroupRow,
     (id, room): (RoomId, &RoomRow),
     device: DeviceId,
-    keys: &mut KeyUses,
+    keys: &mut KeyringUseCache,
     message: &OutgoingMessage,
 ) -> Result<Option<SealedBody>, Reject> {
-    if let Some(reject) = too_large(message, body_bytes_max(group, room, message)) {
+    if let Some(reject) = find_size_violation(message, body_bytes_max(group, room, message)) {
         return Err(reject);
     }
-    signature::check_present(room, message)?;
+    signature::require_signature(room, message)?;
     let sealed = sealed_with(room, message)?;
     if let Some(sealed) = sealed.as_ref().filter(|_| group.feature_level >= KEYRINGS_LEVEL) {
-        require(!recovery::is_other_history(group, sealed.history), epoch_stale)?;
-        require(keys.are_stored(rows, group, (id, room), device, sealed), epoch_stale)?;
+        require(!recovery::was_restored_since(group, sealed.history), stale_epoch_error)?;
+        require(keys.has_keys_for(rows, group, (id, room), device, sealed), stale_epoch_error)?;
         let height = sealed.roster_height.filter(|_| group.feature_level >= LETTER_ROSTERS_LEVEL);
-        require(height.is_none_or(|height| height == room.roster_height), epoch_stale)?;
+        require(height.is_none_or(|height| height == room.roster_height), stale_epoch_error)?;
     }
     Ok(sealed)
 }
 
 /// Builds the rejection for a message that was proposed for an ephemeral room. Nodes deliver such messages directly, so
 /// the proposing node must be too old to know ephemeral rooms.
-fn ephemeral_not_stored(ids: &PublisherIds) -> Reject {
+fn ephemeral_room_error(ids: &PublisherIds) -> Reject {
     let message = format!(
         "the messages were not published: room {} is ephemeral and stores no messages, but the node that received \
          them is too old to know ephemeral rooms and tried to store them; upgrade that node",
@@ -380,17 +402,17 @@ fn ephemeral_not_stored(ids: &PublisherIds) -> Reject {
 }
 
 /// Checks that the sender may publish at this point in the log.
-fn check_access<R: Rows>(rows: &R, ids: &PublisherIds, room: &RoomRow) -> Result<(), Reject> {
-    let access = access::in_room(rows, ids.room, room, ids.user.as_str());
-    require(!access.any() || !closing::is_closed(room), || closing::room_closed(room))?;
+fn check_publish_access<R: Rows>(rows: &R, ids: &PublisherIds, room: &RoomRow) -> Result<(), Reject> {
+    let access = access::rights_in_room(rows, ids.room, room, ids.user.as_str());
+    require(!access.any() || !closing::is_closed(room), || closing::room_closed_error(room))?;
     match access.publish {
         true => Ok(()),
-        false if access.any() => Err(reader_may_not_publish(ids)),
+        false if access.any() => Err(reader_may_not_publish_error(ids)),
         false => Err(room_not_found(ids.room)),
     }
 }
 
-fn check_owner(producer: &Producer, ids: &PublisherIds, denied: Option<&Reject>) -> Result<(), Reject> {
+fn check_producer_owner(producer: &Producer, ids: &PublisherIds, denied: Option<&Reject>) -> Result<(), Reject> {
     require(producer.belongs_to(ids.user.as_str(), ids.device), || {
         denied.cloned().unwrap_or_else(|| {
             let message = format!("producer {} belongs to another device; open a producer of your own", ids.producer);
@@ -401,7 +423,7 @@ fn check_owner(producer: &Producer, ids: &PublisherIds, denied: Option<&Reject>)
 
 /// Loads the producer of a publish group. If it is unknown, opens a new one, which requires message number 1 and a room
 /// that is not removed.
-fn load_or_open<R: Rows>(
+fn load_or_open_producer<R: Rows>(
     step: &mut Step<'_, R>,
     ids: &PublisherIds,
     group: &PublishGroup,
@@ -414,8 +436,8 @@ fn load_or_open<R: Rows>(
         return Err(reject.clone());
     }
     let of = (ids.room, ids.user.as_str(), ids.producer);
-    producer::check_open(step, of, group).map_err(|reject| denied.cloned().unwrap_or(reject))?;
-    Ok(producer::open(step, (ids.room, ids.producer), (ids.user.as_str(), ids.device), group))
+    producer::check_may_open_producer(step, of, group).map_err(|reject| denied.cloned().unwrap_or(reject))?;
+    Ok(producer::open_producer(step, (ids.room, ids.producer), (ids.user.as_str(), ids.device), group))
 }
 
 /// Rebuilds the rejection of a retried message from its stored error code. The text does not depend on anything that
@@ -424,29 +446,29 @@ fn rebuild_reject(code: &str, ids: &PublisherIds, message: &OutgoingMessage, bod
     let before = || Reject { code: code.into(), message: "refused before".into(), ..Reject::default() };
     match code.parse() {
         Ok(ErrorCode::RoomNotFound) => room_not_found(ids.room),
-        Ok(ErrorCode::Forbidden) => reader_may_not_publish(ids),
-        Ok(ErrorCode::NotEncrypted) => not_encrypted(),
-        Ok(ErrorCode::EpochStale) => epoch_stale(),
-        Ok(ErrorCode::OutOfRange) => reply_target_lost(message),
-        Ok(ErrorCode::IdReused) => id_reused(),
-        Ok(ErrorCode::Invalid) => too_large(message, body_max).unwrap_or_else(before),
+        Ok(ErrorCode::Forbidden) => reader_may_not_publish_error(ids),
+        Ok(ErrorCode::NotEncrypted) => not_encrypted_error(),
+        Ok(ErrorCode::EpochStale) => stale_epoch_error(),
+        Ok(ErrorCode::OutOfRange) => reply_target_lost_error(message),
+        Ok(ErrorCode::IdReused) => id_reused_error(),
+        Ok(ErrorCode::Invalid) => find_size_violation(message, body_max).unwrap_or_else(before),
         _ => before(),
     }
 }
 
-fn batch_gap() -> Reject {
+fn batch_gap_error() -> Reject {
     invalid(
         "the message was not stored, because an earlier message of its batch is missing; send the whole batch again",
     )
 }
 
-pub(crate) fn id_reused() -> Reject {
+pub(crate) fn id_reused_error() -> Reject {
     let what = "the message was not stored: its id was already used for a different message; give each message an id of \
                 its own";
     reject(ErrorCode::IdReused, what)
 }
 
-fn reply_target_lost(reply: &OutgoingMessage) -> Reject {
+fn reply_target_lost_error(reply: &OutgoingMessage) -> Reject {
     let sequence = reply.reply_to.as_ref().map_or(0, |question| question.sequence);
     let message = format!(
         "reply to message {sequence}: its position is of another room, or was lost in a restore of the cluster"
@@ -454,13 +476,13 @@ fn reply_target_lost(reply: &OutgoingMessage) -> Reject {
     reject(ErrorCode::OutOfRange, message)
 }
 
-fn reader_may_not_publish(ids: &PublisherIds) -> Reject {
+fn reader_may_not_publish_error(ids: &PublisherIds) -> Reject {
     let PublisherIds { room, user, .. } = ids;
     let message = format!("{user} is a reader of room {room} and may not publish; ask an admin of the room");
     reject(ErrorCode::Forbidden, message)
 }
 
-fn out_of_order(number: u64, next: u64) -> Reject {
+fn out_of_order_error(number: u64, next: u64) -> Reject {
     let message = format!(
         "message number {number} was not stored, because the next number expected from this producer is {next}; \
          resend from number {next}"
@@ -471,7 +493,7 @@ fn out_of_order(number: u64, next: u64) -> Reject {
 /// Returns the rejection for a message whose body or headers violate the limits, or `None` if it is valid. The result
 /// depends only on the message, so a retry gets the same answer.
 pub fn bad_size(message: &OutgoingMessage) -> Option<Reject> {
-    too_large(message, BODY_BYTES_MAX)
+    find_size_violation(message, BODY_BYTES_MAX)
 }
 
 /// Returns the maximum size of this message's body in this room, including the overhead of encryption.
@@ -480,7 +502,7 @@ fn body_bytes_max(group: &GroupRow, room: &RoomRow, message: &OutgoingMessage) -
     if is_sealed && group.feature_level >= KEYRINGS_LEVEL { BODY_BYTES_MAX + SEAL_BYTES_MAX } else { BODY_BYTES_MAX }
 }
 
-fn too_large(message: &OutgoingMessage, body_max: usize) -> Option<Reject> {
+fn find_size_violation(message: &OutgoingMessage, body_max: usize) -> Option<Reject> {
     let headers = &message.headers;
     let bytes = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     let too_many = |what: &str, found: usize, most: usize| {
@@ -489,7 +511,7 @@ fn too_large(message: &OutgoingMessage, body_max: usize) -> Option<Reject> {
     };
     too_many("bytes of body", message.body.len(), body_max)
         .or_else(|| too_many("headers", headers.len(), HEADERS_MAX))
-        .or_else(|| headers.iter().enumerate().find_map(|(at, header)| bad_header(at, header)))
+        .or_else(|| headers.iter().enumerate().find_map(|(at, header)| find_header_violation(at, header)))
         .or_else(|| too_many("bytes of headers", bytes, HEADERS_BYTES_MAX))
 }
 
@@ -500,18 +522,18 @@ pub fn sealed_with(room: &RoomRow, message: &OutgoingMessage) -> Result<Option<S
     if message.part || !room.policy.is_some_and(|policy| policy.encrypt) {
         return Ok(None);
     }
-    let sealed = SealedBody::decode(message.body.clone()).map_err(|_| not_encrypted())?;
-    require(sealed.session_id.len() == 32 && !sealed.ciphertext.is_empty(), not_encrypted)?;
-    require(sealed.epoch == room.epoch, epoch_stale)?;
+    let sealed = SealedBody::decode(message.body.clone()).map_err(|_| not_encrypted_error())?;
+    require(sealed.session_id.len() == 32 && !sealed.ciphertext.is_empty(), not_encrypted_error)?;
+    require(sealed.epoch == room.epoch, stale_epoch_error)?;
     Ok(Some(sealed))
 }
 
-fn not_encrypted() -> Reject {
+fn not_encrypted_error() -> Reject {
     let what = "the room is encrypted, and the message is not sealed by a device; use a client that seals";
     reject(ErrorCode::NotEncrypted, what)
 }
 
-fn guest_without_keyring(room: &RoomRow) -> Reject {
+fn guest_without_keyring_error(room: &RoomRow) -> Reject {
     let message = format!(
         "a guest's message to room {} must be encrypted under a keyring, and this one names none; use a client of \
          version 0.2 or later, or ask an admin of the room to add you as a member",
@@ -520,13 +542,13 @@ fn guest_without_keyring(room: &RoomRow) -> Reject {
     reject(ErrorCode::Forbidden, message)
 }
 
-fn epoch_stale() -> Reject {
+fn stale_epoch_error() -> Reject {
     let what =
         "the room's members or policy have changed since the message was sealed; read the roster and seal it anew";
     reject(ErrorCode::EpochStale, what)
 }
 
-fn bad_header(at: usize, header: &Header) -> Option<Reject> {
+fn find_header_violation(at: usize, header: &Header) -> Option<Reject> {
     let (name, value) = (header.name.len(), header.value.len());
     let number = at + 1;
     let message = if name == 0 {

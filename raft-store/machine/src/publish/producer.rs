@@ -24,17 +24,17 @@ use crate::publish::answers::{self, Answers, PriorAnswer};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-const LIFETIME_MS: u64 = PRODUCER_LIFETIME.as_millis() as u64;
-const OPENING_MS: u64 = PRODUCER_OPENING.as_millis() as u64;
+const PRODUCER_LIFETIME_MS: u64 = PRODUCER_LIFETIME.as_millis() as u64;
+const FIRST_REQUEST_WINDOW_MS: u64 = PRODUCER_OPENING.as_millis() as u64;
 /// Interval between the expiry checks of a producer that sets its own lifetime, because it may shorten that lifetime
 /// later. The deadline's row can be found only by its time, so a change of the lifetime cannot move the deadline.
 const EXPIRY_CHECK_INTERVAL_MS: u64 = 3_600 * 1_000;
 /// Number of producers that one scan reads in the search for a device's newest encrypted message.
-const SCAN_ROWS: usize = 32;
+const ROWS_PER_SCAN: usize = 32;
 /// Maximum number of live producers per user and room, for log entries that do not state a limit.
 const DEFAULT_PRODUCERS_MAX: u32 = 64;
 /// Maximum time in milliseconds by which a client's clock may be ahead of log time when it opens a producer.
-const OPENED_AHEAD_MS_MAX: u64 = 10 * 60 * 1_000;
+const CLIENT_CLOCK_LEAD_MS_MAX: u64 = 10 * 60 * 1_000;
 
 /// The working copy of a producer while a publish batch is applied. Its row is read once and written once.
 pub(crate) struct Producer {
@@ -66,7 +66,7 @@ impl Producer {
     /// Sets for how many milliseconds the producer is remembered after its last message. A producer that was opened
     /// with the default lifetime of a day keeps that lifetime, because a late retry could otherwise open it again.
     pub(crate) fn set_lifetime(&mut self, kept_ms: u64) {
-        let kept_ms = kept_ms.min(LIFETIME_MS);
+        let kept_ms = kept_ms.min(PRODUCER_LIFETIME_MS);
         if kept_ms != 0 && self.row.kept_ms != 0 && self.row.kept_ms != kept_ms {
             self.row.kept_ms = kept_ms;
             self.is_changed = true;
@@ -130,7 +130,7 @@ fn megolm_index(ciphertext: &[u8]) -> Option<u32> {
 }
 
 /// Computes the CRC-32C of `headers` and the message's body, each preceded by its length.
-pub(crate) fn digest(headers: &[Header], message: &OutgoingMessage) -> u32 {
+pub(crate) fn content_checksum(headers: &[Header], message: &OutgoingMessage) -> u32 {
     let mut crc = 0;
     for header in headers {
         for text in [&header.name, &header.value] {
@@ -147,13 +147,13 @@ pub(crate) fn digest(headers: &[Header], message: &OutgoingMessage) -> u32 {
 
 /// Extends the checksum of a message's content with its id, if it has one. A retry of the same message number must have
 /// the same result.
-pub(crate) fn numbered_digest(content: u32, id: Option<&MessageId>) -> u32 {
+pub(crate) fn extend_checksum_with_id(content: u32, id: Option<&MessageId>) -> u32 {
     id.map_or(content, |id| crc32c::crc32c_append(content, &id.encode_to_vec()))
 }
 
 /// Checks that a publish group may open a new producer: it starts at number 1, its opening time is recent, and its user
 /// is below the limit of producers.
-pub(crate) fn check_open<R: Rows>(
+pub(crate) fn check_may_open_producer<R: Rows>(
     step: &Step<'_, R>,
     (room, user, producer): (RoomId, &str, ProducerId),
     &PublishGroup { first_number, opened_ms, producers_max, kept_ms, .. }: &PublishGroup,
@@ -166,21 +166,22 @@ pub(crate) fn check_open<R: Rows>(
              {first_number}; open a new producer"
         ));
     }
-    let (opening_ms, words) = if kept_ms == 0 { (LIFETIME_MS, "24 h") } else { (OPENING_MS, "a minute") };
+    let (opening_ms, words) =
+        if kept_ms == 0 { (PRODUCER_LIFETIME_MS, "24 h") } else { (FIRST_REQUEST_WINDOW_MS, "a minute") };
     if step.expiry_clock_ms() >= opened_ms.saturating_add(opening_ms) {
         return unknown(format!(
             "producer {producer} is not known in room {room}, and is too old to be registered: it was opened at \
              {opened_ms} ms, more than {words} before the cluster's current time of {now} ms; open a new producer"
         ));
     }
-    if opened_ms > now.saturating_add(OPENED_AHEAD_MS_MAX) {
+    if opened_ms > now.saturating_add(CLIENT_CLOCK_LEAD_MS_MAX) {
         return unknown(format!(
             "producer {producer} is not known in room {room}, and its opening time of {opened_ms} ms is ahead of the \
              cluster's current time of {now} ms; correct the client's clock, and open a new producer"
         ));
     }
     let most = if producers_max == 0 { DEFAULT_PRODUCERS_MAX } else { producers_max };
-    if count(step.rows, room, user) >= most {
+    if count_user_producers(step.rows, room, user) >= most {
         let message = format!(
             "{user} has {most} live producers in room {room}, the most a user may have; \
              publish more messages with each, or wait until one has been idle for 24 h"
@@ -190,55 +191,59 @@ pub(crate) fn check_open<R: Rows>(
     Ok(())
 }
 
-fn count<R: Rows>(rows: &R, room: RoomId, user: &str) -> u32 {
+fn count_user_producers<R: Rows>(rows: &R, room: RoomId, user: &str) -> u32 {
     rows::get::<ProducerCountRow>(rows, &Key::ProducerCount(room, user)).map_or(0, |row| row.count)
 }
 
 /// Opens a new producer, counts it against its user's limit, and schedules its expiry check.
-pub(crate) fn open<R: Rows>(
+pub(crate) fn open_producer<R: Rows>(
     step: &mut Step<'_, R>,
     (room, producer): (RoomId, ProducerId),
     (user, device): (&str, DeviceId),
     &PublishGroup { opened_ms, kept_ms, .. }: &PublishGroup,
 ) -> Producer {
-    let count = count(step.rows, room, user) + 1;
+    let count = count_user_producers(step.rows, room, user) + 1;
     rows::put(step.rows, &Key::ProducerCount(room, user), &ProducerCountRow { count });
     let (device_id, used_ms) = (device.to_bytes(), step.now());
-    let kept_ms = kept_ms.min(LIFETIME_MS);
+    let kept_ms = kept_ms.min(PRODUCER_LIFETIME_MS);
     let row = ProducerRow { device_id, user: user.into(), opened_ms, used_ms, kept_ms, ..ProducerRow::default() };
-    let looked_at = if kept_ms == 0 { forgotten_at(&row) } else { opened_ms.saturating_add(OPENING_MS) };
+    let looked_at =
+        if kept_ms == 0 { producer_expiry_ms(&row) } else { opened_ms.saturating_add(FIRST_REQUEST_WINDOW_MS) };
     step.rows.put(Key::ProducerExpiry(looked_at, room, producer).encode(), Default::default());
     Producer::new(room, producer, row)
 }
 
-/// The log time at which a producer is forgotten unless it is used again.
-fn forgotten_at(row: &ProducerRow) -> u64 {
+/// Returns the log time at which a producer expires unless it is used again.
+fn producer_expiry_ms(row: &ProducerRow) -> u64 {
     match row.kept_ms {
-        0 => row.used_ms.max(row.opened_ms).saturating_add(LIFETIME_MS),
-        kept_ms => row.used_ms.saturating_add(kept_ms).max(row.opened_ms.saturating_add(OPENING_MS)),
+        0 => row.used_ms.max(row.opened_ms).saturating_add(PRODUCER_LIFETIME_MS),
+        kept_ms => row.used_ms.saturating_add(kept_ms).max(row.opened_ms.saturating_add(FIRST_REQUEST_WINDOW_MS)),
     }
 }
 
 /// Returns the latest log time for which a producer's next expiry check may be scheduled.
-pub(crate) fn deadline(row: &ProducerRow) -> u64 {
+pub(crate) fn latest_expiry_check_ms(row: &ProducerRow) -> u64 {
     match row.kept_ms {
-        0 => forgotten_at(row),
-        _ => forgotten_at(row).max(row.used_ms.saturating_add(EXPIRY_CHECK_INTERVAL_MS)),
+        0 => producer_expiry_ms(row),
+        _ => producer_expiry_ms(row).max(row.used_ms.saturating_add(EXPIRY_CHECK_INTERVAL_MS)),
     }
 }
 
 /// Runs a producer's expiry check: deletes the producer, or schedules a later check if it was used in the meantime.
 /// Only this check moves the deadline, so a publish never has to.
-pub(crate) fn expire<R: Rows>(step: &mut Step<'_, R>, room: RoomId, producer: ProducerId) {
+pub(crate) fn expire_producer_if_idle<R: Rows>(step: &mut Step<'_, R>, room: RoomId, producer: ProducerId) {
     let key = Key::Producer(room, producer);
     let mut row: ProducerRow = rows::get(step.rows, &key).expect("a deadline has its producer");
-    if row.kept_ms != 0 && forgotten_at(&row) <= step.expiry_clock_ms() && is_last_sealed(step.rows, room, &row) {
+    if row.kept_ms != 0
+        && producer_expiry_ms(&row) <= step.expiry_clock_ms()
+        && has_newest_encrypted_message(step.rows, room, &row)
+    {
         // A device that was rolled back to an older copy detects that by its last encrypted message, so the producer of
         // that message is kept for a day.
         row.kept_ms = 0;
         rows::put(step.rows, &key, &row);
     }
-    let forgotten_at = forgotten_at(&row);
+    let forgotten_at = producer_expiry_ms(&row);
     let now = step.expiry_clock_ms();
     if forgotten_at > now {
         let look_at = if row.kept_ms == 0 {
@@ -249,9 +254,9 @@ pub(crate) fn expire<R: Rows>(step: &mut Step<'_, R>, room: RoomId, producer: Pr
         return step.rows.put(Key::ProducerExpiry(look_at, room, producer).encode(), Default::default());
     }
     rows::delete(step.rows, &key);
-    answers::delete(step.rows, room, producer);
+    answers::delete_answers(step.rows, room, producer);
     let key = Key::ProducerCount(room, &row.user);
-    match count(step.rows, room, &row.user) {
+    match count_user_producers(step.rows, room, &row.user) {
         0 | 1 => rows::delete(step.rows, &key),
         count => rows::put(step.rows, &key, &ProducerCountRow { count: count - 1 }),
     }
@@ -259,7 +264,7 @@ pub(crate) fn expire<R: Rows>(step: &mut Step<'_, R>, room: RoomId, producer: Pr
 
 /// Returns whether this producer sent its device's newest encrypted message in the room. If the device still publishes
 /// there, the scan usually finds a newer one among the first few producers.
-fn is_last_sealed<R: Rows>(rows: &R, room: RoomId, row: &ProducerRow) -> bool {
+fn has_newest_encrypted_message<R: Rows>(rows: &R, room: RoomId, row: &ProducerRow) -> bool {
     if row.sealed_session.is_empty() {
         return false;
     }
@@ -269,7 +274,7 @@ fn is_last_sealed<R: Rows>(rows: &R, room: RoomId, row: &ProducerRow) -> bool {
     };
     let (mut from, to) = range_of_producers(room);
     loop {
-        let page = rows.scan(&from, &to, SCAN_ROWS);
+        let page = rows.scan(&from, &to, ROWS_PER_SCAN);
         let Some((last, _)) = page.last() else { return true };
         from = [&last[..], &[0]].concat();
         if page.into_iter().any(|(key, value)| is_newer(&rows::decode(&key, value))) {

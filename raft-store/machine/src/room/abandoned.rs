@@ -20,7 +20,7 @@ fn working_admins<R: Rows>(rows: &R, room: RoomId) -> Vec<Handle> {
     let working = rows.scan(&from, &to, usize::MAX).into_iter().filter_map(|(key, row)| {
         let Key::Member(_, user) = Key::parse(&key)? else { return None };
         let admin = Some(rows::decode::<MemberRow>(&key, row)).filter(|member| member.role() == RoomRole::Admin)?;
-        let told = access::row(rows, false, user);
+        let told = access::read_access_row(rows, false, user);
         // A shard has no fingerprint of a user whose access has never changed.
         let has_key = told.key_fingerprint.is_empty() || told.key_fingerprint == admin.key_fingerprint;
         user.parse::<Handle>().ok().filter(|_| has_key && told.status() != UserStatus::Revoked)
@@ -40,9 +40,13 @@ fn check_abandoned<R: Rows>(rows: &R, room: RoomId, subject: &str) -> Result<(),
 pub(crate) fn remove_room<R: Rows>(step: &mut Step<'_, R>, free: &RoomFree) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&free.room_id).map_err(invalid)?;
     if step.group_id.is_meta() {
-        user::check_actor(step.rows, &free.actor)?;
+        user::require_admin_actor(step.rows, &free.actor)?;
         if let Some(entry) = rows::get::<DirectoryRow>(step.rows, &Key::Directory(id)) {
-            audit::record(step, audit::removal("room.free", entry.subject, &free.actor, &free.origin), &done());
+            audit::append_entry(
+                step,
+                audit::describe_room_removal("room.free", entry.subject, &free.actor, &free.origin),
+                &done(),
+            );
         }
         return Ok(done());
     }
@@ -50,8 +54,8 @@ pub(crate) fn remove_room<R: Rows>(step: &mut Step<'_, R>, free: &RoomFree) -> R
     let mut room: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
     if !closing::is_closed(&room) {
         check_abandoned(step.rows, id, &room.subject)?;
-        closing::close(step, id, &mut room);
-        super::put(step, id, room);
+        closing::mark_room_removed(step, id, &mut room);
+        super::save_with_retention(step, id, room);
     }
     Ok(done())
 }

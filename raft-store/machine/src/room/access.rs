@@ -35,7 +35,7 @@ pub struct Standing {
 pub struct AccessTarget {
     /// The room's subject.
     pub subject: Subject,
-    /// True if the room's encryption reserves the action for members, so that no grant allows it.
+    /// Whether grants are ignored because the room is encrypted, so that only members may perform the action.
     pub encrypted: bool,
     /// Whether the room is signed. Only members can publish to a signed room or manage it.
     pub signed: bool,
@@ -140,19 +140,19 @@ impl Standing {
     /// Reads a user's status, role and grants as this group knows them. A shard that has no row for the user assumes an
     /// active member, because nobody else can sign in.
     pub(crate) fn of<R: Rows>(rows: &R, is_meta: bool, user: &str) -> Self {
-        let mut standing = Self { user: user.into(), own: row(rows, is_meta, user), of_role: Vec::new() };
-        standing.add_role(rows, is_meta);
+        let mut standing = Self { user: user.into(), own: read_access_row(rows, is_meta, user), of_role: Vec::new() };
+        standing.load_role_grants(rows, is_meta);
         standing
     }
 
-    fn add_role<R: Rows>(&mut self, rows: &R, is_meta: bool) {
-        self.of_role = row(rows, is_meta, &Principal::Role(self.role()).to_string()).grants;
+    fn load_role_grants<R: Rows>(&mut self, rows: &R, is_meta: bool) {
+        self.of_role = read_access_row(rows, is_meta, &Principal::Role(self.role()).to_string()).grants;
     }
 }
 
 /// Reads the access row of a user or role: the original in meta, or the copy in a shard. Returns the default if it was
 /// never changed.
-pub(crate) fn row<R: Rows>(rows: &R, is_meta: bool, principal: &str) -> AccessRow {
+pub(crate) fn read_access_row<R: Rows>(rows: &R, is_meta: bool, principal: &str) -> AccessRow {
     let key = if is_meta { Key::Access(principal) } else { Key::AccessCopy(principal) };
     rows::get(rows, &key).unwrap_or_else(|| default_access(principal))
 }
@@ -190,7 +190,7 @@ impl RoomAccess {
     /// publish grant allows only guest messages there, even for a reader. In other rooms, the user must be able to both
     /// publish and read: a user who may only send to a room, such as an inbox, must not destroy state that they cannot
     /// see.
-    pub(crate) fn writes_state(&self, room: &RoomRow) -> bool {
+    pub(crate) fn may_write_state(&self, room: &RoomRow) -> bool {
         let is_member = self.member.as_ref().is_some_and(|member| member.role() >= RoomRole::Member);
         self.publish && (is_member || (self.subscribe && room.policy.is_none_or(|policy| !policy.encrypt)))
     }
@@ -207,12 +207,12 @@ impl RoomAccess {
 }
 
 /// Computes the rights of a user in a room of this shard.
-pub(crate) fn in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user: &str) -> RoomAccess {
+pub(crate) fn rights_in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user: &str) -> RoomAccess {
     let member: Option<MemberRow> = rows::get(rows, &Key::Member(id, user));
-    let mut standing = Standing { user: user.into(), own: row(rows, false, user), of_role: Vec::new() };
+    let mut standing = Standing { user: user.into(), own: read_access_row(rows, false, user), of_role: Vec::new() };
     // Grants to a role give at most what members have (`manage` is granted to users only).
     if member.as_ref().is_none_or(|member| member.role() < RoomRole::Member) {
-        standing.add_role(rows, false);
+        standing.load_role_grants(rows, false);
     }
     let subject = room.subject.parse().expect("a room's subject was checked when it was made");
     let target = AccessTarget::of_room(subject, room, member.as_ref().map(MemberRow::role), Right::Subscribe);
@@ -225,11 +225,16 @@ pub(crate) fn in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user: &str)
 
 /// Refuses a member of an encrypted or signed room whose user key was replaced after they joined. A cluster admin can
 /// replace any user's key, and must not gain the member's right to delete that way.
-pub(crate) fn check_key<R: Rows>(rows: &R, room: &RoomRow, access: &RoomAccess, user: &str) -> Result<(), Reject> {
+pub(crate) fn check_key_matches_roster<R: Rows>(
+    rows: &R,
+    room: &RoomRow,
+    access: &RoomAccess,
+    user: &str,
+) -> Result<(), Reject> {
     let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
     let Some(member) = access.member.as_ref().filter(|_| is_protected) else { return Ok(()) };
     // A shard has no fingerprint of a user whose access has never changed.
-    let current = row(rows, false, user).key_fingerprint;
+    let current = read_access_row(rows, false, user).key_fingerprint;
     require(current.is_empty() || current == member.key_fingerprint, || other_key(room, user))
 }
 

@@ -42,37 +42,37 @@ pub(crate) fn is_closed(room: &RoomRow) -> bool {
 }
 
 /// Builds the rejection for a removed room. Only users who had access to the room get it.
-pub(crate) fn room_closed(room: &RoomRow) -> Reject {
+pub(crate) fn room_closed_error(room: &RoomRow) -> Reject {
     let message = format!("room {} was removed by one of its admins; its subject is free for a new room", room.subject);
     reject(ErrorCode::RoomClosed, message)
 }
 
 /// Marks a room as removed. Retention then deletes its entries.
-pub(crate) fn close<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
+pub(crate) fn mark_room_removed<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
     if mutants::is(mutants::REMOVAL_IGNORED) {
         return;
     }
     room.closed_ms = step.now().max(1);
     room.purged_below = room.next_sequence;
-    let orphaned = state::orphans::of_room(step, id, &room.subject).unwrap_or_default();
+    let orphaned = state::orphans::find_held_locks(step, id, &room.subject).unwrap_or_default();
     rows::put(step.rows, &Key::PendingRemoval(id), &orphaned);
     step.events.push(Event::RoomClosed { room: id });
 }
 
 /// Deletes the consumers and the state of a removed room, and schedules the deletion of its last rows.
-pub(crate) fn delete_contents<R: Rows>(
+pub(crate) fn delete_room_contents<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) {
     let is_tidy =
         consumer::delete_for_removed_room(step.rows, id, budget) && state::delete_for_removed_room(step, id, budget);
-    let due_ms = if is_tidy { forgotten_at(room) } else { step.expiry_clock_ms() };
+    let due_ms = if is_tidy { roster_kept_until_ms(room) } else { step.expiry_clock_ms() };
     retention::schedule_check(step, (id, room), due_ms);
 }
 
 /// Returns the log time until which the roster of a removed room is kept.
-fn forgotten_at(room: &RoomRow) -> u64 {
+fn roster_kept_until_ms(room: &RoomRow) -> u64 {
     let needs_proof = room.members > 1 || room.policy.is_some_and(|policy| policy.encrypt);
     let lifetime = if needs_proof { REMOVED_ROOM_LIFETIME } else { SINGLE_MEMBER_ROOM_LIFETIME };
     room.closed_ms.saturating_add(lifetime.as_millis() as u64)
@@ -80,7 +80,7 @@ fn forgotten_at(room: &RoomRow) -> u64 {
 
 /// Returns whether the room was removed long enough ago that its remaining rows can be deleted.
 pub(crate) fn is_ready_to_forget(room: &RoomRow, now_ms: u64) -> bool {
-    is_closed(room) && forgotten_at(room) <= now_ms
+    is_closed(room) && roster_kept_until_ms(room) <= now_ms
 }
 
 /// Deletes the remaining rows of a removed room, and returns whether all are gone. If not, schedules another attempt.
@@ -118,9 +118,13 @@ pub(crate) fn forget_in_directory<R: Rows>(
         let level = rows::get::<ClusterRow>(step.rows, &Key::Cluster).map_or(0, |cluster| cluster.feature_level);
         let entry: Option<DirectoryRow> = rows::get(step.rows, &Key::Directory(id));
         if let Some(entry) = entry.filter(|_| level >= SUCCESSION_LEVEL && !forget.actor.is_empty()) {
-            audit::record(step, audit::removal("room.remove", entry.subject, &forget.actor, &forget.origin), &done());
+            audit::append_entry(
+                step,
+                audit::describe_room_removal("room.remove", entry.subject, &forget.actor, &forget.origin),
+                &done(),
+            );
         }
-        directory::forget(step, id);
+        directory::delete_room_entry(step, id);
     } else {
         rows::delete(step.rows, &Key::PendingRemoval(id));
     }
@@ -128,7 +132,7 @@ pub(crate) fn forget_in_directory<R: Rows>(
 }
 
 /// Deletes the oldest entries of a room, at once or in the next ticks if there are many.
-pub(crate) fn purge<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> Result<CommandReply, Reject> {
+pub(crate) fn purge_room<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&purge.room_id).map_err(invalid)?;
     let row = require_manageable(step.rows, id, &purge.user)?;
     Ok(purge_before(step, id, row, purge.before_sequence))
@@ -142,13 +146,13 @@ pub(crate) fn purge_as_cluster_admin<R: Rows>(
 ) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&reclaim.room_id).map_err(invalid)?;
     if step.group_id.is_meta() {
-        user::check_actor(step.rows, &reclaim.actor)?;
+        user::require_admin_actor(step.rows, &reclaim.actor)?;
         let entry: DirectoryRow = rows::get(step.rows, &Key::Directory(id)).ok_or_else(|| room_not_found(id))?;
-        audit::record(step, audit::purge(reclaim, &entry.subject), &done());
+        audit::append_entry(step, audit::describe_purge(reclaim, &entry.subject), &done());
         return Ok(done());
     }
     let row: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
-    require(!is_closed(&row), || room_closed(&row))?;
+    require(!is_closed(&row), || room_closed_error(&row))?;
     Ok(purge_before(step, id, row, reclaim.before_sequence))
 }
 
@@ -156,7 +160,7 @@ fn purge_before<R: Rows>(step: &mut Step<'_, R>, id: RoomId, mut row: RoomRow, s
     let before = sequence.min(row.next_sequence);
     if before > row.purged_below.max(row.floor) && !mutants::is(mutants::PURGE_IGNORED) {
         row.purged_below = before;
-        room::put(step, id, row);
+        room::save_with_retention(step, id, row);
     }
     done()
 }
@@ -164,9 +168,9 @@ fn purge_before<R: Rows>(step: &mut Step<'_, R>, id: RoomId, mut row: RoomRow, s
 /// Reads a room's row. Fails if the room is missing or removed, or if `user` may not manage it.
 pub(crate) fn require_manageable<R: Rows>(rows: &R, id: RoomId, user: &str) -> Result<RoomRow, Reject> {
     let row: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
-    let access = access::in_room(rows, id, &row, user);
+    let access = access::rights_in_room(rows, id, &row, user);
     require(access.any(), || room_not_found(id))?;
-    require(!is_closed(&row), || room_closed(&row))?;
+    require(!is_closed(&row), || room_closed_error(&row))?;
     require(access.manage, || {
         reject(
             ErrorCode::Forbidden,

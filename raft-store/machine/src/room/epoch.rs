@@ -13,35 +13,35 @@ use unibus_proto::log::{EpochBumps, RevocationSettled};
 use unibus_proto::row::{MemberRow, RevocationRow, RoomRow};
 use unibus_proto::v1::{EpochBump, Reject};
 
-use crate::fields::{at_most, invalid, parse};
+use crate::fields::{invalid, parse, require_at_most};
 use crate::key::Key;
 use crate::room::closing;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Notes that a user of this shard, or one of their devices, was revoked, so that their rooms begin a new
-/// epoch.
-pub(crate) fn note_revocation<R: Rows>(step: &mut Step<'_, R>, user: &str) {
-    record_pending(step, user, false);
+/// Records that a user of this shard, or one of their devices, was revoked, so that their rooms start a new epoch (a
+/// new generation of encryption keys).
+pub(crate) fn record_revocation<R: Rows>(step: &mut Step<'_, R>, user: &str) {
+    record_pending_epoch_change(step, user, false);
 }
 
 /// Records that the devices or the status of a user of this shard changed without a revocation, so that the user's
 /// stored rooms and rooms with keyrings start a new epoch.
-pub(crate) fn readers_changed<R: Rows>(step: &mut Step<'_, R>, user: &str) {
+pub(crate) fn record_reader_change<R: Rows>(step: &mut Step<'_, R>, user: &str) {
     if step.has_keyrings_level() {
         let pending: Option<RevocationRow> = rows::get(step.rows, &Key::Revocation(user));
-        record_pending(step, user, pending.is_none_or(|pending| pending.only_keyrings));
+        record_pending_epoch_change(step, user, pending.is_none_or(|pending| pending.only_keyrings));
     }
 }
 
-fn record_pending<R: Rows>(step: &mut Step<'_, R>, user: &str, only_keyrings: bool) {
+fn record_pending_epoch_change<R: Rows>(step: &mut Step<'_, R>, user: &str, only_keyrings: bool) {
     step.group.revocations += 1;
     rows::put(step.rows, &Key::Revocation(user), &RevocationRow { number: step.group.revocations, only_keyrings });
 }
 
-pub(crate) fn bump<R: Rows>(step: &mut Step<'_, R>, bumps: &EpochBumps) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_epoch_bumps<R: Rows>(step: &mut Step<'_, R>, bumps: &EpochBumps) -> Result<CommandReply, Reject> {
     let user: Handle = parse(&bumps.user)?;
-    at_most(bumps.room_ids.len(), EPOCH_BUMPS_MAX, "rooms of a revocation")?;
+    require_at_most(bumps.room_ids.len(), EPOCH_BUMPS_MAX, "rooms of a revocation")?;
     let rooms = bumps.room_ids.iter().map(|id| RoomId::from_bytes(id).map_err(invalid));
     for room in rooms.collect::<Result<Vec<_>, _>>()? {
         apply_revocation(step.rows, room, &user, bumps.revocation);
@@ -60,12 +60,13 @@ fn apply_revocation<R: Rows>(rows: &mut R, id: RoomId, user: &Handle, revocation
     if closing::is_closed(&room) {
         return;
     }
-    begin(rows, id, room, user);
+    start_epoch(rows, id, room, user);
     rows::put(rows, &place, &MemberRow { revocation, ..member });
 }
 
-/// Begins a new epoch in a room because the keys with which a user reads have changed.
-pub(crate) fn begin<R: Rows>(rows: &mut R, id: RoomId, mut room: RoomRow, user: &Handle) {
+/// Starts a new epoch (a new generation of encryption keys) in a room, because the keys with which a user reads have
+/// changed.
+pub(crate) fn start_epoch<R: Rows>(rows: &mut R, id: RoomId, mut room: RoomRow, user: &Handle) {
     room.epoch += 1;
     let bump = EpochBump { epoch: room.epoch, from_sequence: room.next_sequence, user: user.to_string() };
     rows::put(rows, &Key::EpochBump(id, room.epoch), &bump);
@@ -74,7 +75,10 @@ pub(crate) fn begin<R: Rows>(rows: &mut R, id: RoomId, mut room: RoomRow, user: 
 
 /// Deletes a user's pending revocation once all the user's rooms have started a new epoch. If a later revocation has
 /// replaced it, that one stays.
-pub(crate) fn settle<R: Rows>(step: &mut Step<'_, R>, settled: &RevocationSettled) -> Result<CommandReply, Reject> {
+pub(crate) fn clear_pending_revocation<R: Rows>(
+    step: &mut Step<'_, R>,
+    settled: &RevocationSettled,
+) -> Result<CommandReply, Reject> {
     let place = Key::Revocation(&settled.user);
     if rows::get::<RevocationRow>(step.rows, &place).is_some_and(|row| row.number == settled.revocation) {
         rows::delete(step.rows, &place);

@@ -23,12 +23,12 @@ use crate::signatures;
 
 /// Returns whether this shard's feature level supports invitations. Below that level, the shard ignores them, as older
 /// nodes do.
-pub(super) fn is_supported<R: Rows>(rows: &R) -> bool {
+pub(super) fn supports_invitations<R: Rows>(rows: &R) -> bool {
     rows::get::<GroupRow>(rows, &Key::Group).is_some_and(|group| group.feature_level >= INVITATIONS_LEVEL)
 }
 
 /// Checks that an admin of the room has invited the actor of an event, and that the invitation is unused.
-pub(super) fn check<R: Rows>(
+pub(super) fn check_actor_is_invited<R: Rows>(
     rows: &R,
     cluster: ClusterId,
     (id, room): (RoomId, &RoomRow),
@@ -37,7 +37,7 @@ pub(super) fn check<R: Rows>(
     actor: &ActorProof,
 ) -> Result<(), Reject> {
     let invitation = verify_for_room(rows, cluster, (id, room), proof)?;
-    signatures::verify::<RosterEvent>(cluster, signed, &[&invitation.invitation_key]).map_err(invalid)?;
+    signatures::verify_cached::<RosterEvent>(cluster, signed, &[&invitation.invitation_key]).map_err(invalid)?;
     let is_as_invited = event.op() == RosterOp::Add
         && event.subject_user == invitation.user
         && event.actor_user == invitation.user
@@ -46,7 +46,7 @@ pub(super) fn check<R: Rows>(
     require(is_as_invited, || {
         invalid("roster event: an invitation only lets its user add their own key, in its role")
     })?;
-    check_open(rows, (id, room), proof, &invitation, event.created_ms)
+    check_still_valid(rows, (id, room), proof, &invitation, event.created_ms)
 }
 
 /// Verifies an invitation's signature, and that it refers to an event in this room's roster. Returns the decoded
@@ -57,18 +57,18 @@ pub(crate) fn verify_for_room<R: Rows>(
     (id, room): (RoomId, &RoomRow),
     proof: &RoomInvitationProof,
 ) -> Result<RoomInvitation, Reject> {
-    let invitation = verify(cluster, proof)?;
+    let invitation = verify_author_signature(cluster, proof)?;
     let head = parse_hash(&invitation.roster_hash, "roster hash of the invitation")?;
     let is_of_room =
         invitation.room_id == id.0[..] && roster::find_event(rows, id, invitation.roster_height, &head).is_some();
     require(is_of_room, || room_not_found(id))?;
-    require(!closing::is_closed(room), || closing::room_closed(room))?;
+    require(!closing::is_closed(room), || closing::room_closed_error(room))?;
     Ok(invitation)
 }
 
 /// Checks that a verified invitation is still valid at `at_ms`: it is unexpired and unused, its author is still an
 /// admin, and the roster has not changed too often.
-pub(crate) fn check_open<R: Rows>(
+pub(crate) fn check_still_valid<R: Rows>(
     rows: &R,
     (id, room): (RoomId, &RoomRow),
     proof: &RoomInvitationProof,
@@ -78,7 +78,7 @@ pub(crate) fn check_open<R: Rows>(
     let inviter = &invitation.actor_user;
     let void = |why: &str| reject(ErrorCode::Forbidden, format!("the invitation to {} is void: {why}", room.subject));
     require(at_ms < invitation.expires_ms, || void("it has expired"))?;
-    let access = access::in_room(rows, id, room, inviter);
+    let access = access::rights_in_room(rows, id, room, inviter);
     let is_admin = access.member.as_ref().is_some_and(|member| {
         member.role() == RoomRole::Admin && member.key_fingerprint == sha256(&proof.user_key)[..]
     });
@@ -87,21 +87,21 @@ pub(crate) fn check_open<R: Rows>(
         void(&format!("the room has changed more than {INVITATION_EVENTS_MAX} times since"))
     })?;
     let is_used = (invitation.roster_height + 1..=room.roster_height)
-        .any(|height| subject_user(rows, id, height).as_ref() == Some(&invitation.user));
+        .any(|height| user_affected_by_event(rows, id, height).as_ref() == Some(&invitation.user));
     require(!is_used, || void(&format!("{} has been added to the room or removed from it since", invitation.user)))
 }
 
 /// Checks that a device of the user whom an invitation names as its author has signed it.
-fn verify(cluster: ClusterId, proof: &RoomInvitationProof) -> Result<RoomInvitation, Reject> {
+fn verify_author_signature(cluster: ClusterId, proof: &RoomInvitationProof) -> Result<RoomInvitation, Reject> {
     let signed = proof.invitation.as_ref().ok_or_else(|| invalid("room invitation: not set"))?;
     let bundle = proof.bundle.as_ref().ok_or_else(|| invalid("room invitation: no device bundle"))?;
     let inviter: Handle = parse(&signed.decode_unverified::<RoomInvitation>().map_err(invalid)?.actor_user)?;
     let device = verify_bundle(cluster, bundle, &inviter, &proof.user_key)?;
-    signatures::verify(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)
+    signatures::verify_cached(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)
 }
 
-/// Returns the user whom the roster event at `height` adds, removes or changes.
-fn subject_user<R: Rows>(rows: &R, room: RoomId, height: u64) -> Option<String> {
+/// Returns the user whom a roster event adds, removes or changes. `height` is the event's index in the room's roster.
+fn user_affected_by_event<R: Rows>(rows: &R, room: RoomId, height: u64) -> Option<String> {
     let event = rows::get::<RosterRow>(rows, &Key::Roster(room, height))?.entry?.event?;
     Some(event.decode_unverified::<RosterEvent>().ok()?.subject_user)
 }

@@ -35,7 +35,7 @@ pub fn is_ephemeral(room: &RoomRow) -> bool {
     room.policy.is_some_and(|policy| !policy.persist)
 }
 
-pub(crate) fn create<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Result<CommandReply, Reject> {
+pub(crate) fn create_room<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Result<CommandReply, Reject> {
     let (event, actor) = (create.event.unwrap_or_default(), create.actor.unwrap_or_default());
     let creation = verify_create(step.cluster, &event, &actor)?;
     let room = creation.room;
@@ -43,33 +43,33 @@ pub(crate) fn create<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Res
         require(first_event_hash(step.rows, room) == Some(creation.hash), || {
             reject(ErrorCode::AlreadyExists, format!("room id {room} belongs to another room; mint a new id"))
         })?;
-        require(!closing::is_closed(&row), || closing::room_closed(&row))?;
+        require(!closing::is_closed(&row), || closing::room_closed_error(&row))?;
         return Ok(room_reply(room, false));
     }
     creation.check_level(step.group.feature_level)?;
     let mut row = new_room(&creation, step.now());
     // An older node that proposed the event does not know this setting, and replicas of its version would ignore it.
     row.until_acked = creation.until_acked && create.until_acked;
-    row.keyrings = keyrings_of(step, &event).unwrap_or_default();
-    row.guests = guests_of(step, &event).unwrap_or_default();
+    row.keyrings = keyrings_setting_of(step, &event).unwrap_or_default();
+    row.guests = guests_setting_of(step, &event).unwrap_or_default();
     step.group.rooms += 1;
     step.events.push(Event::RoomCreated { room });
-    let sequence = append_event(step, room, &mut row, 0, event, actor);
+    let sequence = append_roster_event(step, room, &mut row, 0, event, actor);
     put_member(step, room, creation.creator, RoomRole::Admin, &creation.fingerprint, sequence);
-    filter::create_matching(step, (room, &mut row), None);
-    put(step, room, row);
+    filter::create_matching_consumers(step, (room, &mut row), None);
+    save_with_retention(step, room, row);
     Ok(room_reply(room, true))
 }
 
 /// Returns whether a roster event turns keyrings on or off. Returns `None` if the event does not set this, or if the
 /// shard's feature level lacks keyrings.
-fn keyrings_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
+fn keyrings_setting_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
     event.decode_unverified::<RosterEvent>().ok()?.keyrings.filter(|_| step.has_keyrings_level())
 }
 
 /// Returns whether a roster event allows or forbids guests. Returns `None` if the event does not set this, or if the
 /// shard's feature level lacks guests.
-fn guests_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
+fn guests_setting_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
     event.decode_unverified::<RosterEvent>().ok()?.guests.filter(|_| step.group.feature_level >= GUESTS_LEVEL)
 }
 
@@ -104,29 +104,34 @@ pub(crate) fn append_roster<R: Rows>(step: &mut Step<'_, R>, append: RosterAppen
             {
                 *until_acked = None;
             }
-            apply_change(step, change, event, actor)
+            apply_roster_change(step, change, event, actor)
         }
     };
     Ok(CommandReply::Roster(RosterReply { sequence: sequence.0 }))
 }
 
-fn apply_change<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Signed, actor: ActorProof) -> Sequence {
+fn apply_roster_change<R: Rows>(
+    step: &mut Step<'_, R>,
+    change: RosterChange,
+    event: Signed,
+    actor: ActorProof,
+) -> Sequence {
     let RosterChange { room, effect, height, hash } = change;
     let mut row: RoomRow = rows::get(step.rows, &Key::Room(room)).expect("a checked event's room exists");
     row.roster_height = height;
     row.roster_hash = hash.to_vec().into();
-    let keyrings = keyrings_of(step, &event);
-    let guests = guests_of(step, &event);
-    let sequence = append_event(step, room, &mut row, height, event, actor);
+    let keyrings = keyrings_setting_of(step, &event);
+    let guests = guests_setting_of(step, &event);
+    let sequence = append_roster_event(step, room, &mut row, height, event, actor);
     let may_give_access = matches!(effect, RosterEffect::Add { .. } | RosterEffect::Role { .. });
     match effect {
         RosterEffect::Add { user, role, fingerprint } => {
             row.members += 1;
             row.admins += u32::from(role == RoomRole::Admin);
             put_member(step, room, user.clone(), role, &fingerprint, sequence);
-            invitees::forget(step.rows, room, &user);
-            filter::create_matching(step, (room, &mut row), Some(&user));
-            filter::join_queue(step, (room, &mut row), Some(&user));
+            invitees::delete_invitee(step.rows, room, &user);
+            filter::create_matching_consumers(step, (room, &mut row), Some(&user));
+            filter::create_work_queue_consumers(step, (room, &mut row), Some(&user));
         }
         RosterEffect::End { user, was } => {
             row.members -= 1;
@@ -137,9 +142,9 @@ fn apply_change<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Si
         }
         RosterEffect::Role { user, was, role } => {
             row.admins = row.admins + u32::from(role == RoomRole::Admin) - u32::from(was == RoomRole::Admin);
-            put_role(step, room, user.clone(), role);
+            put_member_role(step, room, user.clone(), role);
             if was == RoomRole::Reader {
-                filter::join_queue(step, (room, &mut row), Some(&user));
+                filter::create_work_queue_consumers(step, (room, &mut row), Some(&user));
             }
         }
         RosterEffect::Policy { policy, until_acked } => {
@@ -150,22 +155,23 @@ fn apply_change<R: Rows>(step: &mut Step<'_, R>, change: RosterChange, event: Si
             row.guests = guests.unwrap_or(row.guests);
             row.epoch += 1;
             if !was_queue {
-                filter::join_queue(step, (room, &mut row), None);
+                filter::create_work_queue_consumers(step, (room, &mut row), None);
             }
         }
-        RosterEffect::Close => closing::close(step, room, &mut row),
+        RosterEffect::Close => closing::mark_room_removed(step, room, &mut row),
     }
     // The event may have ended a member whose consumer was behind the others.
     retention::schedule_queue_check(step, (room, &mut row));
-    put(step, room, row);
+    save_with_retention(step, room, row);
     if may_give_access {
-        state::suspension::review_room(step, room);
+        state::suspension::resume_schedules_in_room(step, room);
     }
     sequence
 }
 
-/// Appends a roster event: it takes the next sequence, is delivered like a message, and is stored by height.
-fn append_event<R: Rows>(
+/// Appends a roster event to a room. The event takes the next sequence, is delivered like a message, and is also stored
+/// under `height`, its index in the roster.
+fn append_roster_event<R: Rows>(
     step: &mut Step<'_, R>,
     room: RoomId,
     row: &mut RoomRow,
@@ -182,9 +188,9 @@ fn append_event<R: Rows>(
 }
 
 /// Applies retention to the room and writes its row.
-pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut row: RoomRow) {
+pub(crate) fn save_with_retention<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut row: RoomRow) {
     let mut budget = retention::DeletionBudget::default();
-    retention::enforce_and_settle(step, (room, &mut row), &mut budget);
+    retention::enforce_and_update_consumers(step, (room, &mut row), &mut budget);
     rows::put(step.rows, &Key::Room(room), &row);
     budget.finish(step);
 }
@@ -207,7 +213,7 @@ fn put_member<R: Rows>(
     step.events.push(Event::MemberChanged { room, user, role: Some(role) });
 }
 
-fn put_role<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: Handle, role: RoomRole) {
+fn put_member_role<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: Handle, role: RoomRole) {
     let key = Key::Member(room, user.as_str());
     let row: MemberRow = rows::get(step.rows, &key).expect("a checked event's member exists");
     rows::put(step.rows, &key, &MemberRow { role: role.into(), ..row });

@@ -32,14 +32,15 @@ use crate::step::Step;
 
 /// Maximum number of spans and rows of removed rooms that one log entry deletes. The next tick continues with the rest.
 const SPANS_DROPPED_MAX: usize = 1_000;
-/// Number of spans into which a retention policy's age or size limit is divided. It sets the precision of retention by
-/// age.
-const SPANS_PER_BOUND: u64 = 16;
-/// Size in bytes at which a span is closed even without a retention policy, so that a policy that is set later finds
-/// small enough spans.
+/// Number of spans (ranges of entries that retention counts together) into which a policy's age or size limit is
+/// divided. It sets the precision of retention by age.
+const SPANS_PER_RETENTION_LIMIT: u64 = 16;
+/// Size in bytes at which a span (a range of entries that retention counts together) is closed even without a retention
+/// policy, so that a policy that is set later finds small enough spans.
 const SPAN_BYTES_MAX: u64 = 1 << 20;
-/// Minimum and maximum of the time after which a span is closed, in milliseconds: the interval of ticks, and one day.
-const SPAN_MS_RANGE: (u64, u64) = (1_000, 24 * 3_600 * 1_000);
+/// Bounds on the age at which a span of entries is closed and a new one starts, in milliseconds: at least the interval
+/// of ticks, and at most one day.
+const SPAN_DURATION_BOUNDS_MS: (u64, u64) = (1_000, 24 * 3_600 * 1_000);
 
 /// Limits how many spans and rows one log entry may delete, and counts per segment the room entries that it has
 /// dropped.
@@ -79,7 +80,7 @@ impl DeletionBudget {
     /// Subtracts the dropped entries from their segments, and drops segments that have none left.
     pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>) {
         if !self.dropped_by_segment.is_empty() {
-            wipe::note_deletion(step, step.now());
+            wipe::schedule_wipe_for_deletion(step, step.now());
         }
         for (segment, count) in self.dropped_by_segment {
             if segment == step.group.segment {
@@ -87,7 +88,7 @@ impl DeletionBudget {
                 continue;
             }
             // A segment without a row was completed by a version that did not count entries.
-            let Some((last, mut row)) = rewrite::file_with(step.rows, segment) else { continue };
+            let Some((last, mut row)) = rewrite::find_file_with_segment(step.rows, segment) else { continue };
             row.live = row.live.saturating_sub(count);
             put_segment(step, last, &row);
         }
@@ -109,34 +110,36 @@ pub(crate) fn is_sealed(row: &SegmentRow) -> bool {
     !row.hash.is_empty()
 }
 
-/// The first sequence after a span.
-pub(crate) fn end(span: &SpanRow) -> u64 {
+/// Returns the sequence that follows the last entry in `span`.
+pub(crate) fn end_sequence(span: &SpanRow) -> u64 {
     span.first_sequence + span.count
 }
 
-/// Approximate bytes of a span's entries below `floor`: each counts with the span's mean size.
-pub(crate) fn bytes_below(span: &SpanRow, floor: u64) -> u64 {
-    let below = floor.clamp(span.first_sequence, end(span)) - span.first_sequence;
+/// Estimates the size in bytes of the entries in `span` whose sequence is below `floor`. Each counts with the span's
+/// mean entry size.
+pub(crate) fn estimate_bytes_below(span: &SpanRow, floor: u64) -> u64 {
+    let below = floor.clamp(span.first_sequence, end_sequence(span)) - span.first_sequence;
     (u128::from(span.bytes) * u128::from(below) / u128::from(span.count.max(1))) as u64
 }
 
-/// Returns the room's oldest span, or `None` if the room stores no entries.
+/// Returns the room's oldest span (a range of entries that retention counts together), or `None` if the room stores no
+/// entries.
 pub(crate) fn oldest_span(room: &RoomRow) -> Option<SpanRow> {
     room.oldest.or(room.newest)
 }
 
-/// The room's retention policy; the default keeps everything.
-pub(crate) fn policy(room: &RoomRow) -> RoomRetention {
+/// Returns the room's retention policy. The default policy keeps everything.
+pub(crate) fn retention_policy(room: &RoomRow) -> RoomRetention {
     room.policy.and_then(|policy| policy.retention).unwrap_or_default()
 }
 
-/// Log time in ms at which a time to live is over; 0 = never.
+/// Returns the log time in milliseconds at which a time to live that starts at `at_ms` ends. 0 means never.
 pub(crate) fn expires_ms(at_ms: u64, ttl_ms: u64) -> u64 {
     if ttl_ms == 0 { 0 } else { at_ms.saturating_add(ttl_ms) }
 }
 
-/// Adds a room's new entries to its spans and to the count of the open segment. `ttl_ms` is their time to live: 0 for
-/// no limit, and `None` for roster events.
+/// Adds a room's new entries to its spans (the ranges of entries that retention counts), and to the count of the open
+/// segment. `ttl_ms` is their time to live: 0 for no limit, and `None` for roster events.
 pub(crate) fn add_to_spans<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
@@ -148,22 +151,22 @@ pub(crate) fn add_to_spans<R: Rows>(
     room.ttl_ms = ttl_ms.unwrap_or(room.ttl_ms);
     let expires_ms = expires_ms(first.at_ms, room.ttl_ms);
     if ttl_ms.is_some() {
-        wipe::note_expiry(step, expires_ms);
+        wipe::schedule_wipe_for_expiry(step, expires_ms);
     }
     if ttl_ms.is_some() && expires_ms > 0 && first.sequence.0 == room.roster_height + 1 {
         // All entries before the first message are roster events.
-        expire_all(step.rows, id, room, expires_ms);
+        set_expiry_of_all_spans(step.rows, id, room, expires_ms);
     }
-    let policy = policy(room);
+    let policy = retention_policy(room);
     // Behind an entry that never expires, more and shorter spans would free nothing.
     let stays = oldest_span(room).is_some_and(|span| span.expires_ms == 0);
     let ttl_ms = if stays { 0 } else { room.ttl_ms };
     let policy = RoomRetention { max_age_ms: min_nonzero(policy.max_age_ms, ttl_ms), ..policy };
     for StoredDelivery { sequence, at_ms, bytes } in deliveries {
         // A span that contains the floor must not grow, because the mean size of its entries must not change.
-        let is_full = |span: SpanRow| span.first_sequence < room.floor || is_full(&span, &policy, segment, *at_ms);
+        let is_full = |span: SpanRow| span.first_sequence < room.floor || is_span_full(&span, &policy, segment, *at_ms);
         if room.newest.is_some_and(is_full) {
-            close_newest(step.rows, id, room);
+            close_newest_span(step.rows, id, room);
         }
         let fresh = SpanRow { first_sequence: sequence.0, segment, first_ms: *at_ms, expires_ms, ..SpanRow::default() };
         let span = room.newest.get_or_insert(fresh);
@@ -177,7 +180,7 @@ pub(crate) fn add_to_spans<R: Rows>(
 }
 
 /// Sets the expiry time of all spans of a room to `expires_ms`.
-fn expire_all<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow, expires_ms: u64) {
+fn set_expiry_of_all_spans<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow, expires_ms: u64) {
     for span in room.oldest.iter_mut().chain(&mut room.newest) {
         span.expires_ms = expires_ms;
     }
@@ -193,17 +196,17 @@ pub(crate) fn min_nonzero(one_ms: u64, other_ms: u64) -> u64 {
     if one_ms == 0 || other_ms == 0 { one_ms.max(other_ms) } else { one_ms.min(other_ms) }
 }
 
-fn is_full(span: &SpanRow, policy: &RoomRetention, segment: u64, now_ms: u64) -> bool {
+fn is_span_full(span: &SpanRow, policy: &RoomRetention, segment: u64, now_ms: u64) -> bool {
     let part = |bound: u64, least: u64, most: u64| match bound {
         0 => most,
-        bound => (bound / SPANS_PER_BOUND).clamp(least, most),
+        bound => (bound / SPANS_PER_RETENTION_LIMIT).clamp(least, most),
     };
     let bytes_max = part(policy.max_bytes, 1, SPAN_BYTES_MAX);
-    let ms_max = part(policy.max_age_ms, SPAN_MS_RANGE.0, SPAN_MS_RANGE.1);
+    let ms_max = part(policy.max_age_ms, SPAN_DURATION_BOUNDS_MS.0, SPAN_DURATION_BOUNDS_MS.1);
     span.segment != segment || span.bytes >= bytes_max || now_ms.saturating_sub(span.first_ms) >= ms_max
 }
 
-fn close_newest<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
+fn close_newest_span<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
     let Some(span) = room.newest.take() else { return };
     match room.oldest {
         None => room.oldest = Some(span),
@@ -211,43 +214,44 @@ fn close_newest<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
     }
 }
 
-/// Raises a room's floor as far as its retention policy demands, and schedules the next check. The next tick removes
-/// the deleted jobs from the room's consumers.
-pub(crate) fn enforce<R: Rows>(
+/// Deletes a room's oldest entries as far as its retention policy demands, and schedules the next check. The next tick
+/// removes the deleted jobs from the room's consumers.
+pub(crate) fn enforce_retention<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) {
     raise_floor(step, (id, room), budget);
-    schedule_if_unsettled(step, (id, room));
+    schedule_pending_consumer_update(step, (id, room));
 }
 
-/// Like [`enforce`], but removes the deleted jobs from the room's consumers now instead of in the next tick.
-pub(crate) fn enforce_and_settle<R: Rows>(
+/// Like [`enforce_retention`], but removes the deleted jobs from the room's consumers now instead of in the next tick.
+pub(crate) fn enforce_and_update_consumers<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) {
     raise_floor(step, (id, room), budget);
-    consumer::deleted::settle_floor(step, (id, room), budget);
-    schedule_if_unsettled(step, (id, room));
+    consumer::deleted::apply_floor_to_consumers(step, (id, room), budget);
+    schedule_pending_consumer_update(step, (id, room));
 }
 
-fn schedule_if_unsettled<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
+fn schedule_pending_consumer_update<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
     if room.unsettled.is_some() {
         schedule_check(step, (id, room), step.expiry_clock_ms());
     }
 }
 
 fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), budget: &mut DeletionBudget) {
-    let policy = policy(room);
+    let policy = retention_policy(room);
     let keeps_all = policy == RoomRetention::default() && oldest_span(room).is_none_or(|span| span.expires_ms == 0);
     if keeps_all && room.purged_below <= room.floor && !closing::is_closed(room) {
         return;
     }
     while let Some(span) = oldest_span(room) {
         let is_expired = span.expires_ms > 0 && span.expires_ms <= step.expiry_clock_ms();
-        let floor = if is_expired { end(&span) } else { required_floor(&span, room, &policy, step.expiry_clock_ms()) };
+        let floor =
+            if is_expired { end_sequence(&span) } else { required_floor(&span, room, &policy, step.expiry_clock_ms()) };
         if floor <= room.floor {
             break;
         }
@@ -255,19 +259,21 @@ fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRo
             return schedule_check(step, (id, room), step.expiry_clock_ms());
         }
         *budget.dropped_by_segment.entry(span.segment).or_default() += floor - room.floor;
-        room.size_bytes = room.size_bytes.saturating_sub(bytes_below(&span, floor) - bytes_below(&span, room.floor));
+        room.size_bytes = room
+            .size_bytes
+            .saturating_sub(estimate_bytes_below(&span, floor) - estimate_bytes_below(&span, room.floor));
         room.expired = if is_expired { room.expired + floor - room.floor } else { 0 };
         consumer::deleted::record_floor_rise(step, (id, room), floor, is_expired);
         let pages = backlog::delete_pages_below(step.rows, (id, room), floor);
         room.floor = floor;
-        if floor == end(&span) {
+        if floor == end_sequence(&span) {
             budget.left -= 1;
-            forget_oldest(step.rows, id, room);
+            drop_oldest_span(step.rows, id, room);
         }
         budget.left = budget.left.saturating_sub(pages);
     }
     if closing::is_closed(room) {
-        return closing::delete_contents(step, (id, room), budget);
+        return closing::delete_room_contents(step, (id, room), budget);
     }
     let Some(span) = oldest_span(room) else { return };
     if policy.max_age_ms > 0 {
@@ -278,9 +284,10 @@ fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRo
     }
 }
 
-/// Returns the floor that the retention policy or a purge requires, limited to the end of the oldest span.
+/// Returns the sequence below which the retention policy or a purge requires entries to be deleted. The result is at
+/// most the end of `span`, the room's oldest range of entries.
 fn required_floor(span: &SpanRow, room: &RoomRow, policy: &RoomRetention, now_ms: u64) -> u64 {
-    let (mut floor, end) = (room.floor.max(room.purged_below), end(span));
+    let (mut floor, end) = (room.floor.max(room.purged_below), end_sequence(span));
     if policy.max_age_ms > 0 && span.last_ms.saturating_add(policy.max_age_ms) <= now_ms {
         return end;
     }
@@ -288,7 +295,7 @@ fn required_floor(span: &SpanRow, room: &RoomRow, policy: &RoomRetention, now_ms
         floor = floor.max(room.next_sequence.saturating_sub(policy.max_messages));
     }
     if policy.max_bytes > 0 && room.size_bytes > policy.max_bytes {
-        let wanted = bytes_below(span, room.floor) + (room.size_bytes - policy.max_bytes);
+        let wanted = estimate_bytes_below(span, room.floor) + (room.size_bytes - policy.max_bytes);
         let below = (u128::from(wanted) * u128::from(span.count)).div_ceil(u128::from(span.bytes.max(1)));
         let below = below.min(u128::from(span.count)) as u64;
         // The newest entry stays, however large it is.
@@ -297,13 +304,13 @@ fn required_floor(span: &SpanRow, room: &RoomRow, policy: &RoomRetention, now_ms
     floor.min(end)
 }
 
-fn forget_oldest<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
+fn drop_oldest_span<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
     let Some(gone) = room.oldest.take() else {
         room.newest = None;
         return;
     };
     // Spans follow one another without a gap. A scan for the next one would walk over deleted rows.
-    let next = Key::Span(id, end(&gone));
+    let next = Key::Span(id, end_sequence(&gone));
     room.oldest = rows::get(rows, &next);
     if room.oldest.is_some() {
         rows::delete(rows, &next);
@@ -332,7 +339,7 @@ pub(crate) fn schedule_queue_check<R: Rows>(step: &mut Step<'_, R>, (id, room): 
 }
 
 /// Applies retention to the rooms whose check is due, and deletes the remaining rows of removed rooms.
-pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn enforce_in_due_rooms<R: Rows>(step: &mut Step<'_, R>) {
     let mut budget = DeletionBudget { left: step.limits.tick_rows, ..DeletionBudget::default() };
     let (from, _) = range_of_kind(ordinal::RETENTION_DUE);
     let to = [&[ordinal::RETENTION_DUE], &step.expiry_clock_ms().saturating_add(1).to_be_bytes()[..]].concat();
@@ -351,10 +358,10 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>) {
             continue;
         }
         if room.until_acked {
-            let finished = consumer::finished_by_all(step, (id, &mut room)).unwrap_or_default();
+            let finished = consumer::first_sequence_to_keep(step, (id, &mut room)).unwrap_or_default();
             room.purged_below = room.purged_below.max(finished);
         }
-        enforce_and_settle(step, (id, &mut room), &mut budget);
+        enforce_and_update_consumers(step, (id, &mut room), &mut budget);
         rows::put(step.rows, &Key::Room(id), &room);
     }
     budget.finish(step);

@@ -15,7 +15,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ActorProof, Reject, RoomPolicy, RoomRetention, RoomRole, RosterEvent, RosterOp, Signed};
 
 use crate::e2e::keyring::uses_keyrings;
-use crate::fields::{at_most, invalid, parse, parse_hash, parse_public_key, reject, require, room_not_found};
+use crate::fields::{invalid, parse, parse_hash, parse_public_key, reject, require, require_at_most, room_not_found};
 use crate::key::Key;
 use crate::meta::device::{VerifiedDevice, verify_bundle};
 use crate::room::access;
@@ -123,7 +123,7 @@ pub enum RosterCheck {
 /// Checks the signed event that creates a room. Whether the creator is an active user with a live device is
 /// decided once, in meta, so that the room's shard cannot refuse what meta has reserved.
 pub fn verify_create(cluster: ClusterId, event: &Signed, actor: &ActorProof) -> Result<Creation, Reject> {
-    let document = decode(event, actor)?;
+    let document = decode_roster_event(event, actor)?;
     let creator: Handle = parse(&document.actor_user)?;
     let user_key = parse_public_key(&actor.user_key, "actor's user key")?;
     let device = verify_device(cluster, event, actor, &document)?;
@@ -150,7 +150,7 @@ pub fn verify_roster<R: Rows>(
     actor: &ActorProof,
     now_ms: u64,
 ) -> Result<RosterCheck, Reject> {
-    let document = decode(event, actor)?;
+    let document = decode_roster_event(event, actor)?;
     let id = RoomId::from_bytes(&document.room_id).map_err(invalid)?;
     let user: Handle = parse(&document.actor_user)?;
     let room: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
@@ -158,19 +158,19 @@ pub fn verify_roster<R: Rows>(
     if let Some(sequence) = find_event(rows, id, document.height, &hash) {
         return Ok(RosterCheck::Known(sequence));
     }
-    if let Some(proof) = document.invitation.as_deref().filter(|_| invitation::is_supported(rows)) {
-        invitation::check(rows, cluster, (id, &room), proof, (event, &document), actor)?;
-        check_chain(&room, &document)?;
+    if let Some(proof) = document.invitation.as_deref().filter(|_| invitation::supports_invitations(rows)) {
+        invitation::check_actor_is_invited(rows, cluster, (id, &room), proof, (event, &document), actor)?;
+        check_event_continues_chain(&room, &document)?;
         verify_device(cluster, event, actor, &document)?.check_live(now_ms)?;
-        let effect = effect(rows, id, &room, &document)?;
+        let effect = validate_event_effect(rows, id, &room, &document)?;
         return Ok(RosterCheck::Next(RosterChange { room: id, effect, height: document.height, hash }));
     }
-    let access = access::in_room(rows, id, &room, user.as_str());
+    let access = access::rights_in_room(rows, id, &room, user.as_str());
     require(access.any(), || room_not_found(id))?;
-    require(!closing::is_closed(&room), || closing::room_closed(&room))?;
-    check_chain(&room, &document)?;
+    require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
+    check_event_continues_chain(&room, &document)?;
     // The roster has no key for a user who is not a member, but the shard received that key with the user's grants.
-    let told = || access::row(rows, false, user.as_str()).key_fingerprint;
+    let told = || access::read_access_row(rows, false, user.as_str()).key_fingerprint;
     let pinned = access.member.as_ref().map_or_else(told, |member| member.key_fingerprint.clone());
     require(pinned == sha256(&actor.user_key)[..], || {
         reject(
@@ -190,12 +190,12 @@ pub fn verify_roster<R: Rows>(
             format!("{user} is not an admin of room {id} and cannot change the room; ask one of its admins to do this"),
         )
     })?;
-    let effect = effect(rows, id, &room, &document)?;
+    let effect = validate_event_effect(rows, id, &room, &document)?;
     Ok(RosterCheck::Next(RosterChange { room: id, effect, height: document.height, hash }))
 }
 
-fn decode(event: &Signed, actor: &ActorProof) -> Result<RosterEvent, Reject> {
-    at_most(
+fn decode_roster_event(event: &Signed, actor: &ActorProof) -> Result<RosterEvent, Reject> {
+    require_at_most(
         event.encoded_len() + actor.encoded_len(),
         ROSTER_ENTRY_BYTES_MAX,
         "bytes of a roster event with its proof",
@@ -203,7 +203,7 @@ fn decode(event: &Signed, actor: &ActorProof) -> Result<RosterEvent, Reject> {
     event.decode_unverified().map_err(invalid)
 }
 
-/// Checks that the bundle is the actor's and that its device signed the event.
+/// Checks that the device bundle in `actor` belongs to the acting user, and that this device has signed the event.
 fn verify_device(
     cluster: ClusterId,
     event: &Signed,
@@ -219,17 +219,17 @@ fn verify_device(
             device.id
         ))
     })?;
-    signatures::verify::<RosterEvent>(cluster, event, &[&device.bundle.ed25519_key]).map_err(invalid)?;
+    signatures::verify_cached::<RosterEvent>(cluster, event, &[&device.bundle.ed25519_key]).map_err(invalid)?;
     Ok(device)
 }
 
-/// Returns the sequence of the roster event at `height`, if that event has this hash.
+/// Returns the sequence of the event at index `height` of a room's roster, if that event has this hash.
 pub(super) fn find_event<R: Rows>(rows: &R, room: RoomId, height: u64, hash: &[u8; 32]) -> Option<Sequence> {
     let entry = rows::get::<RosterRow>(rows, &Key::Roster(room, height))?.entry?;
     (entry.event?.payload_hash() == *hash).then_some(Sequence(entry.sequence))
 }
 
-fn check_chain(room: &RoomRow, document: &RosterEvent) -> Result<(), Reject> {
+fn check_event_continues_chain(room: &RoomRow, document: &RosterEvent) -> Result<(), Reject> {
     let next = room.roster_height + 1;
     if document.height == next && document.previous_hash == room.roster_hash {
         return Ok(());
@@ -249,7 +249,12 @@ fn check_chain(room: &RoomRow, document: &RosterEvent) -> Result<(), Reject> {
     Err(Reject { expected: next, ..reject(ErrorCode::SequenceMismatch, message) })
 }
 
-fn effect<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Result<RosterEffect, Reject> {
+fn validate_event_effect<R: Rows>(
+    rows: &R,
+    id: RoomId,
+    room: &RoomRow,
+    event: &RosterEvent,
+) -> Result<RosterEffect, Reject> {
     let op = event.op();
     require(event.subject.is_empty(), || invalid("roster event: only CREATE has a subject"))?;
     require(op == RosterOp::Policy || event.policy.is_none(), || invalid("roster event: only POLICY has a policy"))?;
@@ -260,19 +265,19 @@ fn effect<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) ->
             require(event.subject_user.is_empty(), || invalid("policy: it is about no user"))?;
             let policy = check_policy(event.policy.as_ref(), room.policy.as_ref())?;
             if event.keyrings == Some(false) && uses_keyrings(room) {
-                state::require_no_values(rows, id, &room.subject)?;
+                state::require_no_keys_or_schedules(rows, id, &room.subject)?;
             }
             Ok(RosterEffect::Policy { policy, until_acked: event.until_acked })
         }
-        RosterOp::Add => add_member(rows, id, room, event),
-        RosterOp::Remove => end_membership(rows, id, room, event),
+        RosterOp::Add => validate_member_addition(rows, id, room, event),
+        RosterOp::Remove => validate_member_removal(rows, id, room, event),
         RosterOp::Leave => {
             require(event.subject_user == event.actor_user, || {
                 invalid("leave: users can only leave by themselves; an admin removes others")
             })?;
-            end_membership(rows, id, room, event)
+            validate_member_removal(rows, id, room, event)
         }
-        RosterOp::Role => change_role(rows, id, room, event),
+        RosterOp::Role => validate_role_change(rows, id, room, event),
         RosterOp::Close => {
             let is_bare = event.subject_user.is_empty() && event.role() == RoomRole::Unspecified;
             require(is_bare, || invalid("close: it is about no user and no role"))?;
@@ -281,7 +286,12 @@ fn effect<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) ->
     }
 }
 
-fn add_member<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Result<RosterEffect, Reject> {
+fn validate_member_addition<R: Rows>(
+    rows: &R,
+    id: RoomId,
+    room: &RoomRow,
+    event: &RosterEvent,
+) -> Result<RosterEffect, Reject> {
     let user: Handle = parse(&event.subject_user)?;
     let role = role_of(event)?;
     let fingerprint = parse_hash(&event.subject_key_fingerprint, "fingerprint of the added user's key")?;
@@ -300,7 +310,12 @@ fn add_member<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent
     Ok(RosterEffect::Add { user, role, fingerprint })
 }
 
-fn end_membership<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Result<RosterEffect, Reject> {
+fn validate_member_removal<R: Rows>(
+    rows: &R,
+    id: RoomId,
+    room: &RoomRow,
+    event: &RosterEvent,
+) -> Result<RosterEffect, Reject> {
     let (user, was) = existing_member(rows, id, event)?;
     require(event.role() == RoomRole::Unspecified, || {
         invalid("roster event: a member who leaves or is removed gets no role")
@@ -309,7 +324,12 @@ fn end_membership<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterE
     Ok(RosterEffect::End { user, was })
 }
 
-fn change_role<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, event: &RosterEvent) -> Result<RosterEffect, Reject> {
+fn validate_role_change<R: Rows>(
+    rows: &R,
+    id: RoomId,
+    room: &RoomRow,
+    event: &RosterEvent,
+) -> Result<RosterEffect, Reject> {
     let (user, was) = existing_member(rows, id, event)?;
     let role = role_of(event)?;
     check_not_last_admin(id, room, &user, was, role)?;

@@ -22,11 +22,11 @@ use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
 /// Protobuf field number of a message in a `Delivery`.
-const MESSAGE_IN_DELIVERY: u32 = 3;
+const DELIVERY_MESSAGE_FIELD: u32 = 3;
 /// Protobuf field number of a part of a blob in a `Delivery`.
-const PART_IN_DELIVERY: u32 = 5;
+const DELIVERY_PART_FIELD: u32 = 5;
 /// Protobuf field number of the body, which is the last field of a `StoredMessage`.
-const BODY_IN_MESSAGE: u32 = 6;
+const MESSAGE_BODY_FIELD: u32 = 6;
 /// Size of an encoded delivery without its sender, headers and body, in bytes, rounded up.
 const DELIVERY_OVERHEAD_BYTES: usize = 64;
 
@@ -64,7 +64,7 @@ impl Appender {
     pub(crate) fn push(&mut self, room: &mut RoomRow, at_ms: u64, entry: delivery::Entry) -> Sequence {
         let delivery = Delivery { sequence: room.next_sequence, time_ms: at_ms, entry: Some(entry) };
         delivery.encode_raw(&mut self.buffer);
-        self.take(room, at_ms)
+        self.finish_entry(room, at_ms)
     }
 
     /// Gives a message the room's next sequence and encodes it. The bytes are the same as from [`push`](Self::push),
@@ -77,7 +77,7 @@ impl Appender {
         number: u64,
         message: OutgoingMessage,
     ) -> Sequence {
-        let field = if message.part { PART_IN_DELIVERY } else { MESSAGE_IN_DELIVERY };
+        let field = if message.part { DELIVERY_PART_FIELD } else { DELIVERY_MESSAGE_FIELD };
         let mut rest =
             StoredMessage { number, headers: message.headers, body: message.body, ..StoredMessage::default() };
         let length = sender.0.len() + rest.encoded_len();
@@ -92,16 +92,16 @@ impl Appender {
         let body = std::mem::take(&mut rest.body);
         rest.encode_raw(&mut self.buffer);
         if !body.is_empty() {
-            encode_key(BODY_IN_MESSAGE, WireType::LengthDelimited, &mut self.buffer);
+            encode_key(MESSAGE_BODY_FIELD, WireType::LengthDelimited, &mut self.buffer);
             encode_varint(body.len() as u64, &mut self.buffer);
             self.buffer.extend_from_slice(&body);
         }
         put_expires_ms(retention::expires_ms(at_ms, self.ttl_ms.unwrap_or_default()), &mut self.buffer);
-        self.take(room, at_ms)
+        self.finish_entry(room, at_ms)
     }
 
     /// Takes the encoded bytes from the buffer as the room's next entry, and returns its sequence.
-    fn take(&mut self, room: &mut RoomRow, at_ms: u64) -> Sequence {
+    fn finish_entry(&mut self, room: &mut RoomRow, at_ms: u64) -> Sequence {
         let (sequence, bytes) = (Sequence(room.next_sequence), self.buffer.split().freeze());
         room.next_sequence += 1;
         if mutants::is(mutants::SEQUENCE_SKIPPED) && sequence.0 % 50 == 49 {
@@ -126,19 +126,19 @@ impl Appender {
     pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
         let segment = step.group.segment;
         if let Some(first) = self.deliveries.first() {
-            recovery::note_cut(&step.group, room, first.sequence.0);
+            recovery::record_first_entry_after_restore(&step.group, room, first.sequence.0);
         }
         retention::add_to_spans(step, (id, room), segment, &self.deliveries, self.ttl_ms);
         step.events.push(Event::Appended { segment, room: id, deliveries: self.deliveries });
         step.group.segment_bytes += self.bytes;
         if step.group.segment_bytes >= step.segment_bytes_max {
-            cut_segment(step);
+            complete_open_segment(step);
         }
     }
 }
 
 /// Completes the open segment; later entries go into a new one.
-pub(crate) fn cut_segment<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn complete_open_segment<R: Rows>(step: &mut Step<'_, R>) {
     let segment = step.group.segment;
     step.events.push(Event::SegmentCut { segment });
     let expires_ms = std::mem::take(&mut step.group.segment_expires_ms);
@@ -149,7 +149,7 @@ pub(crate) fn cut_segment<R: Rows>(step: &mut Step<'_, R>) {
     step.group.segment_live = 0;
 }
 
-/// True if the open segment has entries, and all of them are below the floors of their rooms.
+/// Returns whether the open segment has entries, and all of them have been deleted from their rooms.
 pub(crate) fn is_open_segment_deleted(group: &GroupRow) -> bool {
     group.segment_bytes > 0 && group.segment_live == 0
 }
@@ -157,12 +157,12 @@ pub(crate) fn is_open_segment_deleted(group: &GroupRow) -> bool {
 /// Records the length and hash of a complete segment. The first recorded values are final, and each replica compares
 /// its file with them. A command without length and hash instead completes the open segment, if all its entries are
 /// deleted.
-pub(crate) fn seal<R: Rows>(step: &mut Step<'_, R>, sealed: SegmentSealed) -> Result<CommandReply, Reject> {
+pub(crate) fn seal_segment<R: Rows>(step: &mut Step<'_, R>, sealed: SegmentSealed) -> Result<CommandReply, Reject> {
     let SegmentSealed { segment, length, .. } = sealed;
     if length == 0 && sealed.hash.is_empty() {
         // A message may have arrived since the command was proposed, or another such command.
         if segment == step.group.segment && is_open_segment_deleted(&step.group) {
-            cut_segment(step);
+            complete_open_segment(step);
         }
         return Ok(done());
     }

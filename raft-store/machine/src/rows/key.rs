@@ -124,7 +124,7 @@ pub enum Key<'a> {
     ProducerExpiry(u64, RoomId, ProducerId),
     /// A user's key and newest device list.
     DeviceList(&'a str),
-    /// The bundle of a live device.
+    /// The signed public keys (the *bundle*) of an active device.
     Device(&'a str, DeviceId),
     /// A complete segment file that has not been dropped, by the number of its last segment.
     Segment(u64),
@@ -148,7 +148,7 @@ pub enum Key<'a> {
     KeyBackup(&'a str),
     /// A key in a backup, by the backup's version and the key's session.
     BackedUpKey(&'a str, u64, [u8; 32]),
-    /// An epoch of a room that began without a roster event.
+    /// An epoch (a generation of a room's encryption keys) that began without a roster event.
     EpochBump(RoomId, u64),
     /// A user's revocation for which some of the user's rooms have not yet started a new epoch.
     Revocation(&'a str),
@@ -162,9 +162,10 @@ pub enum Key<'a> {
     Wrap(RoomId, [u8; 32], DeviceId, DeviceId),
     /// A session key encrypted under a keyring, by room, keyring id and session id.
     Ticket(RoomId, [u8; 32], [u8; 32]),
-    /// The keyrings that a user writes with in a room.
+    /// The keyrings with which a user's devices encrypt their messages in a room.
     Writer(RoomId, &'a str),
-    /// An open invitation to a room, by the invited handle. Writers wrap the room's keyrings for its key.
+    /// An open invitation to a room, by the invited handle. Writers also encrypt their keyrings for the invitation's
+    /// key.
     Invitee(RoomId, &'a str),
     /// The time of the next check whether a keyring is still needed.
     KeyringDue(u64, RoomId, [u8; 32]),
@@ -295,7 +296,7 @@ pub mod ordinal {
 }
 
 impl<'a> Key<'a> {
-    /// The key's first byte.
+    /// Returns the first byte of the encoded key, which identifies the kind of row.
     pub fn ordinal(&self) -> u8 {
         match self {
             Self::Group => ordinal::GROUP,
@@ -368,7 +369,7 @@ impl<'a> Key<'a> {
         }
     }
 
-    /// Encodes the key.
+    /// Encodes the key as the bytes under which its row is stored.
     pub fn encode(&self) -> Vec<u8> {
         let number = u64::to_be_bytes;
         let head = &[self.ordinal()][..];
@@ -455,7 +456,7 @@ impl<'a> Key<'a> {
     /// Parses a key; `None` if the bytes are not one.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (&ordinal, rest) = bytes.split_first()?;
-        let mut rest = Parser(rest);
+        let mut rest = KeyParser(rest);
         let key = match ordinal {
             ordinal::GROUP => Self::Group,
             ordinal::CLUSTER => Self::Cluster,
@@ -545,9 +546,9 @@ impl<'a> Key<'a> {
     }
 }
 
-struct Parser<'a>(&'a [u8]);
+struct KeyParser<'a>(&'a [u8]);
 
-impl<'a> Parser<'a> {
+impl<'a> KeyParser<'a> {
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
@@ -604,7 +605,7 @@ pub(crate) fn range_of_keyring(ordinal: u8, room: RoomId, keyring: &[u8; 32]) ->
     range_of(&[&[ordinal], &room.0[..], keyring].concat())
 }
 
-/// Returns the scan bounds for a keyring's wraps for one device.
+/// Returns the scan bounds for the copies of a keyring's secret that are encrypted for the device `reader`.
 pub(crate) fn range_of_wraps(room: RoomId, keyring: &[u8; 32], reader: DeviceId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::WRAP], &room.0[..], keyring, &reader.0].concat())
 }

@@ -15,17 +15,17 @@ use crate::key::Key;
 
 /// An ordered map of rows. Reads see earlier writes.
 pub trait Rows {
-    /// The value of a key.
+    /// Returns the value that is stored under `key`, or `None` if there is none.
     fn get(&self, key: &[u8]) -> Option<Bytes>;
     /// Sets the value of a key.
     fn put(&mut self, key: Vec<u8>, value: Bytes);
     /// Removes a key, if it is there.
     fn delete(&mut self, key: &[u8]);
-    /// The first `limit` rows with `from <= key < to`, ascending.
+    /// Returns the first `limit` rows with `from <= key < to`, in ascending order of key.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Vec<(Bytes, Bytes)>;
 }
 
-/// Rows in memory.
+/// An implementation of [`Rows`] that keeps all rows in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryRows(BTreeMap<Vec<u8>, Bytes>);
 

@@ -15,7 +15,7 @@ use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{Reject, StateEntry, StateKind};
 
 use super::fired::REWIND_MIN_MS;
-use super::{RoomState, bytes_of, history, schedule, suspension, writers};
+use super::{RoomState, entry_size_bytes, history, schedule, suspension, writers};
 use crate::apply::Machine;
 use crate::key::{Key, ordinal, range_of};
 use crate::rows::{self, Rows};
@@ -23,36 +23,36 @@ use crate::step::{CommandReply, Step, done};
 
 const LOG_CLOCK: u8 = 0;
 const AGREED_CLOCK: u8 = 1;
-const PLANNED_LIST: u8 = 2;
+const PLANNING_TIME_LIST: u8 = 2;
 /// The kind byte of the deadline that trims a room's change history. This and the following kinds start at 128, above
 /// the values of `StateKind`.
-const HISTORY_KIND: u8 = 128;
-const WRITER_KIND: u8 = 129;
-const PAUSES_KIND: u8 = 130;
-const REVIEW_KIND: u8 = 131;
+const HISTORY_TRIM_KIND: u8 = 128;
+const WRITER_IDLE_CHECK_KIND: u8 = 129;
+const LOCK_PAUSE_EXPIRY_KIND: u8 = 130;
+const SUSPENSION_REVIEW_KIND: u8 = 131;
 const SCHEDULE_KIND: u8 = StateKind::Schedule as u8;
 
 /// Returns the row key of the deadline at which an entry expires or fires, or `None` if it has no deadline.
-pub(super) fn of_entry(room: RoomId, entry: &StateEntry) -> Option<Key<'_>> {
+pub(super) fn entry_deadline_key(room: RoomId, entry: &StateEntry) -> Option<Key<'_>> {
     let is_duration = entry.timetable().is_none_or(|timetable| matches!(timetable.times, Some(Times::AfterMs(_))));
     let clock = if is_duration { LOG_CLOCK } else { AGREED_CLOCK };
     (entry.due_ms > 0).then_some(Key::StateDue(clock, entry.due_ms, room, entry.kind as u8, &entry.name))
 }
 
 /// Returns the row key of the deadline at which a room's oldest state changes are trimmed.
-pub(super) fn of_history(room: RoomId, due_ms: u64) -> Key<'static> {
-    Key::StateDue(LOG_CLOCK, due_ms, room, HISTORY_KIND, "")
+pub(super) fn history_trim_key(room: RoomId, due_ms: u64) -> Key<'static> {
+    Key::StateDue(LOG_CLOCK, due_ms, room, HISTORY_TRIM_KIND, "")
 }
 
-/// Returns the row key of the deadline at which a writer is checked for being idle.
-pub(super) fn of_writer(room: RoomId, writer: &str, due_ms: u64) -> Key<'_> {
-    Key::StateDue(LOG_CLOCK, due_ms, room, WRITER_KIND, writer)
+/// Returns the row key of the deadline at which a writer (a client's series of state writes) is checked for being idle.
+pub(super) fn writer_idle_check_key(room: RoomId, writer: &str, due_ms: u64) -> Key<'_> {
+    Key::StateDue(LOG_CLOCK, due_ms, room, WRITER_IDLE_CHECK_KIND, writer)
 }
 
-/// Returns the row key of the deadline at which a subject's lock pauses are deleted. It belongs to no room, so its room
-/// id is zero.
-pub(super) fn of_pauses(subject: &str, due_ms: u64) -> Key<'_> {
-    Key::StateDue(LOG_CLOCK, due_ms, RoomId([0; 16]), PAUSES_KIND, subject)
+/// Returns the row key of the deadline for deleting a subject's lock pauses, which block the locks that were held when
+/// its room was removed. The deadline belongs to no room, so its room id is zero.
+pub(super) fn lock_pause_expiry_key(subject: &str, due_ms: u64) -> Key<'_> {
+    Key::StateDue(LOG_CLOCK, due_ms, RoomId([0; 16]), LOCK_PAUSE_EXPIRY_KIND, subject)
 }
 
 /// Key prefix of the rows that continue a review of suspended schedules. They are the only deadlines with the time 0.
@@ -60,57 +60,57 @@ pub(super) const REVIEW_KEY_PREFIX: [u8; 10] = [ordinal::STATE_DUE, LOG_CLOCK, 0
 
 /// Returns the row key that makes the next tick continue a review of suspended schedules after the schedule `after` in
 /// `room`.
-pub(super) fn of_review(room: RoomId, after: &str) -> Key<'_> {
-    Key::StateDue(LOG_CLOCK, 0, room, REVIEW_KIND, after)
+pub(super) fn suspension_review_key(room: RoomId, after: &str) -> Key<'_> {
+    Key::StateDue(LOG_CLOCK, 0, room, SUSPENSION_REVIEW_KIND, after)
 }
 
 /// Returns the row key that records that a repeating schedule chose its next due time at `planned_ms`.
-pub(super) fn of_rewind(room: RoomId, name: &str, planned_ms: u64) -> Key<'_> {
-    Key::StateDue(PLANNED_LIST, planned_ms, room, SCHEDULE_KIND, name)
+pub(super) fn planning_time_key(room: RoomId, name: &str, planned_ms: u64) -> Key<'_> {
+    Key::StateDue(PLANNING_TIME_LIST, planned_ms, room, SCHEDULE_KIND, name)
 }
 
 /// Returns the row keys of up to `rows_max` repeating schedules that were planned more than [`REWIND_MIN_MS`] after
 /// `ceiling_ms`. That is a time which most clocks have not reached, so the clocks must have been set back.
-fn planned_ahead<R: Rows>(rows: &R, ceiling_ms: u64, rows_max: usize) -> Vec<Bytes> {
-    let (list, to) = range_of(&[ordinal::STATE_DUE, PLANNED_LIST]);
+fn find_schedules_planned_ahead<R: Rows>(rows: &R, ceiling_ms: u64, rows_max: usize) -> Vec<Bytes> {
+    let (list, to) = range_of(&[ordinal::STATE_DUE, PLANNING_TIME_LIST]);
     let from = [&list[..], &ceiling_ms.saturating_add(REWIND_MIN_MS + 1).to_be_bytes()].concat();
     rows.scan(&from, &to, rows_max).into_iter().map(|(key, _)| key).collect()
 }
 
 /// Moves back the repeating schedules that are ahead because the clocks were set back, up to the limit for one tick.
-fn rewind<R: Rows>(step: &mut Step<'_, R>, ceiling_ms: u64) {
+fn rewind_schedules<R: Rows>(step: &mut Step<'_, R>, ceiling_ms: u64) {
     let mut bytes = 0;
-    for key in planned_ahead(step.rows, ceiling_ms, step.limits.tick_rows) {
+    for key in find_schedules_planned_ahead(step.rows, ceiling_ms, step.limits.tick_rows) {
         if bytes >= ENTRY_BYTES_TARGET as u64 {
             break;
         }
         let Some(Key::StateDue(_, _, room, kind, name)) = Key::parse(&key) else { continue };
         let entry: StateEntry = rows::get(step.rows, &Key::Entry(room, kind, name)).expect("a note has its schedule");
-        bytes += bytes_of(&entry);
+        bytes += entry_size_bytes(&entry);
 
         let mut state = RoomState::load(step.rows, room);
-        schedule::rewind(step, &mut state, &entry, ceiling_ms);
+        schedule::rewind_schedule(step, &mut state, &entry, ceiling_ms);
         state.save(step);
     }
 }
 
 /// Returns the row keys of up to `rows_max` deadlines on `clock` that are due at `now_ms`.
-fn due_keys<R: Rows>(rows: &R, clock: u8, now_ms: u64, rows_max: usize) -> Vec<Bytes> {
+fn find_due_deadlines<R: Rows>(rows: &R, clock: u8, now_ms: u64, rows_max: usize) -> Vec<Bytes> {
     let from = [ordinal::STATE_DUE, clock];
     let to = [&from[..], &now_ms.saturating_add(1).to_be_bytes()].concat();
     rows.scan(&from, &to, rows_max).into_iter().map(|(key, _)| key).collect()
 }
 
-pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_state_tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<CommandReply, Reject> {
     if tick.ceiling_ms > 0 {
-        rewind(step, tick.ceiling_ms);
+        rewind_schedules(step, tick.ceiling_ms);
     }
 
     let rows_max = step.limits.tick_rows;
     for (clock, now_ms) in [(LOG_CLOCK, tick.log_ms.min(step.now())), (AGREED_CLOCK, tick.agreed_ms)] {
         let mut handled = 0;
         let mut bytes = 0;
-        for key in due_keys(step.rows, clock, now_ms, rows_max) {
+        for key in find_due_deadlines(step.rows, clock, now_ms, rows_max) {
             if handled >= rows_max || bytes >= ENTRY_BYTES_TARGET as u64 {
                 break;
             }
@@ -119,21 +119,23 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<
 
             let mut state = RoomState::load(step.rows, room);
             match kind {
-                HISTORY_KIND => handled += history::trim(step, &mut state, rows_max - handled),
-                WRITER_KIND => writers::check_idle(step, &mut state, name),
-                REVIEW_KIND => {
-                    suspension::review(step, room, name);
+                HISTORY_TRIM_KIND => handled += history::trim_expired_changes(step, &mut state, rows_max - handled),
+                WRITER_IDLE_CHECK_KIND => writers::forget_writer_if_idle(step, &mut state, name),
+                SUSPENSION_REVIEW_KIND => {
+                    suspension::resume_schedules_from(step, room, name);
                     handled += rows_max;
                 }
-                PAUSES_KIND => rows::delete(step.rows, &Key::LockPauses(name)),
+                LOCK_PAUSE_EXPIRY_KIND => rows::delete(step.rows, &Key::LockPauses(name)),
                 _ => {
                     let entry: StateEntry =
                         rows::get(step.rows, &Key::Entry(room, kind, name)).expect("a deadline has its entry");
-                    bytes += bytes_of(&entry);
+                    bytes += entry_size_bytes(&entry);
                     match kind {
-                        SCHEDULE_KIND if is_unchecked(step, tick, &entry) => step.rows.put(key.to_vec(), Bytes::new()),
-                        SCHEDULE_KIND => schedule::fire(step, &mut state, &entry, now_ms, tick),
-                        _ => state.expire(step, &entry),
+                        SCHEDULE_KIND if is_device_unchecked(step, tick, &entry) => {
+                            step.rows.put(key.to_vec(), Bytes::new())
+                        }
+                        SCHEDULE_KIND => schedule::fire_schedule(step, &mut state, &entry, now_ms, tick),
+                        _ => state.expire_entry(step, &entry),
                     }
                 }
             }
@@ -146,7 +148,7 @@ pub(crate) fn tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<
 
 /// Returns whether the node that proposed a tick has not checked the device of this schedule, which must then wait for
 /// the next tick. The schedule may have resumed after the proposal, or its message could expire early.
-fn is_unchecked<R: Rows>(step: &Step<'_, R>, tick: &StateTick, entry: &StateEntry) -> bool {
+fn is_device_unchecked<R: Rows>(step: &Step<'_, R>, tick: &StateTick, entry: &StateEntry) -> bool {
     let is_listed = tick.valid_devices.contains(&entry.device_id) || tick.revoked_devices.contains(&entry.device_id);
     step.group.feature_level >= SUCCESSION_LEVEL && tick.lists_all_devices && !is_listed
 }
@@ -174,12 +176,13 @@ impl<R: Rows> Machine<R> {
         StateDeadlines { log_ms: first(LOG_CLOCK), agreed_ms: first(AGREED_CLOCK) }
     }
 
-    /// True if a `StateTick` with this `ceiling_ms` has schedules to rewind. Shards only.
+    /// Returns whether repeating schedules must move back because the clocks were set back. `ceiling_ms` is a time that
+    /// most clocks have not reached. Shards only.
     pub fn has_schedules_ahead(&self, ceiling_ms: u64) -> bool {
-        !planned_ahead(&self.rows, ceiling_ms, 1).is_empty()
+        !find_schedules_planned_ahead(&self.rows, ceiling_ms, 1).is_empty()
     }
 
-    /// The users and devices whose schedules a tick with these times would fire. Shards only.
+    /// Returns the users and devices whose schedules a tick with these times would fire. Shards only.
     pub fn due_authors(&self, log_ms: u64, agreed_ms: u64) -> BTreeSet<(String, Bytes)> {
         self.due_schedules(log_ms, agreed_ms).map(|(_, entry)| (entry.user, entry.device_id)).collect()
     }
@@ -199,7 +202,7 @@ impl<R: Rows> Machine<R> {
             }
             _ => None,
         };
-        let due = |clock, now_ms| due_keys(&self.rows, clock, now_ms, self.limits.tick_rows);
+        let due = |clock, now_ms| find_due_deadlines(&self.rows, clock, now_ms, self.limits.tick_rows);
         let keys = due(LOG_CLOCK, log_ms).into_iter().chain(due(AGREED_CLOCK, agreed_ms));
         keys.filter_map(schedule)
     }

@@ -16,7 +16,7 @@ use crate::step::Step;
 pub(super) const REWIND_MIN_MS: u64 = SCHEDULE_REWIND_MIN.as_millis() as u64;
 /// Maximum number of runs of fired occurrences that a schedule keeps. Only a long outage or a jump of the clocks starts
 /// a new run.
-const RUNS_MAX: usize = 8;
+const FIRED_RANGES_MAX: usize = 8;
 
 /// The working copy of the record of which occurrences one schedule has fired.
 pub(super) struct FiredOccurrences {
@@ -25,7 +25,7 @@ pub(super) struct FiredOccurrences {
 }
 
 impl FiredOccurrences {
-    /// The record of a schedule that has never fired.
+    /// Creates the empty record of occurrences for a schedule that has never fired.
     pub(super) fn empty(entry: &StateEntry) -> Self {
         Self { timetable: entry.timetable().cloned().unwrap_or_default(), row: FiredRow::default() }
     }
@@ -42,9 +42,9 @@ impl FiredOccurrences {
 
     /// Stores the record of a repeating schedule whose due time was chosen at `planned_ms`.
     pub(super) fn save<R: Rows>(self, step: &mut Step<'_, R>, room: RoomId, name: &str, planned_ms: u64) {
-        forget(step.rows, room, name);
+        delete_fired_record(step.rows, room, name);
         if self.timetable.repeats() && step.group.feature_level >= REWINDS_LEVEL {
-            rows::put(step.rows, &due::of_rewind(room, name, planned_ms), &());
+            rows::put(step.rows, &due::planning_time_key(room, name, planned_ms), &());
             rows::put(step.rows, &Key::Fired(room, name), &FiredRow { planned_ms, ..self.row });
         }
     }
@@ -89,7 +89,7 @@ impl FiredOccurrences {
             }
             is_adjacent
         });
-        if runs.len() > RUNS_MAX {
+        if runs.len() > FIRED_RANGES_MAX {
             let oldest = runs.remove(0);
             runs[0].first_ms = oldest.first_ms;
         }
@@ -97,9 +97,9 @@ impl FiredOccurrences {
 }
 
 /// Deletes the record of a schedule's fired occurrences, if it has one.
-pub(super) fn forget<R: Rows>(rows: &mut R, room: RoomId, name: &str) {
+pub(super) fn delete_fired_record<R: Rows>(rows: &mut R, room: RoomId, name: &str) {
     if let Some(row) = rows::get::<FiredRow>(rows, &Key::Fired(room, name)) {
-        rows::delete(rows, &due::of_rewind(room, name, row.planned_ms));
+        rows::delete(rows, &due::planning_time_key(room, name, row.planned_ms));
         rows::delete(rows, &Key::Fired(room, name));
     }
 }

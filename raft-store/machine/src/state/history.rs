@@ -2,8 +2,8 @@
 //! consumers never meet them, and a key that is written all day does not make its room grow.
 //!
 //! Each row adds to the cost of a checkpoint, so small changes share rows. Revisions are divided into *runs* of
-//! [`RUN_REVISIONS`]. The changes of a run go into the row at the run's first revision. Once that row is large, each
-//! further change gets a row at its own revision.
+//! [`REVISIONS_PER_SHARED_ROW`]. The changes of a run go into the row at the run's first revision. Once that row is
+//! large, each further change gets a row at its own revision.
 
 use bytes::Bytes;
 use prost::Message;
@@ -18,54 +18,58 @@ use crate::key::{Key, ordinal, range_of_room};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-const LIFETIME_MS: u64 = STATE_HISTORY_LIFETIME.as_millis() as u64;
+const HISTORY_LIFETIME_MS: u64 = STATE_HISTORY_LIFETIME.as_millis() as u64;
 /// Minimum time between two trims of a room's expired changes, in milliseconds.
 const TRIM_INTERVAL_MS: u64 = 60_000;
 /// Maximum size of a room's change history, in bytes, while the shard's total history exceeds its limit.
-const FULL_SHARD_ROOM_BYTES_MAX: u64 = 256 << 10;
+const ROOM_HISTORY_BYTES_MAX_IN_FULL_SHARD: u64 = 256 << 10;
 /// Maximum number of old changes that one write drops. Dropping many at once saves most writes a scan.
 const DROP_BATCH_SIZE: usize = 256;
 /// Number of consecutive revisions whose changes can share a row. Only changes in the same millisecond have adjacent
 /// revisions, and a busy log entry has about this many.
-const RUN_REVISIONS: u64 = 8;
+const REVISIONS_PER_SHARED_ROW: u64 = 8;
 /// Size in bytes at which a shared row accepts no further changes, because each addition copies the row.
 const SHARED_ROW_BYTES: usize = 4 << 10;
 
-/// Rounds `revision` down to the first revision of its run, which is the key of the run's shared row.
-pub(super) fn run_start(revision: u64) -> u64 {
-    revision - revision % RUN_REVISIONS
+/// Rounds `revision` down to the first of the consecutive revisions whose changes share a row. The result is that row's
+/// key.
+pub(super) fn shared_row_revision(revision: u64) -> u64 {
+    revision - revision % REVISIONS_PER_SHARED_ROW
 }
 
 /// Returns the scan bounds for the rows with the changes after `revision`. The first rows may also contain earlier
 /// changes.
-pub(super) fn range_after(room: RoomId, revision: u64) -> (Vec<u8>, Vec<u8>) {
+pub(super) fn scan_bounds_after(room: RoomId, revision: u64) -> (Vec<u8>, Vec<u8>) {
     let (_, to) = range_of_room(ordinal::CHANGE, room);
-    (Key::Change(room, run_start(revision.saturating_add(1))).encode(), to)
+    (Key::Change(room, shared_row_revision(revision.saturating_add(1))).encode(), to)
 }
 
-fn kept_bytes(state: &RoomState) -> u64 {
+fn history_bytes(state: &RoomState) -> u64 {
     state.row.size.map_or(0, |size| size.history_bytes)
 }
 
 /// Adds a change to the room's history, and drops the oldest changes if the history is too large.
-pub(super) fn append<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, change: &StateEntry) {
-    store(step.rows, state, change);
-    state.resize(step, |size| size.history_bytes += change.encoded_len() as u64);
+pub(super) fn append_change<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, change: &StateEntry) {
+    store_change(step.rows, state, change);
+    state.update_size_totals(step, |size| size.history_bytes += change.encoded_len() as u64);
     if state.row.trim_due_ms == 0 {
-        schedule_trim(step, state, step.now().saturating_add(LIFETIME_MS));
+        schedule_trim(step, state, step.now().saturating_add(HISTORY_LIFETIME_MS));
     }
 
     let in_shard = step.group.state.and_then(|shard| shard.size).map_or(0, |size| size.history_bytes);
-    let bytes_max =
-        if in_shard > SHARD_STATE_HISTORY_BYTES_MAX { FULL_SHARD_ROOM_BYTES_MAX } else { ROOM_STATE_HISTORY_BYTES_MAX };
-    if kept_bytes(state) > bytes_max {
+    let bytes_max = if in_shard > SHARD_STATE_HISTORY_BYTES_MAX {
+        ROOM_HISTORY_BYTES_MAX_IN_FULL_SHARD
+    } else {
+        ROOM_STATE_HISTORY_BYTES_MAX
+    };
+    if history_bytes(state) > bytes_max {
         let target = bytes_max - bytes_max / 64;
-        drop_oldest(step, state, DROP_BATCH_SIZE, |_, kept| kept > target);
+        drop_oldest_changes(step, state, DROP_BATCH_SIZE, |_, kept| kept > target);
     }
 }
 
-fn store<R: Rows>(rows: &mut R, state: &RoomState, change: &StateEntry) {
-    let run = run_start(change.revision);
+fn store_change<R: Rows>(rows: &mut R, state: &RoomState, change: &StateEntry) {
+    let run = shared_row_revision(change.revision);
     let shared = rows.get(&Key::Change(state.id, run).encode()).unwrap_or_default();
     // A shared row that has lost changes may be small again, although later rows of its run exist.
     let is_shared = shared.len() < SHARED_ROW_BYTES && state.row.floor < run;
@@ -80,7 +84,7 @@ fn store<R: Rows>(rows: &mut R, state: &RoomState, change: &StateEntry) {
 
 /// Drops the oldest changes, at most `limit`, as long as `is_due` returns true. `is_due` gets the oldest change and the
 /// history's current size in bytes. Returns the number of dropped changes.
-pub(super) fn drop_oldest<R: Rows>(
+pub(super) fn drop_oldest_changes<R: Rows>(
     step: &mut Step<'_, R>,
     state: &mut RoomState,
     limit: usize,
@@ -90,10 +94,10 @@ pub(super) fn drop_oldest<R: Rows>(
     for (key, mut row) in oldest_rows(step.rows, state, limit) {
         let earlier = dropped;
         for change in &row.changes {
-            if dropped == limit || !is_due(change, kept_bytes(state)) {
+            if dropped == limit || !is_due(change, history_bytes(state)) {
                 break;
             }
-            state.resize(step, |size| size.history_bytes -= change.encoded_len() as u64);
+            state.update_size_totals(step, |size| size.history_bytes -= change.encoded_len() as u64);
             state.row.floor = change.revision;
             dropped += 1;
         }
@@ -109,7 +113,7 @@ pub(super) fn drop_oldest<R: Rows>(
     }
     if dropped > 0 {
         // The change held the last copy of a value that has been replaced or deleted.
-        wipe::note_deletion(step, step.now());
+        wipe::schedule_wipe_for_deletion(step, step.now());
     }
     dropped
 }
@@ -121,18 +125,20 @@ fn oldest_rows<R: Rows>(
     state: &RoomState,
     limit: usize,
 ) -> impl Iterator<Item = (Bytes, ChangesRow)> + use<R> {
-    let (from, to) = range_after(state.id, state.row.floor);
+    let (from, to) = scan_bounds_after(state.id, state.row.floor);
     rows.scan(&from, &to, limit).into_iter().map(|(key, row)| (key.clone(), rows::decode(&key, row)))
 }
 
 /// Drops up to `limit` changes that have exceeded their lifetime, and schedules the next trim. Returns the number of
 /// dropped changes.
-pub(super) fn trim<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, limit: usize) -> usize {
+pub(super) fn trim_expired_changes<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, limit: usize) -> usize {
     let now_ms = step.now();
-    let dropped = drop_oldest(step, state, limit, |change, _| change.time_ms.saturating_add(LIFETIME_MS) <= now_ms);
+    let dropped = drop_oldest_changes(step, state, limit, |change, _| {
+        change.time_ms.saturating_add(HISTORY_LIFETIME_MS) <= now_ms
+    });
     state.row.trim_due_ms = 0;
     if let Some(oldest) = oldest_rows(step.rows, state, 1).flat_map(|(_, row)| row.changes).next() {
-        let due_ms = oldest.time_ms.saturating_add(LIFETIME_MS);
+        let due_ms = oldest.time_ms.saturating_add(HISTORY_LIFETIME_MS);
         schedule_trim(
             step,
             state,
@@ -144,5 +150,5 @@ pub(super) fn trim<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, limit
 
 fn schedule_trim<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, due_ms: u64) {
     state.row.trim_due_ms = due_ms;
-    rows::put(step.rows, &due::of_history(state.id, due_ms), &());
+    rows::put(step.rows, &due::history_trim_key(state.id, due_ms), &());
 }

@@ -25,11 +25,11 @@ use unibus_proto::log::Recovery;
 use unibus_proto::row::{GroupRow, RoomStateRow, StateSize};
 use unibus_proto::v1::{Reject, StateEntry, StateKind};
 
-pub(crate) use check::check;
+pub(crate) use check::check_invariants;
 pub use due::StateDeadlines;
-pub(crate) use due::tick;
+pub(crate) use due::apply_state_tick;
 pub use request::check_write;
-pub(crate) use write::{renew, write};
+pub(crate) use write::{apply_state_write, renew_lock};
 
 use crate::deletion::wipe;
 use crate::e2e::keyring;
@@ -51,18 +51,18 @@ fn revision_at(time_ms: u64) -> u64 {
 
 /// Returns a revision that separates all revisions before the last restore from all later ones, or 0 if there was no
 /// restore.
-fn restored_revision(group: &GroupRow) -> u64 {
+fn revision_at_last_restore(group: &GroupRow) -> u64 {
     let by_time = group.restores.last().map_or(0, |restore| revision_at(restore.at_ms));
     by_time.max(group.state.map_or(0, |state| state.restored_revision))
 }
 
 /// Returns the shard's current revision. All its changes so far have this revision or a lower one.
 fn current_revision(group: &GroupRow) -> u64 {
-    group.state.map_or(0, |state| state.revision).max(restored_revision(group))
+    group.state.map_or(0, |state| state.revision).max(revision_at_last_restore(group))
 }
 
 /// After a restore, raises the shard's revision above any revision that the restore may have lost.
-pub(crate) fn note_restore<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
+pub(crate) fn raise_revision_after_restore<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
     if step.group.feature_level >= STATE_LEVEL || recovery.history > 0 || recovery.revisions_from > 0 {
         let above = current_revision(&step.group).max(recovery.revisions_from).saturating_add(1);
         let state = step.group.state.get_or_insert_default();
@@ -73,7 +73,7 @@ pub(crate) fn note_restore<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery)
 
 /// Raises the shard's revision once more at the first log entry after a restore, because the old cluster may have kept
 /// running between the restore command and the start of the new nodes.
-pub(crate) fn note_start(group: &mut GroupRow) {
+pub(crate) fn raise_revision_on_first_entry(group: &mut GroupRow) {
     if let Some(state) = group.state.as_mut().filter(|state| state.awaits_start) {
         state.awaits_start = false;
         state.started_ms = group.at_ms;
@@ -83,7 +83,7 @@ pub(crate) fn note_start(group: &mut GroupRow) {
 
 /// Fails if a room has keys or schedules, which prevent a switch to forward secrecy. The schedules would keep
 /// publishing under their keyrings, and the keys could no longer be re-encrypted.
-pub(crate) fn require_no_values<R: Rows>(rows: &R, room: RoomId, subject: &str) -> Result<(), Reject> {
+pub(crate) fn require_no_keys_or_schedules<R: Rows>(rows: &R, room: RoomId, subject: &str) -> Result<(), Reject> {
     let StateSize { keys, schedules, .. } = RoomState::load(rows, room).row.size.unwrap_or_default();
     require(keys == 0 && schedules == 0, || {
         invalid(format!(
@@ -104,7 +104,7 @@ fn is_expired(entry: &StateEntry, group: &GroupRow) -> bool {
     match entry.kind() {
         StateKind::Key => has_expired,
         // In the lost part of the log, the lock may have gone to a successor.
-        StateKind::Lock => has_expired || entry.revision < restored_revision(group),
+        StateKind::Lock => has_expired || entry.revision < revision_at_last_restore(group),
         StateKind::Schedule | StateKind::Unspecified => false,
     }
 }
@@ -114,19 +114,19 @@ fn keyring_of(entry: Option<&StateEntry>) -> &[u8] {
 }
 
 /// Returns the size in bytes with which a state entry counts against the limits.
-fn bytes_of(entry: &StateEntry) -> u64 {
+fn entry_size_bytes(entry: &StateEntry) -> u64 {
     (entry.name.len() + entry.content.as_ref().map_or(0, Message::encoded_len)) as u64
 }
 
 /// Adds an entry to the totals in `size` if `sign` is 1, or subtracts it if `sign` is -1.
-fn tally(size: &mut StateSize, entry: &StateEntry, sign: i64) {
+fn adjust_size_totals(size: &mut StateSize, entry: &StateEntry, sign: i64) {
     let count = match entry.kind() {
         StateKind::Lock => &mut size.locks,
         StateKind::Schedule => &mut size.schedules,
         StateKind::Key | StateKind::Unspecified => &mut size.keys,
     };
     *count = count.saturating_add_signed(sign);
-    size.bytes = size.bytes.saturating_add_signed(sign * bytes_of(entry) as i64);
+    size.bytes = size.bytes.saturating_add_signed(sign * entry_size_bytes(entry) as i64);
     size.suspended = size.suspended.saturating_add_signed(sign * i64::from(!entry.suspended.is_empty()));
 }
 
@@ -150,65 +150,70 @@ impl RoomState {
     }
 
     /// Applies `change` to the size totals of both the room and the shard.
-    fn resize<R: Rows>(&mut self, step: &mut Step<'_, R>, change: impl Fn(&mut StateSize)) {
+    fn update_size_totals<R: Rows>(&mut self, step: &mut Step<'_, R>, change: impl Fn(&mut StateSize)) {
         change(self.row.size.get_or_insert_default());
         change(step.group.state.get_or_insert_default().size.get_or_insert_default());
     }
 
     /// Reads a key, lock or schedule. If it has expired, removes it and returns `None`.
-    fn current<R: Rows>(&mut self, step: &mut Step<'_, R>, kind: StateKind, name: &str) -> Option<StateEntry> {
+    fn read_live_entry<R: Rows>(&mut self, step: &mut Step<'_, R>, kind: StateKind, name: &str) -> Option<StateEntry> {
         let entry = rows::get(step.rows, &entry_key(self.id, kind, name))?;
         if !is_expired(&entry, &step.group) {
             return Some(entry);
         }
-        self.expire(step, &entry);
+        self.expire_entry(step, &entry);
         None
     }
 
     /// Removes an expired key or lock, or a finished schedule, and records the removal for watchers.
-    fn expire<R: Rows>(&mut self, step: &mut Step<'_, R>, entry: &StateEntry) {
+    fn expire_entry<R: Rows>(&mut self, step: &mut Step<'_, R>, entry: &StateEntry) {
         if mutants::is(mutants::SILENT_EXPIRY) && entry.kind() == StateKind::Key {
-            return self.replace(step, Some(entry), None);
+            return self.replace_entry_row(step, Some(entry), None);
         }
         let removal = StateEntry { kind: entry.kind, name: entry.name.clone(), ..StateEntry::default() };
-        self.change(step, Some(entry), removal);
+        self.record_change(step, Some(entry), removal);
     }
 
     /// Replaces `old` with `new`, records the change for watchers, and returns its revision. If `new` has no content,
     /// the entry is removed.
-    fn change<R: Rows>(&mut self, step: &mut Step<'_, R>, old: Option<&StateEntry>, mut new: StateEntry) -> u64 {
+    fn record_change<R: Rows>(&mut self, step: &mut Step<'_, R>, old: Option<&StateEntry>, mut new: StateEntry) -> u64 {
         let revision = current_revision(&step.group).saturating_add(1).max(revision_at(step.now()));
         step.group.state.get_or_insert_default().revision = revision;
         new.revision = revision;
         new.time_ms = step.now();
 
-        self.replace(step, old, new.content.is_some().then_some(&new));
+        self.replace_entry_row(step, old, new.content.is_some().then_some(&new));
         if new.content.is_none() && new.kind() == StateKind::Key {
             self.row.removed_revision = revision;
         }
-        history::append(step, self, &new);
+        history::append_change(step, self, &new);
         step.events.push(Event::StateChanged { room: self.id, kind: new.kind(), name: new.name, revision });
         revision
     }
 
     /// Replaces or deletes the row of an entry, and updates the totals, the deadline and the keyring's count. Watchers
     /// are not told.
-    fn replace<R: Rows>(&mut self, step: &mut Step<'_, R>, old: Option<&StateEntry>, new: Option<&StateEntry>) {
-        keyring::entries::move_entry(step.rows, self.id, keyring_of(old), keyring_of(new));
+    fn replace_entry_row<R: Rows>(
+        &mut self,
+        step: &mut Step<'_, R>,
+        old: Option<&StateEntry>,
+        new: Option<&StateEntry>,
+    ) {
+        keyring::entries::move_keyring_reference(step.rows, self.id, keyring_of(old), keyring_of(new));
         if let Some(old) = old {
-            self.resize(step, |size| tally(size, old, -1));
-            due::of_entry(self.id, old).inspect(|due| rows::delete(step.rows, due));
+            self.update_size_totals(step, |size| adjust_size_totals(size, old, -1));
+            due::entry_deadline_key(self.id, old).inspect(|due| rows::delete(step.rows, due));
         }
         match (old, new) {
             (_, Some(new)) => {
-                self.resize(step, |size| tally(size, new, 1));
-                due::of_entry(self.id, new).inspect(|due| rows::put(step.rows, due, &()));
+                self.update_size_totals(step, |size| adjust_size_totals(size, new, 1));
+                due::entry_deadline_key(self.id, new).inspect(|due| rows::put(step.rows, due, &()));
                 rows::put(step.rows, &entry_key(self.id, new.kind(), &new.name), new);
             }
             (Some(old), None) => {
                 rows::delete(step.rows, &entry_key(self.id, old.kind(), &old.name));
                 if old.kind() == StateKind::Schedule {
-                    fired::forget(step.rows, self.id, &old.name);
+                    fired::delete_fired_record(step.rows, self.id, &old.name);
                 }
             }
             (None, None) => {}
@@ -226,19 +231,19 @@ pub(crate) fn delete_for_removed_room<R: Rows>(
     if !rows::exists(step.rows, &Key::RoomState(id)) {
         return true;
     }
-    wipe::note_deletion(step, step.now());
+    wipe::schedule_wipe_for_deletion(step, step.now());
     let mut state = RoomState::load(step.rows, id);
     let (from, to) = range_of_room(ordinal::ENTRY, id);
     for (key, row) in step.rows.scan(&from, &to, budget.left()) {
-        state.replace(step, Some(&rows::decode(&key, row)), None);
+        state.replace_entry_row(step, Some(&rows::decode(&key, row)), None);
         budget.spend(1);
     }
-    budget.spend(history::drop_oldest(step, &mut state, budget.left(), |_, _| true));
+    budget.spend(history::drop_oldest_changes(step, &mut state, budget.left(), |_, _| true));
     if budget.left() == 0 {
         state.save(step);
         return false;
     }
-    rows::delete(step.rows, &due::of_history(id, state.row.trim_due_ms));
+    rows::delete(step.rows, &due::history_trim_key(id, state.row.trim_due_ms));
     rows::delete(step.rows, &Key::RoomState(id));
     true
 }

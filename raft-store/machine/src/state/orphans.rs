@@ -23,34 +23,34 @@ use crate::step::{CommandReply, Step, done};
 
 /// Maximum number of locks of a subject that are paused individually, which keeps the row near 20 kB. If there are
 /// more, all locks of the subject are paused.
-const NAMES_MAX: usize = 1_000;
+const PAUSED_LOCK_NAMES_MAX: usize = 1_000;
 /// The name hash that pauses every lock of a subject.
-const ALL_NAMES: u64 = 0;
+const ALL_LOCKS_HASH: u64 = 0;
 /// Extra time for which an orphaned lock is paused, in case log time jumps ahead in the new room's shard. Holders
 /// already allow for such a jump in their own shard.
-const MARGIN_MS: u64 = 2 * CLOCK_SKEW_MAX.as_millis() as u64;
+const PAUSE_MARGIN_MS: u64 = 2 * CLOCK_SKEW_MAX.as_millis() as u64;
 
 /// Hashes a lock's name, so that the name itself does not stay on disk after its room is removed. A collision only
 /// causes an unnecessary wait.
-fn hash_of(name: &str) -> u64 {
+fn hash_lock_name(name: &str) -> u64 {
     u64::from_be_bytes(*sha256(name.as_bytes()).first_chunk().expect("a hash has 32 bytes"))
 }
 
-/// The locks that are held in a room that is being removed; `None` if there are none.
-pub(crate) fn of_room<R: Rows>(step: &Step<'_, R>, room: RoomId, subject: &str) -> Option<LocksOrphaned> {
+/// Lists the locks that are held in a room that is being removed. Returns `None` if there are none.
+pub(crate) fn find_held_locks<R: Rows>(step: &Step<'_, R>, room: RoomId, subject: &str) -> Option<LocksOrphaned> {
     if step.group.feature_level < ORPHANED_LOCKS_LEVEL {
         return None;
     }
     let (from, to) = range_of(&entry_key(room, StateKind::Lock, "").encode());
-    let found = step.rows.scan(&from, &to, NAMES_MAX + 1);
-    let locks = if found.len() > NAMES_MAX {
-        vec![OrphanedLock { name_hash: ALL_NAMES, remaining_ms: LOCK_TTL_MAX.as_millis() as u64 }]
+    let found = step.rows.scan(&from, &to, PAUSED_LOCK_NAMES_MAX + 1);
+    let locks = if found.len() > PAUSED_LOCK_NAMES_MAX {
+        vec![OrphanedLock { name_hash: ALL_LOCKS_HASH, remaining_ms: LOCK_TTL_MAX.as_millis() as u64 }]
     } else {
         found
             .into_iter()
             .map(|(key, row)| rows::decode::<StateEntry>(&key, row))
             .filter(|lock| !is_expired(lock, &step.group))
-            .map(|lock| OrphanedLock { name_hash: hash_of(&lock.name), remaining_ms: lock.due_ms - step.now() })
+            .map(|lock| OrphanedLock { name_hash: hash_lock_name(&lock.name), remaining_ms: lock.due_ms - step.now() })
             .collect()
     };
     (!locks.is_empty()).then(|| LocksOrphaned { subject: subject.into(), locks })
@@ -58,7 +58,10 @@ pub(crate) fn of_room<R: Rows>(step: &Step<'_, R>, room: RoomId, subject: &str) 
 
 /// Blocks the orphaned locks of a subject from being acquired in this shard until their holders must have stopped.
 /// Pauses from earlier rooms with that subject are kept.
-pub(crate) fn pause<R: Rows>(step: &mut Step<'_, R>, orphaned: &LocksOrphaned) -> Result<CommandReply, Reject> {
+pub(crate) fn pause_orphaned_locks<R: Rows>(
+    step: &mut Step<'_, R>,
+    orphaned: &LocksOrphaned,
+) -> Result<CommandReply, Reject> {
     let subject: Subject = parse(&orphaned.subject)?;
     let subject = subject.as_str();
     let old: LockPausesRow = rows::get(step.rows, &Key::LockPauses(subject)).unwrap_or_default();
@@ -66,32 +69,32 @@ pub(crate) fn pause<R: Rows>(step: &mut Step<'_, R>, orphaned: &LocksOrphaned) -
     let running = old.pauses.iter().filter(|pause| pause.until_ms > step.now());
     let mut ends: BTreeMap<_, _> = running.map(|pause| (pause.name_hash, pause.until_ms)).collect();
     for lock in &orphaned.locks {
-        let until_ms = step.now().saturating_add(lock.remaining_ms).saturating_add(MARGIN_MS);
+        let until_ms = step.now().saturating_add(lock.remaining_ms).saturating_add(PAUSE_MARGIN_MS);
         let end = ends.entry(lock.name_hash).or_default();
         *end = until_ms.max(*end);
     }
     let pauses = ends.into_iter().map(|(name_hash, until_ms)| LockPause { name_hash, until_ms }).collect();
     let mut new = LockPausesRow { pauses };
-    if new.pauses.len() > NAMES_MAX {
-        new.pauses = vec![LockPause { name_hash: ALL_NAMES, until_ms: last_pause_end_ms(&new) }];
+    if new.pauses.len() > PAUSED_LOCK_NAMES_MAX {
+        new.pauses = vec![LockPause { name_hash: ALL_LOCKS_HASH, until_ms: last_pause_end_ms(&new) }];
     }
 
-    rows::delete(step.rows, &due::of_pauses(subject, last_pause_end_ms(&old)));
-    rows::put(step.rows, &due::of_pauses(subject, last_pause_end_ms(&new)), &());
+    rows::delete(step.rows, &due::lock_pause_expiry_key(subject, last_pause_end_ms(&old)));
+    rows::put(step.rows, &due::lock_pause_expiry_key(subject, last_pause_end_ms(&new)), &());
     rows::put(step.rows, &Key::LockPauses(subject), &new);
     Ok(done())
 }
 
-/// The log time at which the last pause of a subject ends.
+/// Returns the log time from which all locks that were held in a subject's removed rooms can be acquired again.
 pub(super) fn last_pause_end_ms(row: &LockPausesRow) -> u64 {
     row.pauses.iter().map(|pause| pause.until_ms).max().unwrap_or(0)
 }
 
 /// Returns for how many more milliseconds a lock cannot be acquired, because its holder in a removed room with the same
 /// subject may still be running.
-pub(super) fn paused_ms<R: Rows>(step: &Step<'_, R>, subject: &str, name: &str) -> u64 {
+pub(super) fn remaining_pause_ms<R: Rows>(step: &Step<'_, R>, subject: &str, name: &str) -> u64 {
     let Some(mut row) = rows::get::<LockPausesRow>(step.rows, &Key::LockPauses(subject)) else { return 0 };
-    let hashes = [ALL_NAMES, hash_of(name)];
+    let hashes = [ALL_LOCKS_HASH, hash_lock_name(name)];
     row.pauses.retain(|pause| hashes.contains(&pause.name_hash));
     last_pause_end_ms(&row).saturating_sub(step.now())
 }

@@ -8,7 +8,7 @@ use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEAD
 use unibus_proto::timetable::TIME_MS_MAX;
 use unibus_proto::v1::{OutgoingMessage, Reject, StateContent, StateKind, StateTerms, WriteStateRequest};
 
-use crate::fields::{at_most, invalid, require};
+use crate::fields::{invalid, require, require_at_most};
 use crate::publish::bad_size;
 use crate::publish::ids::check_id;
 
@@ -54,10 +54,10 @@ fn check_sizes(what: &str, content: &StateContent, terms: &StateTerms) -> Result
             STATE_VALUE_BYTES_MAX >> 10
         ))
     })?;
-    at_most(content.signature.len(), 64, "bytes of a signature")?;
-    at_most(terms.keyring_id.len().max(terms.roster_hash.len()), 32, "bytes of a hash")?;
+    require_at_most(content.signature.len(), 64, "bytes of a signature")?;
+    require_at_most(terms.keyring_id.len().max(terms.roster_hash.len()), 32, "bytes of a hash")?;
     // The user key and the framing come on top of the bundle.
-    at_most(
+    require_at_most(
         content.actor.as_ref().map_or(0, Message::encoded_len),
         DEVICE_BUNDLE_BYTES_MAX + 64,
         "bytes of an actor proof",

@@ -27,7 +27,7 @@ use crate::step::Step;
 
 /// Returns the time at which a newly put schedule first fires. If it replaces a schedule with the same repeating rule,
 /// it keeps the old due time, so that no occurrence is repeated or skipped.
-pub(super) fn first_due(
+pub(super) fn first_due_ms(
     old: Option<&StateEntry>,
     new: &StateEntry,
     log_ms: u64,
@@ -44,7 +44,7 @@ pub(super) fn first_due(
             .filter(is_continued)
             .map(|old| old.due_ms)
             .filter(is_occurrence)
-            .or_else(|| timetable.next_after(not_before_signing(new, agreed_ms))),
+            .or_else(|| timetable.next_after(clamp_to_signing_time(new, agreed_ms))),
     };
     let never = || invalid(format!("schedule {:?} would never fire; choose days that exist in its months", new.name));
     due_ms.map(|due_ms| due_ms.max(1)).ok_or_else(never)
@@ -52,7 +52,7 @@ pub(super) fn first_due(
 
 /// Starts the record of fired occurrences for a schedule that is put. If it replaces a schedule with the same rule, the
 /// old record is continued.
-pub(super) fn note_put<R: Rows>(
+pub(super) fn start_fired_record<R: Rows>(
     step: &mut Step<'_, R>,
     room: RoomId,
     old: Option<&StateEntry>,
@@ -67,29 +67,30 @@ pub(super) fn note_put<R: Rows>(
     let fired = FiredOccurrences::load(step.rows, room, new);
     // If the author's clock was ahead too, the old signing has kept the schedule from going back. The next tick
     // retries.
-    let planned_ms = not_before_signing(old, fired.planned_ms().max(agreed_ms));
+    let planned_ms = clamp_to_signing_time(old, fired.planned_ms().max(agreed_ms));
     fired.save(step, room, &new.name, planned_ms);
 }
 
 /// Moves a repeating schedule back to its first unfired occurrence after `now_ms`. A suspended schedule stays
 /// suspended.
-pub(super) fn rewind<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, entry: &StateEntry, now_ms: u64) {
+pub(super) fn rewind_schedule<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, entry: &StateEntry, now_ms: u64) {
     let fired = FiredOccurrences::load(step.rows, state.id, entry);
-    if let Some(due_ms) = fired.next_after(not_before_signing(entry, now_ms)).filter(|due_ms| *due_ms < entry.due_ms) {
-        state.replace(step, Some(entry), Some(&StateEntry { due_ms, ..entry.clone() }));
+    if let Some(due_ms) = fired.next_after(clamp_to_signing_time(entry, now_ms)).filter(|due_ms| *due_ms < entry.due_ms)
+    {
+        state.replace_entry_row(step, Some(entry), Some(&StateEntry { due_ms, ..entry.clone() }));
     }
     fired.save(step, state.id, &entry.name, now_ms);
 }
 
 /// Returns `time_ms`, or the time at which the schedule was signed if that is later. Readers refuse occurrences from
 /// before the signing, and while a node is down, the agreed time can follow a clock that is behind.
-fn not_before_signing(entry: &StateEntry, time_ms: u64) -> u64 {
+fn clamp_to_signing_time(entry: &StateEntry, time_ms: u64) -> u64 {
     time_ms.max(entry.terms().map_or(0, |terms| terms.signed_ms))
 }
 
 /// Publishes the message of a schedule that is due at `now_ms`, and advances the schedule. If the schedule may not
 /// fire, suspends it instead.
-pub(super) fn fire<R: Rows>(
+pub(super) fn fire_schedule<R: Rows>(
     step: &mut Step<'_, R>,
     state: &mut RoomState,
     entry: &StateEntry,
@@ -100,50 +101,50 @@ pub(super) fn fire<R: Rows>(
     if let Some(suspended) =
         suspension_reason(step.rows, (state.id, &room), entry, tick.quotas.as_ref(), &tick.revoked_devices)
     {
-        return state.replace(step, Some(entry), Some(&StateEntry { due_ms: 0, suspended, ..entry.clone() }));
+        return state.replace_entry_row(step, Some(entry), Some(&StateEntry { due_ms: 0, suspended, ..entry.clone() }));
     }
 
-    let until_ms = not_before_signing(entry, now_ms);
+    let until_ms = clamp_to_signing_time(entry, now_ms);
     let mut fired = FiredOccurrences::load(step.rows, state.id, entry);
     let mut firings = entry.firings;
     if let Some((due_ms, missed)) = fired.catch_up(entry.due_ms, until_ms) {
-        let message = message_of(room.epoch, entry, due_ms, missed);
-        publish(step, (state.id, &mut room), entry, message);
+        let message = build_scheduled_message(room.epoch, entry, due_ms, missed);
+        publish_scheduled_message(step, (state.id, &mut room), entry, message);
         step.group.state.get_or_insert_default().firings += 1;
         firings += 1;
         if mutants::is(mutants::SCHEDULE_NOT_ADVANCED) && entry.firings.is_multiple_of(3) {
-            return state.replace(step, Some(entry), Some(&StateEntry { due_ms, firings, ..entry.clone() }));
+            return state.replace_entry_row(step, Some(entry), Some(&StateEntry { due_ms, firings, ..entry.clone() }));
         }
     }
 
     match fired.next_after(until_ms) {
         Some(due_ms) => {
-            state.replace(step, Some(entry), Some(&StateEntry { due_ms, firings, ..entry.clone() }));
+            state.replace_entry_row(step, Some(entry), Some(&StateEntry { due_ms, firings, ..entry.clone() }));
             fired.save(step, state.id, &entry.name, now_ms);
         }
-        None => state.expire(step, entry),
+        None => state.expire_entry(step, entry),
     }
 }
 
 /// Resumes a suspended schedule. A one-time schedule is due at its original time, and a repeating schedule at its next
 /// occurrence.
-pub(super) fn resume<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, entry: &StateEntry) {
+pub(super) fn resume_schedule<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, entry: &StateEntry) {
     let now_ms = step.now();
     let fired = FiredOccurrences::load(step.rows, state.id, entry);
     let due_ms = match entry.timetable().and_then(|timetable| timetable.times.as_ref()) {
         Some(Times::AfterMs(delay_ms)) => Some(entry.time_ms.saturating_add(*delay_ms)),
         Some(Times::AtMs(time_ms)) => Some(*time_ms),
-        _ => fired.next_after(not_before_signing(entry, now_ms)),
+        _ => fired.next_after(clamp_to_signing_time(entry, now_ms)),
     };
     let Some(due_ms) = due_ms else { return };
     let resumed = StateEntry { due_ms: due_ms.max(1), suspended: String::new(), ..entry.clone() };
-    state.replace(step, Some(entry), Some(&resumed));
+    state.replace_entry_row(step, Some(entry), Some(&resumed));
     fired.save(step, state.id, &entry.name, now_ms);
 }
 
 /// Builds the message for one occurrence of a schedule. The nodes cannot encrypt or sign, so the message carries the
 /// content exactly as the author signed it.
-fn message_of(epoch: u64, entry: &StateEntry, due_ms: u64, missed: u64) -> OutgoingMessage {
+fn build_scheduled_message(epoch: u64, entry: &StateEntry, due_ms: u64, missed: u64) -> OutgoingMessage {
     let content = entry.content.clone().unwrap_or_default();
     let mut headers = entry.terms().map(|terms| terms.headers.clone()).unwrap_or_default();
     headers.extend(firing_headers(&entry.name, due_ms, missed));
@@ -167,7 +168,7 @@ fn message_of(epoch: u64, entry: &StateEntry, due_ms: u64, missed: u64) -> Outgo
 
 /// Appends a schedule's message to the room. Its producer id is the schedule's revision, and its message number is the
 /// count of firings.
-fn publish<R: Rows>(
+fn publish_scheduled_message<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
     entry: &StateEntry,
@@ -176,15 +177,15 @@ fn publish<R: Rows>(
     let sender = Sender::new(&entry.user, &entry.device_id, &Bytes::copy_from_slice(&entry.revision.to_be_bytes()));
     let mut appender = Appender::for_messages(&sender, std::slice::from_ref(&message), 0);
     let mut pending_skips = PendingSkips::default();
-    pending_skips.note(room.next_sequence, &message, step.now(), 0);
+    pending_skips.record_message(room.next_sequence, &message, step.now(), 0);
     let sequence = appender.push_message(room, step.now(), &sender, entry.firings + 1, message);
     appender.finish(step, id, room);
-    keyring::entries::note_firing(step.rows, id, keyring_of(Some(entry)), sequence);
+    keyring::entries::record_scheduled_message(step.rows, id, keyring_of(Some(entry)), sequence);
 
     let mut budget = retention::DeletionBudget::default();
     pending_skips.flush(step, (id, room));
-    retention::enforce(step, (id, room), &mut budget);
-    consumer::wake(step, id, room);
+    retention::enforce_retention(step, (id, room), &mut budget);
+    consumer::wake_idle_consumers(step, id, room);
     rows::put(step.rows, &Key::Room(id), room);
     budget.finish(step);
 }

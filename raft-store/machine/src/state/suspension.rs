@@ -35,12 +35,12 @@ pub(super) fn suspension_reason<R: Rows>(
     revoked_devices: &[Bytes],
 ) -> Option<String> {
     let user = &entry.user;
-    let access = access::in_room(rows, id, room, user);
+    let access = access::rights_in_room(rows, id, room, user);
     let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
     let quota = quotas.and_then(|quotas| quotas.limit(&room.subject, room.policy));
     if closing::is_closed(room) {
         Some("the room was removed".into())
-    } else if !access.writes_state(room) {
+    } else if !access.may_write_state(room) {
         Some(lost_access_reason(user))
     } else if revoked_devices.contains(&entry.device_id) {
         Some(format!("the device of {user} that put it was revoked"))
@@ -53,28 +53,30 @@ pub(super) fn suspension_reason<R: Rows>(
     }
 }
 
-fn has_suspended(size: Option<StateSize>) -> bool {
+fn has_suspended_schedules(size: Option<StateSize>) -> bool {
     size.is_some_and(|size| size.suspended > 0)
 }
 
 /// Starts a review that resumes the shard's suspended schedules where possible. Call it after a user's status, role or
 /// grants have changed.
-pub(crate) fn review_shard<R: Rows>(step: &mut Step<'_, R>) {
-    review(step, RoomId([0; 16]), "");
+pub(crate) fn resume_schedules_in_shard<R: Rows>(step: &mut Step<'_, R>) {
+    resume_schedules_from(step, RoomId([0; 16]), "");
 }
 
 /// Starts a review that resumes a room's suspended schedules where possible. Call it after the room's members have
 /// changed.
-pub(crate) fn review_room<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
-    if has_suspended(RoomState::load(step.rows, room).row.size) {
-        review(step, room, "");
+pub(crate) fn resume_schedules_in_room<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
+    if has_suspended_schedules(RoomState::load(step.rows, room).row.size) {
+        resume_schedules_from(step, room, "");
     }
 }
 
 /// Resumes the suspended schedules whose authors have regained access. Starts after the schedule `after` in the room
 /// `first`, and continues with all later rooms, up to the limit for one log entry.
-pub(super) fn review<R: Rows>(step: &mut Step<'_, R>, first: RoomId, after: &str) {
-    if step.group.feature_level < SUCCESSION_LEVEL || !has_suspended(step.group.state.and_then(|state| state.size)) {
+pub(super) fn resume_schedules_from<R: Rows>(step: &mut Step<'_, R>, first: RoomId, after: &str) {
+    if step.group.feature_level < SUCCESSION_LEVEL
+        || !has_suspended_schedules(step.group.state.and_then(|state| state.size))
+    {
         return;
     }
     let rows_max = step.limits.tick_rows;
@@ -83,19 +85,19 @@ pub(super) fn review<R: Rows>(step: &mut Step<'_, R>, first: RoomId, after: &str
     let mut bytes = 0;
     for (key, row) in step.rows.scan(&Key::RoomState(first).encode(), &end, rows_max + 1) {
         let Some(Key::RoomState(room)) = Key::parse(&key) else { continue };
-        let is_affected = has_suspended(rows::decode::<RoomStateRow>(&key, row).size);
+        let is_affected = has_suspended_schedules(rows::decode::<RoomStateRow>(&key, row).size);
         let (_, to) = key::range_of(&entry_key(room, StateKind::Schedule, "").encode());
         let mut last = if room == first { after.to_owned() } else { String::new() };
         loop {
             if handled >= rows_max || bytes >= ENTRY_BYTES_TARGET {
-                return rows::put(step.rows, &due::of_review(room, &last), &());
+                return rows::put(step.rows, &due::suspension_review_key(room, &last), &());
             }
             handled += 1;
             let from = key::after(&entry_key(room, StateKind::Schedule, &last));
             let Some((key, row)) = is_affected.then(|| step.rows.scan(&from, &to, 1).pop()).flatten() else { break };
             bytes += row.len();
             let entry: StateEntry = rows::decode(&key, row);
-            review_schedule(step, room, &entry);
+            resume_if_authorized(step, room, &entry);
             last = entry.name;
         }
     }
@@ -103,20 +105,20 @@ pub(super) fn review<R: Rows>(step: &mut Step<'_, R>, first: RoomId, after: &str
 
 /// Resumes a schedule that was suspended for lost access, if its author may publish again. Quotas and revoked devices
 /// are unknown to the shard, so the tick checks them before the schedule fires.
-fn review_schedule<R: Rows>(step: &mut Step<'_, R>, id: RoomId, entry: &StateEntry) {
+fn resume_if_authorized<R: Rows>(step: &mut Step<'_, R>, id: RoomId, entry: &StateEntry) {
     if entry.suspended != lost_access_reason(&entry.user) {
         return;
     }
     let room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a schedule has its room");
     if suspension_reason(step.rows, (id, &room), entry, None, &[]).is_none() {
         let mut state = RoomState::load(step.rows, id);
-        schedule::resume(step, &mut state, entry);
+        schedule::resume_schedule(step, &mut state, entry);
         state.save(step);
     }
 }
 
 impl<R: Rows> Machine<R> {
-    /// The reason why a schedule is suspended, or would be if it were due now. Shards only.
+    /// Returns the reason why a schedule is suspended, or would be if it were due now. Shards only.
     pub fn suspension(
         &self,
         room: RoomId,

@@ -9,13 +9,13 @@ use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::row::ChangesRow;
 use unibus_proto::v1::{GetStateResponse, ListStateResponse, StateEntry, StateKind, WatchStateResponse};
 
-use super::{RoomState, current_revision, entry_key, history, is_expired, restored_revision, revision_at};
+use super::{RoomState, current_revision, entry_key, history, is_expired, revision_at, revision_at_last_restore};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
 
 /// Number of rows that one scan reads. This many values of the maximum size fill a page of results.
-const SCAN_ROWS: usize = 32;
+const ROWS_PER_SCAN: usize = 32;
 
 impl<R: Rows> Machine<R> {
     /// Returns the shard's current revision. All state changes in its rooms so far have this revision or a lower one.
@@ -36,19 +36,21 @@ impl<R: Rows> Machine<R> {
         GetStateResponse { entry, position: current_revision(&group) }
     }
 
-    /// A page of the entries whose names begin with `prefix` and follow `after`. Shards only.
+    /// Returns a page of the keys, locks or schedules whose names begin with `prefix` and sort after `after`. Shards
+    /// only.
     pub fn state_page(&self, room: RoomId, kind: StateKind, prefix: &str, after: &str) -> ListStateResponse {
         let group = self.group_row();
         let (first, to) = key::range_of(&entry_key(room, kind, prefix).encode());
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let end = self.walk(first.max(key::after(&entry_key(room, kind, after))), &to, |entry: StateEntry| {
-            if !is_expired(&entry, &group) {
-                bytes += entry.encoded_len();
-                entries.push(entry);
-            }
-            bytes < PAGE_BYTES_MAX
-        });
+        let end =
+            self.visit_rows_while(first.max(key::after(&entry_key(room, kind, after))), &to, |entry: StateEntry| {
+                if !is_expired(&entry, &group) {
+                    bytes += entry.encoded_len();
+                    entries.push(entry);
+                }
+                bytes < PAGE_BYTES_MAX
+            });
         ListStateResponse {
             entries,
             position: current_revision(&group).max(self.revision_before_creation(room)),
@@ -61,7 +63,7 @@ impl<R: Rows> Machine<R> {
     pub fn state_changes(&self, room: RoomId, kind: StateKind, prefix: &str, after: u64) -> WatchStateResponse {
         let group = self.group_row();
         let created = self.revision_before_creation(room);
-        let floor = RoomState::load(&self.rows, room).row.floor.max(restored_revision(&group));
+        let floor = RoomState::load(&self.rows, room).row.floor.max(revision_at_last_restore(&group));
         let mut answer =
             WatchStateResponse { position: current_revision(&group).max(created), ..WatchStateResponse::default() };
         // A position from before the room's creation is that of an earlier room with the same subject.
@@ -69,10 +71,10 @@ impl<R: Rows> Machine<R> {
             return WatchStateResponse { is_reset: true, ..answer };
         }
 
-        let (from, to) = history::range_after(room, after);
+        let (from, to) = history::scan_bounds_after(room, after);
         let mut last = after;
         let mut bytes = 0;
-        let end = self.walk(from, &to, |row: ChangesRow| {
+        let end = self.visit_rows_while(from, &to, |row: ChangesRow| {
             row.changes.into_iter().filter(|change| change.revision > after).all(|change| {
                 last = change.revision;
                 bytes += change.encoded_len();
@@ -98,7 +100,7 @@ impl<R: Rows> Machine<R> {
     pub fn schedules(&self, room: RoomId) -> Vec<StateEntry> {
         let (from, to) = key::range_of(&entry_key(room, StateKind::Schedule, "").encode());
         let mut schedules = Vec::new();
-        let _ = self.walk(from, &to, |mut entry: StateEntry| {
+        let _ = self.visit_rows_while(from, &to, |mut entry: StateEntry| {
             entry.content.iter_mut().for_each(|content| content.body.clear());
             schedules.push(entry);
             true
@@ -114,20 +116,20 @@ impl<R: Rows> Machine<R> {
 
     /// Decodes the rows in `from..to` in order, and passes each to `goes_on` until that returns false. Returns `Break`
     /// if it stopped early.
-    fn walk<M: Message + Default>(
+    fn visit_rows_while<M: Message + Default>(
         &self,
         mut from: Vec<u8>,
         to: &[u8],
         mut goes_on: impl FnMut(M) -> bool,
     ) -> ControlFlow<()> {
         loop {
-            let found = self.rows.scan(&from, to, SCAN_ROWS);
+            let found = self.rows.scan(&from, to, ROWS_PER_SCAN);
             for (key, row) in &found {
                 if !goes_on(rows::decode(key, row.clone())) {
                     return ControlFlow::Break(());
                 }
             }
-            let Some((last, _)) = found.get(SCAN_ROWS - 1) else { return ControlFlow::Continue(()) };
+            let Some((last, _)) = found.get(ROWS_PER_SCAN - 1) else { return ControlFlow::Continue(()) };
             from = [last, &[0][..]].concat();
         }
     }

@@ -16,13 +16,15 @@ use unibus_proto::v1::{
     WriteStateResponse,
 };
 
-use super::writers::{Answer, Writer};
-use super::{RoomState, bytes_of, check_write, current_revision, keyring_of, orphans, restored_revision, schedule};
+use super::writers::{WriteResult, Writer};
+use super::{
+    RoomState, check_write, current_revision, entry_size_bytes, keyring_of, orphans, revision_at_last_restore, schedule,
+};
 use crate::e2e::keyring;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::mutants;
-use crate::publish::id_reused;
+use crate::publish::id_reused_error;
 use crate::publish::ids::{IdKind, ScopedId};
 use crate::room::access::{self, RoomAccess};
 use crate::room::{closing, is_ephemeral};
@@ -39,7 +41,7 @@ struct AuthorizedWrite {
     agreed_ms: u64,
 }
 
-pub(crate) fn write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_state_write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Result<CommandReply, Reject> {
     let request = command.request.unwrap_or_default();
     let id = RoomId::from_bytes(&request.room_id).map_err(invalid)?;
     let user: Handle = parse(&command.user)?;
@@ -47,7 +49,7 @@ pub(crate) fn write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Res
     check_write(&request)?;
 
     let mut state = RoomState::load(step.rows, id);
-    let writer = Writer::of(step.rows, &state, user.as_str(), &request);
+    let writer = Writer::load_for_request(step.rows, &state, user.as_str(), &request);
     if let Some(answer) = writer.as_ref().and_then(Writer::prior_answer) {
         return answer.map(CommandReply::State);
     }
@@ -55,7 +57,7 @@ pub(crate) fn write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Res
     writer.as_ref().map_or(Ok(()), |writer| writer.check_capacity(&state))?;
 
     let answer = AuthorizedWrite { request, room, access, user, device, agreed_ms: command.agreed_ms }
-        .decide_once(step, &mut state);
+        .apply_unless_duplicate(step, &mut state);
     if let Some(writer) = writer {
         writer.remember(step, &mut state, answer.clone());
     }
@@ -69,19 +71,19 @@ fn authorize_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Res
         reject(ErrorCode::VersionSkew, "keys, locks and schedules are not enabled yet; upgrade all nodes")
     })?;
     let room: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
-    let access = access::in_room(step.rows, id, &room, user.as_str());
+    let access = access::rights_in_room(step.rows, id, &room, user.as_str());
     require(access.any(), || room_not_found(id))?;
-    require(!closing::is_closed(&room), || closing::room_closed(&room))?;
+    require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
 
     let subject = &room.subject;
-    require(access.writes_state(&room), || {
+    require(access.may_write_state(&room), || {
         let message = format!(
             "{user} may not change the keys, locks and schedules of room {subject}; ask an admin of the room for the role \
              `member`"
         );
         reject(ErrorCode::Forbidden, message)
     })?;
-    access::check_key(step.rows, &room, &access, user.as_str())?;
+    access::check_key_matches_roster(step.rows, &room, &access, user.as_str())?;
     require(!is_ephemeral(&room), || {
         invalid(format!("room {subject} is ephemeral, and stores no keys, locks or schedules; use a stored room"))
     })?;
@@ -89,20 +91,20 @@ fn authorize_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Res
 }
 
 /// Returns the lock that `fence` names, if it is still held with the fence's token.
-fn held_lock<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, fence: &Fence) -> Option<StateEntry> {
-    state.current(step, StateKind::Lock, &fence.lock).filter(|lock| lock.revision == fence.token)
+fn find_fenced_lock<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, fence: &Fence) -> Option<StateEntry> {
+    state.read_live_entry(step, StateKind::Lock, &fence.lock).filter(|lock| lock.revision == fence.token)
 }
 
 impl AuthorizedWrite {
     /// Applies the write. If the room already knows the write's id, returns the first answer instead.
-    fn decide_once<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> Answer {
-        let Some(sent) = self.request.id.take() else { return self.decide(step, state) };
+    fn apply_unless_duplicate<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> WriteResult {
+        let Some(sent) = self.request.id.take() else { return self.apply_write(step, state) };
         let user = self.user.clone();
         let id = ScopedId { room: state.id, user: user.as_str(), kind: IdKind::Schedule, sent: &sent };
         if let Some(first) = id.find(step.rows) {
-            let content = id.compare(&first, None);
+            let content = id.compare_content(&first, None);
             let is_encrypted = self.room.policy.is_some_and(|policy| policy.encrypt);
-            require(is_encrypted || content != ContentMatch::Different, id_reused)?;
+            require(is_encrypted || content != ContentMatch::Different, id_reused_error)?;
             return Ok(WriteStateResponse {
                 outcome: WriteOutcome::Done.into(),
                 revision: first.revision,
@@ -113,7 +115,7 @@ impl AuthorizedWrite {
             });
         }
 
-        let answer = self.decide(step, state)?;
+        let answer = self.apply_write(step, state)?;
         if answer.outcome() == WriteOutcome::Done {
             let WriteStateResponse { revision, due_ms, .. } = answer;
             id.remember(step, &MessageIdRow { content: sent.digest, revision, due_ms, ..MessageIdRow::default() });
@@ -121,9 +123,9 @@ impl AuthorizedWrite {
         Ok(answer)
     }
 
-    fn decide<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> Answer {
+    fn apply_write<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> WriteResult {
         let kind = self.request.kind();
-        let old = state.current(step, kind, &self.request.name);
+        let old = state.read_live_entry(step, kind, &self.request.name);
         let revision = old.as_ref().map_or(0, |old| old.revision);
         let answer = |step: &Step<'_, R>, outcome: WriteOutcome| WriteStateResponse {
             outcome: outcome.into(),
@@ -132,7 +134,7 @@ impl AuthorizedWrite {
             ..WriteStateResponse::default()
         };
 
-        let is_lost = self.request.fence.as_ref().is_some_and(|fence| held_lock(step, state, fence).is_none());
+        let is_lost = self.request.fence.as_ref().is_some_and(|fence| find_fenced_lock(step, state, fence).is_none());
         if is_lost && !mutants::is(mutants::FENCE_UNCHECKED) {
             return Ok(answer(step, WriteOutcome::LockLost));
         }
@@ -141,7 +143,11 @@ impl AuthorizedWrite {
             return Ok(answer(step, WriteOutcome::ConditionFailed));
         }
         if acquires {
-            let paused_ms = locks_paused_ms(step).max(orphans::paused_ms(step, &self.room.subject, &self.request.name));
+            let paused_ms = lock_pause_after_restore_ms(step).max(orphans::remaining_pause_ms(
+                step,
+                &self.room.subject,
+                &self.request.name,
+            ));
             if paused_ms > 0 {
                 return Ok(WriteStateResponse { paused_ms, ..answer(step, WriteOutcome::LocksPaused) });
             }
@@ -159,24 +165,24 @@ impl AuthorizedWrite {
             let Some(old) = &old else { return Ok(answer(step, WriteOutcome::Done)) };
             self.check_removal(old)?;
         } else {
-            self.check_seal(step, state, &new)?;
-            if is_basis_stale(step, state, old.as_ref(), &new) {
+            self.check_encrypted_and_signed(step, state, &new)?;
+            if is_based_on_stale_revision(step, state, old.as_ref(), &new) {
                 return Ok(answer(step, WriteOutcome::BasisStale));
             }
             self.check_space(step, state, old.as_ref(), &new)?;
             new.due_ms = match new.terms().map_or(0, |terms| terms.ttl_ms) {
                 _ if kind == StateKind::Schedule => {
-                    schedule::first_due(old.as_ref(), &new, step.now(), self.agreed_ms)?
+                    schedule::first_due_ms(old.as_ref(), &new, step.now(), self.agreed_ms)?
                 }
                 0 => 0,
                 ttl_ms => step.now().saturating_add(ttl_ms),
             };
             if kind == StateKind::Schedule {
-                schedule::note_put(step, state.id, old.as_ref(), &new, self.agreed_ms);
+                schedule::start_fired_record(step, state.id, old.as_ref(), &new, self.agreed_ms);
             }
         }
         let due_ms = new.due_ms;
-        let revision = state.change(step, old.as_ref(), new);
+        let revision = state.record_change(step, old.as_ref(), new);
         Ok(WriteStateResponse { revision, due_ms, ..answer(step, WriteOutcome::Done) })
     }
 
@@ -193,7 +199,12 @@ impl AuthorizedWrite {
     }
 
     /// Checks that the content is sealed and signed as the room requires. Only readers verify the signature.
-    fn check_seal<R: Rows>(&self, step: &Step<'_, R>, state: &RoomState, new: &StateEntry) -> Result<(), Reject> {
+    fn check_encrypted_and_signed<R: Rows>(
+        &self,
+        step: &Step<'_, R>,
+        state: &RoomState,
+        new: &StateEntry,
+    ) -> Result<(), Reject> {
         let subject = &self.room.subject;
         let policy = self.room.policy.unwrap_or_default();
         let keyring_id = keyring_of(Some(new));
@@ -216,7 +227,7 @@ impl AuthorizedWrite {
                     format!("room {subject} is encrypted, and the content is not sealed; use a client that seals");
                 reject(ErrorCode::NotEncrypted, message)
             })?;
-            keyring::entries::is_usable(step, (state.id, &self.room), self.device, keyring_id)
+            keyring::entries::may_encrypt_state_with(step, (state.id, &self.room), self.device, keyring_id)
         } else {
             require(is_signed && content.actor.is_some() && keyring_id.is_empty(), || {
                 invalid(format!("room {subject} is signed, and the content has no signature; use a client that signs"))
@@ -249,7 +260,7 @@ impl AuthorizedWrite {
         old: Option<&StateEntry>,
         new: &StateEntry,
     ) -> Result<(), Reject> {
-        let growth = bytes_of(new).saturating_sub(old.map_or(0, bytes_of));
+        let growth = entry_size_bytes(new).saturating_sub(old.map_or(0, entry_size_bytes));
         let check = |size: Option<StateSize>, entries_max: u64, bytes_max: u64, whose: &str| {
             let size = size.unwrap_or_default();
             let limit = if old.is_none() && size.keys + size.locks + size.schedules >= entries_max {
@@ -276,22 +287,27 @@ impl AuthorizedWrite {
 /// Returns whether a signed key's *basis*, the revision that its writer last saw, is older than the key's last change
 /// or newer than the shard's revision. Refusing such writes makes a key's bases increase, so that a reader can
 /// recognise an old value.
-fn is_basis_stale<R: Rows>(step: &Step<'_, R>, state: &RoomState, old: Option<&StateEntry>, new: &StateEntry) -> bool {
+fn is_based_on_stale_revision<R: Rows>(
+    step: &Step<'_, R>,
+    state: &RoomState,
+    old: Option<&StateEntry>,
+    new: &StateEntry,
+) -> bool {
     let is_signed = new.content.as_ref().is_some_and(|content| !content.signature.is_empty());
-    let least = old.map_or(state.row.removed_revision, |old| old.revision).max(restored_revision(&step.group));
+    let least = old.map_or(state.row.removed_revision, |old| old.revision).max(revision_at_last_restore(&step.group));
     let basis = new.terms().map_or(0, |terms| terms.basis);
     is_signed && new.kind() == StateKind::Key && !(least..=current_revision(&step.group)).contains(&basis)
 }
 
 /// Returns for how many more milliseconds no lock is granted, because the holder of a lock that the last restore lost
 /// may still be running.
-fn locks_paused_ms<R: Rows>(step: &Step<'_, R>) -> u64 {
+fn lock_pause_after_restore_ms<R: Rows>(step: &Step<'_, R>) -> u64 {
     let Some(restore) = step.group.restores.last() else { return 0 };
     let started_ms = step.group.state.map_or(0, |state| state.started_ms).max(restore.at_ms);
     started_ms.saturating_add(LOCK_TTL_MAX.as_millis() as u64).saturating_sub(step.now())
 }
 
-pub(crate) fn renew<R: Rows>(step: &mut Step<'_, R>, command: LockRenew) -> Result<CommandReply, Reject> {
+pub(crate) fn renew_lock<R: Rows>(step: &mut Step<'_, R>, command: LockRenew) -> Result<CommandReply, Reject> {
     let request = command.request.unwrap_or_default();
     let id = RoomId::from_bytes(&request.room_id).map_err(invalid)?;
     let user: Handle = parse(&command.user)?;
@@ -300,10 +316,10 @@ pub(crate) fn renew<R: Rows>(step: &mut Step<'_, R>, command: LockRenew) -> Resu
     authorize_room(step, id, &user)?;
 
     let mut state = RoomState::load(step.rows, id);
-    let lock = held_lock(step, &mut state, &fence).filter(|lock| lock.user == user.as_str());
+    let lock = find_fenced_lock(step, &mut state, &fence).filter(|lock| lock.user == user.as_str());
     if let Some(lock) = &lock {
         let due_ms = step.now().saturating_add(lock.terms().map_or(0, |terms| terms.ttl_ms));
-        state.replace(step, Some(lock), Some(&StateEntry { due_ms, ..lock.clone() }));
+        state.replace_entry_row(step, Some(lock), Some(&StateEntry { due_ms, ..lock.clone() }));
     }
     state.save(step);
     Ok(CommandReply::Lock(RenewLockResponse { is_held: lock.is_some() }))

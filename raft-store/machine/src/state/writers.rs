@@ -16,9 +16,9 @@ use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-const LIFETIME_MS: u64 = STATE_WRITER_LIFETIME.as_millis() as u64;
+const WRITER_LIFETIME_MS: u64 = STATE_WRITER_LIFETIME.as_millis() as u64;
 
-pub(super) type Answer = Result<WriteStateResponse, Reject>;
+pub(super) type WriteResult = Result<WriteStateResponse, Reject>;
 
 /// The writer id and write number of a state request, together with the last write that the room remembers from that
 /// writer.
@@ -31,7 +31,12 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Looks up the writer of `request`. Returns `None` if the request has no writer id.
-    pub(super) fn of<R: Rows>(rows: &R, state: &RoomState, user: &str, request: &WriteStateRequest) -> Option<Self> {
+    pub(super) fn load_for_request<R: Rows>(
+        rows: &R,
+        state: &RoomState,
+        user: &str,
+        request: &WriteStateRequest,
+    ) -> Option<Self> {
         let id =
             ProducerId::from_bytes(&request.writer_id).ok().filter(|_| !mutants::is(mutants::WRITE_JUDGED_AGAIN))?;
         let name = format!("{user} {id}");
@@ -40,7 +45,7 @@ impl Writer {
     }
 
     /// Returns the answer to a retried or outdated write, or `None` if the write is new.
-    pub(super) fn prior_answer(&self) -> Option<Answer> {
+    pub(super) fn prior_answer(&self) -> Option<WriteResult> {
         let number = self.number;
         let last = self.last.as_ref().filter(|last| number <= last.number)?;
         if number < last.number {
@@ -68,7 +73,7 @@ impl Writer {
         })
     }
 
-    pub(super) fn remember<R: Rows>(self, step: &mut Step<'_, R>, state: &mut RoomState, answer: Answer) {
+    pub(super) fn remember<R: Rows>(self, step: &mut Step<'_, R>, state: &mut RoomState, answer: WriteResult) {
         if self.last.is_none() {
             state.row.writers += 1;
             schedule_idle_check(step, state, &self.name);
@@ -85,13 +90,13 @@ impl Writer {
 }
 
 fn schedule_idle_check<R: Rows>(step: &mut Step<'_, R>, state: &RoomState, name: &str) {
-    let due_ms = step.now().saturating_add(LIFETIME_MS);
-    rows::put(step.rows, &due::of_writer(state.id, name, due_ms), &());
+    let due_ms = step.now().saturating_add(WRITER_LIFETIME_MS);
+    rows::put(step.rows, &due::writer_idle_check_key(state.id, name, due_ms), &());
 }
 
 /// Runs a writer's idle check: forgets the writer if it has not written since the previous check. Two checks are
 /// needed, so that a single jump of the clocks cannot remove an active writer.
-pub(super) fn check_idle<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, name: &str) {
+pub(super) fn forget_writer_if_idle<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, name: &str) {
     let place = Key::StateWriter(state.id, name);
     let row: StateWriterRow = rows::get(step.rows, &place).expect("a deadline has its writer");
     if row.is_idle {

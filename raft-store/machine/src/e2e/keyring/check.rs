@@ -5,23 +5,23 @@ use std::collections::BTreeSet;
 use unibus_proto::row::{KeyringRow, TicketRow, WrapRow, WriterRow};
 use unibus_proto::v1::RoomInvitationProof;
 
-use crate::invariants::{Result, count, each_row, ensure};
+use crate::invariants::{Result, check_each_row, count_rows, ensure};
 use crate::key::{Key, ordinal};
 use crate::rows::{self, Rows};
 
-pub(crate) fn check<R: Rows>(rows: &R) -> Result {
-    keyrings_have_deadlines(rows)?;
-    tickets_have_deadlines(rows)?;
-    each_row::<_, WrapRow>(rows, &[ordinal::WRAP], |key, _| {
+pub(crate) fn check_invariants<R: Rows>(rows: &R) -> Result {
+    check_keyring_deadlines(rows)?;
+    check_ticket_deadlines(rows)?;
+    check_each_row::<_, WrapRow>(rows, &[ordinal::WRAP], |key, _| {
         let Key::Wrap(room, keyring, ..) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::Keyring(room, keyring)), || "its keyring is gone".into())
     })?;
-    each_row::<_, RoomInvitationProof>(rows, &[ordinal::INVITEE], |key, _| {
+    check_each_row::<_, RoomInvitationProof>(rows, &[ordinal::INVITEE], |key, _| {
         let Key::Invitee(room, user) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::Room(room)), || "its room is gone".into())?;
         ensure(!rows::exists(rows, &Key::Member(room, user)), || "its user is a member".into())
     })?;
-    each_row::<_, WriterRow>(rows, &[ordinal::WRITER], |key, writer| {
+    check_each_row::<_, WriterRow>(rows, &[ordinal::WRITER], |key, writer| {
         let Key::Writer(room, _) = key else { return Ok(()) };
         writer.newest.iter().try_for_each(|newest| {
             let id = newest.keyring_id[..].try_into().map_err(|_| "a malformed keyring id")?;
@@ -32,28 +32,28 @@ pub(crate) fn check<R: Rows>(rows: &R) -> Result {
 }
 
 /// Checks that each keyring is stored under its own id, and has exactly one scheduled garbage collection check.
-fn keyrings_have_deadlines<R: Rows>(rows: &R) -> Result {
+fn check_keyring_deadlines<R: Rows>(rows: &R) -> Result {
     let mut watched = BTreeSet::new();
-    each_row::<_, ()>(rows, &[ordinal::KEYRING_DUE], |key, ()| {
+    check_each_row::<_, ()>(rows, &[ordinal::KEYRING_DUE], |key, ()| {
         let Key::KeyringDue(_, room, id) = key else { return Ok(()) };
         let row: KeyringRow = rows::get(rows, &Key::Keyring(room, id)).ok_or("its keyring is gone")?;
         ensure(row.keyring.is_some_and(|signed| signed.payload_hash() == id), || "its keyring has another id".into())?;
         ensure(watched.insert((room, id)), || "a second deadline".into())
     })?;
-    ensure(watched.len() as u64 == count(rows, &[ordinal::KEYRING]), || "keyrings without a deadline".into())
+    ensure(watched.len() as u64 == count_rows(rows, &[ordinal::KEYRING]), || "keyrings without a deadline".into())
 }
 
 /// Checks that each ticket has a scheduled garbage collection check, and a keyring that is kept at least as long as the
 /// ticket.
-fn tickets_have_deadlines<R: Rows>(rows: &R) -> Result {
+fn check_ticket_deadlines<R: Rows>(rows: &R) -> Result {
     let mut watched = BTreeSet::new();
-    each_row::<_, ()>(rows, &[ordinal::TICKET_DUE], |key, ()| {
+    check_each_row::<_, ()>(rows, &[ordinal::TICKET_DUE], |key, ()| {
         if let Key::TicketDue(_, room, keyring, session) = key {
             watched.insert((room, keyring, session));
         }
         Ok(())
     })?;
-    each_row::<_, TicketRow>(rows, &[ordinal::TICKET], |key, ticket| {
+    check_each_row::<_, TicketRow>(rows, &[ordinal::TICKET], |key, ticket| {
         let Key::Ticket(room, id, session) = key else { return Ok(()) };
         ensure(watched.contains(&(room, id, session)), || "no deadline".into())?;
         let keyring: KeyringRow = rows::get(rows, &Key::Keyring(room, id)).ok_or("its keyring is gone")?;

@@ -6,7 +6,7 @@
 use unibus_proto::id::RoomId;
 use unibus_proto::row::{KeyringRow, RoomRow, TicketRow, WriterRow};
 
-use super::{DAY_MS, is_current, terms_of};
+use super::{DAY_MS, decode_keyring_terms, is_for_current_readers};
 use crate::key::{Key, ordinal, range_of_keyring};
 use crate::room::closing;
 use crate::room::retention::DeletionBudget;
@@ -16,52 +16,57 @@ use crate::step::Step;
 const HOUR_MS: u64 = 3_600 * 1_000;
 
 /// Returns the current log time plus `delay_ms`, rounded up to a full hour so that one tick checks many keys.
-fn due_after<R: Rows>(step: &Step<'_, R>, delay_ms: u64) -> u64 {
+fn next_check_time_ms<R: Rows>(step: &Step<'_, R>, delay_ms: u64) -> u64 {
     step.now().saturating_add(delay_ms).div_ceil(HOUR_MS).saturating_mul(HOUR_MS)
 }
 
-fn schedule<R: Rows>(step: &mut Step<'_, R>, due: &Key<'_>) {
+fn store_deadline<R: Rows>(step: &mut Step<'_, R>, due: &Key<'_>) {
     step.rows.put(due.encode(), Default::default());
 }
 
 /// Schedules the first garbage collection check of a new keyring.
 pub(super) fn schedule_keyring_check<R: Rows>(step: &mut Step<'_, R>, room: RoomId, keyring: [u8; 32]) {
-    schedule(step, &Key::KeyringDue(due_after(step, HOUR_MS), room, keyring));
+    store_deadline(step, &Key::KeyringDue(next_check_time_ms(step, HOUR_MS), room, keyring));
 }
 
-/// Schedules the first garbage collection check of a new ticket.
+/// Schedules the first garbage collection check of a new ticket (a session key that is encrypted under a keyring).
 pub(super) fn schedule_ticket_check<R: Rows>(
     step: &mut Step<'_, R>,
     room: RoomId,
     keyring: [u8; 32],
     session: [u8; 32],
 ) {
-    schedule(step, &Key::TicketDue(due_after(step, HOUR_MS), room, keyring, session));
+    store_deadline(step, &Key::TicketDue(next_check_time_ms(step, HOUR_MS), room, keyring, session));
 }
 
 /// Reads a room's row, unless the room was removed.
-fn live_room<R: Rows>(rows: &R, room: RoomId) -> Option<RoomRow> {
+fn read_live_room<R: Rows>(rows: &R, room: RoomId) -> Option<RoomRow> {
     rows::get(rows, &Key::Room(room)).filter(|row| !closing::is_closed(row))
 }
 
 /// Runs the garbage collection check of a ticket: deletes the ticket if it has stayed unused, and otherwise schedules
 /// the next check.
-pub(crate) fn collect_ticket<R: Rows>(step: &mut Step<'_, R>, room: RoomId, keyring: [u8; 32], session: [u8; 32]) {
+pub(crate) fn delete_ticket_if_unused<R: Rows>(
+    step: &mut Step<'_, R>,
+    room: RoomId,
+    keyring: [u8; 32],
+    session: [u8; 32],
+) {
     let place = Key::Ticket(room, keyring, session);
     let Some(row) = rows::get::<TicketRow>(step.rows, &place) else { return };
-    let is_needed = live_room(step.rows, room).is_some_and(|room| row.end_sequence > room.floor);
+    let is_needed = read_live_room(step.rows, room).is_some_and(|room| row.end_sequence > room.floor);
     if !is_needed && row.is_idle {
         return rows::delete(step.rows, &place);
     }
     rows::put(step.rows, &place, &TicketRow { is_idle: !is_needed, ..row });
-    let due_ms = due_after(step, if is_needed { DAY_MS } else { HOUR_MS });
-    schedule(step, &Key::TicketDue(due_ms, room, keyring, session));
+    let due_ms = next_check_time_ms(step, if is_needed { DAY_MS } else { HOUR_MS });
+    store_deadline(step, &Key::TicketDue(due_ms, room, keyring, session));
 }
 
 /// Runs the garbage collection check of a keyring: deletes the keyring if it has stayed unused, and otherwise schedules
 /// the next check. A keyring with which its device would still write counts as needed even without a stored message,
 /// because ephemeral rooms store none.
-pub(crate) fn collect_keyring<R: Rows>(
+pub(crate) fn delete_keyring_if_unused<R: Rows>(
     step: &mut Step<'_, R>,
     room: RoomId,
     id: [u8; 32],
@@ -69,17 +74,19 @@ pub(crate) fn collect_keyring<R: Rows>(
 ) {
     let place = Key::Keyring(room, id);
     let row: KeyringRow = rows::get(step.rows, &place).expect("a deadline has its keyring");
-    let terms = terms_of(&row);
+    let terms = decode_keyring_terms(&row);
     let writer_place = Key::Writer(room, &terms.user);
     let mut writer: WriterRow = rows::get(step.rows, &writer_place).unwrap_or_default();
     let is_newest = writer.newest.iter().any(|newest| newest.keyring_id == id[..]);
-    let is_needed = live_room(step.rows, room).is_some_and(|room| {
-        row.entries > 0 || row.end_sequence > room.floor || (is_newest && is_current(&terms, &step.group, &room))
+    let is_needed = read_live_room(step.rows, room).is_some_and(|room| {
+        row.entries > 0
+            || row.end_sequence > room.floor
+            || (is_newest && is_for_current_readers(&terms, &step.group, &room))
     });
     if is_needed || !row.is_idle {
         rows::put(step.rows, &place, &KeyringRow { is_idle: !is_needed, ..row });
-        let due_ms = due_after(step, if is_needed { DAY_MS } else { HOUR_MS });
-        return schedule(step, &Key::KeyringDue(due_ms, room, id));
+        let due_ms = next_check_time_ms(step, if is_needed { DAY_MS } else { HOUR_MS });
+        return store_deadline(step, &Key::KeyringDue(due_ms, room, id));
     }
 
     writer.newest.retain(|newest| newest.keyring_id != id[..]);
@@ -94,5 +101,5 @@ pub(crate) fn collect_keyring<R: Rows>(
     }
     // The rest goes in the next tick. Until its writer stores all wraps again, no message may use the keyring.
     rows::put(step.rows, &place, &KeyringRow { is_complete: false, ..row });
-    schedule(step, &Key::KeyringDue(step.expiry_clock_ms(), room, id));
+    store_deadline(step, &Key::KeyringDue(step.expiry_clock_ms(), room, id));
 }

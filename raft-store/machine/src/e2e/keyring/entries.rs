@@ -5,14 +5,14 @@ use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{KeyringRow, RoomRow};
 
-use super::{is_current, terms_of};
+use super::{decode_keyring_terms, is_for_current_readers};
 use crate::key::Key;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
 /// Returns whether `device` may encrypt a key, lock or schedule under `keyring`. That requires that every current
 /// reader can get the keyring from this shard.
-pub(crate) fn is_usable<R: Rows>(
+pub(crate) fn may_encrypt_state_with<R: Rows>(
     step: &Step<'_, R>,
     (id, room): (RoomId, &RoomRow),
     device: DeviceId,
@@ -20,29 +20,29 @@ pub(crate) fn is_usable<R: Rows>(
 ) -> bool {
     let row =
         keyring.try_into().ok().and_then(|keyring| rows::get::<KeyringRow>(step.rows, &Key::Keyring(id, keyring)));
-    row.filter(|row| row.is_complete).map(|row| terms_of(&row)).is_some_and(|terms| {
-        terms.is_for_state && terms.device_id == device.0[..] && is_current(&terms, &step.group, room)
+    row.filter(|row| row.is_complete).map(|row| decode_keyring_terms(&row)).is_some_and(|terms| {
+        terms.is_for_state && terms.device_id == device.0[..] && is_for_current_readers(&terms, &step.group, room)
     })
 }
 
 /// Updates the keyrings' entry counts when a state entry switches from the keyring `from` to the keyring `to`. An empty
 /// id means no keyring.
-pub(crate) fn move_entry<R: Rows>(rows: &mut R, room: RoomId, from: &[u8], to: &[u8]) {
+pub(crate) fn move_keyring_reference<R: Rows>(rows: &mut R, room: RoomId, from: &[u8], to: &[u8]) {
     if from != to {
-        update(rows, room, from, |row| row.entries = row.entries.saturating_sub(1));
-        update(rows, room, to, |row| row.entries += 1);
+        update_keyring_row(rows, room, from, |row| row.entries = row.entries.saturating_sub(1));
+        update_keyring_row(rows, room, to, |row| row.entries += 1);
     }
 }
 
 /// Records that a schedule has published the message at `sequence` under `keyring`, so that the keyring is kept as long
 /// as that message.
-pub(crate) fn note_firing<R: Rows>(rows: &mut R, room: RoomId, keyring: &[u8], sequence: Sequence) {
-    update(rows, room, keyring, |row| row.end_sequence = sequence.0 + 1);
+pub(crate) fn record_scheduled_message<R: Rows>(rows: &mut R, room: RoomId, keyring: &[u8], sequence: Sequence) {
+    update_keyring_row(rows, room, keyring, |row| row.end_sequence = sequence.0 + 1);
 }
 
 /// Applies `change` to a keyring's row, and marks the keyring as used. Does nothing if the keyring is missing, because
 /// a removed room may lose its keyrings before its state.
-fn update<R: Rows>(rows: &mut R, room: RoomId, keyring: &[u8], change: impl FnOnce(&mut KeyringRow)) {
+fn update_keyring_row<R: Rows>(rows: &mut R, room: RoomId, keyring: &[u8], change: impl FnOnce(&mut KeyringRow)) {
     let Ok(keyring) = keyring.try_into() else { return };
     let place = Key::Keyring(room, keyring);
     if let Some(mut row) = rows::get::<KeyringRow>(rows, &place) {

@@ -20,7 +20,7 @@ use crate::step::{CommandReply, Step, done};
 
 /// Stores or deletes a room's open invitation. It also starts a new epoch, which makes running writers fetch the list
 /// of readers again.
-pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: InviteeSet) -> Result<CommandReply, Reject> {
+pub(crate) fn set_invitee<R: Rows>(step: &mut Step<'_, R>, set: InviteeSet) -> Result<CommandReply, Reject> {
     require(step.group.feature_level >= INVITEES_LEVEL, || {
         reject(ErrorCode::VersionSkew, "invitations get no keys until every node knows that; upgrade the nodes")
     })?;
@@ -35,21 +35,22 @@ pub(crate) fn set<R: Rows>(step: &mut Step<'_, R>, set: InviteeSet) -> Result<Co
 
     match proof {
         Some(proof) => {
-            let invitation = check(step.rows, step.cluster, (id, &room), &proof, step.now())?;
+            let invitation = verify_open_invitation(step.rows, step.cluster, (id, &room), &proof, step.now())?;
             require(invitation.user == set.user, || invalid("room invitation: it is for another user"))?;
-            make_space(step, id, &user)?;
+            make_space_for_invitee(step, id, &user)?;
             rows::put(step.rows, &place, &proof);
         }
         None => rows::delete(step.rows, &place),
     }
-    epoch::begin(step.rows, id, room, &user);
+    epoch::start_epoch(step.rows, id, room, &user);
     Ok(done())
 }
 
 /// Makes space for the invitation of `user` by deleting the room's expired invitations. Fails if the open invitations
 /// of other users have reached the limit.
-fn make_space<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: &Handle) -> Result<(), Reject> {
-    let others = all(step.rows, room).into_iter().map(|(_, it)| it).filter(|it| it.user != user.as_str());
+fn make_space_for_invitee<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: &Handle) -> Result<(), Reject> {
+    let others =
+        read_room_invitations(step.rows, room).into_iter().map(|(_, it)| it).filter(|it| it.user != user.as_str());
     let (open, expired): (Vec<_>, Vec<_>) = others.partition(|it| step.now() < it.expires_ms);
     require(open.len() < INVITEES_MAX, || {
         let message = format!("room {room} has reached its limit of {INVITEES_MAX} open invitations; withdraw one");
@@ -62,7 +63,7 @@ fn make_space<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: &Handle) -> R
 }
 
 /// Checks that the holder of an invitation's key could join the room now.
-fn check<R: Rows>(
+fn verify_open_invitation<R: Rows>(
     rows: &R,
     cluster: ClusterId,
     (id, room): (RoomId, &RoomRow),
@@ -70,7 +71,7 @@ fn check<R: Rows>(
     now_ms: u64,
 ) -> Result<RoomInvitation, Reject> {
     let invited = invitation::verify_for_room(rows, cluster, (id, room), proof)?;
-    invitation::check_open(rows, (id, room), proof, &invited, now_ms)?;
+    invitation::check_still_valid(rows, (id, room), proof, &invited, now_ms)?;
     require(!rows::exists(rows, &Key::Member(id, &invited.user)), || {
         reject(ErrorCode::AlreadyExists, format!("{} is a member of room {id} already", invited.user))
     })?;
@@ -78,15 +79,15 @@ fn check<R: Rows>(
 }
 
 /// Deletes the invitation of a user who has become a member.
-pub(crate) fn forget<R: Rows>(rows: &mut R, room: RoomId, user: &Handle) {
+pub(crate) fn delete_invitee<R: Rows>(rows: &mut R, room: RoomId, user: &Handle) {
     let place = Key::Invitee(room, user.as_str());
     if rows::exists(rows, &place) {
         rows::delete(rows, &place);
     }
 }
 
-/// Returns the placeholder device id under which wraps for a user's invitation are stored. Returns `None` if the user
-/// has no invitation, or it has expired.
+/// Returns the placeholder device id under which keyring secrets are stored for an invited user, who has no device yet.
+/// Returns `None` if the user has no invitation, or it has expired.
 pub(super) fn placeholder_device<R: Rows>(step: &Step<'_, R>, room: RoomId, user: &Handle) -> Option<DeviceId> {
     let proof: RoomInvitationProof = rows::get(step.rows, &Key::Invitee(room, user.as_str()))?;
     let invitation = decode_invitation(&proof);
@@ -98,7 +99,7 @@ fn decode_invitation(proof: &RoomInvitationProof) -> RoomInvitation {
     proof.invitation.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
 
-fn all<R: Rows>(rows: &R, room: RoomId) -> Vec<(RoomInvitationProof, RoomInvitation)> {
+fn read_room_invitations<R: Rows>(rows: &R, room: RoomId) -> Vec<(RoomInvitationProof, RoomInvitation)> {
     let (from, to) = key::range_of_room(ordinal::INVITEE, room);
     let proofs = rows.scan(&from, &to, INVITEES_MAX).into_iter().map(|(key, value)| rows::decode(&key, value));
     proofs.map(|proof: RoomInvitationProof| (proof.clone(), decode_invitation(&proof))).collect()
@@ -108,12 +109,12 @@ impl<R: Rows> Machine<R> {
     /// Lists a room's stored invitations, each as its proof and its decoded content, sorted by handle. Some may have
     /// expired. Shards only.
     pub fn invitees(&self, room: RoomId) -> Vec<(RoomInvitationProof, RoomInvitation)> {
-        all(&self.rows, room)
+        read_room_invitations(&self.rows, room)
     }
 
     /// Verifies a room invitation, and returns its content if the holder of its key could join the room at `now_ms`.
     /// Shards only.
     pub fn open_invitation(&self, room: RoomId, proof: &RoomInvitationProof, now_ms: u64) -> Option<RoomInvitation> {
-        check(&self.rows, self.cluster, (room, &self.room(room)?), proof, now_ms).ok()
+        verify_open_invitation(&self.rows, self.cluster, (room, &self.room(room)?), proof, now_ms).ok()
     }
 }

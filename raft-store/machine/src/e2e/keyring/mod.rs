@@ -23,12 +23,12 @@ use unibus_proto::row::{GroupRow, KeyringRow, MemberRow, NewestKeyring, RoomRow,
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{ActorProof, Keyring, KeyringTerms, PutKeyringRequest, Reject, Signed, Wrap};
 
-pub(crate) use check::check;
-pub(crate) use collect::{collect_keyring, collect_ticket};
-pub(crate) use uses::KeyUses;
+pub(crate) use check::check_invariants;
+pub(crate) use collect::{delete_keyring_if_unused, delete_ticket_if_unused};
+pub(crate) use uses::KeyringUseCache;
 
 use crate::e2e::keys;
-use crate::fields::{at_most, invalid, parse, parse_hash, reject, require, room_not_found};
+use crate::fields::{invalid, parse, parse_hash, reject, require, require_at_most, room_not_found};
 use crate::key::Key;
 use crate::meta::device::{VerifiedDevice, verify_bundle};
 use crate::mutants;
@@ -60,7 +60,7 @@ pub struct VerifiedKeyring {
 
 /// Checks that a keyring is signed by the device that it names, and that the proof's user key vouches for that device.
 pub fn verify_keyring(cluster: ClusterId, signed: &Signed, actor: &ActorProof) -> Result<VerifiedKeyring, Reject> {
-    at_most(signed.encoded_len(), KEYRING_BYTES_MAX, "bytes of a keyring")?;
+    require_at_most(signed.encoded_len(), KEYRING_BYTES_MAX, "bytes of a keyring")?;
     let keyring: Keyring = signed.decode_unverified().map_err(invalid)?;
     let terms = keyring.terms.ok_or_else(|| invalid("keyring: it has no terms"))?;
     let user: Handle = parse(&terms.user)?;
@@ -69,7 +69,7 @@ pub fn verify_keyring(cluster: ClusterId, signed: &Signed, actor: &ActorProof) -
     require(terms.device_id == device.id.0[..], || {
         invalid(format!("keyring: it names another device than {}, whose bundle came with it", device.id))
     })?;
-    signatures::verify::<Keyring>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
+    signatures::verify_cached::<Keyring>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
     Ok(VerifiedKeyring {
         id: signed.payload_hash(),
         room: RoomId::from_bytes(&terms.room_id).map_err(invalid)?,
@@ -80,7 +80,8 @@ pub fn verify_keyring(cluster: ClusterId, signed: &Signed, actor: &ActorProof) -
     })
 }
 
-/// True if the writers of a room use keyrings.
+/// Returns whether a room's writers distribute their encryption keys through keyrings, which the shard stores for all
+/// readers.
 pub fn uses_keyrings(room: &RoomRow) -> bool {
     room.keyrings && room.policy.is_some_and(|policy| policy.encrypt)
 }
@@ -91,29 +92,30 @@ pub fn takes_guests(room: &RoomRow) -> bool {
     room.guests && uses_keyrings(room)
 }
 
-/// The terms of a stored keyring.
-fn terms_of(row: &KeyringRow) -> KeyringTerms {
+/// Decodes a stored keyring's terms: the signed conditions under which it is valid, such as the room's roster and
+/// epoch.
+fn decode_keyring_terms(row: &KeyringRow) -> KeyringTerms {
     let keyring = row.keyring.as_ref().and_then(|signed| signed.decode_unverified::<Keyring>().ok());
     keyring.and_then(|keyring| keyring.terms).unwrap_or_default()
 }
 
 /// True if a keyring with these terms is made for the room's current readers.
-fn is_current(terms: &KeyringTerms, group: &GroupRow, room: &RoomRow) -> bool {
+fn is_for_current_readers(terms: &KeyringTerms, group: &GroupRow, room: &RoomRow) -> bool {
     let has_roster = terms.roster_hash == room.roster_hash || mutants::is(mutants::OLD_KEYRING_ACCEPTED);
     uses_keyrings(room) && has_roster && terms.epoch == room.epoch && terms.recovered_ms == group.recovered_ms
 }
 
 /// Returns whether a keyring encrypts keys, locks and schedules. Below [`STATE_LEVEL`], replicas ignore that flag of
 /// the terms.
-fn is_for_state(group: &GroupRow, terms: &KeyringTerms) -> bool {
+fn encrypts_room_state(group: &GroupRow, terms: &KeyringTerms) -> bool {
     terms.is_for_state && group.feature_level >= STATE_LEVEL
 }
 
-pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Result<CommandReply, Reject> {
+pub(crate) fn put_keyring<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Result<CommandReply, Reject> {
     let signed = put.keyring.unwrap_or_default();
     let actor = put.actor.unwrap_or_default();
     let keyring = verify_keyring(step.cluster, &signed, &actor)?;
-    check_writer(step, &keyring, &actor)?;
+    authorize_keyring_writer(step, &keyring, &actor)?;
     let wraps = parse_wraps(put.wraps)?;
     require(wraps.iter().all(|wrap| wrap.keyring == keyring.id), || invalid("wraps: one is of another keyring"))?;
 
@@ -132,7 +134,7 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Re
     row.is_idle = false;
     row.is_complete |= !put.has_more;
     // Writers of state learn that their keyring is missing when a write is refused.
-    if !put.has_more && !is_for_state(&step.group, &keyring.terms) {
+    if !put.has_more && !encrypts_room_state(&step.group, &keyring.terms) {
         let device_id = keyring.device.id.to_bytes();
         writer.newest.retain(|newest| newest.device_id != device_id);
         writer.newest.push(NewestKeyring { device_id, keyring_id: Bytes::copy_from_slice(&keyring.id) });
@@ -144,7 +146,11 @@ pub(crate) fn put<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Re
 }
 
 /// Checks that the writer may publish with this user key, and that the keyring is made for the current readers.
-fn check_writer<R: Rows>(step: &Step<'_, R>, keyring: &VerifiedKeyring, actor: &ActorProof) -> Result<(), Reject> {
+fn authorize_keyring_writer<R: Rows>(
+    step: &Step<'_, R>,
+    keyring: &VerifiedKeyring,
+    actor: &ActorProof,
+) -> Result<(), Reject> {
     let VerifiedKeyring { user, terms, .. } = keyring;
     let (room, access) = authorize_room(step.rows, keyring.room, user, true)?;
     let subject = &room.subject;
@@ -161,7 +167,7 @@ fn check_writer<R: Rows>(step: &Step<'_, R>, keyring: &VerifiedKeyring, actor: &
         );
         reject(ErrorCode::Forbidden, message)
     })?;
-    require(is_current(terms, &step.group, &room), || {
+    require(is_for_current_readers(terms, &step.group, &room), || {
         let message = format!(
             "store a keyring: the members, devices or settings of room {subject} have changed since the keyring was \
              made; read the audience again, and make a new keyring"
@@ -179,9 +185,9 @@ fn authorize_room<R: Rows>(
     admits_guests: bool,
 ) -> Result<(RoomRow, RoomAccess), Reject> {
     let room: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
-    let access = access::in_room(rows, id, &room, user.as_str());
+    let access = access::rights_in_room(rows, id, &room, user.as_str());
     require(access.subscribe || (admits_guests && access.publish && takes_guests(&room)), || room_not_found(id))?;
-    require(!closing::is_closed(&room), || closing::room_closed(&room))?;
+    require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
     Ok((room, access))
 }
 
@@ -222,9 +228,9 @@ struct ParsedWrap {
 }
 
 fn parse_wraps(wraps: Vec<Wrap>) -> Result<Vec<ParsedWrap>, Reject> {
-    at_most(wraps.len(), WRAPS_PER_REQUEST_MAX, "wraps of a request")?;
+    require_at_most(wraps.len(), WRAPS_PER_REQUEST_MAX, "wraps of a request")?;
     let parse_wrap = |wrap: Wrap| {
-        at_most(wrap.ciphertext.len(), WRAP_BYTES_MAX, "bytes of a wrap")?;
+        require_at_most(wrap.ciphertext.len(), WRAP_BYTES_MAX, "bytes of a wrap")?;
         let (user, reader) = keys::parse_device(wrap.to.as_ref())?;
         Ok(ParsedWrap {
             keyring: parse_hash(&wrap.keyring_id, "keyring of a wrap")?,
@@ -236,8 +242,9 @@ fn parse_wraps(wraps: Vec<Wrap>) -> Result<Vec<ParsedWrap>, Reject> {
     wraps.into_iter().map(parse_wrap).collect()
 }
 
-/// Stores the wraps that are addressed to members or open invitations, and ignores the others. Each sending device
-/// (`giver`) has its own row, so that nobody can overwrite a valid wrap with garbage.
+/// Stores the wraps (copies of a keyring's secret, each encrypted for one device) that are addressed to members or open
+/// invitations, and ignores the others. Each sending device (`giver`) has its own row, so that nobody can overwrite a
+/// valid wrap with garbage.
 fn store_wraps<R: Rows>(step: &mut Step<'_, R>, room: RoomId, giver: DeviceId, wraps: Vec<ParsedWrap>) {
     for ParsedWrap { keyring, user, reader, ciphertext } in wraps {
         let is_member = rows::exists(step.rows, &Key::Member(room, user.as_str()));

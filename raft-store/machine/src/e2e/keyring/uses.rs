@@ -10,14 +10,14 @@ use unibus_proto::position::Sequence;
 use unibus_proto::row::{GroupRow, KeyringRow, RoomRow, TicketRow};
 use unibus_proto::v1::{KeyringTerms, SealedBody};
 
-use super::{collect, is_current, terms_of};
+use super::{collect, decode_keyring_terms, is_for_current_readers};
 use crate::key::Key;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
 /// A cache of the keyring and ticket rows that a publish batch uses, so that each row is read once and written once.
 #[derive(Default)]
-pub(crate) struct KeyUses {
+pub(crate) struct KeyringUseCache {
     keyrings: BTreeMap<(RoomId, [u8; 32]), UsedKeyring>,
 }
 
@@ -25,7 +25,7 @@ struct UsedKeyring {
     row: KeyringRow,
     terms: KeyringTerms,
     is_changed: bool,
-    /// The keyring's tickets that the batch uses, by session id.
+    /// The tickets (session keys that are encrypted under this keyring) that the batch uses, by session id.
     tickets: BTreeMap<[u8; 32], UsedTicket>,
 }
 
@@ -35,14 +35,14 @@ struct UsedTicket {
 }
 
 /// Returns the keyring id and the session id of an encrypted message, or `None` if either is missing or malformed.
-fn ids_of(sealed: &SealedBody) -> Option<([u8; 32], [u8; 32])> {
+fn keyring_and_session_ids(sealed: &SealedBody) -> Option<([u8; 32], [u8; 32])> {
     Some((sealed.keyring_id[..].try_into().ok()?, sealed.session_id[..].try_into().ok()?))
 }
 
-impl KeyUses {
+impl KeyringUseCache {
     /// Returns whether every current reader can get the key of an encrypted message from this shard. Also returns true
     /// if the message names no keyring, because its key then travels in letters.
-    pub(crate) fn are_stored<R: Rows>(
+    pub(crate) fn has_keys_for<R: Rows>(
         &mut self,
         rows: &R,
         group: &GroupRow,
@@ -50,16 +50,21 @@ impl KeyUses {
         device: DeviceId,
         sealed: &SealedBody,
     ) -> bool {
-        let Some((keyring_id, session)) = ids_of(sealed) else { return sealed.keyring_id.is_empty() };
+        let Some((keyring_id, session)) = keyring_and_session_ids(sealed) else { return sealed.keyring_id.is_empty() };
         let keyring = match self.keyrings.entry((id, keyring_id)) {
             Entry::Occupied(used) => used.into_mut(),
             Entry::Vacant(place) => {
                 let Some(row) = rows::get::<KeyringRow>(rows, &Key::Keyring(id, keyring_id)) else { return false };
-                place.insert(UsedKeyring { terms: terms_of(&row), row, is_changed: false, tickets: BTreeMap::new() })
+                place.insert(UsedKeyring {
+                    terms: decode_keyring_terms(&row),
+                    row,
+                    is_changed: false,
+                    tickets: BTreeMap::new(),
+                })
             }
         };
         let is_own = keyring.terms.device_id == device.0[..];
-        if !(is_own && keyring.row.is_complete && is_current(&keyring.terms, group, room)) {
+        if !(is_own && keyring.row.is_complete && is_for_current_readers(&keyring.terms, group, room)) {
             return false;
         }
 
@@ -77,9 +82,9 @@ impl KeyUses {
     }
 
     /// Records that a message was stored at `sequence`, so that its keyring and ticket are kept.
-    /// [`are_stored`](Self::are_stored) must have accepted the message.
+    /// [`has_keys_for`](Self::has_keys_for) must have accepted the message.
     pub(crate) fn record_stored(&mut self, room: RoomId, sealed: &SealedBody, sequence: Sequence) {
-        let Some((keyring_id, session)) = ids_of(sealed) else { return };
+        let Some((keyring_id, session)) = keyring_and_session_ids(sealed) else { return };
         let keyring = self.keyrings.get_mut(&(room, keyring_id)).expect("the message was checked");
         keyring.is_changed = true;
         keyring.row.is_idle = false;

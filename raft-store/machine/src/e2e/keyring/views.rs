@@ -8,7 +8,7 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::row::{KeyPoolRow, KeyringRow, RevocationRow, TicketRow, WrapRow, WriterRow};
 use unibus_proto::v1::StoredKeyring;
 
-use super::terms_of;
+use super::decode_keyring_terms;
 use crate::apply::Machine;
 use crate::e2e::keys;
 use crate::key::{self, Key, ordinal};
@@ -20,7 +20,8 @@ impl<R: Rows> Machine<R> {
         self.group_row().feature_level >= KEYRINGS_LEVEL
     }
 
-    /// Returns a keyring together with its wraps for the devices in `readers`. Shards only.
+    /// Returns a keyring together with the copies of its secret that are encrypted for the devices in `readers`. Shards
+    /// only.
     pub fn keyring(&self, room: RoomId, id: &[u8; 32], readers: &[DeviceId]) -> Option<StoredKeyring> {
         let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
         let wraps_for = |reader: &DeviceId| {
@@ -46,7 +47,7 @@ impl<R: Rows> Machine<R> {
     /// keyring encrypts a current key, lock or schedule, or a stored message of a schedule. Shards only.
     pub fn state_keyring_readers(&self, room: RoomId, id: &[u8; 32]) -> Option<BTreeSet<DeviceId>> {
         let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
-        let terms = terms_of(&row);
+        let terms = decode_keyring_terms(&row);
         if !terms.is_for_state || (row.entries == 0 && row.end_sequence <= self.room(room)?.floor) {
             return None;
         }
@@ -71,7 +72,7 @@ impl<R: Rows> Machine<R> {
         Some(rows::get::<TicketRow>(&self.rows, &Key::Ticket(room, *keyring, *session))?.ticket)
     }
 
-    /// The id of the keyring that a device stored last in a room. Shards only.
+    /// Returns the id of the keyring that a device has stored most recently in a room. Shards only.
     pub fn newest_keyring(&self, room: RoomId, user: &Handle, device: DeviceId) -> Option<Bytes> {
         let writer: WriterRow = rows::get(&self.rows, &Key::Writer(room, user.as_str()))?;
         Some(writer.newest.into_iter().find(|newest| newest.device_id == device.0[..])?.keyring_id)
