@@ -16,7 +16,7 @@ pub fn hash(entry: &AuditEntry) -> [u8; 32] {
 pub fn check_chain(entries: &[AuditEntry], (head, head_hash): (u64, &[u8])) -> Result<(), String> {
     for pair in entries.windows(2) {
         let [before, entry] = pair else { continue };
-        check_next(before, entry)?;
+        check_entry_follows(before, entry)?;
     }
     match entries.last() {
         Some(last) if last.sequence != head => Err(format!("the log ends at {}, expected {head}", last.sequence)),
@@ -26,7 +26,7 @@ pub fn check_chain(entries: &[AuditEntry], (head, head_hash): (u64, &[u8])) -> R
     }
 }
 
-fn check_next(before: &AuditEntry, entry: &AuditEntry) -> Result<(), String> {
+fn check_entry_follows(before: &AuditEntry, entry: &AuditEntry) -> Result<(), String> {
     if entry.sequence != before.sequence + 1 {
         return Err(format!("entry {} follows entry {}: entries are missing", entry.sequence, before.sequence));
     }

@@ -149,7 +149,7 @@ impl BackupDir {
         let mut timed = Vec::new();
         let mut successor_ms = u64::MAX;
         for name in self.record_names()?.into_iter().rev() {
-            let mut time_ms = self.read(&name).ok().map(|record| time_of(&record));
+            let mut time_ms = self.read_record(&name).ok().map(|record| backup_start_ms(&record));
             if is_timestamp(&name) {
                 successor_ms = *time_ms.get_or_insert(successor_ms);
             }
@@ -162,7 +162,7 @@ impl BackupDir {
     /// The names of the backups in alphabetical order.
     fn record_names(&self) -> Result<BTreeSet<String>, BackupError> {
         if self.dir.is_file() {
-            return Err(not_a_folder(&self.dir));
+            return Err(not_a_folder_error(&self.dir));
         }
         let read = || fs::read_dir(&self.dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>();
         let found = read().map_err(io_error("list", &self.dir))?.into_iter();
@@ -175,12 +175,12 @@ impl BackupDir {
         if fs::metadata(&path).is_ok_and(|found| !found.is_file()) {
             return false;
         }
-        !read_magic(&path).is_ok_and(|beginning| is_foreign(name, &beginning))
+        !read_magic(&path).is_ok_and(|beginning| is_foreign_file(name, &beginning))
     }
 
-    fn read(&self, name: &str) -> Result<BackupRecord, BackupError> {
+    fn read_record(&self, name: &str) -> Result<BackupRecord, BackupError> {
         let path = self.record_path(name);
-        decode(&path, &fs::read(&path).map_err(io_error("read", &path))?)
+        decode_record(&path, &fs::read(&path).map_err(io_error("read", &path))?)
     }
 
     /// Reads the record of the backup `name`, or of the newest backup if `name` is `None`. Returns the backup's name
@@ -197,7 +197,7 @@ impl BackupDir {
             name: wanted.unwrap_or_default().into(),
             there: if names.is_empty() { "none".into() } else { names.join(", ") },
         })?;
-        Ok((found.clone(), self.read(found)?))
+        Ok((found.clone(), self.read_record(found)?))
     }
 
     /// Writes the record of a backup, which completes the backup. All its data files must be stored already.
@@ -205,8 +205,8 @@ impl BackupDir {
         let files = self.dir.join(FILES_DIR);
         sync_dir(&files)?;
         let (path, part) = (self.record_path(name), self.dir.join(format!("{name}{PARTIAL_SUFFIX}")));
-        let mut file = create(&part)?;
-        file.write_all(&encode(record)).and_then(|()| file.sync_all()).map_err(io_error("write", &part))?;
+        let mut file = create_private_file(&part)?;
+        file.write_all(&encode_record(record)).and_then(|()| file.sync_all()).map_err(io_error("write", &part))?;
         fs::rename(&part, &path).map_err(io_error("rename", &part))?;
         sync_dir(&self.dir)
     }
@@ -222,7 +222,7 @@ impl BackupDir {
         let mut found = Vec::new();
         for entry in fs::read_dir(&files).map_err(io_error("list", &files))? {
             let entry = entry.map_err(io_error("list", &files))?;
-            let hash = entry.file_name().to_str().and_then(hash_of_name);
+            let hash = entry.file_name().to_str().and_then(parse_name_as_hash);
             let Some(hash) = hash.filter(|_| entry.path().is_file()) else { continue };
             found.push(FileSum { length: entry.metadata().map_err(io_error("read", &entry.path()))?.len(), hash });
         }
@@ -272,7 +272,7 @@ impl BackupDir {
     /// Only a file whose name is the hash of its content, or a hash followed by `.part`, is ever removed.
     pub fn sweep(&self, _lock: &BackupLock) -> Result<u64, BackupError> {
         let mut listed = BTreeSet::new();
-        let records: Result<Vec<_>, _> = self.record_names()?.iter().map(|name| self.read(name)).collect();
+        let records: Result<Vec<_>, _> = self.record_names()?.iter().map(|name| self.read_record(name)).collect();
         for record in records?.into_iter().chain(self.renamed_records()?) {
             listed.extend(record.groups.iter().flat_map(|group| &group.files).map(|file| hex::encode(&file.hash)));
         }
@@ -280,7 +280,7 @@ impl BackupDir {
         for entry in fs::read_dir(&files).map_err(io_error("list", &files))? {
             let entry = entry.map_err(io_error("list", &files))?;
             let Ok(name) = entry.file_name().into_string() else { continue };
-            let hash = hash_of_name(name.strip_suffix(PARTIAL_SUFFIX).unwrap_or(&name));
+            let hash = parse_name_as_hash(name.strip_suffix(PARTIAL_SUFFIX).unwrap_or(&name));
             let Some(hash) = hash.filter(|_| !listed.contains(&name) && entry.path().is_file()) else { continue };
             let length = entry.metadata().map_or(0, |found| found.len());
             // Other programs also name files after hashes, but use other hash functions, so their files do not verify.
@@ -300,7 +300,7 @@ impl BackupDir {
             let has_own_suffix =
                 [RECORD_SUFFIX, PARTIAL_SUFFIX].iter().any(|suffix| path.to_string_lossy().ends_with(suffix));
             if !has_own_suffix && path.is_file() && read_magic(&path).is_ok_and(|beginning| beginning == MAGIC) {
-                records.push(decode(&path, &fs::read(&path).map_err(io_error("read", &path))?)?);
+                records.push(decode_record(&path, &fs::read(&path).map_err(io_error("read", &path))?)?);
             }
         }
         Ok(records)
@@ -321,7 +321,7 @@ impl BackupDir {
 
 /// Builds the error for a path that names a file instead of a backup folder. The remedy depends on whether the file is
 /// a backup record or, presumably, an archive.
-fn not_a_folder(file: &Path) -> BackupError {
+fn not_a_folder_error(file: &Path) -> BackupError {
     let remedy = if read_magic(file).is_ok_and(|beginning| beginning == MAGIC) {
         "it is the record of one backup, so name the folder that contains it".into()
     } else {
@@ -344,7 +344,7 @@ fn read_magic(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Parses a data file's name as a hash. Returns `None` unless the name is a hash in lower-case hexadecimal.
-fn hash_of_name(name: &str) -> Option<[u8; HASH_BYTES]> {
+fn parse_name_as_hash(name: &str) -> Option<[u8; HASH_BYTES]> {
     hex::decode(name).ok().filter(|hash| hex::encode(hash) == name)?.try_into().ok()
 }
 
@@ -354,12 +354,12 @@ fn is_timestamp(name: &str) -> bool {
 }
 
 /// True if `NAME.backup` belongs to another program: neither its name nor its first bytes are those of a record.
-fn is_foreign(name: &str, beginning: &[u8]) -> bool {
+fn is_foreign_file(name: &str, beginning: &[u8]) -> bool {
     !is_timestamp(name) && !beginning.starts_with(MAGIC)
 }
 
 /// The time at which a backup began, in milliseconds since the Unix epoch.
-fn time_of(record: &BackupRecord) -> u64 {
+fn backup_start_ms(record: &BackupRecord) -> u64 {
     record.source.as_ref().map_or(0, |source| source.time_ms)
 }
 
@@ -381,7 +381,7 @@ pub fn files_of(record: &BackupRecord) -> Result<Vec<FileSum>, String> {
     Ok(files)
 }
 
-fn create(path: &Path) -> Result<File, BackupError> {
+fn create_private_file(path: &Path) -> Result<File, BackupError> {
     let opened = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path);
     opened.map_err(io_error("create", path))
 }
@@ -390,7 +390,7 @@ fn sync_dir(path: &Path) -> Result<(), BackupError> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error("sync", path))
 }
 
-fn encode(record: &BackupRecord) -> Vec<u8> {
+fn encode_record(record: &BackupRecord) -> Vec<u8> {
     let mut out = Vec::with_capacity(PREFIX_BYTES + record.encoded_len() + HASH_BYTES);
     out.put_slice(MAGIC);
     out.put_u32_le(VERSION);
@@ -401,7 +401,7 @@ fn encode(record: &BackupRecord) -> Vec<u8> {
     out
 }
 
-fn decode(path: &Path, bytes: &[u8]) -> Result<BackupRecord, BackupError> {
+fn decode_record(path: &Path, bytes: &[u8]) -> Result<BackupRecord, BackupError> {
     let damaged = |found: String| {
         let expected = "a backup record that ends with its own hash".into();
         BackupError::Damaged { path: path.into(), found, expected }

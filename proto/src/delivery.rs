@@ -95,7 +95,7 @@ impl ChunkWriter {
 /// Returns the two slices that represent an encoded [`Delivery`] in a chunk. For a part of a blob, they are its
 /// sequence and time, and an empty part. For any other entry, they are the whole entry and an empty slice.
 fn chunk_slices(delivery: &[u8]) -> (&[u8], &'static [u8]) {
-    let (head, rest) = split_head(delivery);
+    let (head, rest) = split_after_sequence_and_time(delivery);
     match rest.first() {
         Some(&PART_KEY) => (head, &EMPTY_PART),
         _ => (delivery, &[]),
@@ -103,7 +103,7 @@ fn chunk_slices(delivery: &[u8]) -> (&[u8], &'static [u8]) {
 }
 
 /// Splits an encoded [`Delivery`] after its sequence and time.
-fn split_head(delivery: &[u8]) -> (&[u8], &[u8]) {
+fn split_after_sequence_and_time(delivery: &[u8]) -> (&[u8], &[u8]) {
     let mut rest = delivery;
     for key in [SEQUENCE_KEY, TIME_KEY] {
         if let Some((found, mut number)) = rest.split_first()
@@ -127,7 +127,7 @@ pub fn put_expires_ms(expires_ms: u64, delivery: &mut BytesMut) {
 
 /// Returns the log time in milliseconds at which a stored [`Delivery`] expires, or 0 if it never does.
 pub fn expires_ms(delivery: &[u8]) -> u64 {
-    let Some((_, mut entry)) = split_head(delivery).1.split_first() else { return 0 };
+    let Some((_, mut entry)) = split_after_sequence_and_time(delivery).1.split_first() else { return 0 };
     let length = decode_varint(&mut entry).unwrap_or(u64::MAX);
     match entry.get(usize::try_from(length).unwrap_or(usize::MAX)..).and_then(<[u8]>::split_first) {
         Some((&EXPIRES_KEY, mut time)) => decode_varint(&mut time).unwrap_or(0),
@@ -168,10 +168,10 @@ pub fn entry_bytes(length: usize) -> usize {
 
 /// Returns the byte range of the entry that starts at offset `at` of a chunk, without its protobuf key and length.
 pub fn entry_at(chunk: &[u8], at: usize) -> Result<Range<usize>, DecodeError> {
-    let cut_off = || malformed("an entry that is cut off");
+    let cut_off = || decode_error("an entry that is cut off");
     let (key, mut rest) = chunk.get(at..).and_then(<[u8]>::split_first).ok_or_else(cut_off)?;
     if *key != ENTRY_KEY {
-        return Err(malformed("something else than an entry"));
+        return Err(decode_error("something else than an entry"));
     }
     let length = decode_varint(&mut rest)?;
     let begin = chunk.len() - rest.len();
@@ -202,7 +202,7 @@ pub fn cut_chunk(chunk: &Bytes, wanted: Range<usize>) -> Result<Bytes, DecodeErr
 }
 
 #[allow(deprecated, reason = "prost has no other way for a message that is written by hand")]
-fn malformed(why: &'static str) -> DecodeError {
+fn decode_error(why: &'static str) -> DecodeError {
     DecodeError::new(why)
 }
 
@@ -235,7 +235,7 @@ impl DeliveryBatch {
 
     /// The entries, decoded.
     pub fn deliveries(&self) -> Result<Vec<Delivery>, DecodeError> {
-        self.parts().flat_map(entries).map(|entry| Delivery::decode(entry?)).collect()
+        self.parts().flat_map(chunk_entries).map(|entry| Delivery::decode(entry?)).collect()
     }
 
     /// Number of bytes of all entries.
@@ -259,7 +259,7 @@ impl DeliveryBatch {
         }
         let length = decode_varint(buf)?;
         if length > buf.remaining() as u64 {
-            return Err(malformed("an entry that is cut off"));
+            return Err(decode_error("an entry that is cut off"));
         }
         self.received.put_u8(ENTRY_KEY);
         encode_varint(length, &mut self.received);
@@ -269,7 +269,7 @@ impl DeliveryBatch {
 }
 
 /// Iterates over the entries of a chunk. Each item is an encoded [`Delivery`].
-fn entries(chunk: &[u8]) -> impl Iterator<Item = Result<&[u8], DecodeError>> {
+fn chunk_entries(chunk: &[u8]) -> impl Iterator<Item = Result<&[u8], DecodeError>> {
     let mut at = 0;
     std::iter::from_fn(move || {
         let found = (at < chunk.len()).then(|| entry_at(chunk, at))?;
@@ -405,8 +405,9 @@ mod tests {
     fn entries_are_found_and_cut_without_decoding_them() {
         let plain = plain();
         let chunk = DeliveryBatch::of(Bytes::new(), "", &plain.deliveries).into_chunks().remove(0);
-        let sequences =
-            |chunk: &Bytes| -> Vec<u64> { entries(chunk).map(|entry| sequence_of(entry.unwrap()).unwrap()).collect() };
+        let sequences = |chunk: &Bytes| -> Vec<u64> {
+            chunk_entries(chunk).map(|entry| sequence_of(entry.unwrap()).unwrap()).collect()
+        };
         assert_eq!(sequences(&chunk), [0, 1, 2, 3]);
         assert_eq!(sequences(&cut_chunk(&chunk, 1..3).unwrap()), [1, 2]);
         assert_eq!(cut_chunk(&chunk, 0..4).unwrap(), chunk);

@@ -6,7 +6,7 @@ use bytes::{BufMut, BytesMut};
 /// Size of the blocks in which files are hashed.
 pub const BLOCK_BYTES: u64 = 64 << 10;
 
-const KEY: &[u8; 32] = b"unibus hash of a file, v1       ";
+const HASH_DOMAIN_KEY: &[u8; 32] = b"unibus hash of a file, v1       ";
 
 /// The length and hash of a file, or of a prefix of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ impl FileHasher {
         self.length
     }
 
-    /// Adds the next bytes.
+    /// Adds the next bytes of the file to the hash.
     pub fn update(&mut self, mut bytes: &[u8]) {
         self.length += bytes.len() as u64;
         while !bytes.is_empty() {
@@ -83,7 +83,7 @@ impl FileHasher {
 impl FileSum {
     /// Computes the hash of `length` bytes from the hashes of their blocks.
     pub fn of_blocks(length: u64, blocks: &[[u8; 32]]) -> Self {
-        let mut whole = blake3::Hasher::new_keyed(KEY);
+        let mut whole = blake3::Hasher::new_keyed(HASH_DOMAIN_KEY);
         whole.update(&length.to_le_bytes());
         whole.update(blocks.as_flattened());
         Self { length, hash: whole.finalize().into() }

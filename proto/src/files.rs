@@ -92,7 +92,7 @@ pub enum FileError {
     },
 }
 
-/// The public half of an identity.
+/// The public half of an identity: the user's name and public key, which an admin needs to add the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublicCard {
     /// The user's name.
@@ -115,9 +115,9 @@ impl PublicCard {
         hex::encode(sha256(&self.user_key))
     }
 
-    /// Reads a card.
+    /// Reads a user's name and public key from a card file.
     pub fn load(path: &Path) -> Result<Self, FileError> {
-        let file: CardFile = parse(path, &read(path, false)?, CARD_FORMAT)?;
+        let file: CardFile = parse_json_file(path, &read_text_file(path, false)?, CARD_FORMAT)?;
         let malformed = |problem: String| FileError::Malformed { path: path.into(), problem };
         let mut user_key = [0; 32];
         hex::decode_to_slice(&file.user_key, &mut user_key)
@@ -128,7 +128,7 @@ impl PublicCard {
     /// Writes the card; an existing file is never overwritten.
     pub fn save(&self, path: &Path) -> Result<(), FileError> {
         let (handle, user_key) = (self.handle.as_str().into(), hex::encode(self.user_key));
-        write_new(path, &to_json(&CardFile { format: CARD_FORMAT.into(), handle, user_key }))
+        write_new_file(path, &to_json(&CardFile { format: CARD_FORMAT.into(), handle, user_key }))
     }
 }
 
@@ -146,14 +146,14 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// Creates a profile.
+    /// Creates a profile from the paths of the identity file and the CA certificate, and the nodes' addresses.
     pub fn new(identity: PathBuf, ca: PathBuf, nodes: Vec<String>) -> Self {
         Self { format: PROFILE_FORMAT.into(), identity, ca, nodes }
     }
 
-    /// Reads a profile.
+    /// Reads a profile, with its connection settings, from a JSON file.
     pub fn load(path: &Path) -> Result<Self, FileError> {
-        parse(path, &read(path, false)?, PROFILE_FORMAT)
+        parse_json_file(path, &read_text_file(path, false)?, PROFILE_FORMAT)
     }
 
     /// Writes a profile, replacing an older one atomically.
@@ -196,7 +196,7 @@ fn sibling_path(identity: &Path, ending: &str) -> PathBuf {
     }
 }
 
-fn read(path: &Path, secret: bool) -> Result<Zeroizing<String>, FileError> {
+fn read_text_file(path: &Path, secret: bool) -> Result<Zeroizing<String>, FileError> {
     let fail = |error| FileError::Io { path: path.into(), error };
     let file = File::open(path).map_err(fail)?;
     if secret {
@@ -207,11 +207,11 @@ fn read(path: &Path, secret: bool) -> Result<Zeroizing<String>, FileError> {
     text::decode(&bytes).map_err(|error| FileError::Malformed { path: path.into(), problem: error.to_string() })
 }
 
-fn parse<T: DeserializeOwned>(path: &Path, text: &str, format: &str) -> Result<T, FileError> {
-    text::parse(text, |text| parse_exactly(path, text, format))
+fn parse_json_file<T: DeserializeOwned>(path: &Path, text: &str, format: &str) -> Result<T, FileError> {
+    text::parse(text, |text| parse_json_unrepaired(path, text, format))
 }
 
-fn parse_exactly<T: DeserializeOwned>(path: &Path, text: &str, format: &str) -> Result<T, FileError> {
+fn parse_json_unrepaired<T: DeserializeOwned>(path: &Path, text: &str, format: &str) -> Result<T, FileError> {
     #[derive(Deserialize)]
     struct Format {
         format: Option<String>,
@@ -238,7 +238,7 @@ fn to_json(value: &impl Serialize) -> String {
 }
 
 /// Replaces a private file atomically.
-fn replace(path: &Path, text: &str) -> Result<(), FileError> {
+fn replace_private_file(path: &Path, text: &str) -> Result<(), FileError> {
     rewrite(path, text.as_bytes(), PRIVATE_MODE).map_err(|error| FileError::Io { path: path.into(), error })
 }
 
@@ -246,12 +246,12 @@ fn replace(path: &Path, text: &str) -> Result<(), FileError> {
 pub fn whose(path: &Path) -> Result<Handle, FileError> {
     match Identity::load(path) {
         Ok(identity) => Ok(identity.handle),
-        Err(FileError::Sealed { .. }) => sealed::read_handle(path, &read(path, true)?),
+        Err(FileError::Sealed { .. }) => sealed::read_handle(path, &read_text_file(path, true)?),
         Err(error) => Err(error),
     }
 }
 
-fn write_new(path: &Path, text: &str) -> Result<(), FileError> {
+fn write_new_file(path: &Path, text: &str) -> Result<(), FileError> {
     use std::os::unix::fs::OpenOptionsExt;
     let fail = |error: io::Error| match error.kind() {
         io::ErrorKind::AlreadyExists => FileError::Exists { path: path.into() },

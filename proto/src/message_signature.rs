@@ -4,7 +4,7 @@ use ed25519_dalek::{Signer, SigningKey};
 use sha2::{Digest, Sha256};
 
 use crate::id::{ClusterId, RoomId};
-use crate::signed::{check, sha256};
+use crate::signed::{sha256, verify_signature};
 use crate::v1::{Header, MessageSignature};
 
 /// The name of the header that carries a message's signature.
@@ -39,7 +39,7 @@ impl MessageSignature {
 
     /// Returns whether a device's public key has signed the message. It does not check whose key that is.
     pub fn is_by(&self, content: Content<'_>, device_key: &[u8]) -> bool {
-        check(device_key, &self.signed_bytes(content), &self.signature).is_some()
+        verify_signature(device_key, &self.signed_bytes(content), &self.signature).is_some()
     }
 
     fn signed_bytes(&self, content: Content<'_>) -> Vec<u8> {

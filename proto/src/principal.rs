@@ -16,16 +16,16 @@ pub enum Principal {
     Role(UserRole),
 }
 
-const MEMBERS: &str = "@member";
-const ADMINS: &str = "@admin";
+const MEMBER_ROLE_NAME: &str = "@member";
+const ADMIN_ROLE_NAME: &str = "@admin";
 
 impl FromStr for Principal {
     type Err = InvalidId;
 
     fn from_str(text: &str) -> Result<Self, InvalidId> {
         match text {
-            MEMBERS => Ok(Self::Role(UserRole::Member)),
-            ADMINS => Ok(Self::Role(UserRole::Admin)),
+            MEMBER_ROLE_NAME => Ok(Self::Role(UserRole::Member)),
+            ADMIN_ROLE_NAME => Ok(Self::Role(UserRole::Admin)),
             _ => text.parse().map(Self::User).map_err(|error: InvalidId| InvalidId {
                 what: "principal",
                 expected: "@member, @admin or a handle: 1 to 64 of a-z 0-9 . _ -, starting with a letter or digit",
@@ -39,8 +39,8 @@ impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::User(handle) => handle.fmt(f),
-            Self::Role(UserRole::Admin) => f.write_str(ADMINS),
-            Self::Role(_) => f.write_str(MEMBERS),
+            Self::Role(UserRole::Admin) => f.write_str(ADMIN_ROLE_NAME),
+            Self::Role(_) => f.write_str(MEMBER_ROLE_NAME),
         }
     }
 }

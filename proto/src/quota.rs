@@ -5,7 +5,7 @@ use crate::v1::quota_change::Quota;
 use crate::v1::{QuotaChange, Quotas, RoomPolicy, RoomQuota};
 
 impl Quotas {
-    /// The quota that applies to a subject.
+    /// Returns the most specific room quota whose filter matches `subject`, if there is one.
     pub fn of_room(&self, subject: &str) -> Option<&RoomQuota> {
         self.rooms.iter().find(|quota| matches(&quota.filter, subject))
     }
@@ -25,7 +25,8 @@ impl Quotas {
             Some(Quota::Room(quota)) => {
                 self.rooms.retain(|other| other.filter != quota.filter);
                 self.rooms.extend((quota.size_bytes > 0).then(|| quota.clone()));
-                self.rooms.sort_by(|one, other| precedence(&one.filter).cmp(precedence(&other.filter)));
+                self.rooms
+                    .sort_by(|one, other| specificity_sort_key(&one.filter).cmp(specificity_sort_key(&other.filter)));
             }
             Some(Quota::RoomsPerUser(rooms)) => self.rooms_per_user = *rooms,
             None => {}
@@ -35,7 +36,7 @@ impl Quotas {
 
 /// Returns the key that sorts filters from specific to general: token by token, a literal comes before `*`, and `*`
 /// before `>`.
-fn precedence(filter: &str) -> impl Iterator<Item = (bool, bool, &str)> {
+fn specificity_sort_key(filter: &str) -> impl Iterator<Item = (bool, bool, &str)> {
     filter.split('.').map(|token| (token == ">", token == "*", token))
 }
 

@@ -9,7 +9,7 @@ use crate::v1::Rate;
 const SECOND_MS: u64 = 1_000;
 const DAY_MS: u64 = 24 * 3_600_000;
 /// The units of a rate's period with their lengths in milliseconds, longest first.
-const UNITS: [(&str, u64); 5] = [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", SECOND_MS), ("ms", 1)];
+const PERIOD_UNITS: [(&str, u64); 5] = [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", SECOND_MS), ("ms", 1)];
 
 impl Rate {
     /// Checks that the count and the period are within their limits. A count of 0 means no rate limit, and is valid
@@ -30,7 +30,7 @@ impl FromStr for Rate {
         if text == "none" {
             return Ok(Self::default());
         }
-        let rate = parse(text).ok_or_else(|| {
+        let rate = parse_rate(text).ok_or_else(|| {
             format!(
                 "rate: found {text:?}, expected a count above 0 and a period, such as 10/s, 600/m or 5/10s, or none"
             )
@@ -39,18 +39,18 @@ impl FromStr for Rate {
     }
 }
 
-fn parse(text: &str) -> Option<Rate> {
+fn parse_rate(text: &str) -> Option<Rate> {
     let (count, period) = text.split_once('/')?;
     let (number, unit) = period.split_at(period.find(|c: char| !c.is_ascii_digit())?);
     let number: u64 = if number.is_empty() { 1 } else { number.parse().ok()? };
-    let (_, unit_ms) = UNITS.into_iter().find(|(name, _)| *name == unit)?;
+    let (_, unit_ms) = PERIOD_UNITS.into_iter().find(|(name, _)| *name == unit)?;
     Some(Rate { count: count.parse().ok().filter(|count| *count > 0)?, period_ms: number.checked_mul(unit_ms)? })
 }
 
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fits = |(_, unit_ms): &(&str, u64)| self.period_ms > 0 && self.period_ms.is_multiple_of(*unit_ms);
-        let (unit, unit_ms) = UNITS.into_iter().find(fits).unwrap_or(("s", SECOND_MS));
+        let (unit, unit_ms) = PERIOD_UNITS.into_iter().find(fits).unwrap_or(("s", SECOND_MS));
         match (self.count, self.period_ms / unit_ms) {
             (0, _) => f.write_str("none"),
             (count, 1) => write!(f, "{count}/{unit}"),

@@ -11,9 +11,9 @@ use crate::v1::RestoreNotice;
 /// a notice and a certificate cannot be confused.
 const NOTICE_PREFIX: &[u8] = b"unibus/restore-notice/v1\0";
 /// Size of an uncompressed P-256 point, in bytes. A certificate's public key ends with this point.
-const POINT_BYTES: usize = 65;
+const P256_POINT_BYTES: usize = 65;
 /// Prefix of the URI by which an authority's certificate lists the restores that led to it.
-const MARK_PREFIX: &str = "unibus-restores:";
+const RESTORES_URI_PREFIX: &str = "unibus-restores:";
 
 impl RestoreNotice {
     /// The bytes that the signatures cover.
@@ -33,19 +33,19 @@ pub fn sign(private_key: &[u8], message: &[u8]) -> Option<Vec<u8>> {
 
 /// Checks a signature against the `SubjectPublicKeyInfo` of an authority's certificate.
 pub fn verify(public_key_info: &[u8], message: &[u8], signature: &[u8]) -> bool {
-    let point = public_key_info.last_chunk::<POINT_BYTES>();
+    let point = public_key_info.last_chunk::<P256_POINT_BYTES>();
     point.is_some_and(|point| UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point).verify(message, signature).is_ok())
 }
 
 /// Builds the URI that marks the certificate of a client authority as created by a restore. `restores` lists the
 /// history ids of the earlier restores in the backup, oldest first, followed by the id of this restore.
 pub fn mark(restores: &[u64]) -> String {
-    format!("{MARK_PREFIX}{};", restores.iter().map(u64::to_string).collect::<Vec<_>>().join("."))
+    format!("{RESTORES_URI_PREFIX}{};", restores.iter().map(u64::to_string).collect::<Vec<_>>().join("."))
 }
 
 /// Returns the history ids from the [`mark`] in a trusted certificate (DER), or an empty list if it has no mark.
 pub fn marked_in(certificate: &[u8]) -> Vec<u64> {
     let text = String::from_utf8_lossy(certificate);
-    let list = text.split_once(MARK_PREFIX).and_then(|(_, rest)| rest.split_once(';'));
+    let list = text.split_once(RESTORES_URI_PREFIX).and_then(|(_, rest)| rest.split_once(';'));
     list.and_then(|(list, _)| list.split('.').map(|history| history.parse().ok()).collect()).unwrap_or_default()
 }

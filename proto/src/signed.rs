@@ -66,9 +66,9 @@ pub enum SignatureError {
     /// The document has another type than expected, possibly one that this version does not know.
     #[error("document type is {found:?}, expected {expected:?}")]
     WrongType {
-        /// The type found.
+        /// The name of the type that the document has.
         found: String,
-        /// The type expected.
+        /// The name of the type that the caller expected.
         expected: &'static str,
     },
     /// The payload cannot be decoded.
@@ -87,13 +87,13 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-/// Derives a placeholder device id from a user key. While the user has no devices, wraps of keyrings for that user are
-/// stored under this id.
+/// Derives a placeholder device id from a user key. While the user has no devices, the keyring secrets that are
+/// encrypted for that user are stored under this id.
 pub fn stand_in_device(user_key: &[u8]) -> DeviceId {
     DeviceId(*sha256(user_key).first_chunk().expect("a hash is longer"))
 }
 
-fn message<D: Document>(cluster: ClusterId, payload: &[u8]) -> Vec<u8> {
+fn bytes_to_sign<D: Document>(cluster: ClusterId, payload: &[u8]) -> Vec<u8> {
     [b"unibus/", D::TYPE.as_bytes(), b"/v1\0", &cluster.0, &sha256(payload)].concat()
 }
 
@@ -110,7 +110,7 @@ impl Signed {
 
     /// Adds a signature over the unchanged payload.
     pub fn add_signature<D: Document>(&mut self, cluster: ClusterId, key: &SigningKey) {
-        let signature = key.sign(&message::<D>(cluster, &self.payload));
+        let signature = key.sign(&bytes_to_sign::<D>(cluster, &self.payload));
         self.signatures.push(Signature {
             public_key: Bytes::copy_from_slice(key.verifying_key().as_bytes()),
             signature: Bytes::copy_from_slice(&signature.to_bytes()),
@@ -128,14 +128,14 @@ impl Signed {
     /// Checks that each of `keys` has signed, and decodes the payload.
     pub fn verify<D: Document>(&self, cluster: ClusterId, keys: &[&[u8]]) -> Result<D, SignatureError> {
         let document = self.decode_unverified::<D>()?;
-        let message = message::<D>(cluster, &self.payload);
+        let message = bytes_to_sign::<D>(cluster, &self.payload);
         for &key in keys {
             let signature = self
                 .signatures
                 .iter()
                 .find(|signature| signature.public_key == key)
                 .ok_or(SignatureError::Missing(D::TYPE))?;
-            check(key, &message, &signature.signature).ok_or(SignatureError::Bad(D::TYPE))?;
+            verify_signature(key, &message, &signature.signature).ok_or(SignatureError::Bad(D::TYPE))?;
         }
         Ok(document)
     }
@@ -146,7 +146,7 @@ impl Signed {
     }
 }
 
-pub(crate) fn check(key: &[u8], message: &[u8], signature: &[u8]) -> Option<()> {
+pub(crate) fn verify_signature(key: &[u8], message: &[u8], signature: &[u8]) -> Option<()> {
     let key = VerifyingKey::from_bytes(key.try_into().ok()?).ok()?;
     let signature = ed25519_dalek::Signature::from_slice(signature).ok()?;
     key.verify_strict(message, &signature).ok()

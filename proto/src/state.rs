@@ -8,7 +8,7 @@ use prost::Message as _;
 
 use crate::id::{ClusterId, RoomId};
 use crate::limits::STATE_NAME_BYTES_MAX;
-use crate::signed::{check, sha256};
+use crate::signed::{sha256, verify_signature};
 use crate::v1::{Header, StateContent, StateEntry, StateKind, StateTerms, Timetable};
 
 /// Number of bytes that encryption adds to the body of a key, lock or schedule: the nonce and the authentication tag.
@@ -64,7 +64,8 @@ pub struct Place<'a> {
 }
 
 impl StateContent {
-    /// Signs the terms and the body for the entry that `place` identifies, and stores the signature in `self`.
+    /// Signs the body and its terms (such as the time to live) for the key, lock or schedule that `place` identifies,
+    /// and stores the signature in `self`.
     pub fn sign(&mut self, place: Place<'_>, device_key: &SigningKey) {
         self.signature = device_key.sign(&self.signed_bytes(place)).to_bytes().to_vec().into();
     }
@@ -72,7 +73,7 @@ impl StateContent {
     /// Returns whether the public key `device_key` has signed this content for the entry that `place` identifies. It
     /// does not check whose key that is.
     pub fn is_by(&self, place: Place<'_>, device_key: &[u8]) -> bool {
-        check(device_key, &self.signed_bytes(place), &self.signature).is_some()
+        verify_signature(device_key, &self.signed_bytes(place), &self.signature).is_some()
     }
 
     fn signed_bytes(&self, place: Place<'_>) -> Vec<u8> {

@@ -82,7 +82,7 @@ impl FromStr for Subject {
     type Err = InvalidSubject;
 
     fn from_str(text: &str) -> Result<Self, InvalidSubject> {
-        check(text, "subject", |token, _| is_word(token))?;
+        validate_tokens(text, "subject", |token, _| is_literal_token(token))?;
         Ok(Self(text.into()))
     }
 }
@@ -91,7 +91,9 @@ impl FromStr for SubjectFilter {
     type Err = InvalidSubject;
 
     fn from_str(text: &str) -> Result<Self, InvalidSubject> {
-        check(text, "filter", |token, last| is_word(token) || token == "*" || (token == ">" && last))?;
+        validate_tokens(text, "filter", |token, last| {
+            is_literal_token(token) || token == "*" || (token == ">" && last)
+        })?;
         Ok(Self(text.into()))
     }
 }
@@ -108,11 +110,11 @@ impl fmt::Display for SubjectFilter {
     }
 }
 
-fn is_word(token: &str) -> bool {
+fn is_literal_token(token: &str) -> bool {
     !token.is_empty() && token.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-'))
 }
 
-fn check(text: &str, what: &'static str, allowed: impl Fn(&str, bool) -> bool) -> Result<(), InvalidSubject> {
+fn validate_tokens(text: &str, what: &'static str, allowed: impl Fn(&str, bool) -> bool) -> Result<(), InvalidSubject> {
     let invalid = |problem| Err(InvalidSubject { what, found: text.chars().take(80).collect(), problem });
     if text.is_empty() {
         return invalid("empty; write tokens of A-Z a-z 0-9 _ - joined by dots");

@@ -6,18 +6,18 @@ use crate::v1::timetable::Times;
 use crate::v1::{Calendar, Timetable, ZoneOffset};
 
 const MINUTE_MS: i64 = 60_000;
-const DAY_MINUTES: i64 = 24 * 60;
-const DAY_SECONDS: u32 = 24 * 3_600;
-const ALL_HOURS: u32 = (1 << 24) - 1;
+const MINUTES_PER_DAY: i64 = 24 * 60;
+const SECONDS_PER_DAY: u32 = 24 * 3_600;
+const ALL_HOURS_MASK: u32 = (1 << 24) - 1;
 /// Number of days that are searched for a calendar's next occurrence. Two leap days can be eight years apart.
-const SEARCH_DAYS: i64 = 8 * 366;
+const SEARCH_HORIZON_DAYS: i64 = 8 * 366;
 /// Maximum number of missed occurrences that one firing of a calendar counts, so that a firing after a long outage
 /// stays fast.
 const MISSED_COUNTED_MAX: u64 = 1_000;
 /// Maximum number of UTC offsets in a calendar. It covers ten years of a time zone that changes its offset six times a
 /// year.
 pub const OFFSETS_MAX: usize = 64;
-const TEXT_BYTES_MAX: usize = 255;
+const EXPRESSION_OR_ZONE_BYTES_MAX: usize = 255;
 /// The latest supported time: the end of the year 9999, in milliseconds since the Unix epoch. Arithmetic on earlier
 /// times cannot overflow.
 pub const TIME_MS_MAX: u64 = 253_402_300_799_999;
@@ -85,13 +85,13 @@ impl Timetable {
 
 impl Calendar {
     fn check(&self) -> Result<(), String> {
-        if self.expression.len().max(self.zone.len()) > TEXT_BYTES_MAX {
+        if self.expression.len().max(self.zone.len()) > EXPRESSION_OR_ZONE_BYTES_MAX {
             return Err(format!(
-                "schedule: its cron expression and its zone may have at most {TEXT_BYTES_MAX} bytes each"
+                "schedule: its cron expression and its zone may have at most {EXPRESSION_OR_ZONE_BYTES_MAX} bytes each"
             ));
         }
         let is_sound =
-            |offset: &ZoneOffset| offset.from_ms <= TIME_MS_MAX && offset.seconds.unsigned_abs() < DAY_SECONDS;
+            |offset: &ZoneOffset| offset.from_ms <= TIME_MS_MAX && offset.seconds.unsigned_abs() < SECONDS_PER_DAY;
         let is_ordered = self.offsets.is_sorted_by(|one, next| one.from_ms < next.from_ms);
         if self.offsets.len() > OFFSETS_MAX || !is_ordered || !self.offsets.iter().all(is_sound) {
             return Err(format!(
@@ -112,7 +112,7 @@ impl Calendar {
         let offsets = if self.offsets.is_empty() { &utc[..] } else { &self.offsets };
         let shift = |at: usize| i64::from(offsets[at].seconds) * 1_000;
         let begin = |at: usize| offsets.get(at).map_or(i64::MAX, |offset| offset.from_ms.min(TIME_MS_MAX) as i64);
-        let has_fixed_hours = self.hours & ALL_HOURS != ALL_HOURS;
+        let has_fixed_hours = self.hours & ALL_HOURS_MASK != ALL_HOURS_MASK;
 
         for at in (0..offsets.len()).filter(|at| begin(at + 1) > time_ms) {
             let from = if at == 0 { time_ms + 1 } else { begin(at).max(time_ms + 1) };
@@ -121,7 +121,7 @@ impl Calendar {
                 let reached = begin(at) + shift(at - 1);
                 local_from = if from == begin(at) { reached } else { local_from.max(reached) };
             }
-            let next = (self.next_local(local_from)? - shift(at)).max(from);
+            let next = (self.next_local_time_ms(local_from)? - shift(at)).max(from);
             if next < begin(at + 1) {
                 return Some(next);
             }
@@ -130,21 +130,24 @@ impl Calendar {
     }
 
     /// Returns the first local time at or after `from_ms` that the calendar selects. Both times are in milliseconds.
-    fn next_local(&self, from_ms: i64) -> Option<i64> {
+    fn next_local_time_ms(&self, from_ms: i64) -> Option<i64> {
         let from = (from_ms + MINUTE_MS - 1).div_euclid(MINUTE_MS);
-        let today = from.div_euclid(DAY_MINUTES);
+        let today = from.div_euclid(MINUTES_PER_DAY);
         let is_selected = |minute: &i64| self.hours >> (minute / 60) & 1 == 1 && self.minutes >> (minute % 60) & 1 == 1;
-        let earliest = (0..DAY_MINUTES).find(is_selected)?;
+        let earliest = (0..MINUTES_PER_DAY).find(is_selected)?;
         let first_of = |day: i64| {
-            let minute =
-                if day == today { (from - day * DAY_MINUTES..DAY_MINUTES).find(is_selected)? } else { earliest };
-            Some((day * DAY_MINUTES + minute) * MINUTE_MS)
+            let minute = if day == today {
+                (from - day * MINUTES_PER_DAY..MINUTES_PER_DAY).find(is_selected)?
+            } else {
+                earliest
+            };
+            Some((day * MINUTES_PER_DAY + minute) * MINUTE_MS)
         };
-        (today..=today + SEARCH_DAYS).filter(|day| self.selects(*day)).find_map(first_of)
+        (today..=today + SEARCH_HORIZON_DAYS).filter(|day| self.selects_day(*day)).find_map(first_of)
     }
 
     /// Returns whether the calendar selects `day`, which is counted from the Unix epoch.
-    fn selects(&self, day: i64) -> bool {
+    fn selects_day(&self, day: i64) -> bool {
         let (month, day_of_month) = month_and_day(day);
         let has_day = self.days >> day_of_month & 1 == 1;
         // The epoch was a Thursday.
@@ -221,7 +224,7 @@ mod tests {
 
     #[test]
     fn an_hourly_calendar_keeps_even_intervals_when_the_clocks_change() {
-        let hourly = in_berlin(daily(ALL_HOURS, 1 << 30));
+        let hourly = in_berlin(daily(ALL_HOURS_MASK, 1 << 30));
         for change in [SPRING, AUTUMN] {
             assert_eq!(minutes_after(&hourly, change - 2 * HOUR, change, 4), [-90, -30, 30, 90]);
         }
@@ -247,10 +250,13 @@ mod tests {
     #[test]
     fn missed_occurrences_are_counted() {
         let every = Timetable { times: Some(Times::EveryMs(HOUR)) };
-        for hourly in [every, of(daily(ALL_HOURS, 1))] {
+        for hourly in [every, of(daily(ALL_HOURS_MASK, 1))] {
             assert_eq!(hourly.catch_up(HOUR, 2 * HOUR - 1), (HOUR, 0));
             assert_eq!(hourly.catch_up(HOUR, 4 * HOUR), (4 * HOUR, 3));
         }
-        assert_eq!(of(daily(ALL_HOURS, 1)).catch_up(0, 1_000 * DAY), (MISSED_COUNTED_MAX * HOUR, MISSED_COUNTED_MAX));
+        assert_eq!(
+            of(daily(ALL_HOURS_MASK, 1)).catch_up(0, 1_000 * DAY),
+            (MISSED_COUNTED_MAX * HOUR, MISSED_COUNTED_MAX)
+        );
     }
 }

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
-use super::{BackupError, create, io_error};
+use super::{BackupError, create_private_file, io_error};
 use crate::file_hash::{FileHasher, FileSum};
 
 /// Number of bytes that are written between two requests to sync the file. A single sync at the end would stall the
 /// nodes on the same disk, whose messages would wait until the whole file is flushed.
-const SYNC_BYTES: usize = 512 << 10;
+const SYNC_INTERVAL_BYTES: usize = 512 << 10;
 
 /// A backup's data file that is being written. It gets its final name once it is complete, verified and on disk.
 #[derive(Debug)]
@@ -28,19 +28,19 @@ pub struct NewFile {
 
 impl NewFile {
     pub(super) fn create(partial_path: PathBuf, path: PathBuf, expected: FileSum) -> Result<Self, BackupError> {
-        let file = create(&partial_path)?;
+        let file = create_private_file(&partial_path)?;
         let sync_thread = file.try_clone().and_then(SyncThread::start).map_err(io_error("create", &partial_path))?;
         Ok(Self { file, partial_path, path, expected, hasher: FileHasher::default(), unsynced_bytes: 0, sync_thread })
     }
 
-    /// Appends bytes.
+    /// Appends bytes to the data file, and adds them to its hash.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         self.hasher.update(bytes);
         self.file.write_all(bytes).map_err(io_error("write", &self.partial_path))?;
         self.unsynced_bytes += bytes.len();
-        if self.unsynced_bytes >= SYNC_BYTES {
+        if self.unsynced_bytes >= SYNC_INTERVAL_BYTES {
             self.unsynced_bytes = 0;
-            self.sync_thread.request();
+            self.sync_thread.request_sync();
         }
         Ok(())
     }
@@ -84,7 +84,7 @@ impl SyncThread {
             receiver.iter().try_for_each(|()| {
                 file.sync_data()?;
                 // Nobody reads the backup soon, and in the page cache it would displace the data that the nodes read.
-                crate::os::evict(&file);
+                crate::os::evict_from_page_cache(&file);
                 Ok(())
             })
         };
@@ -93,7 +93,7 @@ impl SyncThread {
 
     /// Requests a sync without waiting for it. A sync that is already queued covers the new bytes too. If the thread
     /// has failed, `join` returns the error.
-    fn request(&self) {
+    fn request_sync(&self) {
         self.sender.try_send(()).ok();
     }
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use tar::{Archive, Entry, Header};
 
 use super::{
-    BackupDir, BackupError, FILES_DIR, NewFile, READ_BUFFER_BYTES, RECORD_SUFFIX, decode, encode, files_of, io_error,
-    is_foreign, time_of,
+    BackupDir, BackupError, FILES_DIR, NewFile, READ_BUFFER_BYTES, RECORD_SUFFIX, backup_start_ms, decode_record,
+    encode_record, files_of, io_error, is_foreign_file,
 };
 use crate::file_hash::{FileHasher, FileSum};
 use crate::v1::BackupRecord;
@@ -50,7 +50,7 @@ impl<W: Write> BackupWriter<W> {
     pub fn begin(&mut self, sum: FileSum) -> Result<(), BackupError> {
         if let Some((broken, hasher)) = self.current.take() {
             self.put_zeros(broken.length - hasher.length())?;
-            self.put_zeros(padding(broken.length))?;
+            self.put_zeros(tar_padding_bytes(broken.length))?;
         }
         self.put_header(&format!("{FILES_DIR}/{}", hex::encode(sum.hash)), sum.length)?;
         self.current = Some((sum, FileHasher::default()));
@@ -61,7 +61,7 @@ impl<W: Write> BackupWriter<W> {
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         if let Some((sum, hasher)) = &mut self.current {
             if hasher.length() + bytes.len() as u64 > sum.length {
-                return Err(self.wrong_bytes());
+                return Err(self.content_mismatch_error());
             }
             hasher.update(bytes);
         }
@@ -77,19 +77,19 @@ impl<W: Write> BackupWriter<W> {
     pub fn finish(&mut self) -> Result<(), BackupError> {
         let Some((sum, hasher)) = self.current.take() else { return Ok(()) };
         if hasher.sum() != sum {
-            return Err(self.wrong_bytes());
+            return Err(self.content_mismatch_error());
         }
-        self.put_zeros(padding(sum.length))?;
+        self.put_zeros(tar_padding_bytes(sum.length))?;
         self.sent.insert(sum);
         Ok(())
     }
 
     /// Ends the archive with the backup's record. All data files of the backup must have been written.
     pub fn save(&mut self, name: &str, record: &BackupRecord) -> Result<(), BackupError> {
-        let record = encode(record);
+        let record = encode_record(record);
         self.put_header(&format!("{name}{RECORD_SUFFIX}"), record.len() as u64)?;
         self.put(&record)?;
-        self.put_zeros(padding(record.len() as u64) + 2 * BLOCK_BYTES)?;
+        self.put_zeros(tar_padding_bytes(record.len() as u64) + 2 * BLOCK_BYTES)?;
         self.out.flush().map_err(io_error("write", &self.name))
     }
 
@@ -111,14 +111,14 @@ impl<W: Write> BackupWriter<W> {
         io::copy(&mut io::repeat(0).take(count), &mut self.out).map(drop).map_err(io_error("write", &self.name))
     }
 
-    fn wrong_bytes(&self) -> BackupError {
+    fn content_mismatch_error(&self) -> BackupError {
         let (found, expected) = ("a file with different content".into(), "the content that the node announced".into());
         BackupError::Damaged { path: self.name.clone(), found, expected }
     }
 }
 
 /// Returns the number of zero bytes that pad a file of `length` bytes to a whole tar block.
-fn padding(length: u64) -> u64 {
+fn tar_padding_bytes(length: u64) -> u64 {
     length.next_multiple_of(BLOCK_BYTES) - length
 }
 
@@ -136,12 +136,12 @@ impl Streamed {
     pub fn read(input: impl Read, name: &str, folder: Option<&BackupDir>) -> Result<Self, BackupError> {
         let (path, mut streamed) = (Path::new(name), Self::default());
         let mut archive = Archive::new(input);
-        for entry in archive.entries().map_err(|error| unreadable(path, error))? {
-            streamed.add(entry.map_err(|error| unreadable(path, error))?, path, folder)?;
+        for entry in archive.entries().map_err(|error| stream_read_error(path, error))? {
+            streamed.read_archive_entry(entry.map_err(|error| stream_read_error(path, error))?, path, folder)?;
         }
         if streamed.records.is_empty() {
             let found = format!("{} files but no backup record, which should end the stream", streamed.whole.len());
-            return Err(not_a_backup(path, found));
+            return Err(not_a_backup_error(path, found));
         }
         if let Some(folder) = folder {
             streamed.records.iter().try_for_each(|(name, record)| folder.save(name, record))?;
@@ -154,7 +154,7 @@ impl Streamed {
     pub fn choose(&self, name: Option<&str>, stream: &str) -> Result<(&str, &BackupRecord), BackupError> {
         let found = match name {
             Some(name) => self.records.get_key_value(name.strip_suffix(RECORD_SUFFIX).unwrap_or(name)),
-            None => self.records.iter().max_by_key(|(_, record)| time_of(record)),
+            None => self.records.iter().max_by_key(|(_, record)| backup_start_ms(record)),
         };
         found.map(|(name, record)| (name.as_str(), record)).ok_or_else(|| BackupError::None {
             dir: stream.into(),
@@ -168,19 +168,19 @@ impl Streamed {
         Ok(files_of(record)?.into_iter().filter(|sum| !self.whole.contains(sum)).collect())
     }
 
-    fn add(
+    fn read_archive_entry(
         &mut self,
         mut entry: Entry<'_, impl Read>,
         path: &Path,
         folder: Option<&BackupDir>,
     ) -> Result<(), BackupError> {
-        let place = entry.path().map_err(|error| unreadable(path, error))?.into_owned();
+        let place = entry.path().map_err(|error| stream_read_error(path, error))?.into_owned();
         let Some(file) = place.file_name().and_then(|name| name.to_str()) else { return Ok(()) };
         if let Some(name) = file.strip_suffix(RECORD_SUFFIX) {
             let mut bytes = Vec::new();
-            entry.take(RECORD_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| unreadable(path, error))?;
-            if !is_foreign(name, &bytes) {
-                self.records.insert(name.into(), decode(&path.join(file), &bytes)?);
+            entry.take(RECORD_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| stream_read_error(path, error))?;
+            if !is_foreign_file(name, &bytes) {
+                self.records.insert(name.into(), decode_record(&path.join(file), &bytes)?);
             }
             return Ok(());
         }
@@ -191,7 +191,7 @@ impl Streamed {
         };
         let sum = FileSum { length: entry.size(), hash };
         let mut new = folder.map(|folder| folder.begin(sum)).transpose()?;
-        if copy(&mut entry, path, new.as_mut())? == sum {
+        if copy_and_hash(&mut entry, path, new.as_mut())? == sum {
             new.map(NewFile::finish).transpose()?;
             self.whole.insert(sum);
         } else {
@@ -202,10 +202,10 @@ impl Streamed {
 }
 
 /// Reads `from` to its end, and copies it into `to` if that is given. Returns the length and hash of the bytes.
-fn copy(from: &mut impl Read, path: &Path, mut to: Option<&mut NewFile>) -> Result<FileSum, BackupError> {
+fn copy_and_hash(from: &mut impl Read, path: &Path, mut to: Option<&mut NewFile>) -> Result<FileSum, BackupError> {
     let (mut hasher, mut piece) = (FileHasher::default(), vec![0; READ_BUFFER_BYTES]);
     loop {
-        let read = from.read(&mut piece).map_err(|error| unreadable(path, error))?;
+        let read = from.read(&mut piece).map_err(|error| stream_read_error(path, error))?;
         if read == 0 {
             return Ok(hasher.sum());
         }
@@ -217,15 +217,15 @@ fn copy(from: &mut impl Read, path: &Path, mut to: Option<&mut NewFile>) -> Resu
 }
 
 /// Converts an error from reading the stream: either the operating system failed, or the input is not a tar archive.
-fn unreadable(path: &Path, error: io::Error) -> BackupError {
+fn stream_read_error(path: &Path, error: io::Error) -> BackupError {
     // Errors of the tar parser have no OS error code.
     match error.raw_os_error() {
         Some(_) => io_error("read", path)(error),
-        None => not_a_backup(path, format!("input that is cut off or is not a tar archive ({error})")),
+        None => not_a_backup_error(path, format!("input that is cut off or is not a tar archive ({error})")),
     }
 }
 
-fn not_a_backup(path: &Path, found: String) -> BackupError {
+fn not_a_backup_error(path: &Path, found: String) -> BackupError {
     let expected = "the complete, uncompressed output of `unibusctl backup create -`".into();
     BackupError::Damaged { path: path.into(), found, expected }
 }

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
-use super::{FileError, Identity, Root, identity, write_new};
+use super::{FileError, Identity, Root, identity, write_new_file};
 use crate::input::text;
 use crate::signed::sha256;
 
@@ -86,7 +86,7 @@ impl CredentialBundle {
         };
 
         let first_line = encoded.lines().next().unwrap_or_default();
-        let json = decode(first_line).or_else(|| decode(encoded));
+        let json = decode_bundle_json(first_line).or_else(|| decode_bundle_json(encoded));
         let json = json.ok_or_else(|| malformed("the bundle is cut off or altered: its checksum does not match"))?;
         let mut content: BundleJson = serde_json::from_slice(&json)
             .map_err(|_| malformed("the bundle lacks its identity, certificate authority or nodes"))?;
@@ -101,7 +101,7 @@ impl CredentialBundle {
 
     /// Reads a bundle from a file. Fails if other users may read it.
     pub fn load(path: &Path) -> Result<Self, FileError> {
-        Self::parse(path, &super::read(path, true)?)
+        Self::parse(path, &super::read_text_file(path, true)?)
     }
 
     /// Encodes the bundle as one line without a line ending. The result contains the secret keys.
@@ -121,12 +121,12 @@ impl CredentialBundle {
 
     /// Writes the bundle with mode 0600, fsynced; an existing file is never overwritten.
     pub fn save(&self, path: &Path) -> Result<(), FileError> {
-        write_new(path, &self.to_line())
+        write_new_file(path, &self.to_line())
     }
 
     /// Replaces the bundle's file atomically.
     pub fn replace(&self, path: &Path) -> Result<(), FileError> {
-        super::replace(path, &self.to_line())
+        super::replace_private_file(path, &self.to_line())
     }
 
     fn to_line(&self) -> Zeroizing<String> {
@@ -142,7 +142,7 @@ pub fn holds_secret(text: &str) -> bool {
 }
 
 /// Decodes the base64 part of a bundle, and returns the JSON. Returns `None` if the base64 or the checksum is invalid.
-fn decode(encoded: &str) -> Option<Zeroizing<Vec<u8>>> {
+fn decode_bundle_json(encoded: &str) -> Option<Zeroizing<Vec<u8>>> {
     let mut digits = Zeroizing::new(encoded.to_owned());
     digits.retain(|character| !character.is_whitespace() && !matches!(character, '"' | '\''));
     let mut bytes = Zeroizing::new(URL_SAFE_NO_PAD.decode(digits.as_bytes()).ok()?);

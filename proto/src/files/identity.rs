@@ -10,7 +10,9 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
-use super::{FileError, PublicCard, Root, parse, read, replace, sealed, to_json, write_new};
+use super::{
+    FileError, PublicCard, Root, parse_json_file, read_text_file, replace_private_file, sealed, to_json, write_new_file,
+};
 use crate::id::{ClusterId, DeviceId, Handle};
 use crate::signed::sha256;
 use crate::v1::{ActorProof, DeviceBundle, DeviceKind, DeviceList, DeviceName, Signed};
@@ -27,7 +29,7 @@ pub struct Identity {
     pub handle: Handle,
     /// The public half of the user's key.
     pub user_key: VerifyingKey,
-    /// Signs tokens and roster events.
+    /// The device's private key, which signs sign-in tokens and roster events.
     pub device_key: SigningKey,
     /// Whether the device belongs to a person, a service or an agent.
     pub kind: DeviceKind,
@@ -183,7 +185,7 @@ impl Identity {
 
     /// Like [`load`](Self::load), but calls `passphrase` if the file is encrypted.
     pub fn load_with(path: &Path, passphrase: impl FnOnce() -> Option<Zeroizing<String>>) -> Result<Self, FileError> {
-        Ok(Self::parse(path, &read(path, true)?, passphrase)?.with_root(Root::load_beside(path)?))
+        Ok(Self::parse(path, &read_text_file(path, true)?, passphrase)?.with_root(Root::load_beside(path)?))
     }
 
     /// Parses the text of an identity file, and calls `passphrase` if the text is encrypted. `path` is used only in
@@ -195,9 +197,9 @@ impl Identity {
     ) -> Result<Self, FileError> {
         let file: IdentityFile = if sealed::is_sealed(text) {
             let passphrase = passphrase().ok_or_else(|| FileError::Sealed { path: path.into() })?;
-            parse(path, &sealed::open(path, text, &passphrase)?, FORMAT)?
+            parse_json_file(path, &sealed::decrypt_identity(path, text, &passphrase)?, FORMAT)?
         } else {
-            parse(path, text, FORMAT)?
+            parse_json_file(path, text, FORMAT)?
         };
         let malformed = |problem: String| FileError::Malformed { path: path.into(), problem };
         let handle = |text: &str| text.parse::<Handle>().map_err(|error| malformed(format!("{error}")));
@@ -237,7 +239,7 @@ impl Identity {
 
     /// Writes the identity with mode 0600, fsynced; an existing file is never overwritten.
     pub fn save(&self, path: &Path) -> Result<(), FileError> {
-        write_new(path, &self.to_text())
+        write_new_file(path, &self.to_text())
     }
 
     /// Replaces the identity's file atomically, and encrypts it if `passphrase` is given. `fill` must be a
@@ -245,9 +247,9 @@ impl Identity {
     pub fn replace(&self, path: &Path, passphrase: Option<&str>, fill: impl FnMut(&mut [u8])) -> Result<(), FileError> {
         let mut text = self.to_text();
         if let Some(passphrase) = passphrase {
-            text = Zeroizing::new(sealed::seal(&text, &self.handle, passphrase, fill));
+            text = Zeroizing::new(sealed::encrypt_identity(&text, &self.handle, passphrase, fill));
         }
-        replace(path, &text)
+        replace_private_file(path, &text)
     }
 
     pub(super) fn to_text(&self) -> Zeroizing<String> {
@@ -334,7 +336,7 @@ impl Identity {
         Some((Signed::sign(cluster, &list, &[signer]), vec![bundle]))
     }
 
-    /// The proof that this device belongs to this user.
+    /// Builds the proof that this device belongs to this user: the user's public key and the device's signed bundle.
     pub fn actor_proof(&self, cluster: ClusterId) -> ActorProof {
         ActorProof { user_key: Bytes::copy_from_slice(self.user_key.as_bytes()), bundle: Some(self.bundle(cluster)) }
     }

@@ -10,7 +10,7 @@ use ed25519_dalek::SigningKey;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use super::{FileError, read};
+use super::{FileError, read_text_file};
 use crate::input::text;
 
 /// A JSON field whose name contains one of these words holds a signing key.
@@ -20,7 +20,7 @@ const PUBLIC_KEY_WORDS: [&str; 2] = ["pub", "verify"];
 
 /// Reads the Ed25519 signing key from another program's JSON key file. Fails if other users may read the file.
 pub fn predecessors_key(path: &Path) -> Result<SigningKey, FileError> {
-    let text = read(path, true)?;
+    let text = read_text_file(path, true)?;
     text::parse(&text, find_signing_key).map_err(|problem| FileError::Malformed { path: path.into(), problem })
 }
 
@@ -65,14 +65,14 @@ fn collect_keys(name: &str, value: &Value, fields: &mut Vec<(String, Zeroizing<V
                 collect_keys(&name, value, fields);
             }
         }
-        Value::String(text) => fields.extend(decode(text).map(|bytes| (name.to_owned(), bytes))),
+        Value::String(text) => fields.extend(decode_key_text(text).map(|bytes| (name.to_owned(), bytes))),
         _ => {}
     }
 }
 
 /// Decodes a key of 32 or 64 bytes from hexadecimal, or from standard or URL-safe base64 with optional padding. The
 /// length of the text determines the encoding.
-fn decode(text: &str) -> Option<Zeroizing<Vec<u8>>> {
+fn decode_key_text(text: &str) -> Option<Zeroizing<Vec<u8>>> {
     let digits = text.trim().trim_end_matches('=');
     let bytes = match digits.len() {
         64 | 128 => hex::decode(digits).ok(),

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use super::{FileError, Identity, PUBLIC_MODE, read, rewrite, sibling_path};
+use super::{FileError, Identity, PUBLIC_MODE, read_text_file, rewrite, sibling_path};
 use crate::signed::sha256;
 
 /// The fingerprint (SHA-256) of the root's user key, to which all certificates lead. It is not secret, but a client
@@ -23,7 +23,7 @@ impl Root {
     /// is an error, so that a program never runs without its root by accident.
     pub fn load_beside(identity: &Path) -> Result<Option<Self>, FileError> {
         let path = root_path(identity);
-        let text = match read(&path, false) {
+        let text = match read_text_file(&path, false) {
             Err(FileError::Io { error, .. }) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => text?,
         };

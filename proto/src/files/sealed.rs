@@ -8,7 +8,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::{FileError, parse, to_json};
+use super::{FileError, parse_json_file, to_json};
 use crate::id::Handle;
 
 const FORMAT: &str = "unibus.sealed.v1";
@@ -45,12 +45,18 @@ pub(super) fn is_sealed(text: &str) -> bool {
 }
 
 /// Encrypts the text of an identity file with a passphrase. `fill` must be a cryptographically secure random source.
-pub(super) fn seal(text: &str, handle: &Handle, passphrase: &str, mut fill: impl FnMut(&mut [u8])) -> String {
+pub(super) fn encrypt_identity(
+    text: &str,
+    handle: &Handle,
+    passphrase: &str,
+    mut fill: impl FnMut(&mut [u8]),
+) -> String {
     let mut salt = [0; SALT_BYTES];
     fill(&mut salt);
     let key = derive_key(passphrase, &salt, DEFAULT_COST).expect("the cost is a valid one");
     let mut bytes = Zeroizing::new(text.as_bytes().to_vec());
-    key.seal_in_place_append_tag(nonce(), Aad::from(handle.as_str()), &mut *bytes).expect("a file is short enough");
+    key.seal_in_place_append_tag(zero_nonce(), Aad::from(handle.as_str()), &mut *bytes)
+        .expect("a file is short enough");
     to_json(&SealedFile {
         format: FORMAT.into(),
         handle: handle.to_string(),
@@ -62,35 +68,35 @@ pub(super) fn seal(text: &str, handle: &Handle, passphrase: &str, mut fill: impl
 
 /// Reads the user's handle from an encrypted identity file, which stores it in the clear.
 pub(super) fn read_handle(path: &Path, text: &str) -> Result<Handle, FileError> {
-    let file: SealedFile = parse(path, text, FORMAT)?;
+    let file: SealedFile = parse_json_file(path, text, FORMAT)?;
     file.handle.parse().map_err(|error| FileError::Malformed { path: path.into(), problem: format!("{error}") })
 }
 
 /// Decrypts an encrypted identity file, and returns its text.
-pub(super) fn open(path: &Path, text: &str, passphrase: &str) -> Result<Zeroizing<String>, FileError> {
-    let opened = open_with(path, text, passphrase);
+pub(super) fn decrypt_identity(path: &Path, text: &str, passphrase: &str) -> Result<Zeroizing<String>, FileError> {
+    let opened = decrypt_with_exact_passphrase(path, text, passphrase);
     if !matches!(opened, Err(FileError::Passphrase { .. })) {
         return opened;
     }
     // The passphrase may have been read from a file together with a byte-order mark when the identity was encrypted.
     let marked = Zeroizing::new(format!("\u{feff}{passphrase}"));
-    open_with(path, text, &marked)
+    decrypt_with_exact_passphrase(path, text, &marked)
 }
 
-fn open_with(path: &Path, text: &str, passphrase: &str) -> Result<Zeroizing<String>, FileError> {
-    let file: SealedFile = parse(path, text, FORMAT)?;
+fn decrypt_with_exact_passphrase(path: &Path, text: &str, passphrase: &str) -> Result<Zeroizing<String>, FileError> {
+    let file: SealedFile = parse_json_file(path, text, FORMAT)?;
     let malformed = |problem: &str| FileError::Malformed { path: path.into(), problem: problem.into() };
     let salt = hex::decode(&file.salt).map_err(|_| malformed("salt is not hexadecimal"))?;
     let mut bytes = Zeroizing::new(hex::decode(&file.sealed).map_err(|_| malformed("sealed is not hexadecimal"))?);
     let key = derive_key(passphrase, &salt, file.argon2id)
         .ok_or_else(|| malformed("argon2id: the cost parameters are out of bounds"))?;
-    let opened = key.open_in_place(nonce(), Aad::from(&file.handle), &mut bytes);
+    let opened = key.open_in_place(zero_nonce(), Aad::from(&file.handle), &mut bytes);
     let opened = opened.map_err(|_| FileError::Passphrase { path: path.into() })?;
     String::from_utf8(opened.to_vec()).map(Zeroizing::new).map_err(|_| malformed("the decrypted content is not text"))
 }
 
 /// Returns the all-zero nonce. A fixed nonce is safe, because each file has a new salt, and therefore a key of its own.
-fn nonce() -> Nonce {
+fn zero_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 

@@ -9,7 +9,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
-use super::{FileError, write_new};
+use super::{FileError, write_new_file};
 use crate::input::text;
 use crate::v1::{Letter, NodeAdmission, NodeApplication};
 
@@ -117,7 +117,7 @@ impl JoinToken {
 
     /// Writes the token to a new file that only its owner may read.
     pub fn save(&self, path: &Path) -> Result<(), FileError> {
-        write_new(path, &Zeroizing::new(format!("{}\n", *self.to_line())))
+        write_new_file(path, &Zeroizing::new(format!("{}\n", *self.to_line())))
     }
 
     /// Encodes `message` for the other holder of the token, and authenticates it with an HMAC under the token's secret.

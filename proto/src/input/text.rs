@@ -8,13 +8,13 @@ use std::io::{self, BufRead, Read};
 use zeroize::Zeroizing;
 
 /// The fence that opens and closes a code block in Markdown.
-const FENCE: &str = "```";
+const MARKDOWN_FENCE: &str = "```";
 const BOM_UTF8: &[u8] = b"\xef\xbb\xbf";
 const BOM_UTF16_LE: &[u8] = b"\xff\xfe";
 const BOM_UTF16_BE: &[u8] = b"\xfe\xff";
 /// Initial capacity of a line buffer, in bytes. A line that fits causes no reallocation, which would leave a copy of a
 /// secret in memory.
-const LINE_BYTES: usize = 4 << 10;
+const LINE_BUFFER_BYTES: usize = 4 << 10;
 /// Maximum number of bytes that are read for one secret or token.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
@@ -92,7 +92,7 @@ impl Decoder {
         }
         let bytes = Zeroizing::new([&std::mem::take(&mut self.pending)[..], piece].concat());
         let rest = match self.encoding {
-            Encoding::Unknown => match Self::mark(&bytes) {
+            Encoding::Unknown => match Self::detect_encoding(&bytes) {
                 Some((encoding, length)) => {
                     self.encoding = encoding;
                     &bytes[length..]
@@ -127,7 +127,7 @@ impl Decoder {
 
     /// Detects the encoding from the first bytes of a stream. Returns it with the length of its byte-order mark, or
     /// `None` if more bytes are needed.
-    fn mark(bytes: &[u8]) -> Option<(Encoding, usize)> {
+    fn detect_encoding(bytes: &[u8]) -> Option<(Encoding, usize)> {
         let marks = [
             (BOM_UTF8, Encoding::Bytes),
             (BOM_UTF16_LE, Encoding::Utf16 { is_big_endian: false }),
@@ -200,9 +200,9 @@ fn detect_other_format(bytes: &[u8]) -> Option<NotText> {
 /// # Errors
 /// Fails if reading fails or the bytes are not text.
 pub fn read_lines(mut from: impl BufRead, is_enough: impl Fn(&str) -> bool) -> io::Result<Zeroizing<String>> {
-    let (mut decoder, mut lines) = (Decoder::default(), Zeroizing::new(Vec::with_capacity(LINE_BYTES)));
+    let (mut decoder, mut lines) = (Decoder::default(), Zeroizing::new(Vec::with_capacity(LINE_BUFFER_BYTES)));
     loop {
-        let mut piece = Zeroizing::new(Vec::with_capacity(LINE_BYTES));
+        let mut piece = Zeroizing::new(Vec::with_capacity(LINE_BUFFER_BYTES));
         let is_end = from.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut piece)? == 0;
         if is_end {
             decoder.finish(&mut lines)?;
@@ -249,7 +249,7 @@ pub fn parse<T, E>(text: &str, parse: impl Fn(&str) -> Result<T, E>) -> Result<T
 /// fences around the text, typographic quotes around strings, and unusual spaces between them. The content of strings
 /// and comments stays unchanged.
 pub fn mend(text: &str) -> Cow<'_, str> {
-    let unquoted = unquote(text);
+    let unquoted = strip_quoting_and_fences(text);
     let mut mended = String::with_capacity(unquoted.len());
     // The end of the current string or comment.
     let mut inside: Option<fn(char) -> bool> = None;
@@ -298,7 +298,7 @@ pub fn option(argument: &str) -> Option<String> {
 /// around the `BEGIN` and `END` lines.
 pub fn pem(text: &str) -> Zeroizing<String> {
     let mut lines = Zeroizing::new(String::with_capacity(text.len() + 64));
-    for line in unquote(text).lines() {
+    for line in strip_quoting_and_fences(text).lines() {
         let is_dash = |c: char| to_ascii_form(c) == Some('-');
         let line = line.trim();
         let heading = line.trim_matches(is_dash).trim();
@@ -313,13 +313,15 @@ pub fn pem(text: &str) -> Zeroizing<String> {
 }
 
 /// Removes mail quoting (`> `) or Markdown fences, if the text starts with one of them. Line numbers stay the same.
-fn unquote(text: &str) -> Cow<'_, str> {
+fn strip_quoting_and_fences(text: &str) -> Cow<'_, str> {
     let lines = text.split_inclusive('\n');
     if text.trim_start().starts_with('>') {
         return Cow::Owned(lines.map(|line| line.trim_start_matches(['>', ' '])).collect());
     }
-    if text.trim_start().starts_with(FENCE) {
-        return Cow::Owned(lines.map(|line| if line.trim_start().starts_with(FENCE) { "\n" } else { line }).collect());
+    if text.trim_start().starts_with(MARKDOWN_FENCE) {
+        return Cow::Owned(
+            lines.map(|line| if line.trim_start().starts_with(MARKDOWN_FENCE) { "\n" } else { line }).collect(),
+        );
     }
     Cow::Borrowed(text)
 }

@@ -25,8 +25,8 @@ const MAGIC: &[u8; 8] = b"UNIBSEGF";
 /// Size of the trailer: the length of the summary and the magic.
 pub const TRAILER_BYTES: u64 = 16;
 /// Number of rooms per page of the footer's index, which makes a page about 4 KiB.
-const PAGE_ROOMS: usize = 100;
-const ROOM_BYTES: u64 = 40;
+const ROOMS_PER_PAGE: usize = 100;
+const ROOM_ENTRY_BYTES: u64 = 40;
 const RUN_BYTES: u64 = 12;
 const SUMMARY_HEAD_BYTES: usize = 24;
 const CRC_BYTES: u64 = 4;
@@ -122,7 +122,7 @@ pub fn encode(
         entries.push(RoomEntry { room: *room, first: index.first, count: index.count, first_run, runs, crc });
         first_run += runs;
     }
-    for page in entries.chunks(PAGE_ROOMS) {
+    for page in entries.chunks(ROOMS_PER_PAGE) {
         let begin = out.len();
         page.iter().for_each(|entry| entry.encode(&mut out));
         out.put_u32_le(owner.index_crc(segment, data_bytes + begin as u64, &out[begin..]));
@@ -130,7 +130,7 @@ pub fn encode(
     let begin = out.len();
     blocks.iter().for_each(|block| out.put_slice(block));
     let blocks_crc = owner.index_crc(segment, data_bytes + begin as u64, &out[begin..]);
-    let page_first_rooms = entries.iter().step_by(PAGE_ROOMS).map(|entry| entry.room).collect();
+    let page_first_rooms = entries.iter().step_by(ROOMS_PER_PAGE).map(|entry| entry.room).collect();
     let rooms = entries.len() as u32;
     let summary =
         Summary { data_bytes, runs: first_run, rooms, blocks: blocks.len() as u32, blocks_crc, page_first_rooms };
@@ -161,8 +161,8 @@ impl RoomEntry {
         Sequence(self.first.0 + u64::from(self.count))
     }
 
-    /// Verifies and decodes the room's runs. `bytes` is the range that [`Summary::runs_of`] returns, and `at` is its
-    /// offset in the file.
+    /// Verifies and decodes the locations of the room's records in the file. `bytes` is the range that
+    /// [`Summary::runs_of`] returns, and `at` is its offset in the file.
     pub fn decode_runs(&self, owner: FileOwner, segment: u64, at: u64, mut bytes: &[u8]) -> Result<RoomRuns, String> {
         if owner.index_crc(segment, at, bytes) != self.crc {
             return Err("an index of runs whose checksum does not match".into());
@@ -203,28 +203,32 @@ impl Summary {
 
     /// Decodes the summary at offset `at` of the file `segment`.
     pub fn decode(owner: FileOwner, segment: u64, at: u64, bytes: &[u8]) -> Result<Self, String> {
-        const OTHER: &str = "a footer of another file, or an altered one";
+        const WRONG_FOOTER_PROBLEM: &str = "a footer of another file, or an altered one";
         let (mut body, crc) = bytes.split_at_checked(bytes.len().wrapping_sub(4)).ok_or("an empty footer")?;
         if crc != owner.index_crc(segment, at, body).to_le_bytes() || body.len() < SUMMARY_HEAD_BYTES {
-            return Err(OTHER.into());
+            return Err(WRONG_FOOTER_PROBLEM.into());
         }
         let data_bytes = body.get_u64_le();
         let (runs, rooms, blocks) = (body.get_u32_le(), body.get_u32_le(), body.get_u32_le());
         let blocks_crc = body.get_u32_le();
         let page_first_rooms = body.chunks_exact(16).map(|room| RoomId(room.try_into().expect("16 bytes"))).collect();
         let summary = Self { data_bytes, runs, rooms, blocks, blocks_crc, page_first_rooms };
-        let fits =
-            summary.page_first_rooms.len() == (rooms as usize).div_ceil(PAGE_ROOMS) && summary.blocks_range().end == at;
-        if fits && u64::from(blocks) == data_bytes.div_ceil(BLOCK_BYTES) { Ok(summary) } else { Err(OTHER.into()) }
+        let fits = summary.page_first_rooms.len() == (rooms as usize).div_ceil(ROOMS_PER_PAGE)
+            && summary.blocks_range().end == at;
+        if fits && u64::from(blocks) == data_bytes.div_ceil(BLOCK_BYTES) {
+            Ok(summary)
+        } else {
+            Err(WRONG_FOOTER_PROBLEM.into())
+        }
     }
 
-    fn pages_begin(&self) -> u64 {
+    fn index_pages_offset(&self) -> u64 {
         self.data_bytes + u64::from(self.runs) * RUN_BYTES
     }
 
-    fn page_end(&self, page: usize) -> u64 {
-        let rooms = ((page + 1) * PAGE_ROOMS).min(self.rooms as usize) as u64;
-        self.pages_begin() + rooms * ROOM_BYTES + (page as u64 + 1) * CRC_BYTES
+    fn page_end_offset(&self, page: usize) -> u64 {
+        let rooms = ((page + 1) * ROOMS_PER_PAGE).min(self.rooms as usize) as u64;
+        self.index_pages_offset() + rooms * ROOM_ENTRY_BYTES + (page as u64 + 1) * CRC_BYTES
     }
 
     /// Returns the number of index pages.
@@ -239,8 +243,8 @@ impl Summary {
 
     /// Returns the byte range of an index page in the file.
     pub fn page(&self, page: usize) -> Range<u64> {
-        let begin = page.checked_sub(1).map_or(self.pages_begin(), |before| self.page_end(before));
-        begin..self.page_end(page)
+        let begin = page.checked_sub(1).map_or(self.index_pages_offset(), |before| self.page_end_offset(before));
+        begin..self.page_end_offset(page)
     }
 
     /// Decodes a page that was read from offset `at`.
@@ -249,10 +253,10 @@ impl Summary {
         if crc != owner.index_crc(segment, at, body).to_le_bytes() {
             return Err("an index page whose checksum does not match".into());
         }
-        Ok(body.chunks_exact(ROOM_BYTES as usize).map(RoomEntry::decode).collect())
+        Ok(body.chunks_exact(ROOM_ENTRY_BYTES as usize).map(RoomEntry::decode).collect())
     }
 
-    /// Returns the byte range of a room's list of runs in the file.
+    /// Returns the byte range of the footer that lists the locations of a room's records.
     pub fn runs_of(&self, entry: &RoomEntry) -> Range<u64> {
         let begin = self.data_bytes + u64::from(entry.first_run) * RUN_BYTES;
         begin..begin + u64::from(entry.runs) * RUN_BYTES
@@ -261,7 +265,7 @@ impl Summary {
     /// Returns the byte range of the block hashes in the file.
     pub fn blocks_range(&self) -> Range<u64> {
         let pages = self.page_first_rooms.len() as u64;
-        let begin = self.pages_begin() + u64::from(self.rooms) * ROOM_BYTES + pages * CRC_BYTES;
+        let begin = self.index_pages_offset() + u64::from(self.rooms) * ROOM_ENTRY_BYTES + pages * CRC_BYTES;
         begin..begin + u64::from(self.blocks) * 32
     }
 

@@ -95,13 +95,13 @@ impl BlockBuilder {
         let mut out = BytesMut::with_capacity(BLOCK_HEAD_BYTES + payload.len());
         out.put_u32_le(payload.len() as u32);
         out.put_u32_le(rows);
-        out.put_u32_le(crc(owner, offset, rows, &payload));
+        out.put_u32_le(block_crc(owner, offset, rows, &payload));
         out.put_slice(&payload);
         out.freeze()
     }
 }
 
-fn crc(owner: FileOwner, offset: u64, rows: u32, payload: &[u8]) -> u32 {
+fn block_crc(owner: FileOwner, offset: u64, rows: u32, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(owner.index_crc(ROWS_SEGMENT_ID, offset, &rows.to_le_bytes()), payload)
 }
 
@@ -118,7 +118,7 @@ pub fn decode(owner: FileOwner, offset: u64, bytes: &Bytes) -> Result<Option<(Ro
         return Ok(None);
     }
     let payload = bytes.slice(BLOCK_HEAD_BYTES..size);
-    if crc(owner, offset, rows, &payload) != expected {
+    if block_crc(owner, offset, rows, &payload) != expected {
         return Err("a block whose checksum does not match".into());
     }
     let page = decode_rows(payload).filter(|page| page.len() == rows as usize);

@@ -132,7 +132,7 @@ impl FileOwner {
         Ok(Some(Record { room, delivery: StoredDelivery { sequence, at_ms, bytes: body }, size: size as u64 }))
     }
 
-    /// Checksum of a part of the footer at `offset`.
+    /// Computes the checksum of a part of the footer that is at `offset` in the file `segment`.
     pub fn index_crc(&self, segment: u64, offset: u64, bytes: &[u8]) -> u32 {
         crc32c::crc32c_append(self.location_crc(segment, offset), bytes)
     }
@@ -161,7 +161,7 @@ impl FileOwner {
     }
 }
 
-/// Size of the record of `delivery`.
+/// Returns the number of bytes that `delivery` takes as a record in a segment file.
 pub fn record_bytes(delivery: &StoredDelivery) -> u64 {
     (RECORD_HEAD_BYTES + delivery.bytes.len()) as u64
 }
