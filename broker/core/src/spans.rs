@@ -32,7 +32,7 @@ impl Spans {
         Self(self.0.iter().map(span).collect())
     }
 
-    /// Marks the spans as failed.
+    /// Marks each of the tracing spans as failed, with the error code of `failure`.
     pub fn fail(&self, failure: &Failure) {
         self.0.iter().for_each(|span| fail(span, failure.code.as_str()));
     }

@@ -61,7 +61,7 @@ impl Default for Connections {
 #[derive(Default)]
 struct ConnectionCounts {
     open: usize,
-    not_signed_in: BTreeMap<IpAddr, usize>,
+    not_signed_in_by_source: BTreeMap<IpAddr, usize>,
     by_user: BTreeMap<Handle, usize>,
 }
 
@@ -75,7 +75,7 @@ struct ConnectionInner {
     source: IpAddr,
     is_signed_in: AtomicBool,
     users: Mutex<Vec<Handle>>,
-    sign_ins: AtomicUsize,
+    sign_ins_in_progress: AtomicUsize,
     public_request_permits: Arc<Semaphore>,
     long_stream_permits: Arc<Semaphore>,
     read_permits: Arc<Semaphore>,
@@ -84,7 +84,7 @@ struct ConnectionInner {
 }
 
 impl Connections {
-    /// Creates an empty table, with the maximum number of connections per user.
+    /// Creates an empty table of connections, in which each user may have at most `per_user_max`.
     pub fn new(per_user_max: usize) -> Self {
         Self { total_max: CONNECTIONS_MAX, per_user_max, state: Mutex::default() }
     }
@@ -96,14 +96,15 @@ impl Connections {
         Self { total_max, ..self }
     }
 
-    /// Counts a new connection; the error is the reason for refusing it.
+    /// Counts a new connection from `address`. If a limit on connections is reached, returns the reason for refusing
+    /// it.
     pub fn open(self: &Arc<Self>, address: IpAddr) -> Result<Connection, String> {
         let source = source(address);
         let mut state = self.state();
         if state.open >= self.total_max {
             return Err(format!("{} connections are open", state.open));
         }
-        let waiting = state.not_signed_in.entry(source).or_default();
+        let waiting = state.not_signed_in_by_source.entry(source).or_default();
         if *waiting >= NOT_SIGNED_IN_MAX {
             return Err(format!(
                 "{NOT_SIGNED_IN_MAX} connections from {source} have not signed in yet, which is the limit for \
@@ -117,7 +118,7 @@ impl Connections {
             source,
             is_signed_in: AtomicBool::new(false),
             users: Mutex::default(),
-            sign_ins: AtomicUsize::new(0),
+            sign_ins_in_progress: AtomicUsize::new(0),
             public_request_permits: Arc::new(Semaphore::new(PUBLIC_REQUESTS_MAX)),
             long_stream_permits: Arc::new(Semaphore::new(LONG_STREAMS_PER_CONNECTION_MAX)),
             read_permits: Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX)),
@@ -138,7 +139,7 @@ impl Connections {
 
 impl ConnectionCounts {
     fn decrement_not_signed_in(&mut self, source: IpAddr) {
-        decrement(&mut self.not_signed_in, &source);
+        decrement_or_remove(&mut self.not_signed_in_by_source, &source);
     }
 }
 
@@ -221,8 +222,8 @@ impl Connection {
         })
     }
 
-    /// Waits until the message of a request may be read. A message takes memory from its first byte on, so only a few
-    /// are read at a time; the requests that were read may all wait for their answers.
+    /// Waits for a permit to read the message of a request. A message takes memory from its first byte on, so a
+    /// connection reads only a few at a time. Requests that were read need no permit while they wait for their answers.
     pub async fn begin_reading(&self) -> Option<OwnedSemaphorePermit> {
         self.0.read_permits.clone().acquire_owned().await.ok()
     }
@@ -230,7 +231,7 @@ impl Connection {
     /// Admits a sign-in request, which needs no token. Fails if the connection has too many in progress.
     pub fn begin_sign_in(&self) -> Outcome<SignInPermit> {
         let permit = SignInPermit(self.clone());
-        if self.0.sign_ins.fetch_add(1, Ordering::AcqRel) < CONCURRENT_SIGN_INS_MAX {
+        if self.0.sign_ins_in_progress.fetch_add(1, Ordering::AcqRel) < CONCURRENT_SIGN_INS_MAX {
             return Ok(permit);
         }
         let message = format!(
@@ -246,7 +247,7 @@ pub struct SignInPermit(Connection);
 
 impl Drop for SignInPermit {
     fn drop(&mut self) {
-        self.0.0.sign_ins.fetch_sub(1, Ordering::AcqRel);
+        self.0.0.sign_ins_in_progress.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -258,12 +259,12 @@ impl Drop for ConnectionInner {
             state.decrement_not_signed_in(self.source);
         }
         for user in self.users.get_mut().drain(..) {
-            decrement(&mut state.by_user, &user);
+            decrement_or_remove(&mut state.by_user, &user);
         }
     }
 }
 
-fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
+fn decrement_or_remove<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
     if let Some(count) = counts.get_mut(key) {
         *count -= 1;
         if *count == 0 {
@@ -301,7 +302,7 @@ mod tests {
         one_more.used_by(&user("alice")).expect("one was closed");
         drop((held, one_more));
         assert_eq!(table.count(), 0);
-        assert!(table.state().by_user.is_empty() && table.state().not_signed_in.is_empty());
+        assert!(table.state().by_user.is_empty() && table.state().not_signed_in_by_source.is_empty());
     }
 
     #[test]

@@ -36,10 +36,10 @@ const AUTHORIZATION_SCHEME: &str = "Unibus ";
 /// A unary call fails if its request is incomplete and no byte has arrived for this long, which allows for several
 /// retransmissions on a bad link. The handling of a complete request has timeouts of its own.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for calls that need no token. It is shorter than that of authenticated calls.
+/// Timeout for calls that need no sign-in token. It is shorter than that of authenticated calls.
 const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Classes of RPCs with different rules.
+/// The kind of a gRPC call, which decides whether the call needs a sign-in token, and which timeout applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RpcKind {
     /// A call that needs no token, such as the sign-in itself.
@@ -74,7 +74,7 @@ impl RpcKind {
 
     /// Returns the timeout of a request; `None` for a stream. The header `grpc-timeout` can shorten the server's
     /// timeout, but not extend it.
-    fn deadline(self, headers: &HeaderMap) -> Outcome<Option<Duration>> {
+    fn request_timeout(self, headers: &HeaderMap) -> Outcome<Option<Duration>> {
         let Some(patience) = self.default_timeout() else { return Ok(None) };
         let Some(asked) = headers.get("grpc-timeout") else { return Ok(Some(patience)) };
         let asked = asked.to_str().ok().and_then(parse_timeout).ok_or_else(|| {
@@ -121,14 +121,14 @@ pub(super) async fn admit_request<E: Env>(
     let rpc = RpcKind::of(request.uri().path());
     let wants_progress = request.headers().contains_key(HEADER);
     let activity = CallActivity::default();
-    let mut request = request.map(|body| activity.observe(body));
+    let mut request = request.map(|body| activity.observe_request_body(body));
     request.extensions_mut().insert(activity.clone());
     let connection =
         request.extensions().get::<Connection>().filter(|_| rpc == RpcKind::Stream(ResponseKind::ServerStream));
     let beat = connection
         .map(|connection| ProgressSchedule::with_age(connection.record_server_stream(service.shards().since_boot())));
 
-    let response = Box::pin(respond(service, rpc, activity.clone(), request, next));
+    let response = Box::pin(respond_within_timeout(service, rpc, activity.clone(), request, next));
     match rpc {
         _ if !wants_progress => response.await,
         RpcKind::Stream(shape) => with_progress_frames::<E>(shape, beat, activity, response).await,
@@ -138,14 +138,14 @@ pub(super) async fn admit_request<E: Env>(
     }
 }
 
-async fn respond<E: Env>(
+async fn respond_within_timeout<E: Env>(
     service: Service<E>,
     rpc: RpcKind,
     activity: CallActivity,
     request: Request<Body>,
     next: Next,
 ) -> Response {
-    let response = match rpc.deadline(request.headers()) {
+    let response = match rpc.request_timeout(request.headers()) {
         Ok(Some(deadline)) => tokio::select! {
             biased;
             answered = authenticate_and_run(&service, rpc, request, next) => answered,
@@ -155,8 +155,8 @@ async fn respond<E: Env>(
         Err(failure) => Err(failure),
     };
     let response = response.unwrap_or_else(|failure| to_status(failure).into_http());
-    let response = with_details(response);
-    if let Some(code) = response.extensions().get().and_then(code_of) {
+    let response = add_error_details_to_response(response);
+    if let Some(code) = response.extensions().get().and_then(error_code_of) {
         service.counters().rejected(code);
     }
     response
@@ -205,14 +205,14 @@ async fn run_traced(request: Request<Body>, next: Next) -> Response {
         otel.status_code = Empty, error.type = Empty
     );
     let response = next.run(request).instrument(call.clone()).await;
-    if let Some(code) = response.extensions().get().and_then(code_of) {
+    if let Some(code) = response.extensions().get().and_then(error_code_of) {
         spans::fail(&call, code.as_str());
     }
     response
 }
 
 /// Adds this API's error details to an error response from tonic, whose status may be only in the response headers.
-fn with_details(response: Response) -> Response {
+fn add_error_details_to_response(response: Response) -> Response {
     let status = response.extensions().get::<Status>().cloned();
     match status.or_else(|| Status::from_header_map(response.headers())) {
         Some(status) if status.get_details_error_info().is_none() => with_api_error_details(status).into_http(),
@@ -301,7 +301,7 @@ async fn wait_for_timeout<E: Env>(deadline: Duration, activity: &CallActivity) -
     Failure::new(ErrorCode::OutcomeUnknown, message)
 }
 
-fn code_of(status: &Status) -> Option<ErrorCode> {
+fn error_code_of(status: &Status) -> Option<ErrorCode> {
     status.get_details_error_info()?.reason.parse().ok()
 }
 
@@ -350,14 +350,17 @@ mod tests {
 
     #[test]
     fn the_caller_may_shorten_the_deadline_and_not_lengthen_it() {
-        let with = |value| RpcKind::Unary.deadline(&headers("grpc-timeout", value));
-        assert_eq!(RpcKind::Unary.deadline(&HeaderMap::new()), Ok(Some(CALL_DURATION_MAX)));
+        let with = |value| RpcKind::Unary.request_timeout(&headers("grpc-timeout", value));
+        assert_eq!(RpcKind::Unary.request_timeout(&HeaderMap::new()), Ok(Some(CALL_DURATION_MAX)));
         assert_eq!(with("1S"), Ok(Some(Duration::from_millis(950))));
         assert_eq!(with("200m"), Ok(Some(Duration::from_millis(190))));
         assert_eq!(with("99999999H"), Ok(Some(CALL_DURATION_MAX)));
         for wrong in ["", "S", "1", "1s", "-1S", "+1S", "123456789S", "0S"] {
             assert_eq!(with(wrong).expect_err("refused").code, ErrorCode::Invalid, "{wrong:?}");
         }
-        assert_eq!(RpcKind::Stream(ResponseKind::ServerStream).deadline(&headers("grpc-timeout", "1S")), Ok(None));
+        assert_eq!(
+            RpcKind::Stream(ResponseKind::ServerStream).request_timeout(&headers("grpc-timeout", "1S")),
+            Ok(None)
+        );
     }
 }

@@ -64,14 +64,14 @@ impl<E: Env> MessageService for Api<E> {
     }
 }
 
-/// A publish request after admission: it was either checked and queued, or refused.
+/// A publish request that the node has checked, and then either queued or refused.
 struct AdmittedRequest {
     tag: u64,
     room: Option<RoomId>,
     sent: UnansweredRequest,
     /// The stream's caller from now on, if the request carried a new sign-in token.
     renewed_caller: Option<Caller>,
-    /// The future of the answer, or the refusal.
+    /// A future that resolves to the response, or the failure with which the request was refused.
     outcome: Outcome<BoxFuture<'static, Outcome<PublishResponse>>>,
 }
 
@@ -81,16 +81,16 @@ struct PublishStream<E: Env> {
     caller: Caller,
     activity: CallActivity,
     requests: Streaming<PublishRequest>,
-    ended: bool,
+    has_ended: bool,
     /// The error that ended the stream of requests. It is sent after the answers to the earlier requests.
     request_error: Option<Status>,
-    /// Resolves when the node stops: the client then continues elsewhere.
+    /// A future that resolves when the node stops, so that the stream ends and the client continues on another node.
     stopped: BoxFuture<'static, ()>,
     /// The request that is being admitted. Later requests wait for it, while answers to earlier ones are still sent.
-    admitting: Option<BoxFuture<'static, AdmittedRequest>>,
+    request_in_admission: Option<BoxFuture<'static, AdmittedRequest>>,
     unanswered: FuturesUnordered<BoxFuture<'static, (UnansweredRequest, PublishResponse)>>,
     order: ProducerOrder,
-    /// Per room, resolves when its last admitted request is answered.
+    /// For each room, a receiver that resolves when the room's last admitted request has been answered.
     last_answer_by_room: BTreeMap<RoomId, oneshot::Receiver<()>>,
 }
 
@@ -104,10 +104,10 @@ impl<E: Env> PublishStream<E> {
             caller,
             activity,
             requests,
-            ended: false,
+            has_ended: false,
             request_error: None,
             stopped,
-            admitting: None,
+            request_in_admission: None,
             unanswered,
             order: ProducerOrder::default(),
             last_answer_by_room,
@@ -116,38 +116,40 @@ impl<E: Env> PublishStream<E> {
 
     async fn next(&mut self) -> Option<Result<PublishResponse, Status>> {
         loop {
-            if self.unanswered.is_empty() && self.admitting.is_none() {
+            if self.unanswered.is_empty() && self.request_in_admission.is_none() {
                 self.last_answer_by_room.clear();
-                if self.ended {
+                if self.has_ended {
                     return self.request_error.take().map(Err);
                 }
             }
-            self.activity.set_unanswered(!self.unanswered.is_empty() || self.admitting.is_some());
+            self.activity.set_unanswered(!self.unanswered.is_empty() || self.request_in_admission.is_some());
             tokio::select! {
                 biased;
                 Some((sent, mut response)) = self.unanswered.next(), if !self.unanswered.is_empty() => {
-                    self.order.answered(&sent, &mut response);
+                    self.order.correct_response(&sent, &mut response);
                     return Some(Ok(response));
                 }
-                Some(admitted) = OptionFuture::from(self.admitting.as_mut()), if self.admitting.is_some() => {
-                    self.admitting = None;
+                Some(admitted) = OptionFuture::from(self.request_in_admission.as_mut()),
+                    if self.request_in_admission.is_some() => {
+                    self.request_in_admission = None;
                     self.queue_answer(admitted);
                 }
                 () = &mut self.stopped, if self.may_read_request() && self.unanswered.is_empty() => {
                     let draining = self.service.check_running().map_err(to_status);
-                    return draining.err().map(|status| Err(self.end(status)));
+                    return draining.err().map(|status| Err(self.end_with_error(status)));
                 }
                 request = self.requests.next(), if self.may_read_request() => {
                     match request {
                         Some(Ok(request)) => {
-                            let sent = self.order.sent(&request);
-                            let admitted = admit(self.service.clone(), self.caller.clone(), sent, request);
-                            self.admitting = Some(admitted.boxed());
+                            let sent = self.order.record_request(&request);
+                            let admitted =
+                                admit_publish_request(self.service.clone(), self.caller.clone(), sent, request);
+                            self.request_in_admission = Some(admitted.boxed());
                         }
                         Some(Err(status)) => {
-                            (self.ended, self.request_error) = (true, Some(with_api_error_details(status)));
+                            (self.has_ended, self.request_error) = (true, Some(with_api_error_details(status)));
                         }
-                        None => self.ended = true,
+                        None => self.has_ended = true,
                     }
                 }
             }
@@ -155,12 +157,12 @@ impl<E: Env> PublishStream<E> {
     }
 
     fn may_read_request(&self) -> bool {
-        !self.ended && self.admitting.is_none() && self.unanswered.len() < UNANSWERED_REQUESTS_MAX
+        !self.has_ended && self.request_in_admission.is_none() && self.unanswered.len() < UNANSWERED_REQUESTS_MAX
     }
 
-    fn end(&mut self, status: Status) -> Status {
-        self.ended = true;
-        self.admitting = None;
+    fn end_with_error(&mut self, status: Status) -> Status {
+        self.has_ended = true;
+        self.request_in_admission = None;
         self.unanswered.clear();
         status
     }
@@ -170,7 +172,7 @@ impl<E: Env> PublishStream<E> {
         self.caller = renewed_caller.unwrap_or(self.caller.clone());
         let token_expires_ms = self.caller.expires_ms();
         let (done, answered) = oneshot::channel();
-        forget_answered(&mut self.last_answer_by_room);
+        forget_answered_rooms(&mut self.last_answer_by_room);
         let before = room.and_then(|room| self.last_answer_by_room.insert(room, answered));
         let answer = answer_in_room_order(self.service.clone(), outcome, before, done);
         let answer = answer.map(move |answer| (sent, PublishResponse { request: tag, token_expires_ms, ..answer }));
@@ -186,14 +188,14 @@ impl<E: Env> Drop for PublishStream<E> {
             && let Some(Some(Ok(request))) = self.requests.next().now_or_never()
             && request.first_number == PRODUCER_QUESTION
         {
-            let sent = self.order.sent(&request);
-            drop(admit(self.service.clone(), self.caller.clone(), sent, request).now_or_never());
+            let sent = self.order.record_request(&request);
+            drop(admit_publish_request(self.service.clone(), self.caller.clone(), sent, request).now_or_never());
         }
     }
 }
 
 /// Authenticates, checks and queues a publish request. This may wait for a read barrier.
-async fn admit<E: Env>(
+async fn admit_publish_request<E: Env>(
     service: Service<E>,
     caller: Caller,
     sent: UnansweredRequest,
@@ -219,7 +221,7 @@ async fn admit<E: Env>(
 
 /// Forgets rooms without open requests. Otherwise a client that names a new room in each request would fill the
 /// memory.
-fn forget_answered(last_answer_by_room: &mut BTreeMap<RoomId, oneshot::Receiver<()>>) {
+fn forget_answered_rooms(last_answer_by_room: &mut BTreeMap<RoomId, oneshot::Receiver<()>>) {
     if last_answer_by_room.len() > 2 * UNANSWERED_REQUESTS_MAX {
         last_answer_by_room.retain(|_, answered| answered.try_recv() == Err(TryRecvError::Empty));
     }
@@ -263,7 +265,7 @@ mod tests {
             let (done, answered) = oneshot::channel();
             let mut room = RoomId([0; 16]);
             room.0[..4].copy_from_slice(&n.to_le_bytes());
-            forget_answered(&mut last_answer_by_room);
+            forget_answered_rooms(&mut last_answer_by_room);
             last_answer_by_room.insert(room, answered);
             match n {
                 0..UNANSWERED => open.push(done),

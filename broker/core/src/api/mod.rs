@@ -115,7 +115,7 @@ struct Api<E: Env> {
     service: Service<E>,
 }
 
-/// The caller, which [`gate`] has put into the request's extensions.
+/// Returns the authenticated caller, which the middleware in [`gate`] has put into the request's extensions.
 fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
     let unknown = || {
         Failure::unauthenticated(

@@ -20,7 +20,7 @@ struct ProducerProgress {
     unanswered: usize,
     /// Number of unanswered requests that open the producer, that is, that start at message number 1.
     unanswered_openings: usize,
-    /// Set when the producer could not be opened.
+    /// True if the request that starts the producer at message number 1 was rejected.
     is_refused: bool,
     /// The message number after the producer's last acknowledged one; 0 if none was acknowledged.
     next_number: u64,
@@ -29,26 +29,28 @@ struct ProducerProgress {
 /// A publish request that was read from the stream, but has not been answered yet.
 pub(super) struct UnansweredRequest {
     producer: (Bytes, Bytes),
-    opens: bool,
-    /// True if the request that opens the producer was unanswered when this one was read.
+    opens_producer: bool,
+    /// True if the producer's first request, which starts at message number 1, was still unanswered when this request
+    /// was read.
     follows_opening: bool,
 }
 
 impl ProducerOrder {
-    /// Records a publish request that was read from the stream. Pass the result to `answered` with the response.
-    pub fn sent(&mut self, request: &PublishRequest) -> UnansweredRequest {
+    /// Records a publish request that was read from the stream. Pass the result to `correct_response` with the
+    /// response.
+    pub fn record_request(&mut self, request: &PublishRequest) -> UnansweredRequest {
         let producer = (request.room_id.clone(), request.producer_id.clone());
         let progress = self.0.entry(producer.clone()).or_default();
-        let opens = request.first_number == 1;
-        let follows_opening = !opens && progress.unanswered_openings > 0;
+        let opens_producer = request.first_number == 1;
+        let follows_opening = !opens_producer && progress.unanswered_openings > 0;
         progress.unanswered += 1;
-        progress.unanswered_openings += usize::from(opens);
-        UnansweredRequest { producer, opens, follows_opening }
+        progress.unanswered_openings += usize::from(opens_producer);
+        UnansweredRequest { producer, opens_producer, follows_opening }
     }
 
     /// Rewrites the rejections in a response whose request has overtaken an earlier one, so that they name the right
     /// message number to resend from. A producer's responses must be passed in the order of their requests.
-    pub fn answered(&mut self, sent: &UnansweredRequest, answer: &mut PublishResponse) {
+    pub fn correct_response(&mut self, sent: &UnansweredRequest, answer: &mut PublishResponse) {
         let Some(progress) = self.0.get_mut(&sent.producer) else { return };
         for became in &mut answer.outcomes {
             match &mut became.outcome {
@@ -62,7 +64,7 @@ impl ProducerOrder {
             }
         }
         progress.unanswered -= 1;
-        progress.unanswered_openings -= usize::from(sent.opens);
+        progress.unanswered_openings -= usize::from(sent.opens_producer);
         if progress.unanswered == 0 {
             self.0.remove(&sent.producer);
         }
@@ -72,7 +74,7 @@ impl ProducerOrder {
 impl ProducerProgress {
     fn correct_rejection(&mut self, sent: &UnansweredRequest, number: u64, reject: &mut Reject) {
         let is_overtaken = match reject.error_code() {
-            ErrorCode::UnknownProducer if sent.opens => {
+            ErrorCode::UnknownProducer if sent.opens_producer => {
                 self.is_refused = true;
                 false
             }
@@ -117,7 +119,7 @@ mod tests {
     /// Code and expected number of a refusal after its correction.
     #[track_caller]
     fn told(order: &mut ProducerOrder, sent: &UnansweredRequest, mut answer: PublishResponse) -> (ErrorCode, u64) {
-        order.answered(sent, &mut answer);
+        order.correct_response(sent, &mut answer);
         match &answer.outcomes[0].outcome {
             Some(Outcome::Reject(reject)) => (reject.error_code(), reject.expected),
             other => panic!("found {other:?}, expected a refusal"),
@@ -127,8 +129,8 @@ mod tests {
     #[test]
     fn nobody_is_sent_back_behind_what_was_acknowledged() {
         let mut order = ProducerOrder::default();
-        let [first, second, third] = [11, 21, 31].map(|number| order.sent(&request(number)));
-        order.answered(&first, &mut stored(11));
+        let [first, second, third] = [11, 21, 31].map(|number| order.record_request(&request(number)));
+        order.correct_response(&first, &mut stored(11));
         assert_eq!(told(&mut order, &second, refused(21, ErrorCode::OutOfOrder, 11)), (ErrorCode::OutOfOrder, 21));
         assert_eq!(told(&mut order, &third, refused(31, ErrorCode::OutOfOrder, 21)), (ErrorCode::OutOfOrder, 21));
         assert!(order.0.is_empty(), "nothing is remembered of those that have nothing on their way");
@@ -137,13 +139,13 @@ mod tests {
     #[test]
     fn what_overtakes_the_opening_of_its_producer_is_out_of_order() {
         let mut order = ProducerOrder::default();
-        let [first, second] = [1, 11].map(|number| order.sent(&request(number)));
-        order.answered(&first, &mut stored(1));
+        let [first, second] = [1, 11].map(|number| order.record_request(&request(number)));
+        order.correct_response(&first, &mut stored(1));
         assert_eq!(told(&mut order, &second, refused(11, ErrorCode::UnknownProducer, 0)), (ErrorCode::OutOfOrder, 11));
-        let alone = order.sent(&request(21));
+        let alone = order.record_request(&request(21));
         let forgotten = (ErrorCode::UnknownProducer, 0);
         assert_eq!(told(&mut order, &alone, refused(21, ErrorCode::UnknownProducer, 0)), forgotten);
-        let [first, second] = [1, 11].map(|number| order.sent(&request(number)));
+        let [first, second] = [1, 11].map(|number| order.record_request(&request(number)));
         assert_eq!(told(&mut order, &first, refused(1, ErrorCode::UnknownProducer, 0)), forgotten);
         assert_eq!(told(&mut order, &second, refused(11, ErrorCode::UnknownProducer, 0)), forgotten);
     }

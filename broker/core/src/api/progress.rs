@@ -34,7 +34,7 @@ struct ActivityState {
 
 impl CallActivity {
     /// Wraps a request body, so that the arrival of its frames is recorded.
-    pub fn observe(&self, body: Body) -> Body {
+    pub fn observe_request_body(&self, body: Body) -> Body {
         Body::new(ObservedBody { body, activity: self.clone() })
     }
 
@@ -77,7 +77,8 @@ impl http_body::Body for ObservedBody {
     }
 }
 
-/// The kind of a gRPC response, which decides when progress frames are sent in it.
+/// The kind of a gRPC response. It decides when the response carries progress frames, which tell the caller that the
+/// call is still alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResponseKind {
     /// A response with a single message. Progress frames are sent until that message is ready.
@@ -94,17 +95,18 @@ pub(super) enum ResponseKind {
 /// and one packet.
 pub(super) struct ProgressSchedule<E: Env> {
     measured_at: InstantOf<E>,
-    /// The age that the schedule had at the instant `measured_at`.
+    /// Time that had passed since the start of the schedule at the instant `measured_at`.
     age: Duration,
 }
 
 impl<E: Env> ProgressSchedule<E> {
-    /// Creates a schedule for progress frames that began `age` ago.
+    /// Creates a schedule that began `age` ago, so that a new stream sends its progress frames together with the older
+    /// streams of its connection.
     pub fn with_age(age: Duration) -> Self {
         Self { measured_at: now::<E>(), age }
     }
 
-    fn until_next(&self) -> Duration {
+    fn time_until_next_frame(&self) -> Duration {
         let since_last = (self.age + self.measured_at.elapsed()).as_nanos() % STREAM_INTERVAL.as_nanos();
         STREAM_INTERVAL - Duration::from_nanos_u128(since_last)
     }
@@ -132,19 +134,20 @@ pub(super) async fn with_progress_frames<E: Env>(
         return response;
     };
     response.headers_mut().insert(HEADER, HeaderValue::from_static(ON));
-    if kind == ResponseKind::Unary || is_refusal(&response) {
+    if kind == ResponseKind::Unary || is_status_only(&response) {
         response
     } else {
         response.map(|body| reporting(None, body))
     }
 }
 
-/// Returns whether a response consists of its status alone.
-fn is_refusal(response: &Response) -> bool {
+/// Returns true if a gRPC response consists only of its status, without any message.
+fn is_status_only(response: &Response) -> bool {
     response.headers().contains_key("grpc-status")
 }
 
-/// A response body with progress frames. They fall between messages, as tonic puts whole messages into each frame.
+/// A response body with added progress frames, which tell the caller that the call is still alive. They fall between
+/// messages, as tonic puts whole messages into each frame.
 struct ProgressBody<E: Env> {
     /// The future of the call's response, until it has completed.
     answer: Option<BoxFuture<'static, Response>>,
@@ -161,7 +164,7 @@ impl<E: Env> ProgressBody<E> {
         if let Some(answer) = &mut self.answer {
             let response = ready!(answer.poll_unpin(cx));
             self.answer = None;
-            if is_refusal(&response) {
+            if is_status_only(&response) {
                 let mut trailers = response.into_parts().0.headers;
                 trailers.remove(CONTENT_TYPE);
                 trailers.remove(CONTENT_LENGTH);
@@ -174,7 +177,8 @@ impl<E: Env> ProgressBody<E> {
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let interval = if self.kind == ResponseKind::ServerStream { STREAM_INTERVAL } else { INTERVAL };
-        let start = || sleep::<E>(self.schedule.as_ref().map_or(interval, ProgressSchedule::until_next)).boxed();
+        let start =
+            || sleep::<E>(self.schedule.as_ref().map_or(interval, ProgressSchedule::time_until_next_frame)).boxed();
         ready!(self.timer.get_or_insert_with(start).poll_unpin(cx));
         self.timer = None;
         Poll::Ready(())

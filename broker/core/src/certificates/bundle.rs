@@ -18,7 +18,8 @@ use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
 use zeroize::{Zeroize, Zeroizing};
 
-/// Path of the list of all nodes, in a plan and in a bundle.
+/// Relative path of the file that lists all nodes, both in the folder that `unibus-node plan` writes and in a node
+/// bundle.
 pub const LEDGER: &str = "ca/nodes.toml";
 /// The prefix that bundles of all format versions share.
 const ANY_VERSION_PREFIX: &str = "unibus.nodes.";
@@ -29,7 +30,7 @@ const CHECKSUM_BYTES: usize = 4;
 const DAMAGED_MESSAGE: &str = "the bundle is cut off or altered: its checksum does not match; copy it again, or write \
     it again from the newest plan with `unibus-node plan --out plan/ --bundle FILE`";
 
-/// The files of a bundle, by their paths in the plan.
+/// A decoded node bundle: the contents of the nodes' configuration and key files, by their relative paths.
 #[derive(Default)]
 pub struct Bundle(BTreeMap<PathBuf, String>);
 
@@ -73,7 +74,7 @@ impl Bundle {
         serde_json::from_slice(json).ok().map(Self)
     }
 
-    /// Adds a file.
+    /// Adds a file to the bundle, under the relative path `path`.
     pub fn insert(&mut self, path: PathBuf, content: &str) {
         self.0.insert(path, content.into());
     }

@@ -29,7 +29,7 @@ const BACKDATE_MARGIN: Duration = Duration::from_secs(3600);
 /// An error in creating or parsing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CertError {
-    /// The certificate could not be made.
+    /// The certificate could not be generated.
     #[error("certificate for {what}: {cause}")]
     Make {
         /// The subject of the certificate.
@@ -79,7 +79,7 @@ impl Validity {
         Self { not_before: now - BACKDATE_MARGIN, not_after: now + LEAF_LIFETIME }
     }
 
-    fn authority(now: SystemTime) -> Self {
+    fn for_authority(now: SystemTime) -> Self {
         Self { not_before: now - BACKDATE_MARGIN, not_after: now + AUTHORITY_LIFETIME }
     }
 
@@ -95,7 +95,7 @@ impl Validity {
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     cert_pem: String,
-    /// The certificates of all authorities that are trusted for this purpose.
+    /// The PEM certificates of all authorities that are trusted for the same kind of port (peer or client) as this one.
     trusted_pem: String,
 }
 
@@ -114,8 +114,8 @@ impl Authority {
         now: SystemTime,
         restores: &[u64],
     ) -> Result<Self, CertError> {
-        let mut params = Self::params(cluster, purpose);
-        Validity::authority(now).write_to_params(&mut params);
+        let mut params = Self::authority_params(cluster, purpose);
+        Validity::for_authority(now).write_to_params(&mut params);
         let make = || {
             if !restores.is_empty() {
                 params.subject_alt_names = vec![SanType::URI(unibus_proto::restore::mark(restores).try_into()?)];
@@ -141,14 +141,18 @@ impl Authority {
         if parsed.public_key().raw != key.subject_public_key_info() {
             return Err(wrong("a certificate that belongs to a different key"));
         }
-        Ok(Self { issuer: Issuer::new(Self::params(cluster, purpose), key), trusted_pem: cert_pem.clone(), cert_pem })
+        Ok(Self {
+            issuer: Issuer::new(Self::authority_params(cluster, purpose), key),
+            trusted_pem: cert_pem.clone(),
+            cert_pem,
+        })
     }
 
     fn name(cluster: ClusterId, purpose: &str) -> String {
         format!("unibus {purpose} CA {cluster}")
     }
 
-    fn params(cluster: ClusterId, purpose: &str) -> CertificateParams {
+    fn authority_params(cluster: ClusterId, purpose: &str) -> CertificateParams {
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(&Self::name(cluster, purpose));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -162,7 +166,7 @@ impl Authority {
         Self { trusted_pem: pem, ..self }
     }
 
-    /// The certificates of the trusted authorities.
+    /// Returns the PEM certificates of all authorities that are trusted for the same kind of port as this one.
     pub fn trusted_pem(&self) -> &str {
         &self.trusted_pem
     }
@@ -174,7 +178,7 @@ impl Authority {
         certificate.map(|certificate| unibus_proto::restore::marked_in(&certificate)).unwrap_or_default()
     }
 
-    /// The authority's certificate and key.
+    /// Returns the authority's own certificate and private key in PEM, for storing them.
     pub fn issued(&self) -> Issued {
         Issued { cert_pem: self.cert_pem.clone(), key_pem: self.issuer.key().serialize_pem().into() }
     }
@@ -206,7 +210,7 @@ impl Authority {
         let uri = peer_uri(cluster, node).try_into().map(SanType::URI);
         let san = dns.map(|name| name.try_into().map(SanType::DnsName)).chain([uri]);
         let usages = [ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-        self.certify(&format!("node {node} of {cluster}"), san.collect(), &usages, validity, key)
+        self.issue_leaf_certificate(&format!("node {node} of {cluster}"), san.collect(), &usages, validity, key)
     }
 
     /// Issues a certificate for a server that is reached under `names`, with a new key.
@@ -229,10 +233,10 @@ impl Authority {
             Err(_) => name.as_str().try_into().map(SanType::DnsName),
         });
         let what = names.first().map_or("server", String::as_str);
-        self.certify(what, san.collect(), &[ExtendedKeyUsagePurpose::ServerAuth], validity, key)
+        self.issue_leaf_certificate(what, san.collect(), &[ExtendedKeyUsagePurpose::ServerAuth], validity, key)
     }
 
-    fn certify(
+    fn issue_leaf_certificate(
         &self,
         what: &str,
         names: Result<Vec<SanType>, rcgen::Error>,

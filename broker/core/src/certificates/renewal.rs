@@ -48,7 +48,7 @@ fn staged_path(file: &Path) -> PathBuf {
     format!("{}.renewed", file.display()).into()
 }
 
-/// The files of a node's certificates.
+/// The location of a node's certificate and key files, from which they are loaded and renewed.
 #[derive(Clone)]
 pub struct CertificateSource {
     /// The directory that contains the node's configuration file.
@@ -63,12 +63,12 @@ impl CertificateSource {
     /// Loads and checks the certificate files, and returns all problems at once. If `cluster` is `None`, the ids in the
     /// peer certificate are not checked.
     pub fn load(&self, cluster: Option<ClusterId>) -> Result<Certificates, Vec<String>> {
-        cluster.map_or(Ok(()), |cluster| self.check_bundle(cluster)).map_err(|why| vec![why])?;
+        cluster.map_or(Ok(()), |cluster| self.check_bundle_cluster(cluster)).map_err(|why| vec![why])?;
         let (files, mut problems, mut told) = (&self.files, Vec::new(), Vec::new());
         let mut load = |what, cert, key, ca| {
             let [cert, key, ca] = [cert, key, ca].map(|file: &PathBuf| self.dir.join(file));
             let loaded = Material::load(&cert, &key, &ca).map_err(|error| error.to_string());
-            let checked = loaded.and_then(|material| Ok((check_and_describe(what, &material)?, material)));
+            let checked = loaded.and_then(|material| Ok((check_and_describe_certificate(what, &material)?, material)));
             checked.map_err(|why| problems.push(why)).ok()
         };
         let peer = load("peer", &files.peer_cert, &files.peer_key, &files.peer_ca);
@@ -93,7 +93,7 @@ impl CertificateSource {
     }
 
     /// If the certificate files are in a node bundle, checks that the bundle belongs to `cluster`.
-    fn check_bundle(&self, cluster: ClusterId) -> Result<(), String> {
+    fn check_bundle_cluster(&self, cluster: ClusterId) -> Result<(), String> {
         let Some(path) = bundle::containing(&self.dir) else { return Ok(()) };
         match bundle::cluster_id(path) {
             Some(found) if found != cluster => Err(format!(
@@ -133,20 +133,20 @@ impl CertificateSource {
     /// Replaces the files of the certificates and trusted authorities, and keeps the keys. Changes nothing if any of
     /// `files` is invalid. The node then reloads the files as if an operator had copied them.
     pub fn install(&self, cluster: ClusterId, files: &[FolderFile]) -> Result<(), String> {
-        self.install_with(cluster, files, None).map(drop)
+        self.install_with_keys(cluster, files, None).map(drop)
     }
 
     /// Like [`install`](Self::install), and also replaces the keys of both ports if new ones are given.
-    fn install_with(
+    fn install_with_keys(
         &self,
         cluster: ClusterId,
         files: &[FolderFile],
         keys: Option<&[KeyPair; 2]>,
     ) -> Result<Certificates, String> {
         self.finish_interrupted()?;
-        self.discard_staged();
-        let certificates = self.stage(cluster, files, keys).inspect_err(|_| self.discard_staged())?;
-        self.move_staged()?;
+        self.discard_staged_files();
+        let certificates = self.stage_files(cluster, files, keys).inspect_err(|_| self.discard_staged_files())?;
+        self.commit_staged_files()?;
         Ok(certificates)
     }
 
@@ -157,8 +157,9 @@ impl CertificateSource {
         [peer_ca, client_ca, peer_cert, client_cert, peer_key, client_key].map(|file| self.dir.join(file))
     }
 
-    /// Writes the new files beside the old ones, and checks them.
-    fn stage(
+    /// Writes the new certificate and key files to temporary paths beside the old ones, and returns them loaded and
+    /// checked.
+    fn stage_files(
         &self,
         cluster: ClusterId,
         files: &[FolderFile],
@@ -194,13 +195,13 @@ impl CertificateSource {
         Ok(renewed)
     }
 
-    fn discard_staged(&self) {
+    fn discard_staged_files(&self) {
         self.paths().iter().rev().for_each(|path| drop(fs::remove_file(staged_path(path))));
     }
 
     /// Renames the staged files over the old ones. The first rename commits the renewal, so each rename is made durable
     /// before the next.
-    fn move_staged(&self) -> Result<(), String> {
+    fn commit_staged_files(&self) -> Result<(), String> {
         for path in self.paths().iter().filter(|path| staged_path(path).exists()) {
             let moved = match fs::rename(staged_path(path), path) {
                 // `check-config` completes renewals too.
@@ -216,7 +217,7 @@ impl CertificateSource {
     /// Completes a renewal that a crash has interrupted, which may have left a certificate without its key.
     #[doc(hidden)]
     pub fn finish_interrupted(&self) -> Result<(), String> {
-        if staged_path(&self.paths()[0]).exists() { Ok(()) } else { self.move_staged() }
+        if staged_path(&self.paths()[0]).exists() { Ok(()) } else { self.commit_staged_files() }
     }
 
     /// Checks that an authority that the node already trusts has signed the new certificate, as the right to renew
@@ -249,7 +250,10 @@ impl CertificateSource {
 }
 
 /// Checks that a certificate is valid now, and returns its expiry dates and fingerprint. `what` names the port.
-fn check_and_describe(what: &str, Material { chain, authorities, .. }: &Material) -> Result<NodeCertificate, String> {
+fn check_and_describe_certificate(
+    what: &str,
+    Material { chain, authorities, .. }: &Material,
+) -> Result<NodeCertificate, String> {
     let Some((leaf, Ok((_, parsed)))) = chain.first().map(|leaf| (leaf, x509_parser::parse_x509_certificate(leaf)))
     else {
         return Err(format!("tls.{what}_cert: the certificate cannot be parsed"));
@@ -284,7 +288,7 @@ pub struct InUse {
     is_bundled: Arc<OnceLock<bool>>,
     sign_key: Arc<RwLock<Option<SigningKey>>>,
     /// The new keys of both ports for which signing requests were last returned. The lock also serializes renewals.
-    offered_keys: Arc<Mutex<Option<[KeyPair; 2]>>>,
+    pending_new_keys: Arc<Mutex<Option<[KeyPair; 2]>>>,
 }
 
 impl InUse {
@@ -315,7 +319,8 @@ impl InUse {
         *self.descriptions.write() = told;
     }
 
-    /// Returns the token countersigning key that was derived from the peer port's key; `None` if none was derived.
+    /// Returns the key with which this node signs sign-in tokens, as derived from the peer port's key; `None` if none
+    /// was derived.
     pub(crate) fn sign_key(&self) -> Option<SigningKey> {
         self.sign_key.read().clone()
     }
@@ -329,7 +334,7 @@ impl InUse {
     /// Returns a guard that blocks certificate renewals through the API until it is dropped.
     #[doc(hidden)]
     pub fn block_renewals(&self) -> impl Sized + '_ {
-        self.offered_keys.lock()
+        self.pending_new_keys.lock()
     }
 
     /// Handles either call of a certificate renewal: the first asks for signing requests, and the second brings the
@@ -343,16 +348,16 @@ impl InUse {
                     .into(),
             );
         }
-        let mut offered_keys = self.offered_keys.lock();
+        let mut pending_new_keys = self.pending_new_keys.lock();
         if !request.files.is_empty() {
-            let keys = offered_keys.as_ref().filter(|_| request.new_keys);
+            let keys = pending_new_keys.as_ref().filter(|_| request.new_keys);
             if request.new_keys && keys.is_none() {
                 return Err("the node has restarted since it made its new keys; run the command again".into());
             }
-            self.derive_sign_key(&source.install_with(cluster, &request.files, keys)?);
+            self.derive_sign_key(&source.install_with_keys(cluster, &request.files, keys)?);
         } else if request.new_keys {
             let mut offer = || -> Result<_, certs::CertError> {
-                let [peer, client] = offered_keys.insert([certs::new_key()?, certs::new_key()?]);
+                let [peer, client] = pending_new_keys.insert([certs::new_key()?, certs::new_key()?]);
                 Ok([certs::request(peer)?, certs::request(client)?])
             };
             return offer().map_err(|error| error.to_string());

@@ -22,7 +22,7 @@ pub const PEER_ALPN: &[u8] = b"unibus-peer/1";
 /// The ALPN name of the second revision of the protocol between nodes, which nodes prefer. It adds compressed frames,
 /// shared heartbeats, progress reports, and requests that are sent when a stream is opened.
 pub const PEER_ALPN_2: &[u8] = b"unibus-peer/2";
-/// TLS 1.3 is the only version.
+/// The TLS versions that all ports accept: only TLS 1.3.
 const TLS_VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
 /// A certificate or key that cannot be used.
@@ -82,7 +82,7 @@ impl Material {
 }
 
 impl Material {
-    /// Returns a copy for another port or runtime.
+    /// Returns a copy of the certificates and the private key, for use by another port or runtime.
     pub fn share(&self) -> Self {
         Self { chain: self.chain.clone(), key: self.key.clone_key(), authorities: self.authorities.clone() }
     }
@@ -113,7 +113,7 @@ pub fn load_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError>
     if chain.is_empty() { Err(pem("none found".into())) } else { Ok(chain) }
 }
 
-/// Loads a private key.
+/// Loads a private key from the PEM file at `path`.
 pub fn load_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let text = read_private_text(path)?;
     PrivateKeyDer::from_pem_slice(text::pem(&text).as_bytes()).map_err(|error| TlsError::Pem {
@@ -135,7 +135,8 @@ fn root_store(authorities: &[CertificateDer<'static>], port: &'static str) -> Re
     Ok(Arc::new(roots))
 }
 
-/// The configuration that accepts peers; it requires a certificate of the peer authority.
+/// Builds the TLS server configuration of the peer port. Connecting nodes must present a certificate from the peer
+/// authority.
 pub fn peer_server(material: &Material) -> Result<ServerConfig, TlsError> {
     let wrong = |cause: String| TlsError::Config { port: "peer", cause };
     let verifier =
@@ -164,7 +165,7 @@ pub fn check_peer(material: &Material, authorities: &[CertificateDer<'static>]) 
     checked.map(drop).map_err(|error| wrong(error.to_string()))
 }
 
-/// The configuration for connections to peers.
+/// Builds the TLS client configuration with which this node connects to other nodes.
 pub fn peer_client(material: &Material) -> Result<ClientConfig, TlsError> {
     let wrong = |cause: rustls::Error| TlsError::Config { port: "peer", cause: cause.to_string() };
     let mut config = ClientConfig::builder_with_provider(crypto_provider())
@@ -179,8 +180,8 @@ pub fn peer_client(material: &Material) -> Result<ClientConfig, TlsError> {
     Ok(config)
 }
 
-/// The configuration that accepts gRPC clients: they verify the node's certificate, and the node verifies their
-/// sign-in.
+/// Builds the TLS server configuration of the client port. gRPC clients verify the node's certificate, and prove their
+/// own identity by signing in.
 pub fn client_server(material: &Material) -> Result<ServerConfig, TlsError> {
     let wrong = |cause: rustls::Error| TlsError::Config { port: "client", cause: cause.to_string() };
     let config = ServerConfig::builder_with_provider(crypto_provider())
@@ -252,7 +253,7 @@ impl ClientTls {
         *self.0.write() = TlsAcceptor::from(Arc::new(tls));
     }
 
-    /// The configuration for a connection that is accepted now.
+    /// Returns the TLS acceptor with the current certificate, for a new client connection.
     pub fn current(&self) -> TlsAcceptor {
         self.0.read().clone()
     }

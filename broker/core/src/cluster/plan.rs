@@ -6,7 +6,8 @@ use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::log::{ClusterInit, PlannedNode};
 use unibus_proto::signed::sha256;
 
-/// The plan of a cluster, which all of its nodes have before it forms.
+/// The initial layout of a cluster: its id, its number of shards and its nodes. All nodes have it before the cluster
+/// forms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The cluster's id.
@@ -17,7 +18,7 @@ pub struct Plan {
     pub nodes: Vec<PlanNode>,
 }
 
-/// A node of the plan.
+/// The id, name, addresses and public key of one node in a cluster's initial layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanNode {
     /// The node's id.
@@ -33,14 +34,15 @@ pub struct PlanNode {
 }
 
 impl Plan {
-    /// SHA-256 of the plan: nodes with different plans never form a cluster.
+    /// Returns the SHA-256 hash of the plan. Nodes compare it, and never form a cluster if their plans differ.
     pub fn hash(&self) -> [u8; 32] {
         let init =
             ClusterInit { cluster_id: self.cluster.to_bytes(), shards: self.shards, nodes: self.planned_nodes() };
         sha256(&init.encode_to_vec())
     }
 
-    /// The nodes as the registry stores them; the directories are not known yet.
+    /// Returns the planned nodes in the form that the registry of nodes stores, without the ids of their data
+    /// directories, which are not known yet.
     pub fn planned_nodes(&self) -> Vec<PlannedNode> {
         let planned = |node: &PlanNode| PlannedNode {
             node_id: node.id.0,
@@ -58,7 +60,7 @@ impl Plan {
         self.nodes.iter().map(|node| node.id).min().unwrap_or_default()
     }
 
-    /// A node by id.
+    /// Returns the planned node with this id; `None` if the plan has no such node.
     pub fn node(&self, id: NodeId) -> Option<&PlanNode> {
         self.nodes.iter().find(|node| node.id == id)
     }

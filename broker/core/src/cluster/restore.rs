@@ -26,8 +26,8 @@ pub struct Place<E: Env> {
 pub struct Lost {
     /// The time at which the backup began, in milliseconds since the Unix epoch.
     pub backup_ms: u64,
-    /// An upper bound for the revisions of the lost changes to keys, locks and schedules; 0 if the clock is a
-    /// sufficient bound.
+    /// An upper bound for the revision numbers of the lost changes to keys, locks and schedules; 0 if the current time
+    /// already gives such a bound.
     pub revisions_from: u64,
 }
 

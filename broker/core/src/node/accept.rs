@@ -35,13 +35,13 @@ impl<E: Env> Acceptor<E> {
     pub async fn run(self: Arc<Self>) -> NetError {
         loop {
             match self.env.net().accept().await {
-                Ok((peer, duplex)) => spawn::<E>(self.clone().serve(peer, duplex)),
+                Ok((peer, duplex)) => spawn::<E>(self.clone().serve_peer_stream(peer, duplex)),
                 Err(error) => return error,
             }
         }
     }
 
-    async fn serve(self: Arc<Self>, peer: NodeId, duplex: Duplex<E::Net>) {
+    async fn serve_peer_stream(self: Arc<Self>, peer: NodeId, duplex: Duplex<E::Net>) {
         let accepted = accept_stream::<E>(&self.identity, peer, duplex, |directory, purpose| {
             match self.members.judge(peer, directory, purpose) {
                 Standing::Member => Ok(()),

@@ -158,7 +158,8 @@ impl<E: Env> Node<E> {
         let formation =
             Formation::load_as(env.clone(), data_dir.clone(), identity, plan.clone(), join, is_spare).await?;
         let formation = Arc::new(formation);
-        let members = Members::new(identity, &store, plan.planned_nodes()).map(|members| members.with_bundled(bundled));
+        let members =
+            Members::new(identity, &store, plan.planned_nodes()).map(|members| members.with_bundled_addresses(bundled));
         let members = Arc::new(members.ok_or_else(|| StoreError::Config("the store has no Raft groups".into()))?);
         let vitals = NodeVitals::new(env.clone(), node, data_dir, store.clone(), formation.clone(), members.clone());
         let vitals = Arc::new(vitals);
@@ -194,7 +195,7 @@ impl<E: Env> Node<E> {
             );
         }
         node.spawn_tasks(env.clone(), formation, members.clone(), join, search);
-        node.spawn_membership(env, members);
+        node.spawn_membership_tasks(env, members);
         Ok(node)
     }
 
@@ -268,7 +269,7 @@ impl<E: Env> Node<E> {
     /// Starts the tasks that make each group's membership match the registry of nodes, and that take this node out of
     /// service when it is removed. The process then keeps running and shows the reason on `/readyz`, because a restart
     /// would reveal nothing more.
-    fn spawn_membership(&self, env: E, members: Arc<Members<E>>) {
+    fn spawn_membership_tasks(&self, env: E, members: Arc<Members<E>>) {
         let NodeInner { store, service, .. } = &*self.inner;
         spawn::<E>(reconcile::run(members.clone(), service.clone()));
         let (store, service) = (store.clone(), service.clone());
@@ -310,7 +311,8 @@ impl<E: Env> Node<E> {
         self.inner.vitals.disk_days_left()
     }
 
-    /// Resolves after the first check of the node; before it, readiness and disk usage are unknown.
+    /// Waits until the node has checked its own health for the first time. Until then, readiness and disk usage are
+    /// unknown.
     pub async fn looked(&self) {
         self.inner.vitals.looked().await;
     }

@@ -11,12 +11,12 @@ use unibus_raft_store::env::Instant;
 
 /// Time without a leader after which this node is taken out of service. A dead leader is noticed after up to 1.5 s, the
 /// next one is elected within 1 to 2 s, and the loss of a majority must be reported within 5 s.
-const LEADERLESS_MAX: Duration = Duration::from_millis(2_500);
+const LEADERLESS_DURATION_MAX: Duration = Duration::from_millis(2_500);
 /// A replica is behind when it has not applied an entry that others committed this long ago. Under load every
 /// follower lags by less.
 pub(super) const LAG_MAX: Duration = Duration::from_secs(5);
 /// A replica that is behind is reported as not catching up once it has applied no entry for this long.
-const NO_PROGRESS_MIN: Duration = Duration::from_secs(3);
+const STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// A reason to doubt that a replica is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,7 +114,7 @@ impl<I: Instant> ReplicaHealth<I> {
         let found = seen.doubt.or(lags.then_some(Doubt::Behind));
         // A process that was paused knows nothing of that time.
         let silence = now.saturating_duration_since(std::mem::replace(&mut self.observed_at, now));
-        let was_paused = self.up_to_date_at.is_some() && silence > LEADERLESS_MAX;
+        let was_paused = self.up_to_date_at.is_some() && silence > LEADERLESS_DURATION_MAX;
         self.is_doubted = found.is_some();
         self.doubt = found.or(self.doubt).or(was_paused.then_some(Doubt::Behind));
         if self.doubt.is_none() && self.up_to_date_at.is_some() {
@@ -128,7 +128,8 @@ impl<I: Instant> ReplicaHealth<I> {
         !self.is_doubted && (self.doubt.is_some() || self.up_to_date_at.is_none())
     }
 
-    /// Records the success of a barrier that was requested at `since`.
+    /// Records that the replica was up to date at `since`, because a read barrier that was requested then has
+    /// succeeded.
     pub fn prove(&mut self, since: I) {
         self.up_to_date_at = self.up_to_date_at.max(Some(since));
         if !self.is_doubted {
@@ -151,12 +152,12 @@ impl<I: Instant> ReplicaHealth<I> {
             None => return None,
             // The entry has already been missing for `LAG_MAX`.
             Some(Doubt::Behind) => Duration::ZERO,
-            Some(_) => LEADERLESS_MAX + self.latency_allowance,
+            Some(_) => LEADERLESS_DURATION_MAX + self.latency_allowance,
         };
         let (applied, since) = self.applied;
         let missing = self.committed.saturating_sub(applied);
         let still = now.saturating_duration_since(since);
-        let still = (missing > 0 && still >= NO_PROGRESS_MIN).then_some(still);
+        let still = (missing > 0 && still >= STALLED_AFTER).then_some(still);
         (self.up_to_date_at.is_none() || self.stale(now) > tolerated).then_some(Fault {
             doubt: self.doubt,
             missing,

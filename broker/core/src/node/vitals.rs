@@ -29,7 +29,8 @@ use crate::shard::Shards;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the disk usage is measured. It is long because a node may have thousands of files.
 const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(60);
-/// Silence after which a leader or its followers may be gone. Nodes exchange their status each second.
+/// Time without any message after which a group's leader or its followers may have failed. Nodes exchange their status
+/// each second.
 const LEADER_SILENCE_MAX: Duration = Duration::from_millis(1_500);
 /// A follower counts as cut off once its leader has had no answer from it for this long, although the follower still
 /// hears the leader.
@@ -38,7 +39,7 @@ const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// ordinary failover takes one or two.
 const ELECTION_STORM_THRESHOLD: usize = 5;
 const ELECTION_STORM_WINDOW: Duration = Duration::from_secs(20);
-/// An election storm counts as over after this long without an election.
+/// A period of too frequent elections counts as over after this long without an election.
 const ELECTION_STORM_COOLDOWN: Duration = Duration::from_secs(6);
 /// A follower's silence is reported rounded down to a multiple of this, because a status that hardly changes compresses
 /// well.
@@ -75,7 +76,7 @@ struct ReplicaMonitor<E: Env> {
 }
 
 impl<E: Env> NodeVitals<E> {
-    /// Creates the vitals of a node that has just been opened.
+    /// Creates the monitor of readiness and disk usage for a node that is starting.
     pub fn new(
         env: E,
         node: NodeId,
@@ -135,7 +136,8 @@ impl<E: Env> NodeVitals<E> {
         self.set_not_ready(vec![self.removed().unwrap_or_else(|| "shutting down".into())]);
     }
 
-    /// Resolves after the first check: before it, readiness and disk usage are unknown.
+    /// Waits until the node's health has been checked for the first time. Until then, readiness and disk usage are
+    /// unknown.
     pub async fn looked(&self) {
         drop(self.first_check_done.acquire().await);
     }
@@ -286,7 +288,7 @@ impl<E: Env> NodeVitals<E> {
 
     async fn run_barrier_check(self: Arc<Self>, service: Service<E>, group: GroupId) {
         let since = now::<E>();
-        let proven = self.catch_up(service.shards(), group).await;
+        let proven = self.wait_until_caught_up(service.shards(), group).await;
         if let Err(why) = &proven {
             tracing::debug!(%group, %why, "the replica is not known to be up to date");
         }
@@ -301,7 +303,7 @@ impl<E: Env> NodeVitals<E> {
     /// Waits until this node has applied everything that was committed before the call, and also one entry that was
     /// committed since the node's start. In an idle group, only such an entry shows that the leader can reach this
     /// node.
-    async fn catch_up(&self, shards: &Shards<E>, group: GroupId) -> Result<(), Failure> {
+    async fn wait_until_caught_up(&self, shards: &Shards<E>, group: GroupId) -> Result<(), Failure> {
         shards.barrier_within(group, LAG_MAX).await?;
         let known = self.replicas().get(&group).and_then(|watched| watched.probe_index);
         let entry = match known {

@@ -8,20 +8,20 @@ use unibus_proto::v1::{OutgoingMessage, PublishRequest, Signed, UserRole};
 
 use super::{Failure, Outcome};
 
-pub(super) fn handle(text: &str) -> Outcome<Handle> {
+pub(super) fn parse_handle(text: &str) -> Outcome<Handle> {
     Ok(text.parse()?)
 }
 
-pub(super) fn request_id(bytes: &[u8]) -> Outcome<RequestId> {
+pub(super) fn parse_request_id(bytes: &[u8]) -> Outcome<RequestId> {
     Ok(RequestId::from_bytes(bytes)?)
 }
 
-pub(super) fn key(what: &str, bytes: &[u8]) -> Outcome<[u8; 32]> {
+pub(super) fn parse_key(what: &str, bytes: &[u8]) -> Outcome<[u8; 32]> {
     let wrong = || Failure::invalid(format!("{what}: found {} bytes, expected 32 (Ed25519 public key)", bytes.len()));
     bytes.try_into().map_err(|_| wrong())
 }
 
-pub(super) fn role(role: i32) -> Outcome<UserRole> {
+pub(super) fn parse_user_role(role: i32) -> Outcome<UserRole> {
     match UserRole::try_from(role) {
         Ok(role @ (UserRole::Member | UserRole::Admin)) => Ok(role),
         _ => Err(Failure::invalid(format!("role: found {role}, expected 1 (member) or 2 (admin)"))),
@@ -29,12 +29,12 @@ pub(super) fn role(role: i32) -> Outcome<UserRole> {
 }
 
 /// Returns the signed document in the request field named `what`. Fails if the field is not set.
-pub(super) fn signed<'a>(what: &str, signed: &'a Option<Signed>) -> Outcome<&'a Signed> {
+pub(super) fn require_signed<'a>(what: &str, signed: &'a Option<Signed>) -> Outcome<&'a Signed> {
     signed.as_ref().ok_or_else(|| Failure::invalid(format!("{what}: not set, expected a signed document")))
 }
 
 /// Validates a requested page size, and returns the number of items per page. 0 selects the default.
-pub(super) fn page_size(what: &str, asked: u32) -> Outcome<usize> {
+pub(super) fn resolve_page_size(what: &str, asked: u32) -> Outcome<usize> {
     match asked {
         0 => Ok(PAGE_DEFAULT as usize),
         1..=PAGE_MAX => Ok(asked as usize),
@@ -57,7 +57,7 @@ pub(super) fn truncate_to_page<T>(items: &mut Vec<T>, size: usize, bytes: impl F
 }
 
 /// Parses a page token into the item after which the page starts; `None` for the first page.
-pub(super) fn page_token<T: std::str::FromStr>(token: &str) -> Outcome<Option<T>> {
+pub(super) fn parse_page_token<T: std::str::FromStr>(token: &str) -> Outcome<Option<T>> {
     if token.is_empty() {
         return Ok(None);
     }
@@ -67,7 +67,7 @@ pub(super) fn page_token<T: std::str::FromStr>(token: &str) -> Outcome<Option<T>
 
 /// Checks the size of a publish request as a whole. Single messages are checked by `apply`, where a bad one uses up
 /// its number and the rest of its batch is stored.
-pub(super) fn publish(request: &PublishRequest) -> Outcome<()> {
+pub(super) fn validate_publish_size(request: &PublishRequest) -> Outcome<()> {
     let count = request.messages.len();
     if count == 0 || count > BATCH_MESSAGES_MAX {
         return Err(Failure::invalid(format!(
@@ -103,7 +103,7 @@ fn headers_bytes(message: &OutgoingMessage) -> usize {
 
 /// Builds the failure for a reply of the state machine that does not match its command. The cause is a bug, or a node
 /// of another version.
-pub(super) fn unexpected(command: &str, reply: &Reply) -> Failure {
+pub(super) fn unexpected_reply(command: &str, reply: &Reply) -> Failure {
     Failure::new(
         ErrorCode::Internal,
         format!(
@@ -128,15 +128,15 @@ mod tests {
 
     #[track_caller]
     fn refused(request: &PublishRequest, mentions: &[&str]) {
-        let failure = publish(request).expect_err("it must be refused");
+        let failure = validate_publish_size(request).expect_err("it must be refused");
         assert_eq!(failure.code, ErrorCode::Invalid);
         mentions.iter().for_each(|text| assert!(failure.message.contains(text), "{failure} lacks {text}"));
     }
 
     #[test]
     fn sizes_are_refused_with_limit_and_found() {
-        publish(&request(&[BODY_BYTES_MAX + 1])).expect("left to apply");
-        publish(&request(&[BATCH_BYTES_MAX])).expect("exactly the limit");
+        validate_publish_size(&request(&[BODY_BYTES_MAX + 1])).expect("left to apply");
+        validate_publish_size(&request(&[BATCH_BYTES_MAX])).expect("exactly the limit");
         refused(&request(&[BODY_BYTES_MAX; 5]), &["5242880", "4194304"]);
         refused(&request(&[]), &["found 0", "256"]);
         refused(&request(&[0; 257]), &["found 257", "256"]);
@@ -146,11 +146,11 @@ mod tests {
 
     #[test]
     fn pages_have_a_default_and_a_bound() {
-        assert_eq!(page_size("page_size", 0), Ok(100));
-        assert_eq!(page_size("page_size", 1_000), Ok(1_000));
-        assert!(page_size("page_size", 1_001).is_err());
-        assert_eq!(page_token::<Handle>(""), Ok(None));
-        assert!(page_token::<Handle>("../x").is_err());
+        assert_eq!(resolve_page_size("page_size", 0), Ok(100));
+        assert_eq!(resolve_page_size("page_size", 1_000), Ok(1_000));
+        assert!(resolve_page_size("page_size", 1_001).is_err());
+        assert_eq!(parse_page_token::<Handle>(""), Ok(None));
+        assert!(parse_page_token::<Handle>("../x").is_err());
     }
 
     #[test]

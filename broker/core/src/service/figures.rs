@@ -23,7 +23,8 @@ use unibus_raft_store::env::{Env, Instant, now, timeout};
 use super::Service;
 use super::rooms::consumers::{ConsumerBacklog, is_job};
 
-/// Maximum number of consumers that are reported for their backlogs, and again for their losses.
+/// Maximum number of consumers that `/metrics` reports for having the largest backlogs. As many again are reported for
+/// having missed jobs.
 const REPORTED_CONSUMERS_MAX: usize = 100;
 /// Maximum number of watched rooms that a scrape reports.
 const REPORTED_ROOMS_MAX: usize = 100;
@@ -90,14 +91,14 @@ struct ConsumerScan {
     /// The key of the last consumer that was read; `None` at the start of a pass.
     cursor: Option<Bytes>,
     /// The consumers with the largest backlogs or latest missed jobs in the current pass so far.
-    worst: Vec<ConsumerBacklog>,
+    worst_of_this_pass: Vec<ConsumerBacklog>,
     /// The consumers with the largest backlogs or latest missed jobs in the last complete pass.
     worst_of_last_pass: Vec<ConsumerBacklog>,
 }
 
 /// Keeps only the consumers with the largest backlogs, and equally many of those that have missed jobs most recently.
 /// The latter matter because retention shrinks a backlog by deleting its jobs.
-fn keep_worst(found: &mut Vec<ConsumerBacklog>) {
+fn keep_worst_consumers(found: &mut Vec<ConsumerBacklog>) {
     found.sort_by_key(|todo| Reverse(todo.count()));
     let mut others = found.split_off(found.len().min(REPORTED_CONSUMERS_MAX));
     others.retain(|todo| todo.consumer.missed_ms > 0);
@@ -118,13 +119,13 @@ impl<E: Env> Service<E> {
         let ends = now::<E>() + READ_TIMEOUT;
         let (mut consumers, mut oldest_entry_times) = (Vec::new(), BTreeMap::new());
         for mut todo in self.worst_consumers(&mut cache.scans) {
-            self.skip_to_job(&mut todo);
+            self.skip_leading_non_jobs(&mut todo);
             let oldest = (todo.room, todo.unfinished.start);
             let at_ms = match cache.oldest_entry_times.get(&oldest) {
                 Some(known) => Some(Some(*known)),
                 None => {
                     let patience = ends.saturating_duration_since(now::<E>());
-                    timeout::<E, _>(patience, self.first_message_ms(&mut todo)).await.and_then(Result::ok)
+                    timeout::<E, _>(patience, self.oldest_unfinished_job_ms(&mut todo)).await.and_then(Result::ok)
                 }
             };
             oldest_entry_times.extend(at_ms.flatten().map(|at_ms| (oldest, at_ms)));
@@ -133,11 +134,12 @@ impl<E: Env> Service<E> {
             consumers.push(ConsumerFigures { consumer: todo.consumer, oldest_ms });
         }
         cache.oldest_entry_times = oldest_entry_times;
-        let (rooms, filters) = timeout::<E, _>(READ_TIMEOUT, self.watched_rooms()).await.unwrap_or_default();
+        let (rooms, filters) = timeout::<E, _>(READ_TIMEOUT, self.watched_room_figures()).await.unwrap_or_default();
         Figures { consumers, rooms, filters }
     }
 
-    /// The consumers with the most to do in the shards that this node leads, the worst first.
+    /// Returns the consumers with the largest backlogs or latest missed jobs in the shards that this node leads, the
+    /// worst first.
     fn worst_consumers(&self, scans: &mut BTreeMap<GroupId, ConsumerScan>) -> Vec<ConsumerBacklog> {
         let mut before = std::mem::take(scans);
         for (shard, replica) in self.led_shards() {
@@ -151,17 +153,17 @@ impl<E: Env> Service<E> {
                     (page.into_iter().filter_map(found).collect::<Vec<_>>(), cursor)
                 });
                 round.cursor = cursor;
-                round.worst.extend(page);
-                keep_worst(&mut round.worst);
+                round.worst_of_this_pass.extend(page);
+                keep_worst_consumers(&mut round.worst_of_this_pass);
                 if round.cursor.is_none() {
-                    round.worst_of_last_pass = std::mem::take(&mut round.worst);
+                    round.worst_of_last_pass = std::mem::take(&mut round.worst_of_this_pass);
                     break;
                 }
             }
             scans.insert(shard, round);
         }
         let mut worst = scans.values().flat_map(|round| round.worst_of_last_pass.iter().cloned()).collect();
-        keep_worst(&mut worst);
+        keep_worst_consumers(&mut worst);
         worst
     }
 
@@ -171,7 +173,7 @@ impl<E: Env> Service<E> {
         replicas.filter(|(_, replica)| self.working_leader(replica) == Some(self.node()))
     }
 
-    async fn watched_rooms(&self) -> (Vec<RoomFigures>, Vec<(SubjectFilter, u64)>) {
+    async fn watched_room_figures(&self) -> (Vec<RoomFigures>, Vec<(SubjectFilter, u64)>) {
         let (mut rooms, mut filters) = (BTreeMap::new(), Vec::new());
         for filter in self.inner.scrape_state.filters.get().into_iter().flatten() {
             let stored: Vec<_> =
@@ -199,7 +201,7 @@ impl<E: Env> Service<E> {
         examined.filter(|(subject, _)| filter.matches(subject)).map(|(_, room)| room).take(REPORTED_ROOMS_MAX).collect()
     }
 
-    /// A room with its shard, unless it is ephemeral and stores no messages.
+    /// Returns a room's shard, id and row; `None` if the room is unknown, or is ephemeral and so stores no messages.
     fn stored_room(&self, room: RoomId) -> Option<(GroupId, RoomId, RoomRow)> {
         let shard = GroupId(self.shards().meta().view(|machine| machine.directory(room))?.shard);
         let row = self.shards().group(shard).ok()?.view(|machine| machine.room(room))?;

@@ -51,7 +51,7 @@ use rooms::quota::RateLimiter;
 use rooms::space::CachedQuotas;
 pub use rooms::subscribe::Subscription;
 pub use rooms::workers::Presence;
-use rooms::workers::Presences;
+use rooms::workers::WorkerConnections;
 
 /// The API of a node. Clones share everything.
 pub struct Service<E: Env> {
@@ -83,7 +83,7 @@ struct ServiceInner<E: Env> {
     space_quotas: Mutex<CachedQuotas>,
     scrape_state: ScrapeState,
     attention: AttentionState,
-    presences: Presences,
+    presences: WorkerConnections,
     /// Limits the number of backups that this node sends at the same time.
     backup_permits: Arc<Semaphore>,
     /// True once this node has heard from a majority of the nodes since its start.
@@ -93,7 +93,8 @@ struct ServiceInner<E: Env> {
 }
 
 impl<E: Env> Service<E> {
-    /// Starts the service of a node: links to the peers, fan-out, batches, ticks, reconciler.
+    /// Starts the service of a node with its background tasks, which connect to the peers, deliver entries to
+    /// subscribers, batch writes, expire data, and resume interrupted operations.
     pub fn new(parts: ServiceParts<E>) -> Self {
         let nodes = parts.nodes.iter().map(|node| NodeId(node.node_id));
         let peers = Peers::connect(&parts.env, parts.identity, nodes);
@@ -123,7 +124,7 @@ impl<E: Env> Service<E> {
                 space_quotas: Mutex::default(),
                 scrape_state: ScrapeState::default(),
                 attention: AttentionState::default(),
-                presences: Presences::default(),
+                presences: WorkerConnections::default(),
                 backup_permits: Arc::new(Semaphore::new(cluster::backup::CONCURRENT_BACKUPS_MAX)),
                 has_heard_majority: AtomicBool::new(false),
                 stop_signal: Semaphore::new(0),
@@ -135,22 +136,22 @@ impl<E: Env> Service<E> {
         let tells = Arc::downgrade(&service.inner);
         let urgent = move || tells.upgrade().map(|inner| inner.parts.urgent()).unwrap_or_default();
         peers.exchange_with_all(say, move |said| hears.learn(said.registry.as_ref()), urgent);
-        spawn::<E>(service.clone().reconcile());
+        spawn::<E>(service.clone().resume_interrupted_operations());
         spawn::<E>(service.clone().compare_replicas());
         service
     }
 
-    /// Serves a `node` stream that a peer opened, until it ends.
+    /// Answers the requests that another node sends on a stream that it has opened, until the stream ends.
     pub async fn serve_link(&self, peer: NodeId, duplex: Duplex<E::Net>) {
         link::serve::<E>(peer, duplex, self.clone()).await;
     }
 
-    /// Serves an `ephemeral` stream that a peer opened, until it ends.
+    /// Receives the ephemeral messages that another node sends on a stream that it has opened, until the stream ends.
     pub async fn serve_ephemeral(&self, peer: NodeId, duplex: Duplex<E::Net>) {
         self.inner.ephemeral.serve(peer, duplex).await;
     }
 
-    /// The groups of this node.
+    /// Returns the handle to this node's Raft groups, through which commands are proposed and replicas are read.
     pub fn shards(&self) -> &Shards<E> {
         &self.inner.shards
     }
@@ -251,7 +252,7 @@ impl<E: Env> Service<E> {
         Exchange {
             now_ms: self.inner.parts.env.clock().now_ms(),
             status: Some(self.local_status()),
-            agreed_ms: Some(self.shards().certain_ms(GroupId::META).unwrap_or(0)),
+            agreed_ms: Some(self.shards().certain_agreed_time_ms(GroupId::META).unwrap_or(0)),
             registry: Some(self.inner.parts.members.registry()),
         }
     }

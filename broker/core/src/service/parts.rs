@@ -23,11 +23,12 @@ pub struct ServiceParts<E: Env> {
     /// The planned nodes, including this one: the peers to connect to, and the answer to `GetTopology` until meta has
     /// a registry.
     pub nodes: Vec<PlannedNode>,
-    /// The key that countersigns sign-in tokens, for as long as the registry of nodes has its public half.
+    /// The key with which this node signs sign-in tokens. It is used for as long as the registry of nodes has the
+    /// matching public key.
     pub sign_key: SigningKey,
     /// Version of the program, for `GetStatus`.
     pub version: String,
-    /// Membership of the cluster.
+    /// This node's view of which nodes belong to the cluster.
     pub members: Arc<Members<E>>,
     /// The source of the node's readiness and disk usage.
     pub vitals: Arc<dyn Vitals>,

@@ -120,7 +120,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Describes the device and node through which an admin's request came, for the `origin` field of audited commands.
-    pub(super) fn origin(&self, AdminPermit(caller): AdminPermit<'_>) -> String {
+    pub(super) fn audit_origin(&self, AdminPermit(caller): AdminPermit<'_>) -> String {
         let node = self.name_of(self.node());
         match caller {
             Caller::User { device, .. } => format!("device {device} through {node}"),
@@ -131,7 +131,7 @@ impl<E: Env> Service<E> {
     /// Returns a permit with which an admin of the cluster can describe, purge or wipe any room; `None` if the local
     /// replicas lack the room.
     pub(super) fn operator_permit(&self, AdminPermit(caller): AdminPermit<'_>, wanted: &RoomLookup) -> Option<Permit> {
-        self.look_up(caller.user().ok()?.0, self.locate(wanted)?)
+        self.look_up_room_access(caller.user().ok()?.0, self.locate_room(wanted)?)
     }
 
     /// Returns a permit for `action` in a room. The local replica suffices to grant it, but a refusal is confirmed
@@ -145,15 +145,18 @@ impl<E: Env> Service<E> {
 
     /// Returns a permit for `action` in a room if the local replicas allow it, without a read barrier.
     pub(super) fn local_permit(&self, user: &Handle, wanted: &RoomLookup, action: Action) -> Option<Permit> {
-        self.look_up(user, self.locate(wanted)?).filter(|permit| self.decide(user, permit, action).is_ok())
+        self.look_up_room_access(user, self.locate_room(wanted)?)
+            .filter(|permit| self.decide_action(user, permit, action).is_ok())
     }
 
     /// Returns a permit to read a room, from the local replicas. Searches all shards, because a shard may have created
-    /// the room before this node's directory contains it.
-    pub(super) fn find_in_shards(&self, user: &Handle, room: RoomId) -> Option<Permit> {
+    /// the room before this node's list of rooms in meta contains it.
+    pub(super) fn find_read_permit_in_shards(&self, user: &Handle, room: RoomId) -> Option<Permit> {
         let shards = self.shards().ids().filter(|group| !group.is_meta());
-        let places = self.locate(&RoomLookup::Id(room)).into_iter().chain(shards.map(|shard| (room, shard)));
-        places.filter_map(|place| self.look_up(user, place)).find(|it| self.decide(user, it, Action::Read).is_ok())
+        let places = self.locate_room(&RoomLookup::Id(room)).into_iter().chain(shards.map(|shard| (room, shard)));
+        places
+            .filter_map(|place| self.look_up_room_access(user, place))
+            .find(|it| self.decide_action(user, it, Action::Read).is_ok())
     }
 
     /// Returns a permit for `action` in a room after read barriers, so that the decision reflects all committed
@@ -170,7 +173,7 @@ impl<E: Env> Service<E> {
         let shard_of = |located: Option<(RoomId, GroupId)>| {
             located.map_or_else(|| self.shards().place_room(wanted.placement_id()), |(_, shard)| shard)
         };
-        let expected = self.locate(wanted);
+        let expected = self.locate_room(wanted);
         let mut in_shard = pin!(maybe_done(self.shards().barrier(shard_of(expected))));
         let mut in_meta = pin!(self.shards().barrier(GroupId::META));
         tokio::select! {
@@ -180,7 +183,7 @@ impl<E: Env> Service<E> {
         }
 
         // If the directory was out of date, the barrier that ran beside it may be of another shard, or too early.
-        let located = self.locate(wanted);
+        let located = self.locate_room(wanted);
         if located == expected {
             in_shard.as_mut().await;
             in_shard.take_output().transpose()?;
@@ -189,11 +192,11 @@ impl<E: Env> Service<E> {
         }
         let found =
             self.local_permit(user, wanted, Action::Find).ok_or_else(|| self.no_access_failure(user, wanted))?;
-        self.require(user, wanted, found, action)
+        self.require_action(user, wanted, found, action)
     }
 
     /// Decides whether the holder of a permit may take an action in its room.
-    pub(super) fn decide(&self, user: &Handle, permit: &Permit, action: Action) -> Result<(), Refusal> {
+    pub(super) fn decide_action(&self, user: &Handle, permit: &Permit, action: Action) -> Result<(), Refusal> {
         // Messages, keyrings and roster events name their user key, which is compared when their signature is verified.
         let mut key = Bytes::new();
         if permit.rights.manage && matches!(action, Action::Moderate | Action::Purge) {
@@ -204,14 +207,14 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns `permit` if it also allows `action`, and otherwise the failure that explains the refusal.
-    pub(super) fn require(
+    pub(super) fn require_action(
         &self,
         user: &Handle,
         wanted: &RoomLookup,
         permit: Permit,
         action: Action,
     ) -> Outcome<Permit> {
-        let Err(refusal) = self.decide(user, &permit, action) else { return Ok(permit) };
+        let Err(refusal) = self.decide_action(user, &permit, action) else { return Ok(permit) };
         let subject = &permit.row.subject;
         let message = match action {
             _ if refusal == Refusal::OtherKey => other_key(&permit.row, user.as_str()).message,
@@ -229,13 +232,18 @@ impl<E: Env> Service<E> {
 
     /// Returns whether a user, with their current key, has `right` on a subject, and the rule that decides it. A room
     /// that does not exist is treated like a new room.
-    pub(super) async fn explain(&self, user: &Handle, subject: Subject, right: Right) -> Outcome<CheckAccessResponse> {
-        let place = self.locate(&RoomLookup::Subject(subject.clone()));
+    pub(super) async fn explain_access(
+        &self,
+        user: &Handle,
+        subject: Subject,
+        right: Right,
+    ) -> Outcome<CheckAccessResponse> {
+        let place = self.locate_room(&RoomLookup::Subject(subject.clone()));
         if let Some((_, shard)) = place {
             self.shards().barrier(shard).await?;
         }
         let (row, rights) =
-            place.and_then(|at| self.look_up(user, at)).map(|it| (it.row, it.rights)).unwrap_or_default();
+            place.and_then(|at| self.look_up_room_access(user, at)).map(|it| (it.row, it.rights)).unwrap_or_default();
         let standing = self.shards().meta().view(|machine| machine.standing(user));
         let target = AccessTarget::of_room(subject.clone(), &row, rights.member.as_ref().map(MemberRow::role), right);
         let rule = decide(right, &target, &standing);
@@ -277,9 +285,9 @@ impl<E: Env> Service<E> {
     pub(super) fn removed_room_permit(&self, user: &Handle, wanted: &RoomLookup) -> Option<Permit> {
         let room = match wanted {
             RoomLookup::Id(room) => *room,
-            RoomLookup::Subject(_) => self.locate(wanted)?.0,
+            RoomLookup::Subject(_) => self.locate_room(wanted)?.0,
         };
-        self.look_up_removed(user, room).filter(|permit| permit.rights.any())
+        self.look_up_removed_room(user, room).filter(|permit| permit.rights.any())
     }
 
     /// Returns a permit with which an admin of the cluster can wipe any removed room; `None` if no shard knows the room
@@ -289,10 +297,10 @@ impl<E: Env> Service<E> {
         AdminPermit(caller): AdminPermit<'_>,
         room: RoomId,
     ) -> Option<Permit> {
-        self.look_up_removed(caller.user().ok()?.0, room)
+        self.look_up_removed_room(caller.user().ok()?.0, room)
     }
 
-    fn look_up_removed(&self, user: &Handle, room: RoomId) -> Option<Permit> {
+    fn look_up_removed_room(&self, user: &Handle, room: RoomId) -> Option<Permit> {
         let in_shard = |shard| {
             let (row, rights) =
                 self.shards().group(shard).ok()?.view(|machine| machine.removed_room_access(room, user))?;
@@ -301,7 +309,7 @@ impl<E: Env> Service<E> {
         self.shards().ids().filter(|group| !group.is_meta()).find_map(in_shard)
     }
 
-    /// The failure of a user who has lost the right to read a room.
+    /// Builds the failure that tells a user why they may no longer read a room.
     pub(super) fn lost_access_failure(
         &self,
         user: &Handle,
@@ -325,18 +333,18 @@ impl<E: Env> Service<E> {
     /// Returns a room's shard without checking any right, for a roster event whose author is not a member. The event's
     /// own signatures must authorize it.
     pub(super) fn shard_for_outsider(&self, wanted: &RoomLookup) -> Option<GroupId> {
-        Some(self.locate(wanted)?.1)
+        Some(self.locate_room(wanted)?.1)
     }
 
     /// Reads a room and the user's rights in it from the local replica. The result is not checked against any action
     /// yet.
-    fn look_up(&self, user: &Handle, (room, shard): (RoomId, GroupId)) -> Option<Permit> {
+    fn look_up_room_access(&self, user: &Handle, (room, shard): (RoomId, GroupId)) -> Option<Permit> {
         let (row, rights) = self.shards().group(shard).ok()?.view(|machine| machine.room_access(room, user))?;
         Some(Permit { room, shard, row, rights })
     }
 
     /// Returns a room's id and shard from the local replica of the directory.
-    fn locate(&self, wanted: &RoomLookup) -> Option<(RoomId, GroupId)> {
+    fn locate_room(&self, wanted: &RoomLookup) -> Option<(RoomId, GroupId)> {
         self.shards().meta().view(|machine| {
             let room = match wanted {
                 RoomLookup::Id(room) => *room,
@@ -348,7 +356,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Builds the API's description of the permit's room, including the caller's role in it.
-    pub(super) fn describe(&self, permit: &Permit) -> Room {
+    pub(super) fn describe_room(&self, permit: &Permit) -> Room {
         let replica = self.shards().group(permit.shard).ok();
         let leader = replica.and_then(|replica| replica.leader());
         let now_ms = self.shards().log_time_now(permit.shard);

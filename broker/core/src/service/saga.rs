@@ -14,7 +14,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ActorProof, RosterEvent, RosterOp, Signed};
 use unibus_raft_store::env::{Env, pause};
 
-use super::check::unexpected;
+use super::check::unexpected_reply;
 use super::{Outcome, Service};
 
 /// Pause between two rounds of completing interrupted operations. An operation is resumed only when two rounds have
@@ -37,21 +37,22 @@ impl<E: Env> Service<E> {
         let reserve = RoomReserve { event: Some(event.clone()), actor: Some(actor.clone()), shard };
         let reserved = match self.shards().propose(GroupId::META, Command::RoomReserve(reserve)).await {
             Ok((_, Reply::Room(reply))) => reply,
-            Ok((_, other)) => return Err(unexpected("room reserve", &other)),
+            Ok((_, other)) => return Err(unexpected_reply("room reserve", &other)),
             Err(failure) if failure.code == ErrorCode::AlreadyExists => {
-                self.complete_reserved(subject).await?;
+                self.complete_reserved_room(subject).await?;
                 return Err(failure);
             }
             Err(failure) => return Err(failure),
         };
         // The recorded shard is authoritative: the room may have been placed by other rules.
-        let created = self.create_and_activate(room, GroupId(reserved.shard), event.clone(), actor.clone()).await?;
+        let created =
+            self.create_and_activate_room(room, GroupId(reserved.shard), event.clone(), actor.clone()).await?;
         Ok(reserved.created || created)
     }
 
     /// Completes the creation of the room that has reserved `subject`. A caller who is told that the room exists must
     /// also find it, even if the call that creates it is still running or was interrupted.
-    async fn complete_reserved(&self, subject: &Subject) -> Outcome<()> {
+    async fn complete_reserved_room(&self, subject: &Subject) -> Outcome<()> {
         self.shards().barrier(GroupId::META).await?;
         let reserved = self.shards().meta().view(|machine| {
             let room = machine.room_of(subject)?;
@@ -60,12 +61,12 @@ impl<E: Env> Service<E> {
         if let Some((room, DirectoryRow { active: false, shard, event: Some(event), actor: Some(actor), .. })) =
             reserved
         {
-            self.create_and_activate(room, GroupId(shard), event, actor).await?;
+            self.create_and_activate_room(room, GroupId(shard), event, actor).await?;
         }
         Ok(())
     }
 
-    async fn create_and_activate(
+    async fn create_and_activate_room(
         &self,
         room: RoomId,
         shard: GroupId,
@@ -75,11 +76,11 @@ impl<E: Env> Service<E> {
         let create = RoomCreate { event: Some(event), actor: Some(actor), until_acked: self.supports_until_acked() };
         let created = match self.shards().propose_and_see(shard, Command::RoomCreate(create)).await {
             Ok((_, Reply::Room(reply))) => reply.created,
-            Ok((_, other)) => return Err(unexpected("room create", &other)),
+            Ok((_, other)) => return Err(unexpected_reply("room create", &other)),
             // A late repetition: the room was removed meanwhile, and must not stay reserved.
             Err(failure) if failure.code == ErrorCode::RoomClosed => {
                 self.shards().barrier(shard).await?;
-                self.forget_room(room, shard).await?;
+                self.remove_room_from_directory(room, shard).await?;
                 return Err(failure);
             }
             Err(failure) => return Err(failure),
@@ -91,14 +92,14 @@ impl<E: Env> Service<E> {
 
     /// Deletes a removed room from the directory, which frees its subject. All shards first pause the locks that were
     /// held in the room. This node must have applied the removal.
-    pub(super) async fn forget_room(&self, room: RoomId, shard: GroupId) -> Outcome<()> {
+    pub(super) async fn remove_room_from_directory(&self, room: RoomId, shard: GroupId) -> Outcome<()> {
         if let Some(orphaned) = self.shards().group(shard)?.view(|machine| machine.orphaned_locks(room)) {
             let pause_locks = |shard| self.shards().propose(shard, Command::LocksOrphaned(orphaned.clone()));
             let pauses: Vec<_> = self.shards().ids().filter(|group| !group.is_meta()).map(pause_locks).collect();
             try_join_all(pauses).await?;
         }
 
-        let (actor, origin) = self.remover(room, shard).unwrap_or_default();
+        let (actor, origin) = self.room_removal_signer(room, shard).unwrap_or_default();
         let forget = Command::RoomForget(RoomForget { room_id: room.to_bytes(), actor, origin });
         self.shards().propose_and_see(GroupId::META, forget.clone()).await?;
         // If this fails, the leader of meta repeats all steps, which at most prolongs the pause of the locks.
@@ -107,7 +108,7 @@ impl<E: Env> Service<E> {
     }
 
     /// The user and the device that have signed the removal of a room, for the audit log.
-    fn remover(&self, room: RoomId, shard: GroupId) -> Option<(String, String)> {
+    fn room_removal_signer(&self, room: RoomId, shard: GroupId) -> Option<(String, String)> {
         let replica = self.shards().group(shard).ok()?;
         let row = replica.view(|machine| machine.room(room))?;
         let last = replica.view(|machine| machine.roster(room, row.roster_height, 1)).pop()?;
@@ -119,7 +120,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Completes interrupted room removals. `seen` has the rooms that were pending in the last round.
-    async fn finish_removals(&self, seen: &mut BTreeSet<RoomId>) {
+    async fn resume_pending_room_removals(&self, seen: &mut BTreeSet<RoomId>) {
         let mut waiting = BTreeSet::new();
         for shard in self.shards().ids().filter(|group| !group.is_meta()) {
             let Ok(replica) = self.shards().group(shard) else { continue };
@@ -128,7 +129,7 @@ impl<E: Env> Service<E> {
                     waiting.insert(room);
                     continue;
                 }
-                match self.forget_room(room, shard).await {
+                match self.remove_room_from_directory(room, shard).await {
                     Ok(()) => tracing::info!(%room, "finished the interrupted removal of a room"),
                     Err(failure) => tracing::warn!(%room, %failure, "a room's removal is not finished yet"),
                 }
@@ -139,7 +140,7 @@ impl<E: Env> Service<E> {
 
     /// Completes interrupted creations and removals of rooms, changes of access and revocations while this node leads
     /// meta; never returns.
-    pub(super) async fn reconcile(self) {
+    pub(super) async fn resume_interrupted_operations(self) {
         let (mut seen, mut told, mut revoked) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         let mut removed = BTreeSet::new();
         loop {
@@ -150,27 +151,27 @@ impl<E: Env> Service<E> {
                 removed.clear();
                 continue;
             }
-            self.raise_level().await;
-            if let Err(failure) = self.raise_shard_levels().await {
+            self.raise_feature_level().await;
+            if let Err(failure) = self.raise_shard_feature_levels().await {
                 tracing::debug!(%failure, "a shard has not recorded the cluster's feature level yet");
             }
-            self.finish_fences(&mut told).await;
-            self.finish_revocations(&mut revoked).await;
-            self.finish_removals(&mut removed).await;
+            self.resume_pending_fences(&mut told).await;
+            self.resume_pending_revocations(&mut revoked).await;
+            self.resume_pending_room_removals(&mut removed).await;
             let pending = meta.view(|machine| machine.pending_rooms(ROOMS_PER_ROUND_MAX));
             let waiting: BTreeSet<RoomId> = pending.iter().map(|(room, _)| *room).collect();
             for (room, row) in pending {
                 if seen.contains(&room) {
-                    self.finish_creation(room, row).await;
+                    self.resume_room_creation(room, row).await;
                 }
             }
             seen = waiting;
         }
     }
 
-    async fn finish_creation(&self, room: RoomId, row: DirectoryRow) {
+    async fn resume_room_creation(&self, room: RoomId, row: DirectoryRow) {
         let DirectoryRow { shard, event: Some(event), actor: Some(actor), .. } = row else { return };
-        match self.create_and_activate(room, GroupId(shard), event, actor).await {
+        match self.create_and_activate_room(room, GroupId(shard), event, actor).await {
             Ok(_) => tracing::info!(%room, "finished the interrupted creation of a room"),
             Err(failure) => tracing::warn!(%room, %failure, "a room's creation is not finished yet"),
         }

@@ -14,10 +14,10 @@ use unibus_raft_store::rounds::Rounds;
 
 use super::Shards;
 use super::deadline::Deadline;
-use super::propose::{node_error, not_leader};
+use super::propose::{not_leader, to_peer_error_response};
 use crate::failure::Failure;
 
-/// Pause between two attempts.
+/// Pause between two attempts of a read barrier to get the read index from the group's leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Part of a read barrier's timeout that is reserved for the response to reach the caller in time.
 const RESPONSE_TIME_RESERVE: Duration = Duration::from_millis(100);
@@ -32,7 +32,7 @@ impl<E: Env> Shards<E> {
         let (done, waiting) = oneshot::channel();
         if self.slot(group)?.barrier.join(done) {
             let shards = self.clone();
-            spawn::<E>(async move { shards.run_rounds(group).await });
+            spawn::<E>(async move { shards.run_barrier_rounds(group).await });
         }
         let mut deadline =
             Deadline::<E>::after(PROPOSE_PATIENCE - RESPONSE_TIME_RESERVE / 2 + self.peers().allowance());
@@ -47,13 +47,14 @@ impl<E: Env> Shards<E> {
         self.run_barrier_round(group, patience).await
     }
 
-    /// Runs the barriers of several groups concurrently.
+    /// Waits until this node has applied everything that each of `groups` committed before the call. The groups are
+    /// asked concurrently.
     pub async fn barriers(&self, groups: impl IntoIterator<Item = GroupId>) -> Result<(), Failure> {
         let barriers = groups.into_iter().map(|group| self.barrier(group));
         futures::future::try_join_all(barriers).await.map(drop)
     }
 
-    async fn run_rounds(&self, group: GroupId) {
+    async fn run_barrier_rounds(&self, group: GroupId) {
         let Ok(slot) = self.slot(group) else { return };
         let round = |waiters: Vec<oneshot::Sender<_>>| {
             let shards = self.clone();
@@ -78,7 +79,7 @@ impl<E: Env> Shards<E> {
             match timeout::<E, _>(left, self.read_index(group, hint.take(), left)).await {
                 Some(Ok(index)) => {
                     self.wait_for_read_index(group, index, deadline).await?;
-                    self.slot(group)?.staleness.prove_current();
+                    self.slot(group)?.staleness.record_successful_barrier();
                     return Ok(());
                 }
                 Some(Err(leader)) => hint = leader,
@@ -140,15 +141,15 @@ impl<E: Env> Shards<E> {
     pub(crate) async fn serve_read_index(&self, peer: NodeId, ReadIndex { group, vote }: ReadIndex) -> Response {
         let replica = match self.group(GroupId(group)) {
             Ok(replica) => replica,
-            Err(failure) => return node_error(&failure),
+            Err(failure) => return to_peer_error_response(&failure),
         };
         match timeout::<E, _>(self.silence_max(), replica.read_index_for(vote.map(|vote| (peer, vote)))).await {
             Some(Ok(index)) => Response::ReadIndexed(ReadIndexed { index }),
             Some(Err(ProposeError::NotLeader { leader })) => not_leader(leader, self.node()),
             Some(Err(ProposeError::Unknown(why) | ProposeError::Fault(why))) => {
-                node_error(&Failure::new(ErrorCode::NoLeader, why))
+                to_peer_error_response(&Failure::new(ErrorCode::NoLeader, why))
             }
-            None => node_error(&self.no_leader(GroupId(group))),
+            None => to_peer_error_response(&self.no_leader(GroupId(group))),
         }
     }
 }

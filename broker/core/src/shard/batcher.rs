@@ -27,10 +27,10 @@ use super::{Shards, entries};
 use crate::failure::Failure;
 use crate::spans::{Spans, TARGET};
 
-/// Overhead charged to the budget for each waiting publish, beside its bytes.
+/// Bytes that each waiting publish counts towards the node's limit on queued bytes, in addition to its own size.
 const PUBLISH_OVERHEAD_BYTES: usize = 512;
-/// Maximum size of a publish that may overtake the queue while the window is full. Sending it takes an eighth of a
-/// second at 1 Mbit/s.
+/// Maximum size of a publish that may overtake the queue while the shard's limit on bytes in flight is reached. Sending
+/// it takes an eighth of a second at 1 Mbit/s.
 const SMALL_PUBLISH_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of queued publishes that a small publish may overtake. It bounds the search for small publishes.
 const OVERTAKEN_PUBLISHES_MAX: usize = 256;
@@ -83,7 +83,7 @@ impl<E: Env> Shards<E> {
         spans: &Spans,
     ) -> Result<impl Future<Output = Result<Published, Failure>> + Send + 'static + use<E>, Failure> {
         let bytes = group.encoded_len();
-        let _reserved = self.inner.budget.reserve(bytes + PUBLISH_OVERHEAD_BYTES)?;
+        let _reserved = self.inner.publish_budget.reserve(bytes + PUBLISH_OVERHEAD_BYTES)?;
         let (answer, answered) = oneshot::channel();
         let stopping = || Failure::new(ErrorCode::Draining, "publish: this node is stopping; use another node");
         let spans = spans.clone();
@@ -135,7 +135,7 @@ fn next_overtaking_batch(queue: &mut VecDeque<QueuedPublish>, mut room: usize) -
 }
 
 /// Returns true if the queue holds enough bytes or messages for a full batch.
-fn fills_batch(queue: &VecDeque<QueuedPublish>) -> bool {
+fn has_full_batch(queue: &VecDeque<QueuedPublish>) -> bool {
     let (mut bytes, mut messages) = (0, 0);
     queue.iter().any(|waiting| {
         bytes += waiting.bytes;
@@ -145,8 +145,12 @@ fn fills_batch(queue: &VecDeque<QueuedPublish>) -> bool {
 }
 
 /// Proposes the batches of one shard until the queue closes.
-pub(super) async fn drive<E: Env>(shards: Shards<E>, shard: GroupId, waiting: mpsc::UnboundedReceiver<QueuedPublish>) {
-    let propose = |batch| propose(shards.clone(), shard, batch);
+pub(super) async fn propose_batches<E: Env>(
+    shards: Shards<E>,
+    shard: GroupId,
+    waiting: mpsc::UnboundedReceiver<QueuedPublish>,
+) {
+    let propose = |batch| propose_batch(shards.clone(), shard, batch);
     run::<E, _>(waiting, || shards.peers().round_trip(), propose).await;
 }
 
@@ -164,7 +168,7 @@ async fn run<E: Env, F: Future<Output = bool>>(
                 Admission::Overtaking,
                 next_overtaking_batch(queue, window.available_bytes(Admission::Overtaking, round_trip)),
             ),
-            room if in_flight < window::pipeline_depth(round_trip) || fills_batch(queue) => {
+            room if in_flight < window::pipeline_depth(round_trip) || has_full_batch(queue) => {
                 (Admission::InOrder, next_batch(queue, room))
             }
             _ => return None,
@@ -181,11 +185,11 @@ async fn run<E: Env, F: Future<Output = bool>>(
             shared.lock().record_finished(admission, bytes, is_committed);
         })
     };
-    entries::drive(waiting, take).await;
+    entries::propose_from_queue(waiting, take).await;
 }
 
 /// Proposes a batch and answers its publishes. Returns true if it was committed.
-async fn propose<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<QueuedPublish>) -> bool {
+async fn propose_batch<E: Env>(shards: Shards<E>, shard: GroupId, batch: Vec<QueuedPublish>) -> bool {
     let publishes = batch.len();
     let commit = |publish: &Span| tracing::debug_span!(target: TARGET, parent: publish, "commit", %shard, publishes);
     let (groups, answers): (Vec<_>, Vec<_>) = batch
@@ -252,11 +256,11 @@ mod tests {
     #[test]
     fn a_batch_takes_what_fits_and_at_least_one_group() {
         let mut queue: VecDeque<_> = (0..5).map(|_| waiting(ENTRY_MESSAGES_MAX * 2 / 5, 1).0).collect();
-        assert!(fills_batch(&queue));
+        assert!(has_full_batch(&queue));
         assert_eq!(next_batch(&mut queue, usize::MAX).len(), 2, "a third would be too many messages");
         let mut queue: VecDeque<_> = [waiting(1, ENTRY_BYTES_TARGET + 1).0, waiting(1, 1).0].into();
         assert_eq!(next_batch(&mut queue, usize::MAX).len(), 1, "one larger than the target goes alone");
-        assert!(!fills_batch(&queue));
+        assert!(!has_full_batch(&queue));
         assert_eq!(next_batch(&mut queue, usize::MAX).len(), 1);
         assert!(next_batch(&mut queue, usize::MAX).is_empty());
     }

@@ -10,7 +10,8 @@ use unibus_proto::limits::{COMMAND_BYTES_IN_FLIGHT_MAX, IN_FLIGHT_BYTES_MAX};
 
 use crate::failure::Failure;
 
-/// Retry hint when the budget is used up: about one round trip to the disks of a majority.
+/// Retry delay suggested to clients when the limit on bytes in flight is reached: about one round trip to the disks of
+/// a majority.
 const OVERLOADED_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Counts the bytes in flight on the node against a limit.
@@ -21,7 +22,7 @@ pub(super) struct ByteBudget {
     used_bytes: Arc<AtomicUsize>,
 }
 
-/// A reserved part of the budget, returned on drop.
+/// A number of bytes that is reserved in a [`ByteBudget`]. Dropping the reservation frees them.
 #[derive(Debug)]
 pub(super) struct BudgetReservation(ByteBudget, usize);
 
@@ -32,12 +33,12 @@ impl Drop for BudgetReservation {
 }
 
 impl ByteBudget {
-    /// The budget for publishes.
+    /// Creates the limit on the bytes of publishes that wait on this node to be committed.
     pub(super) fn of_publishes() -> Self {
         Self { operation: "publish", limit_bytes: IN_FLIGHT_BYTES_MAX, used_bytes: Arc::default() }
     }
 
-    /// The budget for all other proposals.
+    /// Creates the limit on the bytes of commands, other than publishes, that wait on this node to be committed.
     pub(super) fn of_commands() -> Self {
         Self { operation: "propose", limit_bytes: COMMAND_BYTES_IN_FLIGHT_MAX, used_bytes: Arc::default() }
     }

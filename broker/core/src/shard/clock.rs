@@ -19,13 +19,15 @@ use unibus_proto::limits::CLOCK_SKEW_MAX;
 
 use crate::cluster::peer::exchange::Reading;
 
-/// Log time follows the leader's clock only while that is within this many milliseconds of the agreed time.
+/// The timestamps on log entries follow the leader's clock only while that is within this many milliseconds of the time
+/// on which most clocks agree.
 const CLOCK_SKEW_MAX_MS: u64 = CLOCK_SKEW_MAX.as_millis() as u64;
-/// Log time is considered wrong ("in doubt") once it is more than this far ahead of the agreed time. The limit is twice
-/// `CLOCK_SKEW_MAX_MS`, because a clock that was read over a slow link may be off by another `CLOCK_SKEW_MAX_MS`.
+/// The timestamps on log entries (log time) count as wrong, or "in doubt", once they are more than this many
+/// milliseconds ahead of the time on which most clocks agree. The limit is twice `CLOCK_SKEW_MAX_MS`, because a clock
+/// that was read over a slow link may be off by another `CLOCK_SKEW_MAX_MS`.
 pub const DOUBT_MS: u64 = 2 * CLOCK_SKEW_MAX_MS;
-/// Log time that is ahead runs slower than real time by 1/`SLOWDOWN_DIVISOR`. Waits stay close to their stated length,
-/// and a lead of two hours is made up within a day.
+/// While the timestamps on log entries are ahead of real time, they advance more slowly by 1/`SLOWDOWN_DIVISOR`. Waits
+/// stay close to their stated length, and a lead of two hours is made up within a day.
 const SLOWDOWN_DIVISOR: u32 = 8;
 
 /// This node's clock for the log time of one group, which is the timestamp that the leader puts on new entries.
@@ -36,9 +38,10 @@ pub struct LogClock(Mutex<LogClockState>);
 struct LogClockState {
     /// The time that most voters' clocks last agreed on.
     agreed: Option<Reading>,
-    /// True once a majority has confirmed `agreed` in both directions. Until then, `agreed` is only a lower bound.
+    /// True once a majority of the clocks has confirmed that `agreed` is neither too early nor too late. Until then,
+    /// `agreed` is only a lower bound.
     is_certain: bool,
-    /// The log time at the moment when it was last moved forward.
+    /// The group's log time (the timestamp for log entries) at the moment when it was last moved forward.
     log: Reading,
 }
 
@@ -49,7 +52,7 @@ impl LogClock {
     pub fn agree(&self, now: Duration, voters_ms: Vec<Option<u64>>) -> Option<u64> {
         let mut known = self.lock_state();
         let carried_ms = known.agreed.map(|agreed| agreed.carried_to(now));
-        let Some((latest_ms, earliest_ms)) = ceiling(&voters_ms).zip(majority_floor(voters_ms)) else {
+        let Some((latest_ms, earliest_ms)) = ceiling(&voters_ms).zip(time_reached_by_majority(voters_ms)) else {
             return carried_ms;
         };
         let ms = carried_ms.filter(|_| known.is_certain).map_or(earliest_ms, |ms| ms.clamp(earliest_ms, latest_ms));
@@ -61,14 +64,14 @@ impl LogClock {
         Some(ms)
     }
 
-    /// Returns the time that most clocks agree on, at `now`; `None` until a majority has confirmed it in both
-    /// directions.
+    /// Returns the time that most clocks agree on, at `now` (time since boot); `None` until a majority has confirmed
+    /// that it is neither too early nor too late.
     pub(super) fn certain_agreed_ms(&self, now: Duration) -> Option<u64> {
         let known = self.lock_state();
         known.agreed.filter(|_| known.is_certain).map(|agreed| agreed.carried_to(now))
     }
 
-    /// Takes over the agreed time from a node or group that is certain of it.
+    /// Sets the time on which most clocks agree to `agreed_ms`, which comes from a node or group that is certain of it.
     pub(super) fn adopt_agreed_time(&self, now: Duration, agreed_ms: u64) {
         let mut known = self.lock_state();
         known.agreed = Some(Reading { ms: agreed_ms, at: now });
@@ -90,7 +93,7 @@ impl LogClock {
         extrapolate_slowed(self.lock_state().log, now)
     }
 
-    /// This node's estimate of the current log time.
+    /// Estimates the group's log time, the timestamp for log entries, at `now` (time since boot), in Unix milliseconds.
     pub fn estimate(&self, now: Duration) -> u64 {
         let known = self.lock_state();
         extrapolate_slowed(known.log, now).max(known.agreed.map_or(0, |agreed| agreed.carried_to(now)))
@@ -107,14 +110,14 @@ fn extrapolate_slowed(log: Reading, now: Duration) -> u64 {
     log.ms.saturating_add((age - age / SLOWDOWN_DIVISOR).as_millis() as u64)
 }
 
-/// The latest time that a majority of clocks has reached. An unknown clock counts as having reached none.
-fn majority_floor(mut clocks: Vec<Option<u64>>) -> Option<u64> {
+/// Returns the latest time that a majority of `clocks` has reached. An unknown clock counts as having reached no time.
+fn time_reached_by_majority(mut clocks: Vec<Option<u64>>) -> Option<u64> {
     clocks.sort_unstable_by(|a, b| b.cmp(a));
     clocks.get(clocks.len() / 2).copied().flatten()
 }
 
-/// The earliest time that a majority of clocks has not passed. An unknown clock counts as having passed all, so a
-/// single clock that is behind never lowers the result.
+/// Returns the earliest time that a majority of `clocks` has not passed. An unknown clock counts as having passed every
+/// time, so a single clock that is behind never lowers the result.
 pub fn ceiling(clocks: &[Option<u64>]) -> Option<u64> {
     let mut known: Vec<_> = clocks.iter().flatten().copied().collect();
     known.sort_unstable();
@@ -189,13 +192,13 @@ mod tests {
     #[test]
     fn most_clocks_are_those_of_a_majority_of_all_voters() {
         let known = |clocks: &[u64]| clocks.iter().map(|&ms| Some(ms)).collect::<Vec<_>>();
-        assert_eq!(majority_floor(known(&[7])), Some(7), "a cluster of one");
-        assert_eq!(majority_floor(known(&[7, 9_000])), Some(7), "nobody knows which of two is ahead");
-        assert_eq!(majority_floor(known(&[9_000, 7, 8])), Some(8));
-        assert_eq!(majority_floor(known(&[9_000, 9_000, 7, 8])), Some(8));
-        assert_eq!(majority_floor(vec![Some(9_000), Some(8), None]), Some(8), "two of three");
-        assert_eq!(majority_floor(vec![Some(9_000), None, None]), None, "one clock of three decides nothing");
-        assert_eq!(majority_floor(vec![]), None);
+        assert_eq!(time_reached_by_majority(known(&[7])), Some(7), "a cluster of one");
+        assert_eq!(time_reached_by_majority(known(&[7, 9_000])), Some(7), "nobody knows which of two is ahead");
+        assert_eq!(time_reached_by_majority(known(&[9_000, 7, 8])), Some(8));
+        assert_eq!(time_reached_by_majority(known(&[9_000, 9_000, 7, 8])), Some(8));
+        assert_eq!(time_reached_by_majority(vec![Some(9_000), Some(8), None]), Some(8), "two of three");
+        assert_eq!(time_reached_by_majority(vec![Some(9_000), None, None]), None, "one clock of three decides nothing");
+        assert_eq!(time_reached_by_majority(vec![]), None);
     }
 
     #[test]

@@ -28,10 +28,10 @@ const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// Two commands share a log entry only if their deadlines are at most this far apart, because the entry gets the
 /// earliest deadline.
 const DEADLINE_SPREAD_MAX: Duration = Duration::from_millis(200);
-/// Overhead charged to the budget for each waiting command, beside its bytes.
+/// Bytes that each waiting command counts towards the node's limit on queued bytes, in addition to its own size.
 const COMMAND_OVERHEAD_BYTES: usize = 512;
 
-/// A command that waits for its log entry.
+/// A command that is queued until it is proposed in a log entry.
 pub(super) struct QueuedCommand<E: Env> {
     proposal: Proposal,
     bytes: usize,
@@ -62,7 +62,7 @@ impl<E: Env> CommandQueues<E> {
 
 impl<E: Env> Shards<E> {
     /// Commits a command, in an entry of its own or together with others.
-    pub(super) async fn submit(&self, group: GroupId, command: Command) -> Result<Committed, Failure> {
+    pub(super) async fn commit_command(&self, group: GroupId, command: Command) -> Result<Committed, Failure> {
         let lane = self.slot(group)?.commands.queue_for(&command);
         let proposal = Proposal { at_ms: 0, command: Some(command) };
         let bytes = proposal.encoded_len();
@@ -77,7 +77,7 @@ impl<E: Env> Shards<E> {
 }
 
 /// Takes the commands of the next entry off the queue: as many as fit, at least one.
-fn next_entry<E: Env>(queue: &mut VecDeque<QueuedCommand<E>>) -> Vec<QueuedCommand<E>> {
+fn take_commands_for_entry<E: Env>(queue: &mut VecDeque<QueuedCommand<E>>) -> Vec<QueuedCommand<E>> {
     let (mut bytes, mut entry) = (0, Vec::<QueuedCommand<E>>::new());
     while let Some(next) = queue.front() {
         bytes += next.bytes;
@@ -103,7 +103,7 @@ fn may_propose_now(queued: usize, entries: usize, commands: usize, round_trip: D
 }
 
 /// Proposes the commands from one of a group's two queues, until that queue is closed.
-pub(super) async fn drive<E: Env>(
+pub(super) async fn propose_queued_commands<E: Env>(
     shards: Shards<E>,
     group: GroupId,
     waiting: mpsc::UnboundedReceiver<QueuedCommand<E>>,
@@ -116,19 +116,19 @@ pub(super) async fn drive<E: Env>(
             return None;
         }
 
-        let entry = next_entry(queue);
+        let entry = take_commands_for_entry(queue);
         let count = entry.len();
         commands.fetch_add(count, Relaxed);
-        let proposal = propose(shards.clone(), group, entry);
+        let proposal = propose_command_entry(shards.clone(), group, entry);
         Some(async move {
             proposal.await;
             commands.fetch_sub(count, Relaxed);
         })
     };
-    entries::drive(waiting, take).await;
+    entries::propose_from_queue(waiting, take).await;
 }
 
-async fn propose<E: Env>(shards: Shards<E>, group: GroupId, entry: Vec<QueuedCommand<E>>) {
+async fn propose_command_entry<E: Env>(shards: Shards<E>, group: GroupId, entry: Vec<QueuedCommand<E>>) {
     let Some(deadline) = entry.iter().map(|waiting| waiting.deadline).min() else { return };
     let (mut commands, answers): (Vec<_>, Vec<_>) =
         entry.into_iter().map(|waiting| (waiting.proposal, (waiting.answer, waiting._reserved))).unzip();
@@ -187,9 +187,9 @@ mod tests {
             QueuedCommand::<TestEnv> { proposal: Proposal::default(), bytes: 1, deadline, answer, _reserved }
         };
         let mut queue: VecDeque<_> = [10, 60, 1_800, 1_850].map(waiting).into();
-        assert_eq!(next_entry(&mut queue).len(), 2, "those came together");
-        assert_eq!(next_entry(&mut queue).len(), 2, "these have their own time");
-        assert!(next_entry(&mut queue).is_empty());
+        assert_eq!(take_commands_for_entry(&mut queue).len(), 2, "those came together");
+        assert_eq!(take_commands_for_entry(&mut queue).len(), 2, "these have their own time");
+        assert!(take_commands_for_entry(&mut queue).is_empty());
     }
 
     #[test]

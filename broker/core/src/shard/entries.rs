@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 ///
 /// `take` gets the non-empty queue and the number of entries in flight. It returns the next entry's proposal, or
 /// `None` while the queue has to wait for one of them.
-pub(super) async fn drive<W, F: Future<Output = ()>>(
+pub(super) async fn propose_from_queue<W, F: Future<Output = ()>>(
     mut waiting: mpsc::UnboundedReceiver<W>,
     mut take: impl FnMut(&mut VecDeque<W>, usize) -> Option<F>,
 ) {

@@ -37,7 +37,7 @@ struct FitnessState<E: Env> {
     /// Since when this node has lacked committed entries because its disk is full, and a message that says so.
     lacks_entries_since: Option<(InstantOf<E>, String)>,
     /// The groups that an admin has moved to this node, each with the time until which it keeps their leadership.
-    kept_groups: BTreeMap<GroupId, InstantOf<E>>,
+    leadership_kept_until: BTreeMap<GroupId, InstantOf<E>>,
 }
 
 impl<E: Env> Default for LeaderFitness<E> {
@@ -47,7 +47,7 @@ impl<E: Env> Default for LeaderFitness<E> {
             last_problem: None,
             backoff: None,
             lacks_entries_since: None,
-            kept_groups: BTreeMap::new(),
+            leadership_kept_until: BTreeMap::new(),
         }))
     }
 }
@@ -185,12 +185,12 @@ impl<E: Env> Shards<E> {
 
     /// Makes this node keep the leadership of `group` for `time`, even if another node is the preferred leader.
     pub(super) fn keep_leadership_for(&self, group: GroupId, time: Duration) {
-        self.inner.fitness.lock_state().kept_groups.insert(group, now::<E>() + time);
+        self.inner.fitness.lock_state().leadership_kept_until.insert(group, now::<E>() + time);
     }
 
     /// Returns true while this node must keep the leadership of `group` because an admin has moved it here.
     pub(super) fn keeps_leadership(&self, group: GroupId) -> bool {
-        self.inner.fitness.lock_state().kept_groups.get(&group).is_some_and(|until| now::<E>() < *until)
+        self.inner.fitness.lock_state().leadership_kept_until.get(&group).is_some_and(|until| now::<E>() < *until)
     }
 
     /// Time since this node started.

@@ -11,8 +11,8 @@ use unibus_raft_store::env::{Env, Instant, InstantOf, now};
 
 use super::Shards;
 
-/// A node changes its reported placement only after the measurements have differed from it for this long. Nodes notice
-/// the start or death of a peer up to 3 s apart.
+/// A node changes its reported place in the network (near a majority, far from it, or partly cut off) only after the
+/// measurements have differed for this long. Nodes notice the start or death of a peer up to 3 s apart.
 const PLACEMENT_CHANGE_DELAY: Duration = Duration::from_secs(4);
 /// A node counts as far when its round trip to a majority exceeds 1.5 times the best node's by this many microseconds.
 /// Below that, spreading the load is worth more. The node counts as near again at half the difference.
@@ -21,7 +21,8 @@ const FAR_MARGIN_US: u64 = 20_000;
 /// The links that each reachable node reports.
 type LinkReports = BTreeMap<NodeId, Vec<LinkStatus>>;
 
-/// This node's placement, and the last time at which the measurements agreed with it.
+/// This node's place in the network (near a majority, far from it, or partly cut off), and the last time at which the
+/// measurements confirmed it.
 pub(super) struct OwnPlacement<E: Env>(Mutex<(Placement, InstantOf<E>)>);
 
 impl<E: Env> OwnPlacement<E> {
@@ -37,8 +38,9 @@ impl<E: Env> Shards<E> {
         self.inner.placement.0.lock().0
     }
 
-    /// Updates this node's placement by comparing its link measurements with those of the other nodes.
-    pub(super) fn review_placement(&self) {
+    /// Updates whether this node counts as near a majority, far from it, or partly cut off, by comparing its link
+    /// measurements with those of the other nodes.
+    pub(super) fn update_own_placement(&self) {
         let mut reports = self.peers().reports(|status| status.links.clone());
         reports.insert(self.node(), self.peers().links());
         let (placement, confirmed) = &mut *self.inner.placement.0.lock();
@@ -54,7 +56,7 @@ impl<E: Env> Shards<E> {
     }
 
     /// Moves nodes that are far from a majority or partly cut off to the end of a ranking of leaders.
-    pub(super) fn prefer_well_placed(&self, ranking: &mut [NodeId]) {
+    pub(super) fn rank_well_placed_nodes_first(&self, ranking: &mut [NodeId]) {
         let mut placements = self.peers().reports(NodeStatus::placement);
         placements.insert(self.node(), self.placement());
         // An earlier version would hand the groups back.
@@ -70,8 +72,8 @@ fn compute_placement(node: NodeId, current: Placement, reports: &LinkReports) ->
         return Placement::PartlyCutOff;
     }
 
-    let best = reports.keys().filter_map(|node| majority_distance(*node, reports)).min();
-    let Some((own, best)) = majority_distance(node, reports).zip(best) else { return Placement::Near };
+    let best = reports.keys().filter_map(|node| majority_round_trip_us(*node, reports)).min();
+    let Some((own, best)) = majority_round_trip_us(node, reports).zip(best) else { return Placement::Near };
     let margin = best / 2 + FAR_MARGIN_US;
     let margin = if current == Placement::Far { margin / 2 } else { margin };
     if own - best > margin { Placement::Far } else { Placement::Near }
@@ -79,7 +81,7 @@ fn compute_placement(node: NodeId, current: Placement, reports: &LinkReports) ->
 
 /// The round trip in which a node reaches a majority, in microseconds. Silent nodes count with their last distance,
 /// so that a failure moves no further leaderships.
-fn majority_distance(node: NodeId, reports: &LinkReports) -> Option<u64> {
+fn majority_round_trip_us(node: NodeId, reports: &LinkReports) -> Option<u64> {
     let distance = |link: &LinkStatus| {
         let back = reports.get(&NodeId(link.node_id)).into_iter().flatten().filter(|back| back.node_id == node.0);
         back.chain([link]).map(|link| link.round_trip_us).filter(|measured| *measured > 0).min()

@@ -24,7 +24,7 @@ use super::{Shards, placement};
 use crate::cluster::members::{id_of, state};
 use crate::failure::Failure;
 
-/// Minimum time between two rounds of balancing. Random jitter at most doubles it.
+/// Minimum time between two rounds of balancing the leaderships over the nodes. Random jitter at most doubles it.
 const BALANCE_INTERVAL: Duration = Duration::from_millis(200);
 /// A leadership is rebalanced only once it has lasted this long, because a younger one may be part of an election
 /// storm.
@@ -39,7 +39,7 @@ const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
 struct LeaderBalancer<E: Env> {
     /// Groups that this node leads, with the term and the start of the leadership.
     led_groups: BTreeMap<GroupId, (u64, InstantOf<E>)>,
-    uncommitted: StallDetector<InstantOf<E>>,
+    stall_detector: StallDetector<InstantOf<E>>,
     /// True while an entry that this node proposed as a leader is overdue, although a majority of the voters is heard.
     has_stalled_group: bool,
     /// The stalled groups, each with the time until which this node sends nothing to its followers, so that they elect
@@ -50,14 +50,14 @@ struct LeaderBalancer<E: Env> {
 
 /// Periodically hands the groups that this node leads to their preferred leaders. Never returns.
 pub(super) async fn run<E: Env>(shards: Shards<E>) {
-    let (led_groups, uncommitted, refusals) = (BTreeMap::new(), StallDetector::new(), LeadershipRefusals::new());
+    let (led_groups, stall_detector, refusals) = (BTreeMap::new(), StallDetector::new(), LeadershipRefusals::new());
     let mut balancer =
-        LeaderBalancer { led_groups, uncommitted, has_stalled_group: false, muted_until: BTreeMap::new(), refusals };
+        LeaderBalancer { led_groups, stall_detector, has_stalled_group: false, muted_until: BTreeMap::new(), refusals };
     loop {
         let jitter = shards.inner.env.rng().next_u64() % BALANCE_INTERVAL.as_millis() as u64;
         sleep::<E>(BALANCE_INTERVAL + Duration::from_millis(jitter)).await;
         shards.check_fitness();
-        shards.review_placement();
+        shards.update_own_placement();
         let all_led = balancer.observe_groups(&shards);
         // One by one, unless it is urgent: then all at once, as a node whose disk hangs never learns that one has
         // moved.
@@ -67,7 +67,7 @@ pub(super) async fn run<E: Env>(shards: Shards<E>) {
         let is_distant = extra_depth(shards.peers().round_trip()) > 0;
         let at_once = if has_stalled_group || is_distant || shards.unfit().is_some() { usize::MAX } else { 1 };
         let moves: Vec<_> = balancer.choose_hand_overs(&shards, all_led).take(at_once).collect();
-        let handed = moves.into_iter().map(|(group, to)| hand_over(&shards, group, to, has_stalled_group));
+        let handed = moves.into_iter().map(|(group, to)| hand_over_group(&shards, group, to, has_stalled_group));
         balancer.record_hand_overs(&futures::future::join_all(handed).await);
     }
 }
@@ -83,7 +83,7 @@ impl<E: Env> LeaderBalancer<E> {
             all_led &= leader.is_some();
             if leader != Some(shards.node()) {
                 self.led_groups.remove(&group);
-                self.uncommitted.forget(group);
+                self.stall_detector.forget(group);
                 if self.muted_until.remove(&group).is_some() {
                     replica.speak();
                     shards.start_leadership_backoff();
@@ -113,18 +113,18 @@ impl<E: Env> LeaderBalancer<E> {
                 self.muted_until.remove(&group);
                 replica.speak();
             }
-            None if self.uncommitted.record_progress(status, now::<E>(), heard_since)
+            None if self.stall_detector.record_progress(status, now::<E>(), heard_since)
                 && !shards.is_replicating(replica) =>
             {
                 self.has_stalled_group = true;
-                self.uncommitted.forget(group);
+                self.stall_detector.forget(group);
                 self.muted_until.insert(group, now::<E>() + replica.fall_silent());
             }
             None => {}
         }
     }
 
-    /// The groups to hand over, each with its new leader.
+    /// Returns the groups whose leadership this node should hand over, each with its new leader.
     fn choose_hand_overs(&self, shards: &Shards<E>, all_led: bool) -> impl Iterator<Item = (GroupId, NodeId)> {
         let unfit = self.has_stalled_group || shards.unfit().is_some();
         let may_move = unfit || all_led;
@@ -132,11 +132,11 @@ impl<E: Env> LeaderBalancer<E> {
             self.led_groups.iter().filter(move |(_, (_, since))| unfit || since.elapsed() >= LEADERSHIP_AGE_MIN);
         let movable = steady.filter(move |(group, _)| unfit || !shards.keeps_leadership(**group));
         // The next leader would need a majority for its first entry; this one can still answer reads.
-        let movable = movable.filter(move |(group, _)| may_move && !shards.lacks_majority(**group));
+        let movable = movable.filter(move |(group, _)| may_move && !shards.lacks_disk_space_on_majority(**group));
         movable.map(|(group, _)| *group).filter_map(move |group| {
             let ranking = shards.ranking(group)?;
             let better = ranking.into_iter().take_while(move |&node| unfit || node != shards.node());
-            let mut able = better.filter(|&node| node != shards.node() && self.may_offer_to(shards, node));
+            let mut able = better.filter(|&node| node != shards.node() && self.may_offer_leadership_to(shards, node));
             // A node that lacks entries of another voter is not elected.
             let has = |node: &NodeId| Some(Reverse(*shards.group(group).ok()?.status().matched.get(node)?));
             let to = if self.has_stalled_group { able.min_by_key(has) } else { able.next() };
@@ -144,7 +144,7 @@ impl<E: Env> LeaderBalancer<E> {
         })
     }
 
-    fn may_offer_to(&self, shards: &Shards<E>, node: NodeId) -> bool {
+    fn may_offer_leadership_to(&self, shards: &Shards<E>, node: NodeId) -> bool {
         let peers = shards.peers();
         peers.is_reachable(node) && peers.disk_full(node).is_none() && self.refusals.may_ask(node)
     }
@@ -165,7 +165,12 @@ impl<E: Env> LeaderBalancer<E> {
 
 /// Hands the leadership of `group` to `to`. If `takes` is true, `to` is asked to take over by itself, because this
 /// leader's entries do not get through. Returns the group, the node, and whether the leadership has moved.
-async fn hand_over<E: Env>(shards: &Shards<E>, group: GroupId, to: NodeId, takes: bool) -> (GroupId, NodeId, bool) {
+async fn hand_over_group<E: Env>(
+    shards: &Shards<E>,
+    group: GroupId,
+    to: NodeId,
+    takes: bool,
+) -> (GroupId, NodeId, bool) {
     let begun = now::<E>();
     let moved =
         if takes { shards.request_take_over(group, to).await } else { shards.offer_and_transfer(group, to).await };
@@ -196,7 +201,7 @@ impl<E: Env> Shards<E> {
         let rows = self.meta().view(|machine| machine.node_rows());
         let eligible = eligible_leaders(&rows, self.group(group).ok()?.status().voters);
         let mut ranking = placement::ranking(group, &eligible);
-        self.prefer_well_placed(&mut ranking);
+        self.rank_well_placed_nodes_first(&mut ranking);
         (!ranking.is_empty()).then_some(ranking)
     }
 

@@ -41,7 +41,7 @@ use fitness::LeaderFitness;
 use geography::OwnPlacement;
 use staleness::Staleness;
 
-/// The groups of this node and the connections to their leaders. Clones share all state.
+/// The Raft groups of this node, and the connections to their leaders. Clones share all state.
 pub struct Shards<E: Env> {
     inner: Arc<ShardsInner<E>>,
 }
@@ -57,7 +57,7 @@ struct ShardsInner<E: Env> {
     node: NodeId,
     peers: Peers<E>,
     slots: Vec<GroupSlot<E>>,
-    budget: ByteBudget,
+    publish_budget: ByteBudget,
     command_budget: ByteBudget,
     counters: Arc<Counters>,
     fitness: LeaderFitness<E>,
@@ -101,14 +101,14 @@ impl<E: Env> Shards<E> {
             }
         });
         let slots = slots.collect();
-        let (budget, command_budget) = (ByteBudget::of_publishes(), ByteBudget::of_commands());
+        let (publish_budget, command_budget) = (ByteBudget::of_publishes(), ByteBudget::of_commands());
         let (fitness, started) = (LeaderFitness::default(), now::<E>());
         let inner = ShardsInner {
             env,
             node,
             peers,
             slots,
-            budget,
+            publish_budget,
             command_budget,
             counters,
             fitness,
@@ -117,9 +117,9 @@ impl<E: Env> Shards<E> {
         };
         let shards = Self { inner: Arc::new(inner) };
         for (index, (publishes, lanes)) in (0..).zip(runs) {
-            spawn::<E>(batcher::drive(shards.clone(), GroupId(index), publishes));
+            spawn::<E>(batcher::propose_batches(shards.clone(), GroupId(index), publishes));
             for lane in lanes {
-                spawn::<E>(commands::drive(shards.clone(), GroupId(index), lane));
+                spawn::<E>(commands::propose_queued_commands(shards.clone(), GroupId(index), lane));
             }
         }
         spawn::<E>(tick::run(shards.clone()));
@@ -168,7 +168,7 @@ impl<E: Env> Shards<E> {
         placement::of_user(user, self.count())
     }
 
-    /// The known state of the other nodes.
+    /// Returns the links to the other nodes, and their last known status.
     pub fn peers(&self) -> &Peers<E> {
         &self.inner.peers
     }

@@ -24,7 +24,7 @@ use crate::cluster::peer::link::LinkError;
 use crate::cluster::peer::{BROKEN_LINK_SILENCE, describe_broken_link};
 use crate::failure::Failure;
 
-/// Pause between two attempts: an election takes about 300 ms.
+/// Pause between two attempts to commit a proposal. It is short compared to an election, which takes about 300 ms.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// A practically infinite timeout, for steps that a [`Deadline`] limits instead.
 pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
@@ -32,7 +32,7 @@ pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const CONTROL_LINK_BYTES_MAX: usize = 16 << 10;
 /// A replica that lacks more than this many entries counts as catching up. Its progress then no longer extends a
 /// caller's timeout, because the caller is better off at another node.
-const NEARLY_CURRENT_LAG_MAX: u64 = 64;
+const CAUGHT_UP_LAG_ENTRIES_MAX: u64 = 64;
 /// Extra time to wait for the answer of a node that has just lost the leadership. It still answers its earlier
 /// proposals as soon as its successor has committed them.
 const OLD_LEADER_GRACE_PERIOD: Duration = Duration::from_millis(100);
@@ -79,7 +79,7 @@ impl<E: Env> Shards<E> {
     /// Commits a command and returns its index and reply once the leader has applied it. A rejected command is a
     /// failure.
     pub async fn propose(&self, group: GroupId, command: Command) -> Result<(u64, Reply), Failure> {
-        let Committed { index, reply, .. } = self.submit(group, command).await?;
+        let Committed { index, reply, .. } = self.commit_command(group, command).await?;
         match reply.reply {
             Some(Reply::Rejected(reject)) => Err(reject.into()),
             Some(reply) => Ok((index, reply)),
@@ -112,7 +112,7 @@ impl<E: Env> Shards<E> {
         let began = now::<E>();
         let progress = || {
             let is_near = index
-                <= replica.applied_index() + NEARLY_CURRENT_LAG_MAX + extra_depth(self.peers().round_trip()) as u64;
+                <= replica.applied_index() + CAUGHT_UP_LAG_ENTRIES_MAX + extra_depth(self.peers().round_trip()) as u64;
             // Further entries do not help a replica that has this one committed and fails to apply it.
             let status = replica.status();
             let is_on_its_way = status.last_index.min(status.committed_index) < index;
@@ -136,7 +136,7 @@ impl<E: Env> Shards<E> {
     /// Commits a batch of publishes. All batches take the same link to the leader, which keeps them in order.
     pub(super) async fn propose_publishes(&self, group: GroupId, batch: PublishBatch) -> Result<Committed, Failure> {
         let proposal = UnstampedProposal::Command(Box::new(Command::PublishBatch(batch)));
-        self.commit(group, proposal, Lane::Log, Deadline::after(self.silence_max())).await
+        self.commit_with_retries(group, proposal, Lane::Log, Deadline::after(self.silence_max())).await
     }
 
     /// Commits a no-op and returns its log index. The no-op gets an entry of its own, because in a batch it could be
@@ -161,10 +161,10 @@ impl<E: Env> Shards<E> {
             // The commands may have waited behind slow entries.
             deadline.postpone(self.last_replication_progress(group));
         }
-        self.commit(group, UnstampedProposal::Encoded(proposal), lane, deadline).await
+        self.commit_with_retries(group, UnstampedProposal::Encoded(proposal), lane, deadline).await
     }
 
-    async fn commit(
+    async fn commit_with_retries(
         &self,
         group: GroupId,
         mut proposal: UnstampedProposal,
@@ -185,7 +185,7 @@ impl<E: Env> Shards<E> {
                 Some(leader) => {
                     let encoded = proposal.encode(None);
                     proposal = UnstampedProposal::Encoded(encoded.clone());
-                    self.forward(leader, group, &encoded, lane, &mut deadline).await
+                    self.forward_to_leader(leader, group, &encoded, lane, &mut deadline).await
                 }
             };
             match attempt {
@@ -216,7 +216,7 @@ impl<E: Env> Shards<E> {
             Err(_) => return AttemptOutcome::Retry(None),
         };
         let Ok(replica) = self.group(group) else { return AttemptOutcome::Retry(None) };
-        if let Err(failure) = self.check_space(replica, &stamped) {
+        if let Err(failure) = self.check_disk_space(replica, &stamped) {
             return AttemptOutcome::DiskFull(failure);
         }
         let proposed = now::<E>();
@@ -235,7 +235,7 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    async fn forward(
+    async fn forward_to_leader(
         &self,
         leader: NodeId,
         group: GroupId,
@@ -246,13 +246,13 @@ impl<E: Env> Shards<E> {
         let request = Request::Propose(Propose { group: group.0, proposal: proposal.clone() });
         self.inner.counters.forwarded();
         // A leader that can be reached answers by itself once its entries stop moving.
-        let asked = self.ask_leader_on(lane, group, leader, request, NO_TIMEOUT);
+        let asked = self.ask_leader_on_lane(lane, group, leader, request, NO_TIMEOUT);
         let answer = deadline.run(asked, || self.peers().answered_at(leader)).await;
         match answer.unwrap_or_else(|| Err(LinkError::Lost(format!("node {leader} has stopped answering")))) {
             Ok(Response::Proposed(Proposed { index, reply: Some(reply) })) => {
                 AttemptOutcome::Done(Box::new(Committed { index, reply }))
             }
-            Ok(Response::Error(error)) => self.outcome_of_refusal(leader, group, error),
+            Ok(Response::Error(error)) => self.attempt_outcome_of_refusal(leader, group, error),
             Ok(_) => AttemptOutcome::Failed(
                 self.outcome_unknown_failure(group, &format!("node {leader} sent a response of an unexpected type")),
             ),
@@ -273,10 +273,10 @@ impl<E: Env> Shards<E> {
         request: Request,
         patience: Duration,
     ) -> Result<Response, LinkError> {
-        self.ask_leader_on(Lane::Control, group, leader, request, patience).await
+        self.ask_leader_on_lane(Lane::Control, group, leader, request, patience).await
     }
 
-    async fn ask_leader_on(
+    async fn ask_leader_on_lane(
         &self,
         lane: Lane,
         group: GroupId,
@@ -318,7 +318,7 @@ impl<E: Env> Shards<E> {
         }
     }
 
-    fn outcome_of_refusal(&self, leader: NodeId, group: GroupId, error: NodeError) -> AttemptOutcome {
+    fn attempt_outcome_of_refusal(&self, leader: NodeId, group: GroupId, error: NodeError) -> AttemptOutcome {
         match error.code.parse() {
             Ok(ErrorCode::NotLeader) => AttemptOutcome::Retry((error.leader != 0).then_some(NodeId(error.leader))),
             Ok(ErrorCode::DiskFull) => {
@@ -340,11 +340,11 @@ impl<E: Env> Shards<E> {
                 Response::Proposed(Proposed { index, reply: Some(reply) })
             }
             AttemptOutcome::Retry(leader) => not_leader(leader, self.node()),
-            AttemptOutcome::DiskFull(failure) | AttemptOutcome::Failed(failure) => node_error(&failure),
+            AttemptOutcome::DiskFull(failure) | AttemptOutcome::Failed(failure) => to_peer_error_response(&failure),
         }
     }
 
-    /// The failure for a group without a leader, with the cause as this node sees it.
+    /// Builds the failure for a group without a leader, with the cause as this node sees it.
     pub fn no_leader(&self, group: GroupId) -> Failure {
         let cause = self.describe_quorum(group);
         Failure::new(
@@ -364,7 +364,7 @@ impl<E: Env> Shards<E> {
 
     /// Returns advice for the operator about the `silent` nodes, which this node does not hear. If another node hears
     /// one of them, the advice is about the broken link instead of starting the node.
-    fn remedy_for_silent(&self, silent: &[NodeId]) -> String {
+    fn remedy_for_silent_nodes(&self, silent: &[NodeId]) -> String {
         let nodes = self.meta().view(|machine| machine.nodes());
         let end =
             |id: NodeId| nodes.iter().find(|node| node.node_id == id.0).map(|node| (&*node.name, &*node.peer_address));
@@ -407,12 +407,12 @@ impl<E: Env> Shards<E> {
             (_, false) if up >= needed => format!(
                 "{up} of {all} voters are reachable from node {}, which is enough to elect a leader; {}",
                 self.node(),
-                self.remedy_for_silent(&lost)
+                self.remedy_for_silent_nodes(&lost)
             ),
             (_, false) => format!(
                 "{up} of {all} voters are reachable from node {}, {needed} are needed to elect a leader; {}",
                 self.node(),
-                self.remedy_for_silent(&lost)
+                self.remedy_for_silent_nodes(&lost)
             ),
         }
     }
@@ -428,7 +428,7 @@ pub(crate) fn not_leader(leader: Option<NodeId>, node: NodeId) -> Response {
 }
 
 /// Converts a failure to the form that nodes send each other.
-pub(crate) fn node_error(failure: &Failure) -> Response {
+pub(crate) fn to_peer_error_response(failure: &Failure) -> Response {
     Response::Error(NodeError { code: failure.code.as_str().into(), message: failure.message.clone(), leader: 0 })
 }
 

@@ -22,7 +22,7 @@ pub(super) const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl<E: Env> Shards<E> {
     /// Refuses a proposal to a group that this node leads when there is no space for it.
-    pub(super) fn check_space(&self, replica: &Group<E>, proposal: &Bytes) -> Result<(), Failure> {
+    pub(super) fn check_disk_space(&self, replica: &Group<E>, proposal: &Bytes) -> Result<(), Failure> {
         let space = replica.space();
         let takes = match space.level() {
             SpaceLevel::Enough => true,
@@ -37,14 +37,17 @@ impl<E: Env> Shards<E> {
         if !takes && let Some(why) = space.refuses_writes() {
             return Err(full(format!("the disk of node {}, the group's leader, is full: {why}", self.node())));
         }
-        match self.no_space_on_majority(replica).or_else(|| self.low_on_majority(replica, proposal)) {
+        match self
+            .describe_majority_without_space(replica)
+            .or_else(|| self.describe_majority_low_on_space(replica, proposal))
+        {
             Some(found) => Err(full(found)),
             None => Ok(()),
         }
     }
 
     /// Returns true if so many voters of a group lack the disk space for new entries that no leader could commit one.
-    pub(super) fn lacks_majority(&self, group: GroupId) -> bool {
+    pub(super) fn lacks_disk_space_on_majority(&self, group: GroupId) -> bool {
         let Ok(replica) = self.group(group) else { return false };
         let mut refusing = self.peers().refusing_entries();
         if replica.space().refuses_entries().is_some() {
@@ -61,10 +64,10 @@ impl<E: Env> Shards<E> {
         let age = SILENCE_MAX.min(since.elapsed());
         let heard = |voter: &&NodeId| **voter == self.node() || self.peers().is_heard(**voter, age);
         let are_heard = 2 * status.voters.iter().filter(heard).count() > status.voters.len();
-        (are_heard || replica.is_followed(age)) && !self.lacks_majority(status.group)
+        (are_heard || replica.is_followed(age)) && !self.lacks_disk_space_on_majority(status.group)
     }
 
-    fn no_space_on_majority(&self, replica: &Group<E>) -> Option<String> {
+    fn describe_majority_without_space(&self, replica: &Group<E>) -> Option<String> {
         let refusing = self.peers().refusing_entries();
         if refusing.is_empty() {
             return None;
@@ -75,7 +78,7 @@ impl<E: Env> Shards<E> {
     /// Returns the reason to refuse a proposal if no majority of the voters has enough disk space, unless the proposal
     /// is one that full disks allow. Messages are refused early, because once the disks take no entries at all,
     /// commands that free space cannot be committed either.
-    fn low_on_majority(&self, replica: &Group<E>, proposal: &Bytes) -> Option<String> {
+    fn describe_majority_low_on_space(&self, replica: &Group<E>, proposal: &Bytes) -> Option<String> {
         let is_low = |node: &NodeId| self.peers().is_reachable(*node) && self.peers().disk_full(*node).is_some();
         let low: BTreeSet<NodeId> = self.peers().ids().into_iter().filter(is_low).collect();
         if low.is_empty() {

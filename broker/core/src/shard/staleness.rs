@@ -12,7 +12,7 @@ use crate::failure::Failure;
 
 /// After a successful read barrier, a replica counts as current for this long, even if the readiness check still
 /// reports it as stale. That check notices a recovery later.
-const BARRIER_PROOF_DURATION: Duration = Duration::from_secs(3);
+const FRESH_AFTER_BARRIER_DURATION: Duration = Duration::from_secs(3);
 
 /// Whether this node's replica of a group is stale.
 pub(super) struct Staleness<E: Env> {
@@ -26,13 +26,13 @@ impl<E: Env> Staleness<E> {
     }
 
     /// Records a successful read barrier.
-    pub fn prove_current(&self) {
+    pub fn record_successful_barrier(&self) {
         *self.proven_at.lock() = Some(now::<E>());
     }
 
     fn reason(&self) -> Option<String> {
         let reason = self.reason.lock().clone()?;
-        self.proven_at.lock().is_none_or(|at| at.elapsed() >= BARRIER_PROOF_DURATION).then_some(reason)
+        self.proven_at.lock().is_none_or(|at| at.elapsed() >= FRESH_AFTER_BARRIER_DURATION).then_some(reason)
     }
 }
 
@@ -47,7 +47,7 @@ impl<E: Env> Shards<E> {
 
     /// Fails with `Draining` if this node's replica is stale in any group for which `needs` returns true, or if the
     /// node lacks entries because its disk is full. `step` names the operation in the error.
-    pub(crate) fn check_current(&self, step: &str, needs: impl Fn(GroupId) -> bool) -> Result<(), Failure> {
+    pub(crate) fn check_replicas_not_stale(&self, step: &str, needs: impl Fn(GroupId) -> bool) -> Result<(), Failure> {
         let stale = || {
             let mut slots = self.inner.slots.iter();
             let why = slots.find_map(|slot| slot.staleness.reason().filter(|_| needs(slot.group.id())))?;

@@ -53,7 +53,7 @@ struct UncommittedEnds<I> {
 struct LogEnd<I> {
     index: u64,
     since: I,
-    checks: u32,
+    checks_uncommitted: u32,
 }
 
 impl<I: Copy> StallDetector<I> {
@@ -74,11 +74,11 @@ impl<I: Copy> StallDetector<I> {
         while ends.front().is_some_and(|end| end.index <= status.committed_index) {
             ends.pop_front();
         }
-        ends.iter_mut().filter(|end| was_heard_since(end.since)).for_each(|end| end.checks += 1);
+        ends.iter_mut().filter(|end| was_heard_since(end.since)).for_each(|end| end.checks_uncommitted += 1);
         if ends.back().map_or(status.committed_index, |end| end.index) < status.last_index {
-            ends.push_back(LogEnd { index: status.last_index, since: now, checks: 0 });
+            ends.push_back(LogEnd { index: status.last_index, since: now, checks_uncommitted: 0 });
         }
-        ends.front().is_some_and(|end| end.checks >= CHECKS_UNTIL_STALLED)
+        ends.front().is_some_and(|end| end.checks_uncommitted >= CHECKS_UNTIL_STALLED)
     }
 
     /// Stops tracking a group, for example because another node now leads it.
@@ -90,18 +90,18 @@ impl<I: Copy> StallDetector<I> {
 /// A period in which a node leads no group, because its entries were not committed in time while it led.
 pub(super) struct LeadershipBackoff<E: Env> {
     since: InstantOf<E>,
-    time: Duration,
+    duration: Duration,
 }
 
 impl<E: Env> LeadershipBackoff<E> {
     /// Starts a new period now. It is twice as long as `last`, up to a maximum, if `last` ended recently.
     pub fn after(last: Option<&Self>) -> Self {
-        let soon = last.filter(|last| last.since.elapsed() < 3 * last.time);
-        Self { since: now::<E>(), time: soon.map_or(BACKOFF_MIN, |last| BACKOFF_MAX.min(2 * last.time)) }
+        let soon = last.filter(|last| last.since.elapsed() < 3 * last.duration);
+        Self { since: now::<E>(), duration: soon.map_or(BACKOFF_MIN, |last| BACKOFF_MAX.min(2 * last.duration)) }
     }
 
     pub fn is_over(&self) -> bool {
-        self.since.elapsed() >= self.time
+        self.since.elapsed() >= self.duration
     }
 }
 

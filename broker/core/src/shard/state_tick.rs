@@ -23,8 +23,9 @@ const SLEEP_MAX: Duration = Duration::from_millis(100);
 impl<E: Env> Shards<E> {
     /// Starts a task that proposes a tick at each upcoming deadline of a group's keys, locks and schedules. Does
     /// nothing if this node does not lead the group, no deadline is near, or the task is already running.
-    pub(crate) fn follow_state_deadlines(&self, group: GroupId) -> Result<(), Failure> {
-        if self.until_state_is_due(group)?.is_none() || self.slot(group)?.has_state_timer.swap(true, Ordering::Relaxed)
+    pub(crate) fn start_state_deadline_timer(&self, group: GroupId) -> Result<(), Failure> {
+        if self.time_until_state_deadline(group)?.is_none()
+            || self.slot(group)?.has_state_timer.swap(true, Ordering::Relaxed)
         {
             return Ok(());
         }
@@ -41,11 +42,11 @@ impl<E: Env> Shards<E> {
     }
 
     async fn tick_at_deadlines(&self, group: GroupId) -> Result<(), Failure> {
-        while let Some(wait) = self.until_state_is_due(group)? {
+        while let Some(wait) = self.time_until_state_deadline(group)? {
             if wait.is_zero() {
                 self.tick_state(group).await?;
                 // A postponed schedule stays due. It is tried again with the next look for deadlines.
-                if !self.postponed_devices(group, self.log_and_agreed_ms(group)?)?.is_empty() {
+                if !self.devices_with_postponed_schedules(group, self.log_and_agreed_ms(group)?)?.is_empty() {
                     break;
                 }
             } else {
@@ -57,7 +58,7 @@ impl<E: Env> Shards<E> {
 
     /// Returns the time until the group's next key, lock or schedule is due; `None` if that is more than
     /// [`DEADLINE_LOOKAHEAD`] away, or if this node does not lead the group.
-    fn until_state_is_due(&self, group: GroupId) -> Result<Option<Duration>, Failure> {
+    fn time_until_state_deadline(&self, group: GroupId) -> Result<Option<Duration>, Failure> {
         let replica = self.group(group)?;
         let deadlines = replica.view(|machine| machine.state_deadlines());
         if deadlines == StateDeadlines::default() || replica.leader() != Some(self.node()) {
@@ -73,10 +74,11 @@ impl<E: Env> Shards<E> {
         Ok(wait_ms.map(Duration::from_millis).filter(|wait| *wait <= DEADLINE_LOOKAHEAD))
     }
 
-    /// The time to which schedules must go back because most clocks were set back; `None` if no schedule is ahead.
+    /// Returns the time, in Unix milliseconds, to which schedules must go back because most clocks were set back;
+    /// `None` if no schedule is ahead.
     fn schedule_rewind_ms(&self, group: GroupId) -> Result<Option<u64>, Failure> {
         let replica = self.group(group)?;
-        let ceiling_ms = clock::ceiling(&self.clocks_ms(group, |peers, node| peers.measured_clock_of(node))?);
+        let ceiling_ms = clock::ceiling(&self.voter_clocks_ms(group, |peers, node| peers.measured_clock_of(node))?);
         Ok(ceiling_ms.filter(|ceiling_ms| replica.view(|machine| machine.has_schedules_ahead(*ceiling_ms))))
     }
 
@@ -88,7 +90,7 @@ impl<E: Env> Shards<E> {
         let quotas = (!authors.is_empty()).then(|| self.meta().view(|machine| machine.quotas()));
         let quotas = quotas.filter(|quotas| !quotas.rooms.is_empty());
         let revoked_devices = self.revoked_devices(&authors).await?;
-        let postponed = self.postponed_devices(group, (log_ms, agreed_ms))?;
+        let postponed = self.devices_with_postponed_schedules(group, (log_ms, agreed_ms))?;
         let devices = authors.into_iter().map(|(_, device)| device).filter(|device| !postponed.contains(device));
         let valid_devices = devices.filter(|device| !revoked_devices.contains(device)).collect();
         let ceiling_ms = self.schedule_rewind_ms(group)?.unwrap_or(0);
@@ -104,19 +106,24 @@ impl<E: Env> Shards<E> {
         self.propose_and_see(group, Command::StateTick(tick)).await.map(drop)
     }
 
-    /// The log time and the agreed time up to which a tick would handle deadlines now.
+    /// Returns the two times up to which keys, locks and schedules are due now: the group's log time, and the time on
+    /// which most clocks agree.
     fn log_and_agreed_ms(&self, group: GroupId) -> Result<(u64, u64), Failure> {
         Ok((self.log_time_now(group), self.agreed_ms(group)?.unwrap_or(0)))
     }
 
     /// Returns the devices that own a due schedule whose message could expire early, because the nodes are not certain
     /// of the time. The schedules of these devices wait until the time is certain.
-    fn postponed_devices(&self, group: GroupId, (log_ms, agreed_ms): (u64, u64)) -> Result<BTreeSet<Bytes>, Failure> {
-        if self.has_certain_stamps(group)? {
+    fn devices_with_postponed_schedules(
+        &self,
+        group: GroupId,
+        (log_ms, agreed_ms): (u64, u64),
+    ) -> Result<BTreeSet<Bytes>, Failure> {
+        if self.is_log_time_certain(group)? {
             return Ok(BTreeSet::new());
         }
         let mut lifetimes = self.group(group)?.view(|machine| machine.due_lifetimes(log_ms, agreed_ms));
-        lifetimes.retain(|(_, lifetime_ms)| self.admit_lifetime(group, *lifetime_ms).is_err());
+        lifetimes.retain(|(_, lifetime_ms)| self.check_clocks_allow_lifetime(group, *lifetime_ms).is_err());
         Ok(lifetimes.into_iter().map(|(device, _)| device).collect())
     }
 

@@ -16,16 +16,17 @@ use crate::failure::Failure;
 
 /// Interval of the leader's periodic work, and so the maximum delay of an expiry.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of ticks per group and period. Several are needed when more expires than one tick may handle.
+/// Maximum number of `Tick` commands, which expire old data, that a group's leader proposes in one round of its
+/// periodic work. Several are needed when more expires than one tick may handle.
 const TICKS_PER_INTERVAL_MAX: usize = 16;
-/// Maximum number of segments whose hashes are recorded per group and period.
+/// Maximum number of completed segment files whose hashes a group's leader records in one round of its periodic work.
 const SEALS_PER_INTERVAL_MAX: usize = 64;
 
 pub(super) async fn run<E: Env>(shards: Shards<E>) {
     loop {
         pause::<E>(TICK_INTERVAL).await;
         for group in shards.ids() {
-            if let Err(failure) = shards.tick(group).await {
+            if let Err(failure) = shards.run_leader_maintenance(group).await {
                 tracing::debug!(%group, %failure, "tick not proposed");
             }
         }
@@ -33,7 +34,7 @@ pub(super) async fn run<E: Env>(shards: Shards<E>) {
 }
 
 impl<E: Env> Shards<E> {
-    async fn tick(&self, group: GroupId) -> Result<(), Failure> {
+    async fn run_leader_maintenance(&self, group: GroupId) -> Result<(), Failure> {
         let slot = self.slot(group)?;
         // On every replica: the next leader goes on from here.
         self.agreed_ms(group)?;
@@ -42,12 +43,12 @@ impl<E: Env> Shards<E> {
         if slot.group.leader() != Some(self.node()) {
             return Ok(());
         }
-        self.follow_state_deadlines(group)?;
-        self.cut_spent_segment(group).await?;
+        self.start_state_deadline_timer(group)?;
+        self.close_segment_if_all_deleted(group).await?;
         self.begin_due_wipe(group).await?;
         self.seal_segments(group).await?;
         for _ in 0..TICKS_PER_INTERVAL_MAX {
-            if !self.expire(group).await? {
+            if !self.propose_expiry_tick(group).await? {
                 break;
             }
         }
@@ -56,7 +57,7 @@ impl<E: Env> Shards<E> {
 
     /// Expires what is due; returns true if there may be more. Ages are judged by log time, and by the time that most
     /// clocks agree on while log time is ahead of it.
-    async fn expire(&self, group: GroupId) -> Result<bool, Failure> {
+    async fn propose_expiry_tick(&self, group: GroupId) -> Result<bool, Failure> {
         let replica = self.group(group)?;
         let Some(agreed) = self.agreed_ms(group)? else { return Ok(false) };
         let (row, due) = replica.view(|machine| (machine.group_row(), machine.next_deadline()));
@@ -81,7 +82,7 @@ impl<E: Env> Shards<E> {
     async fn propose_time_in_doubt(&self, group: GroupId, agreed_ms: u64) -> Result<(), Failure> {
         let tick = Proposal { at_ms: agreed_ms, command: Some(Command::Tick(Tick { in_doubt: true })) };
         let (replica, tick) = (self.group(group)?, tick.encode_to_vec().into());
-        self.check_space(replica, &tick)?;
+        self.check_disk_space(replica, &tick)?;
         match timeout::<E, _>(self.silence_max(), replica.propose(tick)).await {
             Some(Ok(_)) => Ok(()),
             Some(Err(error)) => Err(Failure::new(ErrorCode::NoLeader, format!("tick of group {group}: {error}"))),
@@ -91,7 +92,7 @@ impl<E: Env> Shards<E> {
 
     /// Closes the segment that is being written once none of its entries is readable any more, so that its space is
     /// freed even if nothing more is written to the group.
-    async fn cut_spent_segment(&self, group: GroupId) -> Result<(), Failure> {
+    async fn close_segment_if_all_deleted(&self, group: GroupId) -> Result<(), Failure> {
         let spent = self.group(group)?.view(|machine| machine.spent_segment());
         if let Some(segment) = spent.filter(|_| self.feature_level() >= SEGMENT_CUTS_LEVEL) {
             let command = Command::SegmentSealed(SegmentSealed { segment, ..SegmentSealed::default() });
@@ -108,8 +109,8 @@ impl<E: Env> Shards<E> {
         Ok(())
     }
 
-    /// Returns the number of a wipe that covers everything that was deleted in a shard, as far as this node has applied
-    /// its log. Begins one if there is none.
+    /// Returns the number of a wipe (a removal of deleted bytes from the nodes' files) that covers everything that was
+    /// deleted in a shard, as far as this node has applied its log. Begins one if there is none.
     pub async fn begin_wipe(&self, shard: GroupId) -> Result<u64, Failure> {
         let replica = self.group(shard)?;
         let now_ms = self.log_time_now(shard).max(self.time_ms());
@@ -135,7 +136,7 @@ impl<E: Env> Shards<E> {
     }
 }
 
-/// The complete segments whose hash is not in the log, ascending.
+/// Returns the numbers of the completed segment files whose hash is not recorded in the log yet, in ascending order.
 fn unsealed_segments<R: Rows>(machine: &Machine<R>) -> Vec<u64> {
     let Some(&(oldest, _)) = machine.complete_segments(0, 1).first() else { return Vec::new() };
     let mut first = machine.group_row().segment;

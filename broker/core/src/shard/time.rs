@@ -19,8 +19,9 @@ const UNKNOWN_CLOCKS_RETRY_DELAY: Duration = Duration::from_millis(100);
 const EARLY_EXPIRY_DIVISOR: u64 = 100;
 
 impl<E: Env> Shards<E> {
-    /// Log time for the next entry of a group that this node leads. Fails, with a retry hint, until this node has
-    /// heard the clocks of most voters since it started: a single clock may be wrong.
+    /// Returns the timestamp, in Unix milliseconds, for the next log entry of a group that this node leads. Fails with
+    /// a retry hint until this node has heard the clocks of most voters since it started, because a single clock may be
+    /// wrong.
     pub fn stamp(&self, group: GroupId) -> Result<u64, Failure> {
         let clock = self.inner.env.clock();
         let agreed = self.agreed_ms(group)?.ok_or_else(|| self.unknown_time_failure(group))?;
@@ -52,12 +53,16 @@ impl<E: Env> Shards<E> {
 
     /// Returns an upper bound of the current time, in Unix milliseconds. It can exceed `time_ms` while this node is not
     /// certain of the time, because the node then follows the slower clock, although the faster one may be right.
-    pub(crate) fn latest_time_ms(&self) -> u64 {
+    pub(crate) fn time_upper_bound_ms(&self) -> u64 {
         let time_ms = self.time_ms();
-        if self.certain_ms(GroupId::META).is_some() {
+        if self.certain_agreed_time_ms(GroupId::META).is_some() {
             return time_ms;
         }
-        self.clocks_ms(GroupId::META, Peers::clock_of).unwrap_or_default().into_iter().flatten().fold(time_ms, u64::max)
+        self.voter_clocks_ms(GroupId::META, Peers::clock_of)
+            .unwrap_or_default()
+            .into_iter()
+            .flatten()
+            .fold(time_ms, u64::max)
     }
 
     /// Time since the machine was started, by which durations on this node are measured.
@@ -75,23 +80,23 @@ impl<E: Env> Shards<E> {
         {
             clock.adopt_agreed_time(now, agreed_ms);
         }
-        Ok(clock.agree(now, self.clocks_ms(group, Peers::clock_of)?))
+        Ok(clock.agree(now, self.voter_clocks_ms(group, Peers::clock_of)?))
     }
 
     /// Returns the time that most voters' clocks agree on, in Unix milliseconds; `None` unless this node is certain of
     /// it.
-    pub(crate) fn certain_ms(&self, group: GroupId) -> Option<u64> {
+    pub(crate) fn certain_agreed_time_ms(&self, group: GroupId) -> Option<u64> {
         self.agreed_ms(group).ok()?;
         self.slot(group).ok()?.clock.certain_agreed_ms(self.since_boot())
     }
 
     /// Refuses a write that expires after `lifetime_ms` (0 = never) if the nodes' clocks disagree so much that it could
     /// expire noticeably early.
-    pub(crate) fn admit_lifetime(&self, group: GroupId, lifetime_ms: u64) -> Result<(), Failure> {
-        if lifetime_ms == 0 || self.has_certain_stamps(group)? {
+    pub(crate) fn check_clocks_allow_lifetime(&self, group: GroupId, lifetime_ms: u64) -> Result<(), Failure> {
+        if lifetime_ms == 0 || self.is_log_time_certain(group)? {
             return Ok(());
         }
-        let clocks = self.clocks_ms(group, Peers::clock_of)?;
+        let clocks = self.voter_clocks_ms(group, Peers::clock_of)?;
         if clock::ceiling(&clocks).is_none() {
             let message = format!(
                 "group {group}: node {} has not heard the clocks of a majority: {}; nothing was written; try again in a \
@@ -117,8 +122,9 @@ impl<E: Env> Shards<E> {
         Err(Failure::new(ErrorCode::NoLeader, message))
     }
 
-    /// Returns true if this node and the leader, or every voter that could become it, are certain of the agreed time.
-    pub(super) fn has_certain_stamps(&self, group: GroupId) -> Result<bool, Failure> {
+    /// Returns true if the group's log entries get reliable timestamps: this node and the leader, or every voter that
+    /// could become the leader, are certain of the time on which most clocks agree.
+    pub(super) fn is_log_time_certain(&self, group: GroupId) -> Result<bool, Failure> {
         let slot = self.slot(group)?;
         let is_certain = |node| !self.peers().is_uncertain_of_time(node);
         let are_leaders_certain = match slot.group.leader() {
@@ -126,12 +132,12 @@ impl<E: Env> Shards<E> {
             None => slot.group.status().voters.into_iter().all(is_certain),
         };
         Ok(are_leaders_certain
-            && slot.clock.certain_agreed_ms(self.since_boot()).or_else(|| self.certain_ms(group)).is_some())
+            && slot.clock.certain_agreed_ms(self.since_boot()).or_else(|| self.certain_agreed_time_ms(group)).is_some())
     }
 
     /// Returns the wall clock of each voter of a group, using `read` for the other nodes; `None` for a voter that was
     /// not heard recently.
-    pub(super) fn clocks_ms(
+    pub(super) fn voter_clocks_ms(
         &self,
         group: GroupId,
         read: fn(&Peers<E>, NodeId) -> Option<u64>,

@@ -15,10 +15,10 @@ use crate::failure::Failure;
 
 /// Retry delay suggested during an election, which takes about 300 ms.
 const NO_LEADER_RETRY_DELAY: Duration = Duration::from_millis(300);
-/// Time to wait for the followers of a new leader to answer it, before it gives up handing over. This is shorter than
-/// the election that the hand-over saves.
+/// Maximum time that a newly elected leader waits for its followers' first answers before it abandons a hand-over of
+/// its leadership. This is shorter than the election that the hand-over saves.
 const FIRST_ANSWERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which the leader is checked.
+/// Interval at which a leadership transfer checks whether the group has its new leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<E: Env> Shards<E> {
@@ -83,7 +83,7 @@ impl<E: Env> Shards<E> {
             |code, why: String| Err(Failure::new(code, format!("transfer of group {group} to node {to}: {why}")));
         let status = self.group(group)?.status();
         if status.leader != Some(self.node()) {
-            return Err(not_leader(group, to, status.leader));
+            return Err(not_leader_failure(group, to, status.leader));
         }
         if to == self.node() || !status.voters.contains(&to) {
             let voters: Vec<_> = status.voters.iter().map(NodeId::to_string).collect();
@@ -101,7 +101,7 @@ impl<E: Env> Shards<E> {
 
 /// Builds the failure for a transfer request to a node that does not lead the group. Its detail `leader` names the node
 /// to ask instead.
-fn not_leader(group: GroupId, to: NodeId, leader: Option<NodeId>) -> Failure {
+fn not_leader_failure(group: GroupId, to: NodeId, leader: Option<NodeId>) -> Failure {
     let refused =
         |why: String| Failure::new(ErrorCode::NotLeader, format!("transfer of group {group} to node {to}: {why}"));
     match leader {

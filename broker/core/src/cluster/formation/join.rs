@@ -35,18 +35,18 @@ impl<E: Env> Formation<E> {
     ) -> Result<(), FormationError> {
         if self.promise().is_none() {
             let initializer = self.identity.directory;
-            self.save(Promise { plan_hash: self.plan.hash(), initializer, formed: None }).await?;
+            self.save_promise(Promise { plan_hash: self.plan.hash(), initializer, formed: None }).await?;
         }
         if self.promise().is_some_and(|promise| promise.formed.is_none()) {
             match search {
-                Some(search) if search.is_spare => self.ask_as_spare(search, members).await?,
-                _ => self.ask_until_accepted(members).await?,
+                Some(search) if search.is_spare => self.request_admission_as_spare(search, members).await?,
+                _ => self.request_join_until_accepted(members).await?,
             }
             self.wait_until_voter_in_all_groups(groups).await;
             let formed = groups.first().map(|meta| meta.members().collect());
             let _writing = self.promise_write_lock.lock().await;
             if let Some(promise) = self.promise() {
-                self.save(Promise { formed, ..promise }).await?;
+                self.save_promise(Promise { formed, ..promise }).await?;
             }
         }
         self.set_waiting_for(None);
@@ -54,7 +54,11 @@ impl<E: Env> Formation<E> {
     }
 
     /// Asks the cluster repeatedly to admit this node as a spare, until the leader of meta has done so.
-    async fn ask_as_spare(&self, search: &PeerSearch<E>, members: &Members<E>) -> Result<(), FormationError> {
+    async fn request_admission_as_spare(
+        &self,
+        search: &PeerSearch<E>,
+        members: &Members<E>,
+    ) -> Result<(), FormationError> {
         let Some(own) = self.own_planned_node() else { return Err(FormationError::OtherPlan(self.dir.clone())) };
         let taken = Some(Spare { node_id: own.node_id, sign_key: own.sign_key });
         let inquiry = Inquiry { name: own.name, held: Vec::new(), taken };
@@ -62,7 +66,7 @@ impl<E: Env> Formation<E> {
             let answers = search.ask_all(&members.registry(), &inquiry).await;
             members.learn(answers.registry());
             let what = match members.state_of(self.identity.node) {
-                None => answers.obstacle(),
+                None => answers.describe_wait_reason(),
                 Some(_) if members.has_us() => break,
                 Some(_) => format!(
                     "an admin: another disk has joined as spare {}. If that disk is lost, empty the data directory {}, \
@@ -79,7 +83,7 @@ impl<E: Env> Formation<E> {
 
     /// Asks the cluster's members to admit this node, until one accepts or refuses. Each member is asked independently,
     /// so that a silent one, perhaps the lost node that this one replaces, delays no other.
-    async fn ask_until_accepted(&self, members: &Members<E>) -> Result<(), FormationError> {
+    async fn request_join_until_accepted(&self, members: &Members<E>) -> Result<(), FormationError> {
         let Some(own) = self.own_planned_node() else { return Err(FormationError::OtherPlan(self.dir.clone())) };
         let ask = async |peer, pause| {
             sleep::<E>(pause).await;

@@ -33,7 +33,8 @@ use crate::shard::Shards;
 mod join;
 mod serve;
 
-/// Pause between two rounds of requests, and between two checks for completion.
+/// Pause between two rounds of requests to the other nodes while the cluster forms, and between two checks of whether
+/// it has formed.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason why this node cannot form or join its cluster.
@@ -86,18 +87,18 @@ pub struct Formation<E: Env> {
     plan: Plan,
     /// True if the cluster already exists, so that this node does not take part in forming one.
     join: bool,
-    /// A lock that is held while the promise file is being written.
+    /// A lock that is held while this node writes its promise file, which binds the data directory to one cluster.
     promise_write_lock: Mutex<()>,
     promise: RwLock<Option<Promise>>,
     waiting_for: RwLock<Option<String>>,
-    /// What the node waits for until the cluster has a user, normally the first admin from this node's bundle;
-    /// otherwise `None`.
+    /// A description of what the node waits for while the cluster has no user, normally the first admin from this
+    /// node's bundle; otherwise `None`.
     first_admin_wait: RwLock<Option<String>>,
 }
 
 impl<E: Env> Formation<E> {
-    /// Loads the state of the formation from the promise file in `dir`. Fails if an unfinished formation began with
-    /// another plan.
+    /// Loads this node's progress in forming the cluster from the promise file, which binds `dir` to one cluster. Fails
+    /// if an unfinished formation began with another plan.
     pub async fn load(
         env: E,
         dir: PathBuf,
@@ -144,7 +145,7 @@ impl<E: Env> Formation<E> {
         self.waiting_for.read().clone().or_else(|| self.first_admin_wait.read().clone())
     }
 
-    /// Sets or clears a condition that the node waits for after the cluster has formed.
+    /// Sets or clears the description of why the node still waits for the cluster's first admin to be added.
     pub(crate) fn set_first_admin_wait(&self, what: Option<String>) {
         *self.first_admin_wait.write() = what;
     }
@@ -154,8 +155,8 @@ impl<E: Env> Formation<E> {
     pub async fn run(&self, groups: &[Group<E>], shards: &Shards<E>) -> Result<(), FormationError> {
         if self.is_initializer() {
             let members = self.collect_promises().await?;
-            self.initialize(groups, &members).await;
-            self.register(shards, &members).await;
+            self.initialize_groups(groups, &members).await;
+            self.register_planned_nodes(shards, &members).await;
         } else {
             self.await_formation(groups, shards).await?;
         }
@@ -163,24 +164,24 @@ impl<E: Env> Formation<E> {
         Ok(())
     }
 
-    /// Runs on the initializer: waits until all planned nodes have agreed to form the cluster, and durably records
-    /// their directory ids. From then on, no other cluster can form.
+    /// Waits until all planned nodes have agreed to form the cluster, and durably records their directory ids. From
+    /// then on, no other cluster can form. Only the initializer, the node with the lowest id, calls this.
     async fn collect_promises(&self) -> Result<BTreeMap<NodeId, DirectoryId>, FormationError> {
         let own = Promise { plan_hash: self.plan.hash(), initializer: self.identity.directory, formed: None };
         if self.promise().is_none() {
             // The initializer's disk may have been wiped, and its cluster formed long ago.
-            if let Some(why) = self.refuse_if_formed().await? {
+            if let Some(why) = self.check_not_formed_without_us().await? {
                 self.set_waiting_for(Some(format!("the other nodes of the plan, but {why}")));
             }
-            self.save(own.clone()).await?;
+            self.save_promise(own.clone()).await?;
         }
         loop {
             if let Some(members) = self.promise().and_then(|promise| promise.formed) {
                 return Ok(members);
             }
             let (mut members, mut missing) = (BTreeMap::from([(self.identity.node, own.initializer)]), Vec::new());
-            for (peer, answer) in self.ask_all(own.initializer.to_bytes()).await {
-                match answer.and_then(|answer| read_promise(&answer)) {
+            for (peer, answer) in self.request_promises_from_all(own.initializer.to_bytes()).await {
+                match answer.and_then(|answer| parse_formation_answer(&answer)) {
                     Ok(FormationAnswer::Promised(directory)) => drop(members.insert(peer, directory)),
                     Ok(FormationAnswer::Formed) => return Err(self.wrong_directory_error(peer)),
                     Err(obstacle) => missing.push(self.describe_obstacle(peer, &obstacle)),
@@ -188,7 +189,7 @@ impl<E: Env> Formation<E> {
             }
             if missing.is_empty() {
                 let _writing = self.promise_write_lock.lock().await;
-                self.save(Promise { formed: Some(members), ..own.clone() }).await?;
+                self.save_promise(Promise { formed: Some(members), ..own.clone() }).await?;
             } else {
                 self.set_waiting_for(Some(missing.join("; ")));
                 sleep::<E>(POLL_INTERVAL).await;
@@ -196,7 +197,7 @@ impl<E: Env> Formation<E> {
         }
     }
 
-    async fn initialize(&self, groups: &[Group<E>], members: &BTreeMap<NodeId, DirectoryId>) {
+    async fn initialize_groups(&self, groups: &[Group<E>], members: &BTreeMap<NodeId, DirectoryId>) {
         for group in groups {
             while !group.is_initialized() {
                 self.set_waiting_for(Some("its groups to be initialized".into()));
@@ -211,7 +212,7 @@ impl<E: Env> Formation<E> {
     }
 
     /// Writes the planned nodes and their directory ids to the registry of nodes in meta. Retries until that succeeds.
-    async fn register(&self, shards: &Shards<E>, members: &BTreeMap<NodeId, DirectoryId>) {
+    async fn register_planned_nodes(&self, shards: &Shards<E>, members: &BTreeMap<NodeId, DirectoryId>) {
         let mut nodes = self.plan.planned_nodes();
         for node in &mut nodes {
             node.directory_id = members.get(&NodeId(node.node_id)).map(|id| id.to_bytes()).unwrap_or_default();
@@ -235,13 +236,13 @@ impl<E: Env> Formation<E> {
                     self.set_waiting_for(Some(format!(
                         "{initializer} to invite this node to form the cluster{refused}"
                     )));
-                    let said = self.refuse_if_formed().await?;
+                    let said = self.check_not_formed_without_us().await?;
                     refused = said.map_or_else(String::new, |why| format!(", but {why}"));
                 }
                 Some(_) if self.leads_planned_members(shards) => {
                     let members = shards.meta().members().collect();
-                    self.initialize(groups, &members).await;
-                    self.register(shards, &members).await;
+                    self.initialize_groups(groups, &members).await;
+                    self.register_planned_nodes(shards, &members).await;
                 }
                 Some(_) => self.set_waiting_for(Some(format!(
                     "{initializer} to form the cluster, which requires all nodes to be running"
@@ -261,7 +262,7 @@ impl<E: Env> Formation<E> {
     }
 
     /// Checks that the formed cluster knows this node with its current data directory, and records the members in the
-    /// promise file.
+    /// promise file, which binds that directory to the cluster.
     async fn confirm_membership(&self, shards: &Shards<E>) -> Result<(), FormationError> {
         let members: BTreeMap<_, _> = shards.meta().members().collect();
         if members.get(&self.identity.node) != Some(&self.identity.directory) {
@@ -270,7 +271,7 @@ impl<E: Env> Formation<E> {
         let _writing = self.promise_write_lock.lock().await;
         match self.promise() {
             Some(promise) if promise.formed.is_none() => {
-                self.save(Promise { formed: Some(members), ..promise }).await?;
+                self.save_promise(Promise { formed: Some(members), ..promise }).await?;
             }
             _ => {}
         }
@@ -278,13 +279,13 @@ impl<E: Env> Formation<E> {
     }
 
     /// Asks the other nodes, and fails if a cluster has formed without this node. Otherwise returns what hinders the
-    /// formation, if anything: a peer's refusal because of different settings, or else silence between the initializer
-    /// and another node.
-    async fn refuse_if_formed(&self) -> Result<Option<String>, FormationError> {
+    /// formation, if anything: a peer refuses because its settings differ, or the node that initializes the cluster and
+    /// another node do not hear each other.
+    async fn check_not_formed_without_us(&self) -> Result<Option<String>, FormationError> {
         let mut refused = None;
         let mut silent = None;
-        for (peer, answer) in self.ask_all(Bytes::new()).await {
-            match answer.and_then(|answer| read_promise(&answer)) {
+        for (peer, answer) in self.request_promises_from_all(Bytes::new()).await {
+            match answer.and_then(|answer| parse_formation_answer(&answer)) {
                 // During the requests, this node may have promised itself to a peer and become a member.
                 Ok(FormationAnswer::Formed) if self.promise().is_none() => return Err(self.wrong_directory_error(peer)),
                 Err(Obstacle { cause: Cause::Refused(Refusal::Settings), text, .. }) => {
@@ -299,20 +300,27 @@ impl<E: Env> Formation<E> {
         Ok(refused.or(silent))
     }
 
-    async fn ask_all(&self, initializer: Bytes) -> Vec<(NodeId, Result<FormationResponse, Obstacle>)> {
+    async fn request_promises_from_all(
+        &self,
+        initializer: Bytes,
+    ) -> Vec<(NodeId, Result<FormationResponse, Obstacle>)> {
         let request = FormationRequest { plan_hash: Bytes::copy_from_slice(&self.plan.hash()), initializer };
         let others = self.plan.nodes.iter().map(|node| node.id).filter(|&node| node != self.identity.node);
         let asked = others.map(|peer| {
             let request = request.clone();
             async move {
-                let answer = timeout::<E, _>(JOIN_REQUEST_TIMEOUT, self.ask(peer, request)).await;
+                let answer = timeout::<E, _>(JOIN_REQUEST_TIMEOUT, self.send_formation_request(peer, request)).await;
                 (peer, answer.unwrap_or_else(|| Err(Obstacle::timeout())))
             }
         });
         futures::future::join_all(asked).await
     }
 
-    async fn ask(&self, peer: NodeId, request: FormationRequest) -> Result<FormationResponse, Obstacle> {
+    async fn send_formation_request(
+        &self,
+        peer: NodeId,
+        request: FormationRequest,
+    ) -> Result<FormationResponse, Obstacle> {
         let purpose = Purpose::Formation(FormationStream {});
         let (mut tx, mut rx) = open_stream::<E>(&self.env, &self.identity, peer, purpose, Lane::Control).await?;
         tx.send(vec![request.encode_to_vec().into()]).await?;
@@ -329,7 +337,7 @@ impl<E: Env> Formation<E> {
         self.promise.read().clone()
     }
 
-    async fn save(&self, promise: Promise) -> Result<(), IdentityError> {
+    async fn save_promise(&self, promise: Promise) -> Result<(), IdentityError> {
         promise.save(&self.env, &self.dir).await?;
         *self.promise.write() = Some(promise);
         Ok(())
@@ -404,7 +412,7 @@ enum FormationAnswer {
     Formed,
 }
 
-fn read_promise(answer: &FormationResponse) -> Result<FormationAnswer, Obstacle> {
+fn parse_formation_answer(answer: &FormationResponse) -> Result<FormationAnswer, Obstacle> {
     match answer.state() {
         State::Promised => {
             DirectoryId::from_bytes(&answer.directory_id).map(FormationAnswer::Promised).map_err(Obstacle::other)

@@ -58,11 +58,11 @@ impl<E: Env> Formation<E> {
         }
     }
 
-    /// Answers a formation stream that a peer opened.
+    /// Answers a peer's requests to form a new cluster, on a stream that the peer has opened.
     pub async fn serve(&self, peer: NodeId, (mut tx, mut rx): Duplex<E::Net>) {
         while let Ok(Some(frame)) = rx.recv().await {
             let Ok(request) = FormationRequest::decode(frame) else { return };
-            let response = match self.answer(peer, &request).await {
+            let response = match self.answer_formation_request(peer, &request).await {
                 Ok(response) => response,
                 Err(error) => {
                     tracing::error!(%peer, %error, "agree to form a cluster");
@@ -77,7 +77,11 @@ impl<E: Env> Formation<E> {
         tx.finish().await.ok();
     }
 
-    async fn answer(&self, peer: NodeId, request: &FormationRequest) -> Result<FormationResponse, IdentityError> {
+    async fn answer_formation_request(
+        &self,
+        peer: NodeId,
+        request: &FormationRequest,
+    ) -> Result<FormationResponse, IdentityError> {
         let answer = |state: State, message: String| FormationResponse {
             state: state.into(),
             directory_id: self.identity.directory.to_bytes(),
@@ -118,7 +122,7 @@ impl<E: Env> Formation<E> {
                     promise.initializer
                 ));
             }
-            None => self.save(Promise { plan_hash: self.plan.hash(), initializer, formed: None }).await?,
+            None => self.save_promise(Promise { plan_hash: self.plan.hash(), initializer, formed: None }).await?,
         }
         Ok(answer(State::Promised, String::new()))
     }

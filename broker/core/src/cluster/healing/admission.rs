@@ -38,7 +38,7 @@ pub(crate) async fn serve<E: Env>(
 
     let mut response = InquiryResponse { stage: stage.into(), ..InquiryResponse::default() };
     if !inquiry.name.is_empty()
-        && let Some(rows) = rows_if_leader(shards).await
+        && let Some(rows) = node_rows_if_meta_leader(shards).await
     {
         let outcome = match &inquiry.taken {
             Some(spare) if spare.node_id != peer.0 => return,
@@ -64,7 +64,7 @@ pub(crate) async fn serve<E: Env>(
 }
 
 /// Returns the up-to-date registry of nodes; `None` unless this node leads meta and a majority confirms that.
-async fn rows_if_leader<E: Env>(shards: &Shards<E>) -> Option<Vec<NodeRow>> {
+async fn node_rows_if_meta_leader<E: Env>(shards: &Shards<E>) -> Option<Vec<NodeRow>> {
     if !shards.meta().is_leader() {
         return None;
     }
@@ -82,7 +82,7 @@ fn choose_spare<E: Env>(
     rows: &[NodeRow],
     Inquiry { name, held, .. }: &Inquiry,
 ) -> Result<u64, String> {
-    let lost = replaceable_row(shards, rows, name)?;
+    let lost = find_replaceable_node(shards, rows, name)?;
     if let Some(spare) = lost.spares.iter().find(|spare| held.contains(spare)) {
         return Ok(spare.node_id);
     }
@@ -117,7 +117,7 @@ async fn admit_spare<E: Env>(
         // The registry in the response tells the spare which directory was admitted.
         return Ok(());
     }
-    let lost = replaceable_row(shards, rows, name)?;
+    let lost = find_replaceable_node(shards, rows, name)?;
     if !lost.spares.contains(spare) {
         return Err(format!(
             "another spare, because spare {id} was withdrawn; empty this node's data directory, which holds no data \
@@ -136,7 +136,11 @@ async fn admit_spare<E: Env>(
 
 /// Returns the registry row of the node `name` if a spare may replace that node now. The error describes what the spare
 /// must wait for.
-fn replaceable_row<'a, E: Env>(shards: &Shards<E>, rows: &'a [NodeRow], name: &str) -> Result<&'a NodeRow, String> {
+fn find_replaceable_node<'a, E: Env>(
+    shards: &Shards<E>,
+    rows: &'a [NodeRow],
+    name: &str,
+) -> Result<&'a NodeRow, String> {
     let lost = spare_holder(rows, name).ok_or_else(|| {
         format!(
             "an admin: {name} was removed from the cluster, and its spares are void. Stop this node, or create a new \
@@ -144,7 +148,7 @@ fn replaceable_row<'a, E: Env>(shards: &Shards<E>, rows: &'a [NodeRow], name: &s
         )
     })?;
     if state(lost) != NodeState::Removed {
-        check_silent(shards, id_of(lost), name)?;
+        require_node_silent(shards, id_of(lost), name)?;
     }
 
     let alive = shards.live_nodes();
@@ -163,7 +167,7 @@ fn replaceable_row<'a, E: Env>(shards: &Shards<E>, rows: &'a [NodeRow], name: &s
     }
 }
 
-fn check_silent<E: Env>(shards: &Shards<E>, node: NodeId, name: &str) -> Result<(), String> {
+fn require_node_silent<E: Env>(shards: &Shards<E>, node: NodeId, name: &str) -> Result<(), String> {
     let peers = shards.peers();
     let links = peers.links();
     let mut reported = peers.reports(|status| status.links.clone()).into_values().flatten();

@@ -37,12 +37,12 @@ impl<E: Env> BlankNode<'_, E> {
     pub async fn choose_id(&self, waiting: &(dyn Fn(String) + Send + Sync)) -> NodeId {
         tokio::select! {
             biased;
-            id = self.ask_until_decided(waiting) => id,
-            never = self.serve() => match never {},
+            id = self.inquire_until_id_decided(waiting) => id,
+            never = self.serve_inquiries() => match never {},
         }
     }
 
-    async fn ask_until_decided(&self, waiting: &(dyn Fn(String) + Send + Sync)) -> NodeId {
+    async fn inquire_until_id_decided(&self, waiting: &(dyn Fn(String) + Send + Sync)) -> NodeId {
         let PeerSearch { env, name, .. } = &self.search;
         let own = self.provisions.spares_by_node().into_iter().find(|list| list.name == *name).unwrap_or_default();
         let inquiry = Inquiry { name: name.clone(), held: own.spares, taken: None };
@@ -61,7 +61,7 @@ impl<E: Env> BlankNode<'_, E> {
                     "an empty data directory: {} has no identity, but other files of a node; delete them all",
                     self.dir.display()
                 )),
-                Ok(None) => self.decide(&answers, &registry, &inquiry),
+                Ok(None) => self.decide_node_id(&answers, &registry, &inquiry),
                 Err(error) => Err(format!("the rest of the files that are being copied into the directory: {error}")),
             };
             match decision {
@@ -79,7 +79,12 @@ impl<E: Env> BlankNode<'_, E> {
 
     /// Returns the node id to start under, given the other nodes' answers. The error describes what this node must wait
     /// for.
-    fn decide(&self, answers: &InquiryAnswers, registry: &Registry, inquiry: &Inquiry) -> Result<NodeId, String> {
+    fn decide_node_id(
+        &self,
+        answers: &InquiryAnswers,
+        registry: &Registry,
+        inquiry: &Inquiry,
+    ) -> Result<NodeId, String> {
         let planned = self.search.identity.node;
         let is_offered = |id: u64| answers.responses().any(|response| response.offer == id);
         if let Some(spare) = inquiry.held.iter().find(|spare| is_offered(spare.node_id)) {
@@ -87,19 +92,19 @@ impl<E: Env> BlankNode<'_, E> {
             return Ok(NodeId(spare.node_id));
         }
         // An earlier version offers nothing, but refuses a used id when the node asks to join.
-        if self.join && (is_offered(planned.0) || answers.has_outdated()) {
+        if self.join && (is_offered(planned.0) || answers.has_outdated_node()) {
             return Ok(planned);
         }
 
         let has_cluster = answers.responses().any(|response| response.stage() == Stage::Formed);
-        if has_cluster || registry.version > 0 || answers.has_outdated() || answers.is_untrusted() {
-            return Err(answers.obstacle());
+        if has_cluster || registry.version > 0 || answers.has_outdated_node() || answers.failed_on_certificates() {
+            return Err(answers.describe_wait_reason());
         }
-        self.check_may_form(answers).map(|()| planned)
+        self.check_may_form_cluster(answers).map(|()| planned)
     }
 
-    fn check_may_form(&self, answers: &InquiryAnswers) -> Result<(), String> {
-        let found = answers.describe();
+    fn check_may_form_cluster(&self, answers: &InquiryAnswers) -> Result<(), String> {
+        let found = answers.describe_nodes();
         if self.join || self.search.env.clock().now_ms() >= self.provisions.form_until_ms {
             let otherwise = match self.join {
                 true => {
@@ -134,14 +139,14 @@ impl<E: Env> BlankNode<'_, E> {
         Ok(())
     }
 
-    async fn serve(&self) -> Infallible {
+    async fn serve_inquiries(&self) -> Infallible {
         let mut streams = FuturesUnordered::new();
         loop {
             tokio::select! {
                 biased;
                 Some(_) = streams.next() => {}
                 accepted = self.search.env.net().accept() => match accepted {
-                    Ok((peer, duplex)) => streams.push(answer::<E>(self.search.identity, peer, duplex)),
+                    Ok((peer, duplex)) => streams.push(answer_inquiry::<E>(self.search.identity, peer, duplex)),
                     Err(_) => return std::future::pending().await,
                 },
             }
@@ -149,7 +154,7 @@ impl<E: Env> BlankNode<'_, E> {
     }
 }
 
-async fn answer<E: Env>(identity: Identity, peer: NodeId, duplex: Duplex<E::Net>) -> Option<()> {
+async fn answer_inquiry<E: Env>(identity: Identity, peer: NodeId, duplex: Duplex<E::Net>) -> Option<()> {
     let check = |_: DirectoryId, purpose: &Purpose| match purpose {
         Purpose::Inquiry(_) => Ok(()),
         _ => Err("blank: the node at this address has an empty data directory; see its log".to_owned()),

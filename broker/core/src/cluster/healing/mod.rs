@@ -48,8 +48,8 @@ pub struct FirstAdmin {
 }
 
 impl Provisions {
-    /// The peer address of every id that the other nodes may have. `own` is this node's planned id or one of its
-    /// spares.
+    /// Returns the peer address for every node id, planned or spare, under which the other nodes may run. `own` is this
+    /// node's planned id or one of its spares.
     pub fn addresses(&self, plan: &Plan, own: NodeId) -> BTreeMap<NodeId, String> {
         let name = self.name_of(plan, own);
         let others = plan.nodes.iter().chain(&self.spares).filter(|node| node.name != name);

@@ -23,7 +23,8 @@ use crate::cluster::members::{Members, has_left, id_of};
 use crate::cluster::peer::exchange::Peers;
 use crate::cluster::plan::{Plan, PlanNode};
 
-/// Pause between two rounds of inquiries. Each wrong id costs the peer a handshake.
+/// Pause between two rounds of asking the other nodes for the state of the cluster. It limits their load, because each
+/// attempt under a wrong node id costs the peer a handshake.
 pub(crate) const INQUIRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before the next possible id of a node is tried. It is long enough for many handshakes on a local network.
 const NEXT_ID_DELAY: Duration = Duration::from_millis(50);
@@ -43,16 +44,16 @@ pub(crate) struct PeerSearch<E: Env> {
     pub(super) identity: Identity,
     /// This node's name.
     pub(super) name: String,
-    /// True if this node runs as a spare.
+    /// True if this node runs under a spare identity, which is a new id for a node that has lost its disk.
     pub is_spare: bool,
-    /// The planned nodes, followed by the spares.
+    /// All identities in the node bundle: first the planned nodes, and then their spare identities.
     bundled_nodes: Vec<PlanNode>,
 }
 
-/// The other nodes' answers to one round of inquiries, by node name.
+/// The answers of the other nodes when this node asked them all for the state of the cluster, by node name.
 pub(crate) struct InquiryAnswers(pub(super) BTreeMap<String, Result<InquiryResponse, InquiryFailure>>);
 
-/// The reason why an inquiry has no response.
+/// The reason why another node gave no response when it was asked for the state of the cluster.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InquiryFailure {
     #[error("does not answer on its UDP peer port")]
@@ -91,8 +92,8 @@ impl<E: Env> PeerSearch<E> {
         Self { env, identity, name, is_spare, bundled_nodes }
     }
 
-    /// The ids that each other node may have, beginning with the likeliest.
-    fn possible_ids(&self, registry: &Registry) -> BTreeMap<String, Vec<NodeId>> {
+    /// Returns, by node name, the ids under which each other node may be running, the likeliest first.
+    fn possible_ids_by_name(&self, registry: &Registry) -> BTreeMap<String, Vec<NodeId>> {
         let rows = &registry.nodes;
         let mut contacts: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for node in rows.iter().filter(|row| !has_left(rows, row)).filter_map(|row| row.node.clone()) {
@@ -110,9 +111,9 @@ impl<E: Env> PeerSearch<E> {
         contacts
     }
 
-    /// The addresses that the network must know for a round of inquiries.
+    /// Returns the peer addresses by node id that the network needs in order to query all other nodes.
     pub fn addresses(&self, registry: &Registry) -> BTreeMap<NodeId, String> {
-        let ids: Vec<NodeId> = self.possible_ids(registry).into_values().flatten().collect();
+        let ids: Vec<NodeId> = self.possible_ids_by_name(registry).into_values().flatten().collect();
         let mut addresses: BTreeMap<_, _> =
             self.bundled_nodes.iter().map(|node| (node.id, node.peer_address.clone())).collect();
         addresses.extend(registry.nodes.iter().filter_map(|row| Some((id_of(row), row.node.clone()?.peer_address))));
@@ -123,15 +124,15 @@ impl<E: Env> PeerSearch<E> {
     /// Returns the id under which each planned node currently runs, or its planned id if it does not answer. The store
     /// needs these ids before it can read the registry, to repair its log and to detect an old copy of its directory.
     pub async fn current_ids(&self, plan: &Plan) -> Vec<NodeId> {
-        let mut contacts = self.possible_ids(&Registry::default());
+        let mut contacts = self.possible_ids_by_name(&Registry::default());
         let mut searches = Vec::new();
         for node in &plan.nodes {
-            searches.push(self.current_id(node.id, contacts.remove(&node.name).unwrap_or_default()));
+            searches.push(self.probe_current_id(node.id, contacts.remove(&node.name).unwrap_or_default()));
         }
         join_all(searches).await
     }
 
-    async fn current_id(&self, planned: NodeId, ids: Vec<NodeId>) -> NodeId {
+    async fn probe_current_id(&self, planned: NodeId, ids: Vec<NodeId>) -> NodeId {
         if ids.len() < 2 {
             return planned;
         }
@@ -144,17 +145,19 @@ impl<E: Env> PeerSearch<E> {
             .unwrap_or(planned)
     }
 
-    /// Sends an inquiry to all other nodes.
+    /// Asks all other nodes for the state of the cluster, and returns their answers.
     pub async fn ask_all(&self, registry: &Registry, inquiry: &Inquiry) -> InquiryAnswers {
         let mut asked = Vec::new();
-        for (name, ids) in self.possible_ids(registry) {
+        for (name, ids) in self.possible_ids_by_name(registry) {
             asked.push(async move { (name, send_inquiry(&self.env, &self.identity, ids, inquiry).await) });
         }
         let mut answers = InquiryAnswers(join_all(asked).await.into_iter().collect());
 
         // Without a registry, this node may have asked one that was removed after the bundle was written.
         let registries: Vec<Registry> = answers.responses().filter_map(|it| it.registry.clone()).collect();
-        answers.0.retain(|name, _| registry.version > 0 || !registries.iter().any(|it| has_removed(it, name)));
+        answers
+            .0
+            .retain(|name, _| registry.version > 0 || !registries.iter().any(|it| is_removed_without_spares(it, name)));
         answers
     }
 
@@ -175,36 +178,36 @@ impl InquiryAnswers {
         self.0.values().flatten()
     }
 
-    /// The newest registry among the answers.
+    /// Returns the newest registry of nodes that any answer contains.
     pub fn registry(&self) -> Option<&Registry> {
         self.responses().filter_map(|response| response.registry.as_ref()).max_by_key(|registry| registry.version)
     }
 
-    /// Returns true if a node runs a version that has no spares.
-    pub(super) fn has_outdated(&self) -> bool {
+    /// Returns true if one of the other nodes runs a version that is too old to support spare identities.
+    pub(super) fn has_outdated_node(&self) -> bool {
         self.0.values().any(|answer| matches!(answer, Err(InquiryFailure::Outdated)))
     }
 
     /// Returns true if certificates are the reason why no node has responded.
-    pub(super) fn is_untrusted(&self) -> bool {
+    pub(super) fn failed_on_certificates(&self) -> bool {
         self.responses().next().is_none()
             && self.0.values().any(|answer| matches!(answer, Err(InquiryFailure::Untrusted)))
     }
 
     /// Describes what this node must wait for before it can rejoin its cluster, judging by the answers.
-    pub fn obstacle(&self) -> String {
-        if self.is_untrusted() {
+    pub fn describe_wait_reason(&self) -> String {
+        if self.failed_on_certificates() {
             return format!(
                 "the cluster's current bundle ({}): this node's bundle belongs to another cluster, or has other \
                  authorities or expired certificates. Deploy the newest bundle to all nodes",
-                self.describe()
+                self.describe_nodes()
             );
         }
-        if self.has_outdated() {
+        if self.has_outdated_node() {
             return format!(
                 "an admin to replace this node with `unibus-node plan --add` and `unibusctl node replace`, because \
                  spares work only after all nodes have been upgraded ({})",
-                self.describe()
+                self.describe_nodes()
             );
         }
         match self.responses().find(|response| !response.waiting_for.is_empty()) {
@@ -212,13 +215,13 @@ impl InquiryAnswers {
             None => format!(
                 "a majority of the cluster's nodes, which this node needs because it has no data ({}). \
                  {NO_MAJORITY_REMEDY}",
-                self.describe()
+                self.describe_nodes()
             ),
         }
     }
 
-    /// Describes the state of each node.
-    pub(super) fn describe(&self) -> String {
+    /// Describes for the operator what each other node has answered, or why it has not.
+    pub(super) fn describe_nodes(&self) -> String {
         let states = self.0.iter().map(|(name, answer)| match answer {
             Err(miss) => format!("{name} {miss}"),
             Ok(response) => match response.stage() {
@@ -232,7 +235,7 @@ impl InquiryAnswers {
 }
 
 /// Returns true if the node `name` has left, and has no spares with which it could return.
-fn has_removed(Registry { nodes, .. }: &Registry, name: &str) -> bool {
+fn is_removed_without_spares(Registry { nodes, .. }: &Registry, name: &str) -> bool {
     let mut named = nodes.iter().filter(|row| row.node.as_ref().is_some_and(|node| node.name == name)).peekable();
     named.peek().is_some() && named.all(|row| has_left(nodes, row) && !row.expects_spares)
 }

@@ -45,7 +45,7 @@ impl Wanted {
                 (NodeState::Voter | NodeState::Draining, Some(directory)) => {
                     wanted.members.insert(id, directory);
                 }
-                (NodeState::Removing, _) => drop(wanted.leaving.insert(id, successor(&by_id, row))),
+                (NodeState::Removing, _) => drop(wanted.leaving.insert(id, find_replacement_node(&by_id, row))),
                 _ => {}
             }
         }
@@ -65,7 +65,7 @@ impl Wanted {
 
 /// Returns the node that replaces the leaving node of `row`. If that replacement is leaving too, follows the chain of
 /// replacements.
-fn successor(rows: &BTreeMap<NodeId, &NodeRow>, row: &NodeRow) -> Option<NodeId> {
+fn find_replacement_node(rows: &BTreeMap<NodeId, &NodeRow>, row: &NodeRow) -> Option<NodeId> {
     let mut next = row.replaced_by;
     for _ in 0..rows.len() {
         let row = rows.get(&NodeId(next))?;
@@ -121,7 +121,7 @@ fn decide_promotion(wanted: &Wanted, group: &GroupMembership, alive: &BTreeSet<N
             (*by == Some(node) && voters.contains(&leaves)).then_some(leaves)
         };
         let remove: BTreeSet<NodeId> = wanted.leaving.iter().filter_map(replaces).collect();
-        return Some(change(&voters, [node].into(), remove, alive));
+        return Some(decide_voter_change(&voters, [node].into(), remove, alive));
     }
     waits
 }
@@ -154,14 +154,14 @@ fn decide_removal(
             )));
             continue;
         }
-        return Some(change(&voters, BTreeSet::new(), [*node].into(), alive));
+        return Some(decide_voter_change(&voters, BTreeSet::new(), [*node].into(), alive));
     }
     waits
 }
 
 /// Returns the step that changes the voters if both the old and the new voters have a live majority, and otherwise the
 /// reason to wait.
-fn change(
+fn decide_voter_change(
     voters: &BTreeSet<NodeId>,
     add: BTreeSet<NodeId>,
     remove: BTreeSet<NodeId>,
@@ -188,7 +188,7 @@ pub fn has_live_majority(voters: &BTreeSet<NodeId>, alive: &BTreeSet<NodeId>) ->
     2 * voters.intersection(alive).count() > voters.len()
 }
 
-/// Formats ids as a list for messages.
+/// Formats node ids as a list for a message to the operator.
 pub fn join(nodes: &BTreeSet<NodeId>) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }

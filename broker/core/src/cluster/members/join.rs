@@ -19,7 +19,7 @@ use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx, Instant, InstantOf, 
 use unibus_raft_store::obstacle::{Cause, Obstacle, Refusal};
 use unibus_raft_store::stream::{StreamError, open_stream};
 
-use super::{Members, directory_of, id_of, removed_text, state};
+use super::{Members, directory_of, id_of, removal_message, state};
 
 /// Maximum number of nodes that may wait to join at the same time. More would be a mistake in a script.
 const JOINING_NODES_MAX: usize = 16;
@@ -32,7 +32,7 @@ pub(crate) const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum number of join requests that are served on one stream. A node normally sends only one.
 const REQUESTS_PER_STREAM_MAX: usize = 16;
 
-/// The nodes that ask to be admitted, and when each last asked.
+/// The nodes that ask to join the cluster, each with the time of its last request.
 pub(super) struct JoinRequests<E: Env>(BTreeMap<NodeId, (PlannedNode, InstantOf<E>)>);
 
 impl<E: Env> Default for JoinRequests<E> {
@@ -56,8 +56,10 @@ impl<E: Env> Members<E> {
             let Ok(JoinRequest { node: Some(node) }) = JoinRequest::decode(frame) else { return };
             let is_its_own = node.node_id == peer.0 && node.directory_id == directory.0[..];
             let answer = match is_its_own {
-                true => self.answer(peer, node),
-                false => refused("the node id or directory id in the request differs from that of the stream".into()),
+                true => self.answer_join_request(peer, node),
+                false => {
+                    join_refusal("the node id or directory id in the request differs from that of the stream".into())
+                }
             };
             if tx.send(vec![answer.encode_to_vec().into()]).await.is_err() {
                 return;
@@ -67,7 +69,7 @@ impl<E: Env> Members<E> {
         tx.finish().await.ok();
     }
 
-    fn answer(&self, peer: NodeId, node: PlannedNode) -> JoinResponse {
+    fn answer_join_request(&self, peer: NodeId, node: PlannedNode) -> JoinResponse {
         let registry = self.registry();
         let waiting = |message: String| JoinResponse { state: State::Waiting.into(), message, registry: None };
         if registry.version == 0 {
@@ -83,13 +85,15 @@ impl<E: Env> Members<E> {
                 ))
             }
             Some(row) if matches!(state(row), NodeState::Removed | NodeState::Removing) => {
-                refused(removed_text(peer, row))
+                join_refusal(removal_message(peer, row))
             }
-            Some(row) if directory_of(row) != DirectoryId::from_bytes(&node.directory_id).ok() => refused(format!(
-                "node {peer} is a member with another directory: the data directory that it uses now is new or was \
+            Some(row) if directory_of(row) != DirectoryId::from_bytes(&node.directory_id).ok() => {
+                join_refusal(format!(
+                    "node {peer} is a member with another directory: the data directory that it uses now is new or was \
                  wiped, and a node that has lost its data must not vote under its old id. Create a new node with \
                  `unibus-node plan --add NEW --host HOST`, then run `unibusctl node replace {peer} --with NEW`"
-            )),
+                ))
+            }
             Some(_) => {
                 let message = String::new();
                 JoinResponse { state: State::Accepted.into(), message, registry: Some(registry) }
@@ -112,11 +116,11 @@ impl<E: Env> Members<E> {
     }
 }
 
-fn refused(message: String) -> JoinResponse {
+fn join_refusal(message: String) -> JoinResponse {
     JoinResponse { state: State::Refused.into(), message, registry: None }
 }
 
-/// Asks a member to admit this node.
+/// Sends the cluster member `peer` a request to let this node join, and returns its answer.
 pub(crate) async fn ask<E: Env>(
     env: &E,
     identity: &Identity,

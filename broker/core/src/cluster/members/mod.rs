@@ -57,12 +57,13 @@ pub enum Standing {
     Member,
     /// The stream is refused. The reason begins with a stable lower-case word, which the peer can match.
     Refused(String),
-    /// The cluster has no registry of nodes yet, so the formation must decide.
+    /// The cluster has no registry of nodes yet, so the code that forms the cluster decides whether the stream is
+    /// allowed.
     Unformed,
 }
 
 impl<E: Env> Members<E> {
-    /// Creates the state of a node that has just been opened. `None` when the store has no groups.
+    /// Creates the membership view of a node that is starting. Returns `None` if the store has no Raft groups.
     pub fn new(identity: Identity, store: &Store<E>, planned: Vec<PlannedNode>) -> Option<Self> {
         Some(Self {
             identity,
@@ -79,7 +80,7 @@ impl<E: Env> Members<E> {
 
     /// Sets the addresses of the node ids in the bundle, so that this node can connect to them even while its registry
     /// lacks them.
-    pub(crate) fn with_bundled(self, bundled_addresses: BTreeMap<NodeId, String>) -> Self {
+    pub(crate) fn with_bundled_addresses(self, bundled_addresses: BTreeMap<NodeId, String>) -> Self {
         Self { bundled_addresses, ..self }
     }
 
@@ -95,13 +96,14 @@ impl<E: Env> Members<E> {
         self.meta.view(|machine| Registry { version: machine.nodes_version(), nodes: machine.node_rows() })
     }
 
-    /// The version of [`registry`](Self::registry), without copying it.
+    /// Returns the version number of the newest known [registry of nodes](Self::registry), without copying the
+    /// registry.
     pub fn version(&self) -> u64 {
         let told = self.registry_from_peers.read().version;
         told.max(self.meta.view(|machine| machine.nodes_version()))
     }
 
-    /// Stores the registry that a member sent, if it is newer.
+    /// Stores the registry of nodes that another member has sent, if it is newer than the known one.
     pub fn learn(&self, registry: Option<&Registry>) {
         let Some(registry) = registry else { return };
         let mut told = self.registry_from_peers.write();
@@ -115,7 +117,7 @@ impl<E: Env> Members<E> {
         self.registry().nodes.iter().find(|row| id_of(row) == node).map(state)
     }
 
-    /// Returns true if this node is a member with its current directory.
+    /// Returns true if the registry of nodes lists this node as a member, with its current data directory.
     pub fn has_us(&self) -> bool {
         let is_us =
             |row: &NodeRow| id_of(row) == self.identity.node && directory_of(row) == Some(self.identity.directory);
@@ -138,8 +140,8 @@ impl<E: Env> Members<E> {
         present
     }
 
-    /// Judges by the registry whether to accept a stream of `peer`, whose data directory is `directory`, for
-    /// `purpose`.
+    /// Decides from the registry of nodes whether `peer`, whose data directory has the id `directory`, may open a
+    /// stream for `purpose`.
     pub fn judge(&self, peer: NodeId, directory: DirectoryId, purpose: &Purpose) -> Standing {
         if matches!(purpose, Purpose::Join(_) | Purpose::Formation(_) | Purpose::Inquiry(_)) {
             return Standing::Member;
@@ -152,7 +154,7 @@ impl<E: Env> Members<E> {
         match row {
             None => Standing::Refused(format!("unknown: node {peer} is not a member of this cluster")),
             Some(row) if has_left(&registry.nodes, row) => {
-                Standing::Refused(format!("{REMOVED}{}", removed_text(peer, row)))
+                Standing::Refused(format!("{REMOVED}{}", removal_message(peer, row)))
             }
             Some(row) if directory_of(row) == Some(directory) => Standing::Member,
             Some(_) => Standing::Refused(format!(
@@ -185,12 +187,12 @@ impl<E: Env> Members<E> {
     }
 }
 
-fn removed_text(node: NodeId, row: &NodeRow) -> String {
+fn removal_message(node: NodeId, row: &NodeRow) -> String {
     let by = if row.replaced_by == 0 { String::new() } else { format!("; node {} has replaced it", row.replaced_by) };
     format!("node {node} was removed from the cluster{by}; its id is never used again")
 }
 
-/// The id of the row's node.
+/// Returns the id of the node that a row of the registry of nodes describes.
 pub fn id_of(row: &NodeRow) -> NodeId {
     NodeId(row.node.as_ref().map_or(0, |node| node.node_id))
 }
@@ -203,7 +205,8 @@ pub fn state(row: &NodeRow) -> NodeState {
     }
 }
 
-/// Returns true if the row's node takes no part any more: it was removed, or a spare has its place.
+/// Returns true if the node in `row` no longer belongs to the cluster: it was removed, or a spare identity has replaced
+/// it.
 pub(crate) fn has_left(rows: &[NodeRow], row: &NodeRow) -> bool {
     state(row) == NodeState::Removed || is_superseded(rows, row)
 }

@@ -20,7 +20,7 @@ use super::decide::{Decision, Wanted, next};
 use crate::failure::Failure;
 use crate::service::Service;
 use crate::shard::Shards;
-use crate::shard::propose::{node_error, not_leader};
+use crate::shard::propose::{not_leader, to_peer_error_response};
 
 /// Pause between two rounds of the reconciler while a membership change is in progress.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
@@ -102,13 +102,14 @@ async fn reconcile_group<E: Env>(
     wanted: &Wanted,
     alive: &BTreeSet<NodeId>,
 ) -> Result<Vec<NodeId>, String> {
-    let leader = shards.leader_of(group, alive).ok_or_else(|| format!("group {group}: no leader"))?;
-    let membership = shards.membership_of(group, leader).await.map_err(|why| format!("group {group}: {why}"))?;
+    let leader = shards.find_group_leader(group, alive).ok_or_else(|| format!("group {group}: no leader"))?;
+    let membership =
+        shards.query_group_membership(group, leader).await.map_err(|why| format!("group {group}: {why}"))?;
     match next(wanted, &membership, leader, alive) {
         Decision::Settled => Ok(membership.members.into_keys().collect()),
         Decision::Wait(why) => Err(format!("group {group}: {why}")),
         Decision::Step(step) => {
-            let told = describe(&step);
+            let told = describe_membership_step(&step);
             match shards.change_membership(group, leader, &membership, step).await {
                 Ok(()) => tracing::info!(%group, told, "membership changed"),
                 Err(why) => return Err(format!("group {group}: {told}: {why}")),
@@ -118,7 +119,7 @@ async fn reconcile_group<E: Env>(
     }
 }
 
-fn describe(step: &MembershipStep) -> String {
+fn describe_membership_step(step: &MembershipStep) -> String {
     use super::decide::join;
     match step {
         MembershipStep::AddLearner(node, _) => format!("adding node {node} as a learner"),
@@ -133,15 +134,15 @@ fn describe(step: &MembershipStep) -> String {
 }
 
 impl<E: Env> Shards<E> {
-    /// This node and the peers that it heard recently.
+    /// Returns the ids of this node and of the peers that it has heard recently.
     pub(crate) fn live_nodes(&self) -> BTreeSet<NodeId> {
         let others = self.peers().ids().into_iter().filter(|&node| self.peers().is_reachable(node));
         others.chain([self.node()]).collect()
     }
 
-    /// The leader of a group. A new node may lead meta before it joins the group, and then learns the group's leader
-    /// only from its peers.
-    fn leader_of(&self, group: GroupId, alive: &BTreeSet<NodeId>) -> Option<NodeId> {
+    /// Returns the leader of a group, if it is known. A new node may lead meta before it joins the group, and then
+    /// learns the group's leader only from its peers.
+    fn find_group_leader(&self, group: GroupId, alive: &BTreeSet<NodeId>) -> Option<NodeId> {
         let own = self.group(group).ok().and_then(|replica| replica.leader());
         own.or_else(|| {
             let said = alive.iter().filter_map(|&node| Some((node, self.peers().status_of(node)?)));
@@ -151,7 +152,7 @@ impl<E: Env> Shards<E> {
         })
     }
 
-    async fn membership_of(&self, group: GroupId, leader: NodeId) -> Result<GroupMembership, String> {
+    async fn query_group_membership(&self, group: GroupId, leader: NodeId) -> Result<GroupMembership, String> {
         let query = Request::MembershipQuery(MembershipQuery { group: group.0 });
         let answer = match leader == self.node() {
             true => self.serve_membership_query(group),
@@ -162,7 +163,7 @@ impl<E: Env> Shards<E> {
         };
         match answer {
             Response::MembershipReport(report) => GroupMembership::decode(&report).map_err(|error| error.to_string()),
-            other => Err(unexpected(leader, other)),
+            other => Err(describe_unexpected_response(leader, other)),
         }
     }
 
@@ -185,7 +186,7 @@ impl<E: Env> Shards<E> {
         };
         match answer {
             Response::MembershipChanged(_) => Ok(()),
-            other => Err(unexpected(leader, other)),
+            other => Err(describe_unexpected_response(leader, other)),
         }
     }
 
@@ -194,7 +195,7 @@ impl<E: Env> Shards<E> {
         match self.group(group) {
             Ok(replica) if replica.is_leader() => Response::MembershipReport(replica.membership().encode()),
             Ok(replica) => not_leader(replica.leader(), self.node()),
-            Err(failure) => node_error(&failure),
+            Err(failure) => to_peer_error_response(&failure),
         }
     }
 
@@ -202,18 +203,18 @@ impl<E: Env> Shards<E> {
     pub(crate) async fn serve_membership_change(&self, change: MembershipChange) -> Response {
         let (expected, step) = match MembershipStep::decode(&change) {
             Ok(decoded) => decoded,
-            Err(error) => return node_error(&Failure::new(ErrorCode::Invalid, error.to_string())),
+            Err(error) => return to_peer_error_response(&Failure::new(ErrorCode::Invalid, error.to_string())),
         };
         let replica = match self.group(GroupId(change.group)) {
             Ok(replica) => replica,
-            Err(failure) => return node_error(&failure),
+            Err(failure) => return to_peer_error_response(&failure),
         };
-        let unknown = |why: String| node_error(&Failure::new(ErrorCode::OutcomeUnknown, why));
+        let unknown = |why: String| to_peer_error_response(&Failure::new(ErrorCode::OutcomeUnknown, why));
         match timeout::<E, _>(MEMBERSHIP_CHANGE_TIMEOUT, replica.change_membership(expected, step)).await {
             Some(Ok(())) => Response::MembershipChanged(MembershipChanged {}),
             Some(Err(MembershipError::NotLeader { leader })) => not_leader(leader, self.node()),
             Some(Err(error @ MembershipError::Changed(_))) => {
-                node_error(&Failure::new(ErrorCode::SequenceMismatch, error.to_string()))
+                to_peer_error_response(&Failure::new(ErrorCode::SequenceMismatch, error.to_string()))
             }
             Some(Err(error @ MembershipError::Unknown(_))) => unknown(error.to_string()),
             None => unknown(format!("not committed within {MEMBERSHIP_CHANGE_TIMEOUT:?}")),
@@ -221,7 +222,7 @@ impl<E: Env> Shards<E> {
     }
 }
 
-fn unexpected(node: NodeId, answer: Response) -> String {
+fn describe_unexpected_response(node: NodeId, answer: Response) -> String {
     match answer {
         Response::Error(error) => format!("node {node}: {}", error.message),
         _ => format!("node {node} sent a response of an unexpected type"),

@@ -10,7 +10,7 @@ use unibus_proto::v1::NodeState;
 use unibus_raft_store::env::{Env, Net, pause};
 use unibus_raft_store::obstacle::{Cause, Refusal};
 
-use super::{Members, has_left, id_of, removed_text};
+use super::{Members, has_left, id_of, removal_message};
 use crate::service::Service;
 
 /// Interval at which the registry is checked: a removed node is cut off within this time.
@@ -67,17 +67,17 @@ fn find_removal_reason<E: Env>(members: &Members<E>, service: &Service<E>, state
         return told;
     }
     let rows = members.registry().nodes;
-    rows.iter().find(|row| id_of(row) == own && has_left(&rows, row)).map(|row| removed_text(own, row)).or(told)
+    rows.iter().find(|row| id_of(row) == own && has_left(&rows, row)).map(|row| removal_message(own, row)).or(told)
 }
 
 async fn hand_over_all_groups<E: Env>(members: &Members<E>, service: &Service<E>) {
     let (own, shards) = (members.identity.node, service.shards());
     let led = shards.ids().filter(|&group| shards.group(group).is_ok_and(|it| it.leader() == Some(own)));
-    let transfers = led.filter_map(|group| Some(hand_over(service, group, shards.best_successor(group)?)));
+    let transfers = led.filter_map(|group| Some(hand_over_group(service, group, shards.best_successor(group)?)));
     futures::future::join_all(transfers).await;
 }
 
-async fn hand_over<E: Env>(service: &Service<E>, group: GroupId, to: NodeId) {
+async fn hand_over_group<E: Env>(service: &Service<E>, group: GroupId, to: NodeId) {
     match service.shards().transfer(group, to).await {
         Ok(()) => tracing::info!(%group, %to, "leadership handed over: this node is drained"),
         Err(failure) => tracing::debug!(%group, %to, %failure, "leadership not handed over yet"),

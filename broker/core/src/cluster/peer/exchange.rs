@@ -15,7 +15,7 @@ use unibus_raft_store::{Identity, distance};
 
 use super::link::{Link, LinkError};
 
-/// Time between two exchanges with a peer.
+/// Interval at which this node exchanges its clock and status with each peer.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer on a local network counts as unreachable after this much silence, which is two missed status exchanges.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -23,7 +23,7 @@ pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(2);
 const ROUND_TRIP_SAMPLES: usize = 4;
 /// Send rate, in bytes per second, below which this node's own traffic does not lengthen round trips: a quarter of a 1
 /// Mbit/s line.
-const QUIET_SEND_RATE_MAX: u64 = 32_000;
+const UNCONGESTED_SEND_RATE_MAX: u64 = 32_000;
 
 /// The other nodes: the links to them and their last status. Clones share all state.
 pub struct Peers<E: Env> {
@@ -65,7 +65,7 @@ struct Peer<E: Env> {
     /// The link for forwarded publishes, which is separate so that small requests do not wait behind them.
     data_link: Arc<Link>,
     added_at: InstantOf<E>,
-    heard: Mutex<PeerObservations<E>>,
+    observations: Mutex<PeerObservations<E>>,
 }
 
 struct PeerObservations<E: Env> {
@@ -75,7 +75,7 @@ struct PeerObservations<E: Env> {
     last_answer_at: Option<InstantOf<E>>,
     /// The most recent round-trip times that this node's own traffic has not lengthened, newest first.
     recent_round_trips: VecDeque<Duration>,
-    /// The peer's wall clock.
+    /// The latest reading of the peer's wall clock; `None` before the first one.
     clock: Option<Reading>,
     /// The peer's wall clock from its last answer to this node. It is more reliable than a clock in the peer's own
     /// requests, which may have been delayed for any time.
@@ -100,7 +100,7 @@ impl Reading {
         self.ms.saturating_add(self.age(now).as_millis() as u64)
     }
 
-    /// Age of the reading.
+    /// Returns how long before `now` (time since boot) the clock was read.
     pub fn age(&self, now: Duration) -> Duration {
         now.saturating_sub(self.at)
     }
@@ -115,7 +115,8 @@ impl<E: Env> Peers<E> {
         peers
     }
 
-    /// Sets the nodes to talk to: links to new ones are opened, links to others end.
+    /// Sets the nodes with which this node communicates: opens links to new ones, and closes the links to those not in
+    /// `nodes`.
     pub fn set(&self, nodes: impl IntoIterator<Item = NodeId>) {
         let nodes: BTreeSet<NodeId> = nodes.into_iter().filter(|&node| node != self.inner.identity.node).collect();
         let mut peers = self.inner.peers.write();
@@ -128,11 +129,11 @@ impl<E: Env> Peers<E> {
             stays
         });
         for node in nodes {
-            peers.entry(node).or_insert_with(|| self.open(node));
+            peers.entry(node).or_insert_with(|| self.open_peer_links(node));
         }
     }
 
-    fn open(&self, node: NodeId) -> Arc<Peer<E>> {
+    fn open_peer_links(&self, node: NodeId) -> Arc<Peer<E>> {
         let (link, run) = Link::new(self.inner.env.clone(), self.inner.identity, node);
         spawn::<E>(run);
         let (data_link, run) = Link::on_lane(self.inner.env.clone(), self.inner.identity, node, Lane::Log);
@@ -147,9 +148,9 @@ impl<E: Env> Peers<E> {
             agreed_ms: None,
             status: None,
         };
-        let peer = Arc::new(Peer { link, data_link, added_at: now::<E>(), heard: Mutex::new(heard) });
+        let peer = Arc::new(Peer { link, data_link, added_at: now::<E>(), observations: Mutex::new(heard) });
         if self.inner.callbacks.get().is_some() {
-            spawn::<E>(self.clone().exchange_with(peer.clone()));
+            spawn::<E>(self.clone().run_status_exchange(peer.clone()));
         }
         peer
     }
@@ -177,11 +178,11 @@ impl<E: Env> Peers<E> {
             return;
         }
         for peer in peers.values() {
-            spawn::<E>(self.clone().exchange_with(peer.clone()));
+            spawn::<E>(self.clone().run_status_exchange(peer.clone()));
         }
     }
 
-    async fn exchange_with(self, peer: Arc<Peer<E>>) {
+    async fn run_status_exchange(self, peer: Arc<Peer<E>>) {
         let Some(callbacks) = self.inner.callbacks.get() else { return };
         while !peer.link.is_closed() {
             let (sent, said) = (now::<E>(), (callbacks.urgent)());
@@ -198,7 +199,11 @@ impl<E: Env> Peers<E> {
                 Ok(_) | Err(LinkError::NotSent(_)) => {}
             }
             // Until a peer was heard once, its state is unknown.
-            let period = if peer.heard().last_heard_at.is_some() { EXCHANGE_INTERVAL } else { EXCHANGE_INTERVAL / 10 };
+            let period = if peer.lock_observations().last_heard_at.is_some() {
+                EXCHANGE_INTERVAL
+            } else {
+                EXCHANGE_INTERVAL / 10
+            };
             loop {
                 pause::<E>(EXCHANGE_INTERVAL / 10).await;
                 if sent.elapsed() >= period || (callbacks.urgent)() != said {
@@ -216,14 +221,14 @@ impl<E: Env> Peers<E> {
             return;
         }
         let send_rate: u64 = self.ids().into_iter().filter_map(|node| net.path(node)).map(|path| path.send_rate).sum();
-        let recent_round_trips = &mut peer.heard().recent_round_trips;
-        if send_rate < QUIET_SEND_RATE_MAX || recent_round_trips.iter().all(|known| round_trip < *known) {
+        let recent_round_trips = &mut peer.lock_observations().recent_round_trips;
+        if send_rate < UNCONGESTED_SEND_RATE_MAX || recent_round_trips.iter().all(|known| round_trip < *known) {
             recent_round_trips.push_front(round_trip);
             recent_round_trips.truncate(ROUND_TRIP_SAMPLES);
         }
     }
 
-    /// The longest round trip to a peer.
+    /// Returns the network round-trip time to the farthest peer.
     pub fn round_trip(&self) -> Duration {
         let peers = self.inner.peers.read();
         peers.keys().map(|node| distance::round_trip(&self.inner.env, *node)).max().unwrap_or_default()
@@ -235,21 +240,21 @@ impl<E: Env> Peers<E> {
         distance::allowance(self.round_trip())
     }
 
-    /// Silence after which a peer counts as unreachable.
+    /// Returns the time without any message after which the peer `node` counts as unreachable.
     fn silence_max(&self, node: NodeId) -> Duration {
         SILENCE_MAX + distance::allowance(distance::round_trip(&self.inner.env, node))
     }
 
     /// The last time at which a peer answered an exchange, which shows that both directions work.
     pub fn answered_at(&self, node: NodeId) -> Option<InstantOf<E>> {
-        self.peer(node)?.heard().last_answer_at
+        self.peer(node)?.lock_observations().last_answer_at
     }
 
-    /// This node's measurements of its links.
+    /// Returns this node's measurements of the link to each peer, such as the round-trip time.
     pub fn links(&self) -> Vec<LinkStatus> {
         let describe = |peer: &Arc<Peer<E>>| {
             let node = peer.link.peer();
-            let heard = peer.heard();
+            let heard = peer.lock_observations();
             let silence = heard.last_heard_at.unwrap_or(peer.added_at).elapsed();
             let loss = self.inner.env.net().path(node).map_or(0.0, |path| path.loss);
             LinkStatus {
@@ -263,20 +268,20 @@ impl<E: Env> Peers<E> {
                 loss_per_thousand: (loss * 1_000.0).round() as u32,
             }
         };
-        self.all().iter().map(describe).collect()
+        self.all_peers().iter().map(describe).collect()
     }
 
     /// Applies `read` to the last status of each reachable peer, and returns the results by node id.
     pub fn reports<T>(&self, read: impl Fn(&NodeStatus) -> T) -> BTreeMap<NodeId, T> {
-        let reachable = self.all().into_iter().filter(|peer| self.is_reachable(peer.link.peer()));
-        reachable.filter_map(|peer| Some((peer.link.peer(), read(peer.heard().status.as_ref()?)))).collect()
+        let reachable = self.all_peers().into_iter().filter(|peer| self.is_reachable(peer.link.peer()));
+        reachable.filter_map(|peer| Some((peer.link.peer(), read(peer.lock_observations().status.as_ref()?)))).collect()
     }
 
     fn peer(&self, node: NodeId) -> Option<Arc<Peer<E>>> {
         self.inner.peers.read().get(&node).cloned()
     }
 
-    fn all(&self) -> Vec<Arc<Peer<E>>> {
+    fn all_peers(&self) -> Vec<Arc<Peer<E>>> {
         self.inner.peers.read().values().cloned().collect()
     }
 
@@ -290,9 +295,9 @@ impl<E: Env> Peers<E> {
         self.obstacles().into_iter().map(|obstacle| obstacle.text).collect()
     }
 
-    /// Like [`refusals`](Self::refusals), with their causes.
+    /// Returns, for each peer whose link is down, the reason as text and as a machine-readable cause.
     pub(crate) fn obstacles(&self) -> Vec<Obstacle> {
-        self.all().iter().filter_map(|peer| peer.link.obstacle()).collect()
+        self.all_peers().iter().filter_map(|peer| peer.link.obstacle()).collect()
     }
 
     /// The link for publishes and other large requests to a peer.
@@ -313,7 +318,7 @@ impl<E: Env> Peers<E> {
             (callbacks.handle_message)(&said);
         }
         let since_boot = self.inner.env.clock().since_boot();
-        let mut heard = peer.heard();
+        let mut heard = peer.lock_observations();
         heard.last_heard_at = Some(now::<E>());
         if heard.clock.is_none_or(|clock| clock.age(since_boot) > SILENCE_MAX) {
             heard.clock = Some(Reading { ms: said.now_ms, at: since_boot });
@@ -329,52 +334,55 @@ impl<E: Env> Peers<E> {
 
     /// Returns true if a peer was heard within `age`.
     pub fn is_heard(&self, node: NodeId, age: Duration) -> bool {
-        self.peer(node).is_some_and(|peer| peer.heard().was_heard_within(age))
+        self.peer(node).is_some_and(|peer| peer.lock_observations().was_heard_within(age))
     }
 
-    /// The reason why a peer accepts no new messages as a leader, from its last status.
+    /// Returns the reason why a peer's disk is too full to accept new messages as a leader, from its last status;
+    /// `None` if it has space.
     pub fn disk_full(&self, node: NodeId) -> Option<String> {
         let peer = self.peer(node)?;
-        let heard = peer.heard();
+        let heard = peer.lock_observations();
         heard.status.as_ref().map(|status| status.disk_full.clone()).filter(|why| !why.is_empty())
     }
 
     /// The peers whose disks have no space for entries, from their last status.
     pub fn refusing_entries(&self) -> BTreeSet<NodeId> {
         let peers = self.inner.peers.read();
-        let refuses = |peer: &Arc<Peer<E>>| peer.heard().status.as_ref().is_some_and(|status| status.refuses_entries);
+        let refuses =
+            |peer: &Arc<Peer<E>>| peer.lock_observations().status.as_ref().is_some_and(|status| status.refuses_entries);
         peers.iter().filter(|(_, peer)| refuses(peer)).map(|(node, _)| *node).collect()
     }
 
     /// Number of reachable peers.
     pub fn reachable(&self) -> usize {
-        self.all().iter().filter(|peer| self.is_reachable(peer.link.peer())).count()
+        self.all_peers().iter().filter(|peer| self.is_reachable(peer.link.peer())).count()
     }
 
     /// A peer's current wall clock; `None` if it was not read recently, as it may have been set since.
     pub fn clock_of(&self, node: NodeId) -> Option<u64> {
-        let clock = self.peer(node)?.heard().clock?;
+        let clock = self.peer(node)?.lock_observations().clock?;
         self.extrapolate_if_recent(node, clock)
     }
 
     /// Like [`clock_of`](Self::clock_of), but uses only answers to this node's own requests. The clock in a peer's
     /// request is outdated if this process was paused before reading it.
     pub(crate) fn measured_clock_of(&self, node: NodeId) -> Option<u64> {
-        let clock = self.peer(node)?.heard().measured_clock?;
+        let clock = self.peer(node)?.lock_observations().measured_clock?;
         self.extrapolate_if_recent(node, clock)
     }
 
     /// Returns the time that most clocks agree on, as reported by any recently heard peer that is certain of it.
     pub(crate) fn agreed_ms(&self) -> Option<u64> {
-        self.all().iter().find_map(|peer| {
-            let agreed = peer.heard().agreed()?;
+        self.all_peers().iter().find_map(|peer| {
+            let agreed = peer.lock_observations().agreed_time_reading()?;
             self.extrapolate_if_recent(peer.link.peer(), agreed)
         })
     }
 
-    /// Returns true if a reachable peer has said that it is not certain of the agreed time.
+    /// Returns true if a reachable peer has reported that it does not yet know for certain the time on which most
+    /// clocks agree.
     pub(crate) fn is_uncertain_of_time(&self, node: NodeId) -> bool {
-        self.peer(node).is_some_and(|peer| peer.heard().agreed_ms == Some(0)) && self.is_reachable(node)
+        self.peer(node).is_some_and(|peer| peer.lock_observations().agreed_ms == Some(0)) && self.is_reachable(node)
     }
 
     fn extrapolate_if_recent(&self, node: NodeId, clock: Reading) -> Option<u64> {
@@ -386,7 +394,7 @@ impl<E: Env> Peers<E> {
     pub fn status_of(&self, node: NodeId) -> Option<NodeStatus> {
         let peer = self.peer(node)?;
         let clock = self.inner.env.clock();
-        let heard = peer.heard();
+        let heard = peer.lock_observations();
         let offset = |reading: Reading| reading.carried_to(clock.since_boot()) as i64 - clock.now_ms() as i64;
         Some(NodeStatus {
             node_id: node.0,
@@ -400,7 +408,7 @@ impl<E: Env> Peers<E> {
 
 impl<E: Env> Peer<E> {
     fn record_answer(&self, env: &E, answer: Exchange, round_trip: Duration) {
-        let mut heard = self.heard();
+        let mut heard = self.lock_observations();
         heard.last_heard_at = Some(now::<E>());
         heard.last_answer_at = heard.last_heard_at;
         heard.round_trip = round_trip;
@@ -414,13 +422,13 @@ impl<E: Env> Peer<E> {
         heard.status = answer.status;
     }
 
-    fn heard(&self) -> MutexGuard<'_, PeerObservations<E>> {
-        self.heard.lock()
+    fn lock_observations(&self) -> MutexGuard<'_, PeerObservations<E>> {
+        self.observations.lock()
     }
 }
 
 impl<E: Env> PeerObservations<E> {
-    fn agreed(&self) -> Option<Reading> {
+    fn agreed_time_reading(&self) -> Option<Reading> {
         Some(Reading { ms: self.agreed_ms.filter(|ms| *ms > 0)?, at: self.clock?.at })
     }
 

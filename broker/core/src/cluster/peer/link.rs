@@ -73,9 +73,9 @@ impl Frame {
 #[derive(Default)]
 struct LinkState {
     /// The reason why the link is down; `None` while it is connected.
-    down: Option<Obstacle>,
+    down_reason: Option<Obstacle>,
     last_id: u64,
-    waiting: BTreeMap<u64, PendingRequest>,
+    pending_requests: BTreeMap<u64, PendingRequest>,
 }
 
 struct PendingRequest {
@@ -88,7 +88,7 @@ struct PendingRequestGuard<'a>(&'a Link, u64);
 
 impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
-        self.0.state().waiting.remove(&self.1);
+        self.0.state().pending_requests.remove(&self.1);
     }
 }
 
@@ -102,7 +102,7 @@ impl Link {
         Self::on_lane(env, identity, peer, Lane::Control)
     }
 
-    /// Like [`new`](Self::new), with the priority of `lane`.
+    /// Like [`new`](Self::new), but the link's stream has the network priority that `lane` selects.
     pub fn on_lane<E: Env>(
         env: E,
         identity: Identity,
@@ -113,7 +113,7 @@ impl Link {
         let allowance = Box::new(move || allowance(round_trip(&measured, peer)));
         let (outgoing, frames) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
         let (reset, resets) = mpsc::channel(1);
-        let state = LinkState { down: Some(Obstacle::other("not connected yet")), ..LinkState::default() };
+        let state = LinkState { down_reason: Some(Obstacle::other("not connected yet")), ..LinkState::default() };
         let link = Arc::new(Self {
             peer,
             state: Mutex::new(state),
@@ -134,7 +134,7 @@ impl Link {
     /// Sends a request and waits for its answer, at most for `patience` plus the allowance for the peer's distance.
     pub async fn request<E: Env>(&self, request: Request, patience: Duration) -> Result<Response, LinkError> {
         let (answer, answered) = oneshot::channel();
-        let id = self.register(answer)?;
+        let id = self.register_request(answer)?;
         let _forget = PendingRequestGuard(self, id);
         let patience = patience + (self.allowance)();
         let is_status = matches!(request, Request::Exchange(_));
@@ -149,12 +149,12 @@ impl Link {
         }
     }
 
-    /// Drops the current stream and connects again; for a peer that does not answer on it.
+    /// Drops the link's current stream and connects again. Call it when the peer does not answer on that stream.
     pub fn reset(&self) {
         self.reset.try_send(()).ok();
     }
 
-    /// Ends the link for good.
+    /// Closes the link permanently, so that it does not reconnect.
     pub fn close(&self) {
         self.close_signal.close();
     }
@@ -171,15 +171,15 @@ impl Link {
 
     /// Like [`down`](Self::down), but also returns the machine-readable cause.
     pub(crate) fn obstacle(&self) -> Option<Obstacle> {
-        self.state().down.clone()
+        self.state().down_reason.clone()
     }
 
-    fn register(&self, answer: oneshot::Sender<Result<Response, LinkError>>) -> Result<u64, LinkError> {
+    fn register_request(&self, answer: oneshot::Sender<Result<Response, LinkError>>) -> Result<u64, LinkError> {
         let mut state = self.state();
-        if let Some(obstacle) = &state.down {
+        if let Some(obstacle) = &state.down_reason {
             return Err(LinkError::NotSent(obstacle.text.clone()));
         }
-        if state.waiting.len() >= REQUESTS_IN_FLIGHT_MAX {
+        if state.pending_requests.len() >= REQUESTS_IN_FLIGHT_MAX {
             return Err(LinkError::NotSent(format!(
                 "the request was not sent: {REQUESTS_IN_FLIGHT_MAX} requests to node {} are already in flight, which \
                  is the limit",
@@ -188,13 +188,13 @@ impl Link {
         }
         state.last_id += 1;
         let id = state.last_id;
-        state.waiting.insert(id, PendingRequest { sent: false, answer });
+        state.pending_requests.insert(id, PendingRequest { sent: false, answer });
         Ok(id)
     }
 
     fn timeout_error(&self, id: u64, patience: Duration) -> LinkError {
         let why = format!("node {} did not answer within {:.1} s", self.peer, patience.as_secs_f64());
-        match self.state().waiting.remove(&id) {
+        match self.state().pending_requests.remove(&id) {
             Some(PendingRequest { sent: false, .. }) => LinkError::NotSent(why),
             _ => LinkError::Lost(why),
         }
@@ -216,7 +216,7 @@ impl Link {
                 Some(Err(error)) => error.into(),
                 None => Obstacle::new(Cause::Silent, format!("no connection within {CONNECT_TIMEOUT:?}")),
             };
-            self.went_down(obstacle);
+            self.record_disconnect(obstacle);
             sleep::<E>(RECONNECT_PAUSE).await;
         }
     }
@@ -228,7 +228,7 @@ impl Link {
         resets: &mut mpsc::Receiver<()>,
     ) -> String {
         while resets.try_recv().is_ok() {}
-        self.state().down = None;
+        self.state().down_reason = None;
         tracing::debug!(peer = %self.peer, "link to peer is up");
         tokio::select! {
             biased;
@@ -249,7 +249,7 @@ impl Link {
             let Ok(NodeResponse { id, response: Some(response) }) = NodeResponse::decode(frame) else {
                 return "a response of the peer cannot be decoded".into();
             };
-            if let Some(waiting) = self.state().waiting.remove(&id) {
+            if let Some(waiting) = self.state().pending_requests.remove(&id) {
                 drop(waiting.answer.send(Ok(response)));
             }
         }
@@ -257,7 +257,7 @@ impl Link {
 
     async fn write_requests(&self, mut tx: impl FrameTx, frames: &mut mpsc::Receiver<(u64, Frame)>) -> String {
         while let Some((id, frame)) = frames.recv().await {
-            match self.state().waiting.get_mut(&id) {
+            match self.state().pending_requests.get_mut(&id) {
                 Some(waiting) => waiting.sent = true,
                 None => continue,
             }
@@ -268,14 +268,14 @@ impl Link {
         "the node is stopping".into()
     }
 
-    fn went_down(&self, obstacle: Obstacle) {
+    fn record_disconnect(&self, obstacle: Obstacle) {
         let why = obstacle.text.as_str();
         let mut state = self.state();
-        if state.down.is_none() {
+        if state.down_reason.is_none() {
             tracing::info!(peer = %self.peer, why, "link to peer is down");
         }
-        state.down = Some(Obstacle::new(obstacle.cause, format!("node {}: {why}", self.peer)));
-        for (_, waiting) in std::mem::take(&mut state.waiting) {
+        state.down_reason = Some(Obstacle::new(obstacle.cause, format!("node {}: {why}", self.peer)));
+        for (_, waiting) in std::mem::take(&mut state.pending_requests) {
             let error = if waiting.sent { LinkError::Lost(why.into()) } else { LinkError::NotSent(why.into()) };
             drop(waiting.answer.send(Err(error)));
         }

@@ -29,10 +29,11 @@ const LEASE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum pause between two renewals, and the retry delay suggested to clients that are refused for lack of a lease.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The leases of a node, one per group.
+/// This node's leases, one per Raft group. While a lease holds, the node may check access to ephemeral rooms against
+/// its local replica of the group, without asking the leader.
 pub struct Leases<E: Env> {
     clock: E::Clock,
-    slots: Vec<GroupLease>,
+    group_leases: Vec<GroupLease>,
 }
 
 struct GroupLease {
@@ -43,13 +44,13 @@ struct GroupLease {
 /// The state of one group's lease. All times are durations since boot.
 #[derive(Default)]
 struct LeaseState {
-    /// Start of the lease: this node has applied everything that was committed before this time.
+    /// Start of the lease, as time since boot. This node has applied everything that the group committed before then.
     held_since: Option<Duration>,
     /// Number of times that the lease was obtained while it was not held. If the epoch has changed, there was a gap.
     epoch: u64,
     /// Time at which a caller last checked whether the lease is held.
     checked_at: Option<Duration>,
-    /// Number of subscriptions that depend on the lease.
+    /// Number of subscriptions to ephemeral rooms that need this lease, and so keep it renewed.
     subscriptions: usize,
     /// True once the subscriptions were notified that the lease has expired.
     is_expiry_notified: bool,
@@ -64,7 +65,8 @@ impl LeaseState {
         self.held_since.map_or(Duration::ZERO, |since| LEASE.saturating_sub(now.saturating_sub(since)))
     }
 
-    /// Records the success of a barrier that was requested at `begun`; returns true if the lease holds.
+    /// Renews the lease after a successful read barrier that was requested at `begun`. Returns true if the lease holds
+    /// at `now`.
     fn record_renewal(&mut self, begun: Duration, now: Duration) -> bool {
         self.epoch += u64::from(!self.holds(now));
         self.held_since = Some(self.held_since.map_or(begun, |since| since.max(begun)));
@@ -73,7 +75,7 @@ impl LeaseState {
     }
 
     /// Returns true if the lease has expired and its subscriptions must be notified, which happens once per expiry.
-    fn tell_lapse(&mut self, now: Duration) -> bool {
+    fn take_expiry_notice(&mut self, now: Duration) -> bool {
         self.subscriptions > 0 && !self.holds(now) && !std::mem::replace(&mut self.is_expiry_notified, true)
     }
 
@@ -83,7 +85,7 @@ impl LeaseState {
     }
 }
 
-/// Keeps a lease renewed until it is dropped.
+/// A guard that keeps one group's lease renewed until the guard is dropped.
 pub struct LeaseUse<E: Env> {
     leases: Arc<Leases<E>>,
     group: GroupId,
@@ -108,7 +110,7 @@ impl<E: Env> Leases<E> {
     /// Starts a renewal task for each group. No lease is held at first. The subscriptions in `registry` are notified
     /// whenever a lease expires.
     pub fn start(env: &E, shards: &Shards<E>, registry: &Arc<Registry>) -> Arc<Self> {
-        let (slots, woken): (Vec<_>, Vec<_>) = shards
+        let (group_leases, woken): (Vec<_>, Vec<_>) = shards
             .ids()
             .map(|_| {
                 let (wake, woken) = mpsc::channel(1);
@@ -116,7 +118,7 @@ impl<E: Env> Leases<E> {
                 (GroupLease { state, wake }, woken)
             })
             .unzip();
-        let leases = Arc::new(Self { clock: env.clock().clone(), slots });
+        let leases = Arc::new(Self { clock: env.clock().clone(), group_leases });
         for (group, woken) in shards.ids().zip(woken) {
             spawn::<E>(renew_while_used(Arc::downgrade(&leases), shards.clone(), Arc::clone(registry), group, woken));
         }
@@ -130,7 +132,7 @@ impl<E: Env> Leases<E> {
         state.checked_at = Some(now);
         let holds = state.holds(now);
         drop(state);
-        self.wake(group);
+        self.wake_renewal_task(group);
         holds
     }
 
@@ -142,7 +144,7 @@ impl<E: Env> Leases<E> {
         state.is_expiry_notified = false;
         let epoch = state.epoch;
         drop(state);
-        self.wake(group);
+        self.wake_renewal_task(group);
         LeaseUse { leases: Arc::clone(self), group, epoch }
     }
 
@@ -164,7 +166,7 @@ impl<E: Env> Leases<E> {
         let renewed = match timeout::<E, _>(left, barrier.as_mut()).await {
             Some(renewed) => renewed,
             None => {
-                self.tell_lapse(registry, group);
+                self.notify_if_expired(registry, group);
                 barrier.await
             }
         };
@@ -175,15 +177,15 @@ impl<E: Env> Leases<E> {
     }
 
     /// If the lease of `group` has expired, notifies all subscriptions that they must check their leases.
-    fn tell_lapse(&self, registry: &Registry, group: GroupId) {
-        if self.state(group).tell_lapse(self.now()) {
+    fn notify_if_expired(&self, registry: &Registry, group: GroupId) {
+        if self.state(group).take_expiry_notice(self.now()) {
             tracing::info!(%group, "the lease has expired, so subscriptions to the group's ephemeral rooms are closed");
             registry.to_all(|| Item::Lease);
         }
     }
 
-    fn wake(&self, group: GroupId) {
-        if let Some(slot) = self.slots.get(group.0 as usize) {
+    fn wake_renewal_task(&self, group: GroupId) {
+        if let Some(slot) = self.group_leases.get(group.0 as usize) {
             slot.wake.try_send(()).ok();
         }
     }
@@ -194,7 +196,7 @@ impl<E: Env> Leases<E> {
 
     fn state(&self, group: GroupId) -> MutexGuard<'_, LeaseState> {
         // Groups in directory rows exist: the state machine has checked them.
-        let slot = &self.slots[(group.0 as usize).min(self.slots.len() - 1)];
+        let slot = &self.group_leases[(group.0 as usize).min(self.group_leases.len() - 1)];
         slot.state.lock()
     }
 }
@@ -216,7 +218,7 @@ async fn renew_while_used<E: Env>(
             continue;
         }
         let begun = kept.now();
-        kept.tell_lapse(&registry, group);
+        kept.notify_if_expired(&registry, group);
         kept.renew(&shards, &registry, group, begun).await;
         let took = kept.now().saturating_sub(begun);
         drop(kept);
@@ -256,7 +258,7 @@ mod tests {
     #[test]
     fn p6_a_lease_ends_while_the_machine_is_suspended() {
         let slot = GroupLease { state: Mutex::default(), wake: mpsc::channel(1).0 };
-        let leases = Arc::new(Leases::<TestEnv> { clock: FixedClock, slots: vec![slot] });
+        let leases = Arc::new(Leases::<TestEnv> { clock: FixedClock, group_leases: vec![slot] });
         assert!(leases.state(GroupId::META).record_renewal(leases.now(), leases.now()));
         let lease = leases.use_lease(GroupId::META);
         assert!(lease.holds());
@@ -267,11 +269,11 @@ mod tests {
     #[test]
     fn a_lapse_is_told_once_to_whoever_rests_on_the_lease() {
         let mut state = LeaseState { held_since: Some(NOW - LEASE), ..LeaseState::default() };
-        assert!(!state.tell_lapse(NOW), "nobody rests on it");
+        assert!(!state.take_expiry_notice(NOW), "nobody rests on it");
         state.subscriptions = 1;
-        assert!(state.tell_lapse(NOW));
-        assert!(!state.tell_lapse(NOW), "again and again it would crowd out other words");
-        assert!(state.record_renewal(NOW, NOW) && !state.tell_lapse(NOW));
-        assert!(state.tell_lapse(NOW + LEASE), "the next one is told anew");
+        assert!(state.take_expiry_notice(NOW));
+        assert!(!state.take_expiry_notice(NOW), "again and again it would crowd out other words");
+        assert!(state.record_renewal(NOW, NOW) && !state.take_expiry_notice(NOW));
+        assert!(state.take_expiry_notice(NOW + LEASE), "the next one is told anew");
     }
 }

@@ -38,16 +38,16 @@ pub struct Listeners {
 struct ListenersState {
     last_id: u64,
     rooms: BTreeMap<RoomId, RoomListeners>,
-    feeds: BTreeMap<u64, PeerUpdates>,
+    peer_updates: BTreeMap<u64, PeerUpdates>,
 }
 
-/// The mailboxes that listen to one room, by the id of their listener.
+/// The queues of the subscriptions that listen to one ephemeral room, by listener id.
 #[derive(Default)]
 struct RoomListeners {
     unfiltered: BTreeMap<u64, Arc<Mailbox>>,
-    /// Listeners with a selector, ordered by the audience that they select, so that delivering a message visits only
-    /// the listeners that get it.
-    selective: BTreeMap<(Audience, u64), Arc<Mailbox>>,
+    /// The listeners that want only messages for one requester or replier. They are ordered by that recipient, so that
+    /// delivering a message visits only the listeners that get it.
+    by_audience: BTreeMap<(Audience, u64), Arc<Mailbox>>,
 }
 
 /// State of the updates that tell one other node which rooms have listeners on this node.
@@ -78,7 +78,7 @@ pub struct Feed {
 }
 
 impl Listeners {
-    /// Adds a mailbox to the listeners of a room.
+    /// Registers a subscription's queue for the messages of an ephemeral room, until the returned listener is dropped.
     pub fn listen(
         self: &Arc<Self>,
         room: RoomId,
@@ -125,14 +125,15 @@ impl Listeners {
             confirmed_version: 0,
             confirmation_waiters: Vec::new(),
         };
-        state.feeds.insert(id, feed);
+        state.peer_updates.insert(id, feed);
         (Feed { listeners: Arc::clone(self), id }, woken)
     }
 
     /// Waits until every connected node has confirmed the current list of rooms with listeners, but at most 500 ms plus
     /// `allowance`.
     pub async fn told<E: Env>(&self, allowance: Duration) {
-        let waiting: Vec<_> = self.state().feeds.values_mut().filter_map(PeerUpdates::confirmation_receiver).collect();
+        let waiting: Vec<_> =
+            self.state().peer_updates.values_mut().filter_map(PeerUpdates::confirmation_receiver).collect();
         if !waiting.is_empty() {
             // A feed that ends drops its sender, as there is no node left to tell.
             timeout::<E, _>(CONFIRM_TIMEOUT + allowance, futures::future::join_all(waiting)).await;
@@ -141,7 +142,7 @@ impl Listeners {
 
     /// Returns the number of nodes that have confirmed the current list of rooms with listeners.
     pub fn told_nodes(&self) -> usize {
-        self.state().feeds.values().filter(|feed| feed.confirmed_version > 0 && feed.is_confirmed()).count()
+        self.state().peer_updates.values().filter(|feed| feed.confirmed_version > 0 && feed.is_confirmed()).count()
     }
 
     fn state(&self) -> MutexGuard<'_, ListenersState> {
@@ -155,26 +156,26 @@ impl RoomListeners {
             self.unfiltered.insert(id, Arc::clone(mailbox));
         }
         for audience in selector.into_iter().flat_map(Selector::audiences) {
-            self.selective.insert((audience, id), Arc::clone(mailbox));
+            self.by_audience.insert((audience, id), Arc::clone(mailbox));
         }
     }
 
     fn remove(&mut self, id: u64, selector: Option<Selector>) {
         self.unfiltered.remove(&id);
         for audience in selector.into_iter().flat_map(Selector::audiences) {
-            self.selective.remove(&(audience, id));
+            self.by_audience.remove(&(audience, id));
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.unfiltered.is_empty() && self.selective.is_empty()
+        self.unfiltered.is_empty() && self.by_audience.is_empty()
     }
 
-    /// Puts a burst's messages into the mailboxes that want them. Returns the number of older messages that were
-    /// dropped to make space.
+    /// Puts a batch of ephemeral messages into the queues of the listeners that want them. Returns the number of older
+    /// messages that were dropped to make space.
     fn deliver(&self, burst: &Burst) -> u64 {
         let mut dropped: u64 = self.unfiltered.values().map(|mailbox| mailbox.push_burst(burst.clone())).sum();
-        if self.selective.is_empty() {
+        if self.by_audience.is_empty() {
             return dropped;
         }
 
@@ -189,7 +190,7 @@ impl RoomListeners {
             // A slice would keep the whole burst in memory, beyond the limit of the mailbox.
             let mut bytes = (burst.count == 1).then(|| burst.bytes.clone());
             for audience in audiences(&message.headers) {
-                for (_, mailbox) in self.selective.range((audience, 0)..=(audience, u64::MAX)) {
+                for (_, mailbox) in self.by_audience.range((audience, 0)..=(audience, u64::MAX)) {
                     let bytes = bytes.get_or_insert_with(|| Bytes::copy_from_slice(encoded)).clone();
                     dropped += mailbox.push_burst(Burst { room: burst.room, count: 1, bytes });
                 }
@@ -201,7 +202,7 @@ impl RoomListeners {
 
 impl ListenersState {
     fn queue_room_change(&mut self, room: RoomId, is_wanted: bool) {
-        for feed in self.feeds.values_mut() {
+        for feed in self.peer_updates.values_mut() {
             feed.changes.insert(room, is_wanted);
             // The node has not taken updates for long: replace them with the full list.
             if feed.changes.len() > 2 * EPHEMERAL_ROOMS_PER_NODE_MAX {
@@ -281,12 +282,12 @@ impl Drop for Listener {
 impl Feed {
     /// Returns the next frame to send to the other node. A frame without changes serves as a heartbeat.
     pub fn frame(&self) -> InterestFrame {
-        self.listeners.state().feeds.get_mut(&self.id).map(PeerUpdates::frame).unwrap_or_default()
+        self.listeners.state().peer_updates.get_mut(&self.id).map(PeerUpdates::frame).unwrap_or_default()
     }
 
-    /// Records that the node has processed all frames up to this version.
+    /// Records that the other node has processed all updates about rooms with listeners, up to `version`.
     pub fn confirm(&self, version: u64) {
-        if let Some(feed) = self.listeners.state().feeds.get_mut(&self.id) {
+        if let Some(feed) = self.listeners.state().peer_updates.get_mut(&self.id) {
             feed.confirm(version);
         }
     }
@@ -294,7 +295,7 @@ impl Feed {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        self.listeners.state().feeds.remove(&self.id);
+        self.listeners.state().peer_updates.remove(&self.id);
     }
 }
 
@@ -326,7 +327,7 @@ mod tests {
         assert_eq!(feed.frame().remove, [ROOM.to_bytes()]);
         drop((before, feed));
         let state = listeners.state();
-        assert!(state.rooms.is_empty() && state.feeds.is_empty());
+        assert!(state.rooms.is_empty() && state.peer_updates.is_empty());
     }
 
     #[test]
@@ -337,13 +338,13 @@ mod tests {
         feed.frame();
         feed.confirm(1);
         assert!(
-            listeners.state().feeds.values_mut().all(|feed| feed.confirmation_receiver().is_none()),
+            listeners.state().peer_updates.values_mut().all(|feed| feed.confirmation_receiver().is_none()),
             "nothing to wait for"
         );
         let _listener = listeners.listen(ROOM, None, &mailbox).expect("there is room");
         let mut waiting = listeners
             .state()
-            .feeds
+            .peer_updates
             .values_mut()
             .find_map(PeerUpdates::confirmation_receiver)
             .expect("it is not told yet");
@@ -367,10 +368,10 @@ mod tests {
             let mut id = [0; 16];
             id[..8].copy_from_slice(&n.to_le_bytes());
             drop(listeners.listen(RoomId(id), None, &mailbox).expect("there is room"));
-            let waiting = listeners.state().feeds.values().map(|feed| feed.changes.len()).max();
+            let waiting = listeners.state().peer_updates.values().map(|feed| feed.changes.len()).max();
             assert!(waiting.is_some_and(|changes| changes <= 2 * EPHEMERAL_ROOMS_PER_NODE_MAX), "{waiting:?}");
         }
-        while listeners.state().feeds.values().any(|feed| !feed.changes.is_empty()) {
+        while listeners.state().peer_updates.values().any(|feed| !feed.changes.is_empty()) {
             assert!(outbox.learn(feed.frame()));
         }
         assert_eq!(outbox.offer(ROOM, &Bytes::new(), 1), Some(0), "it is listened to all the time");

@@ -81,19 +81,19 @@ impl<E: Env> Ephemeral<E> {
         let why = tokio::select! {
             biased;
             _ = self.inner.stop_signal.acquire() => "the node is stopping".into(),
-            why = self.receive(rx, &feed) => why,
+            why = self.receive_messages(rx, &feed) => why,
             why = send_room_updates::<E>(tx, &feed, &mut woken) => why,
         };
         tracing::debug!(%peer, why, "ephemeral stream of peer ended");
     }
 
-    async fn receive(&self, mut rx: impl FrameRx, feed: &Feed) -> String {
+    async fn receive_messages(&self, mut rx: impl FrameRx, feed: &Feed) -> String {
         loop {
             match receive_frame::<E, EphemeralFrame>(&mut rx).await.map(|frame| frame.frame) {
                 Ok(Some(Frame::Confirmed(version))) => feed.confirm(version),
                 Ok(Some(Frame::Batch(batch))) => {
                     let Ok(room) = RoomId::from_bytes(&batch.room_id) else { return "a bad room id".into() };
-                    self.deliver(&Burst { room, count: batch.count, bytes: batch.entries });
+                    self.deliver_locally(&Burst { room, count: batch.count, bytes: batch.entries });
                 }
                 Ok(None) => {}
                 Err(why) => return why,

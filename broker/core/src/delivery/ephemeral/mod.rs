@@ -66,7 +66,8 @@ pub struct Listening<E: Env> {
 }
 
 impl<E: Env> Listening<E> {
-    /// Returns true if the leases have held without a break since the listening began.
+    /// Returns true if this node has been allowed to check the subscriber's access locally, by holding the leases,
+    /// without a break since the listening began.
     pub fn holds(&self) -> bool {
         self.leases.iter().all(LeaseUse::holds)
     }
@@ -121,7 +122,8 @@ impl<E: Env> Ephemeral<E> {
         lease::refusal(&self.inner.shards, lapsed.unwrap_or(shard))
     }
 
-    /// Delivers messages of the room to the mailbox of a user's subscription from now on.
+    /// Delivers the messages of an ephemeral room to `mailbox`, the queue of a user's subscription, until the returned
+    /// value is dropped.
     pub fn listen(
         &self,
         (shard, room): (GroupId, RoomId),
@@ -147,7 +149,7 @@ impl<E: Env> Ephemeral<E> {
 
     /// Sends messages to all nodes with subscribers of their room; returns the number of nodes.
     pub fn send(&self, burst: &Burst) -> u32 {
-        let mut nodes = u32::from(self.deliver(burst));
+        let mut nodes = u32::from(self.deliver_locally(burst));
         let frame = LazyCell::new(|| encode_burst(burst));
         for outbox in self.outboxes().values().filter(|outbox| outbox.listens_to(burst.room)) {
             let Some(dropped) = outbox.offer(burst.room, &frame, burst.count) else { continue };
@@ -158,7 +160,7 @@ impl<E: Env> Ephemeral<E> {
     }
 
     /// Delivers messages to the subscribers of this node; returns true if there are any.
-    fn deliver(&self, burst: &Burst) -> bool {
+    fn deliver_locally(&self, burst: &Burst) -> bool {
         let Some(dropped) = self.inner.listeners.deliver(burst) else { return false };
         self.inner.counters.ephemeral_dropped(dropped);
         true

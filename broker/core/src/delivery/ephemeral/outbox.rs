@@ -11,7 +11,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::limits::{EPHEMERAL_QUEUE_BYTES_MAX, EPHEMERAL_ROOMS_PER_NODE_MAX};
 use unibus_proto::peer::{EphemeralFrame, InterestFrame, ephemeral_frame::Frame};
 
-/// Overhead charged for each queued frame, beside its bytes.
+/// Bytes that each queued frame counts towards the queue's limit, in addition to its own size.
 const FRAME_OVERHEAD_BYTES: usize = 64;
 
 /// The queue of ephemeral messages for one peer, with the rooms for which that peer has subscribers.
@@ -99,7 +99,7 @@ impl Outbox {
         lost.queue.iter().map(|(_, count)| u64::from(*count)).sum()
     }
 
-    /// Closes the outbox for good.
+    /// Closes the outbox permanently, which ends the task that sends its messages to the peer.
     pub fn close(&self) {
         self.close_signal.close();
     }

@@ -30,12 +30,13 @@ pub struct Entries {
 }
 
 impl Entries {
-    /// The sequence after the last entry.
+    /// Returns the sequence number that follows the last of these entries.
     pub fn end(&self) -> u64 {
         self.first + self.count
     }
 
-    /// The entries from `from` (inclusive) to `end` (exclusive).
+    /// Returns the entries with sequence numbers from `from` (inclusive) to `end` (exclusive); `None` if there are
+    /// none.
     pub fn within(&self, from: u64, end: u64) -> Option<Self> {
         let (first, end) = (self.first.max(from), self.end().min(end));
         if first >= end {
@@ -65,7 +66,7 @@ pub struct Burst {
 #[derive(Debug, Default)]
 pub struct Joiner<'a> {
     room: RoomId,
-    waiting: Vec<&'a StoredDelivery>,
+    pending_deliveries: Vec<&'a StoredDelivery>,
     bytes: usize,
     committed: Option<Duration>,
 }
@@ -80,24 +81,25 @@ impl<'a> Joiner<'a> {
     /// chunk is returned.
     pub fn add(&mut self, room: RoomId, delivery: &'a StoredDelivery) -> Option<Entries> {
         let bytes = shown_bytes(&delivery.bytes);
-        let follows = self.waiting.last().is_some_and(|last| last.sequence.next() == delivery.sequence);
+        let follows = self.pending_deliveries.last().is_some_and(|last| last.sequence.next() == delivery.sequence);
         let before = match follows && room == self.room && self.bytes + bytes <= CHUNK_BYTES {
             true => None,
             false => self.finish(),
         };
         self.room = room;
         self.bytes += bytes;
-        self.waiting.push(delivery);
+        self.pending_deliveries.push(delivery);
         before
     }
 
     /// Finishes and returns the current chunk; `None` if it is empty.
     pub fn finish(&mut self) -> Option<Entries> {
-        let first = self.waiting.first()?.sequence.0;
+        let first = self.pending_deliveries.first()?.sequence.0;
         let mut chunk = ChunkWriter::with_capacity(std::mem::take(&mut self.bytes));
-        let count = self.waiting.len() as u64;
-        let expires_ms = self.waiting.iter().map(|delivery| expires_ms(&delivery.bytes)).filter(|ms| *ms > 0).min();
-        self.waiting.drain(..).for_each(|delivery| chunk.push(&delivery.bytes));
+        let count = self.pending_deliveries.len() as u64;
+        let expires_ms =
+            self.pending_deliveries.iter().map(|delivery| expires_ms(&delivery.bytes)).filter(|ms| *ms > 0).min();
+        self.pending_deliveries.drain(..).for_each(|delivery| chunk.push(&delivery.bytes));
         let (bytes, expires_ms) = (chunk.finish(), expires_ms.unwrap_or(0));
         Some(Entries { room: self.room, first, count, bytes, committed: self.committed, expires_ms })
     }

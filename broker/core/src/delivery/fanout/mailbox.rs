@@ -13,7 +13,7 @@ use super::{Burst, Entries};
 /// Maximum number of queued notices about membership and access. Beyond it the subscription is closed, and the client
 /// can resume it.
 const NOTICES_MAX: usize = 10_000;
-/// Overhead charged for each queued item, beside the bytes that it holds.
+/// Bytes that each queued item counts towards the queue's limit, in addition to the bytes that it holds.
 const ITEM_OVERHEAD_BYTES: usize = 128;
 /// Maximum number of notices that one call of `Mailbox::take` removes from the queue.
 const NOTICES_PER_TAKE_MAX: usize = 64;
@@ -34,11 +34,13 @@ pub enum Item {
     Access,
     /// The subscriber's rights have changed, so the subscription must check again which rooms it may read.
     Rights,
-    /// A snapshot replaced entries: anything may have changed, so check everything again.
+    /// The replica was replaced by a snapshot. Anything may have changed, so the subscription must check its rooms and
+    /// rights again.
     Reset,
     /// Messages of an ephemeral room. They are stored nowhere else: those that do not fit are lost.
     Ephemeral(Burst),
-    /// A lease has expired, so the subscription must check the leases that its ephemeral rooms depend on.
+    /// This node's permission to check access locally (a lease) has expired in some group, so the subscription must
+    /// check whether its ephemeral rooms are affected.
     Lease,
 }
 
@@ -52,7 +54,8 @@ impl Item {
     }
 }
 
-/// The queue of one subscription: filled by the fan-out, emptied by the subscriber's stream.
+/// The bounded queue of one subscription. The node adds new entries and notices, and the subscriber's stream takes them
+/// out.
 pub struct Mailbox {
     state: Mutex<MailboxState>,
     wake: mpsc::Sender<()>,
@@ -114,7 +117,7 @@ impl Mailbox {
         self.state().live_rooms.insert(room);
     }
 
-    /// Ignores entries of the room from now on.
+    /// Makes the mailbox ignore new entries of `room` from now on.
     pub fn set_not_live(&self, room: RoomId) {
         self.state().live_rooms.remove(&room);
     }

@@ -28,7 +28,7 @@ pub use watchers::Watchers;
 /// Maximum number of applied log entries that the fan-out handles in one batch.
 const APPLIED_BATCH_SIZE: usize = 64;
 
-/// Starts a fan-out task per group.
+/// Starts one task per Raft group, which passes the group's applied entries to the subscriptions in `registry`.
 pub fn start<E: Env>(shards: &Shards<E>, registry: &Arc<Registry>) {
     for group in shards.ids() {
         spawn::<E>(run(shards.clone(), Arc::clone(registry), group));
@@ -41,13 +41,13 @@ async fn run<E: Env>(shards: Shards<E>, registry: Arc<Registry>, group: GroupId)
     let mut applied = Vec::with_capacity(APPLIED_BATCH_SIZE);
     while events.recv_many(&mut applied, APPLIED_BATCH_SIZE).await > 0 {
         let joiner = Joiner::of_committed(shards.since_boot());
-        dispatch(&registry, joiner, &applied, |event| notify(&shards, &registry, group, event));
+        dispatch_applied_entries(&registry, joiner, &applied, |event| notify(&shards, &registry, group, event));
         applied.clear();
     }
 }
 
-/// Delivers applied entries in order.
-fn dispatch<'a>(
+/// Passes applied log entries to the subscriptions that they concern, in log order.
+fn dispatch_applied_entries<'a>(
     registry: &Registry,
     mut joiner: Joiner<'a>,
     applied: &'a [Arc<AppliedEntry>],
@@ -55,7 +55,7 @@ fn dispatch<'a>(
 ) {
     for entry in applied {
         if entry.reset {
-            deliver(registry, joiner.finish());
+            deliver_to_room_subscribers(registry, joiner.finish());
             registry.to_all(|| Item::Reset);
             registry.watchers().wake_all();
         }
@@ -65,20 +65,22 @@ fn dispatch<'a>(
                     // A subscriber that follows the room from now on reads the segments first, which have these
                     // entries.
                     if registry.is_followed(*room) {
-                        deliveries.iter().for_each(|delivery| deliver(registry, joiner.add(*room, delivery)));
+                        deliveries
+                            .iter()
+                            .for_each(|delivery| deliver_to_room_subscribers(registry, joiner.add(*room, delivery)));
                     }
                 }
                 event => {
-                    deliver(registry, joiner.finish());
+                    deliver_to_room_subscribers(registry, joiner.finish());
                     notify(event);
                 }
             }
         }
     }
-    deliver(registry, joiner.finish());
+    deliver_to_room_subscribers(registry, joiner.finish());
 }
 
-fn deliver(registry: &Registry, entries: Option<Entries>) {
+fn deliver_to_room_subscribers(registry: &Registry, entries: Option<Entries>) {
     if let Some(entries) = entries {
         registry.to_room(&entries);
     }
@@ -167,7 +169,8 @@ mod tests {
     fn a_subscriber_holds_on_to_nothing_but_his_rooms() {
         let body = Bytes::from(vec![0; 1 << 20]);
         let events = vec![appended(QUIET, 1, vec![1].into()), appended(BUSY, 1, body.clone())];
-        let items = received(|registry| dispatch(registry, Joiner::default(), &[applied(events)], |_| {}));
+        let items =
+            received(|registry| dispatch_applied_entries(registry, Joiner::default(), &[applied(events)], |_| {}));
         assert!(body.is_unique(), "the other room's body is still held");
         assert_eq!(items.len(), 1);
     }
@@ -179,7 +182,7 @@ mod tests {
         let change = Event::UserChanged { user: user.clone() };
         let log = [applied(vec![entry(1)]), applied(vec![entry(2), change, entry(3)]), applied(vec![entry(4)])];
         let items = received(|registry| {
-            dispatch(registry, Joiner::default(), &log, |_| registry.to_user(&user, || Item::Access));
+            dispatch_applied_entries(registry, Joiner::default(), &log, |_| registry.to_user(&user, || Item::Access));
         });
         let words = items.iter().map(|item| match item {
             Item::Entries(entries) => format!("{}..{}", entries.first, entries.end()),

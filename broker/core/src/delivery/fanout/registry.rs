@@ -49,7 +49,7 @@ pub struct Registration {
 }
 
 impl Registry {
-    /// Creates a registry whose subscriptions are counted in `waits`.
+    /// Creates an empty registry of subscriptions. `waits` counts each subscription for as long as it is registered.
     pub fn new(waits: Waits) -> Self {
         Self { waits, ..Self::default() }
     }
@@ -99,14 +99,14 @@ impl Registry {
         self.state().by_room.contains_key(&room)
     }
 
-    /// Puts entries into the mailboxes that follow their room.
+    /// Puts entries into the queue of each subscription that receives their room.
     pub fn to_room(&self, entries: &Entries) {
         if let Some(mailboxes) = self.state().by_room.get(&entries.room) {
             mailboxes.values().for_each(|mailbox| mailbox.push(Item::Entries(entries.clone())));
         }
     }
 
-    /// Puts an item into the mailboxes that follow a room.
+    /// Puts an item into the queue of each subscription that receives `room`.
     pub fn to_followers(&self, room: RoomId, item: impl Fn() -> Item) {
         if let Some(mailboxes) = self.state().by_room.get(&room) {
             mailboxes.values().for_each(|mailbox| mailbox.push(item()));
@@ -120,14 +120,14 @@ impl Registry {
         matching.map(|(_, user, mailbox)| (user.clone(), Arc::clone(mailbox))).collect()
     }
 
-    /// Puts an item into the mailboxes of a user.
+    /// Puts an item into the queue of each subscription of `user`.
     pub fn to_user(&self, user: &Handle, item: impl Fn() -> Item) {
         if let Some(mailboxes) = self.state().by_user.get(user) {
             mailboxes.values().for_each(|mailbox| mailbox.push(item()));
         }
     }
 
-    /// Puts an item into all mailboxes.
+    /// Puts an item into the queue of every subscription on this node.
     pub fn to_all(&self, item: impl Fn() -> Item) {
         self.state().by_user.values().flat_map(Mailboxes::values).for_each(|mailbox| mailbox.push(item()));
     }
@@ -148,7 +148,7 @@ impl Registration {
     /// Stops delivering entries of the room.
     pub fn unfollow(&mut self, room: RoomId) {
         self.rooms.remove(&room);
-        remove(&mut self.registry.state().by_room, &room, self.id);
+        remove_mailbox(&mut self.registry.state().by_room, &room, self.id);
     }
 }
 
@@ -156,15 +156,15 @@ impl Drop for Registration {
     fn drop(&mut self) {
         let mut state = self.registry.state();
         state.count -= 1;
-        remove(&mut state.by_user, &self.user, self.id);
+        remove_mailbox(&mut state.by_user, &self.user, self.id);
         state.by_filter.remove(&self.id);
         for room in &self.rooms {
-            remove(&mut state.by_room, room, self.id);
+            remove_mailbox(&mut state.by_room, room, self.id);
         }
     }
 }
 
-fn remove<K: Ord>(map: &mut BTreeMap<K, Mailboxes>, key: &K, id: u64) {
+fn remove_mailbox<K: Ord>(map: &mut BTreeMap<K, Mailboxes>, key: &K, id: u64) {
     if let Some(mailboxes) = map.get_mut(key) {
         mailboxes.remove(&id);
         if mailboxes.is_empty() {

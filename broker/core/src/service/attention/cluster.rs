@@ -24,14 +24,14 @@ impl<E: Env> Service<E> {
     pub(super) fn cluster_findings(&self) -> Vec<Finding> {
         let mut findings = expiry_findings(&self.status().nodes, self.now_ms());
         if !self.inner.attention.is_development.load(Ordering::Relaxed) {
-            findings.extend(self.overdue_backup());
-            findings.extend(self.missing_root());
+            findings.extend(self.overdue_backup_finding());
+            findings.extend(self.missing_root_finding());
         }
-        findings.extend(self.missing_spares());
+        findings.extend(self.missing_spare_findings());
         findings
     }
 
-    fn missing_spares(&self) -> Vec<Finding> {
+    fn missing_spare_findings(&self) -> Vec<Finding> {
         let mut rows = self.shards().meta().view(|machine| machine.node_rows());
         rows.retain(|row| row.expects_spares && row.spares.is_empty() && row.state() != NodeState::Removed);
         let finding = |name: String| Finding {
@@ -52,7 +52,7 @@ impl<E: Env> Service<E> {
         self.shards().meta().view(|machine| machine.cluster()).map_or(0, |cluster| cluster.backup_ms)
     }
 
-    fn overdue_backup(&self) -> Option<Finding> {
+    fn overdue_backup_finding(&self) -> Option<Finding> {
         let backup_ms = self.last_backup_ms();
         // The audit log begins with the first user.
         let installed_ms = || self.shards().meta().view(|machine| machine.audit(0, 1).pop()).map(|entry| entry.time_ms);
@@ -69,7 +69,7 @@ impl<E: Env> Service<E> {
         })
     }
 
-    fn missing_root(&self) -> Option<Finding> {
+    fn missing_root_finding(&self) -> Option<Finding> {
         let lacks_root = self.shards().meta().view(|machine| machine.root()).is_none();
         (self.shards().feature_level() >= CERTIFICATES_LEVEL && lacks_root).then(|| Finding {
             kind: FindingKind::NoRoot,

@@ -107,8 +107,8 @@ impl<E: Env> Service<E> {
         timeout::<E, _>(SURVEY_TIMEOUT, self.refresh_survey()).await;
 
         match (admin, caller) {
-            (None | Some(Err(_)), Caller::User { handle, .. }) => self.attention_of(Some(handle)),
-            _ => self.attention_of(None),
+            (None | Some(Err(_)), Caller::User { handle, .. }) => self.build_attention_list(Some(handle)),
+            _ => self.build_attention_list(None),
         }
     }
 
@@ -116,7 +116,7 @@ impl<E: Env> Service<E> {
     #[doc(hidden)]
     pub async fn scrape_attention(&self) -> ListAttentionResponse {
         timeout::<E, _>(SCRAPE_TIMEOUT, self.refresh_survey()).await;
-        self.attention_of(None)
+        self.build_attention_list(None)
     }
 
     /// Runs a new survey of the rooms and users and waits for it, unless the cached one is recent enough. A survey that
@@ -124,14 +124,14 @@ impl<E: Env> Service<E> {
     async fn refresh_survey(&self) {
         let asked_at = self.shards().since_boot();
         let survey_lock = self.inner.attention.survey_lock.clone().lock_owned().await;
-        if self.latest_survey().is_some_and(|survey| asked_at < survey.reused_until()) {
+        if self.latest_survey().is_some_and(|survey| asked_at < survey.cached_until()) {
             return;
         }
 
         let (done, finished) = oneshot::channel();
         let service = self.clone();
         spawn::<E>(async move {
-            if let Ok(survey) = service.survey().await {
+            if let Ok(survey) = service.run_survey().await {
                 *service.inner.attention.cached_survey.lock() = Some(Arc::new(survey));
             }
             drop(survey_lock);
@@ -146,11 +146,11 @@ impl<E: Env> Service<E> {
 
     /// Builds the list "Needs attention" with the items that the non-admin `user` may see, or with all items if `user`
     /// is `None`.
-    fn attention_of(&self, user: Option<&Handle>) -> ListAttentionResponse {
+    fn build_attention_list(&self, user: Option<&Handle>) -> ListAttentionResponse {
         let survey = self.latest_survey();
         let of_cluster = self.cluster_findings();
         let mut findings: Vec<_> = of_cluster.iter().chain(survey.iter().flat_map(|it| &it.findings)).collect();
-        findings.retain(|finding| user.is_none_or(|user| self.may_see(user, &finding.audience)));
+        findings.retain(|finding| user.is_none_or(|user| self.may_see_finding(user, &finding.audience)));
 
         let mut list = ListAttentionResponse {
             age_ms: survey.as_ref().map(|it| self.shards().since_boot().saturating_sub(it.began_at).as_millis() as u64),
@@ -171,7 +171,7 @@ impl<E: Env> Service<E> {
         list
     }
 
-    fn may_see(&self, user: &Handle, audience: &Visibility) -> bool {
+    fn may_see_finding(&self, user: &Handle, audience: &Visibility) -> bool {
         match audience {
             Visibility::AdminsOnly => false,
             Visibility::Everybody => true,
@@ -181,16 +181,16 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// A number with its noun, such as `1 job` or `2 jobs`.
-fn count(number: u64, noun: &str) -> String {
+/// Formats a number with its noun in the singular or plural, such as `1 job` or `2 jobs`.
+fn format_count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Formats a duration in whole minutes, hours or days, such as `3 hours`.
 fn format_rough_duration(ms: u64) -> String {
     match ms / 60_000 {
-        minutes @ ..120 => count(minutes, "minute"),
-        minutes @ ..2_880 => count(minutes / 60, "hour"),
-        minutes => count(minutes / 1_440, "day"),
+        minutes @ ..120 => format_count(minutes, "minute"),
+        minutes @ ..2_880 => format_count(minutes / 60, "hour"),
+        minutes => format_count(minutes / 1_440, "day"),
     }
 }

@@ -11,9 +11,9 @@ use unibus_proto::row::RoomRow;
 use unibus_proto::v1::{Consumer, Quotas, StateEntry};
 use unibus_raft_store::env::{Env, timeout};
 
-use super::{Finding, FindingKind, LISTED_PER_KIND_MAX, Visibility, count, format_rough_duration};
+use super::{Finding, FindingKind, LISTED_PER_KIND_MAX, Visibility, format_count, format_rough_duration};
 use crate::service::rooms::consumers::ConsumerBacklog;
-use crate::service::rooms::workers::{WorkerIndex, users_of};
+use crate::service::rooms::workers::{WorkerIndex, consumer_owner_and_sharers};
 use crate::service::{Outcome, Service};
 
 /// Number of rooms or users that a survey examines before it yields to other tasks.
@@ -34,28 +34,28 @@ const READ_TIMEOUT: Duration = Duration::from_millis(200);
 /// The result of one scan of all rooms and users for problems that need attention.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// The time since boot at which the survey began.
+    /// The time since boot at which this scan of the rooms and users began.
     pub began_at: Duration,
     /// The problems found. Findings of the same kind are ordered by their room or user.
     pub findings: Vec<Finding>,
-    totals: BTreeMap<FindingKind, u64>,
+    counts_by_kind: BTreeMap<FindingKind, u64>,
     examined_objects: u64,
 }
 
 impl Survey {
     /// Returns the time since boot until which requests reuse this survey instead of starting a new one.
-    pub fn reused_until(&self) -> Duration {
+    pub fn cached_until(&self) -> Duration {
         self.began_at + Duration::from_secs(self.examined_objects / OBJECTS_PER_CACHED_SECOND)
     }
 
     /// Returns the number of findings of `kind` that were counted but not kept, because there were too many.
     pub fn omitted_count(&self, kind: FindingKind) -> u64 {
-        self.totals.get(&kind).map_or(0, |total| total.saturating_sub(FINDINGS_PER_KIND_MAX))
+        self.counts_by_kind.get(&kind).map_or(0, |total| total.saturating_sub(FINDINGS_PER_KIND_MAX))
     }
 
     fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
         for finding in findings {
-            let total = self.totals.entry(finding.kind).or_default();
+            let total = self.counts_by_kind.entry(finding.kind).or_default();
             *total += 1;
             self.findings.extend((*total <= FINDINGS_PER_KIND_MAX).then_some(finding));
         }
@@ -76,10 +76,13 @@ impl SurveyedRoom {
 
     fn consumer_finding(&self, consumer: &Consumer, kind: FindingKind, predicate: &str, remedy: String) -> Finding {
         let problem = format!("consumer {} of {} in {} {predicate}", consumer.name, consumer.user, self.row.subject);
-        Finding { audience: Visibility::Consumer(self.id, users_of(consumer)), ..self.finding(kind, problem, remedy) }
+        Finding {
+            audience: Visibility::Consumer(self.id, consumer_owner_and_sharers(consumer)),
+            ..self.finding(kind, problem, remedy)
+        }
     }
 
-    fn near_quota(&self, quotas: &Quotas) -> Option<Finding> {
+    fn near_quota_finding(&self, quotas: &Quotas) -> Option<Finding> {
         let subject = &self.row.subject;
         let percent = self.row.size_bytes.saturating_mul(100) / quotas.limit(subject, self.row.policy)?.max(1);
         (percent >= QUOTA_WARNING_PERCENT).then(|| {
@@ -93,7 +96,7 @@ impl SurveyedRoom {
         })
     }
 
-    fn without_admin(&self) -> Finding {
+    fn no_admin_finding(&self) -> Finding {
         let subject = &self.row.subject;
         let problem = format!("room {subject} has no working admin: each one is revoked or has another key");
         let remedy = format!(
@@ -103,10 +106,10 @@ impl SurveyedRoom {
         self.finding(FindingKind::NoAdmin, problem, remedy)
     }
 
-    fn missed_jobs(&self, consumer: &Consumer, now_ms: u64) -> Option<Finding> {
+    fn missed_jobs_finding(&self, consumer: &Consumer, now_ms: u64) -> Option<Finding> {
         let age_ms = now_ms.saturating_sub(consumer.missed_ms);
         (consumer.missed_ms > 0 && Duration::from_millis(age_ms) < MISSED_REPORTED_FOR).then(|| {
-            let jobs = count(consumer.missed, "job");
+            let jobs = format_count(consumer.missed, "job");
             let predicate =
                 format!("has missed {jobs}; retention deleted the last one {} ago", format_rough_duration(age_ms));
             let remedy = format!(
@@ -121,7 +124,7 @@ impl SurveyedRoom {
 
 impl<E: Env> Service<E> {
     /// Scans all rooms and users for problems that need attention. Fails if the node stops meanwhile.
-    pub(super) async fn survey(&self) -> Outcome<Survey> {
+    pub(super) async fn run_survey(&self) -> Outcome<Survey> {
         let mut survey = Survey { began_at: self.shards().since_boot(), ..Survey::default() };
         self.survey_rooms(&mut survey).await?;
         self.survey_users(&mut survey).await;
@@ -165,20 +168,20 @@ impl<E: Env> Service<E> {
         let consumers = replica.view(|machine| machine.consumers_of_all(room.id));
         survey.examined_objects += u64::from(room.row.members) + (schedules.len() + consumers.len()) as u64;
 
-        survey.add(room.near_quota(quotas));
+        survey.add(room.near_quota_finding(quotas));
         // The members of a room for an agent's answers never change: after a new key, the answers move to another room.
         let is_for_answers = room.row.subject.strip_prefix("agent.").is_some_and(|rest| rest.contains(".to."));
-        survey.add((!has_admin && !is_for_answers).then(|| room.without_admin()));
-        survey.add(self.stopped_schedules(room, &schedules, quotas)?);
+        survey.add((!has_admin && !is_for_answers).then(|| room.no_admin_finding()));
+        survey.add(self.stopped_schedule_findings(room, &schedules, quotas)?);
         for consumer in consumers {
-            survey.add(room.missed_jobs(&consumer, self.shards().log_time_now(room.shard)));
-            survey.add(self.unattended_jobs(room, consumer, census).await);
+            survey.add(room.missed_jobs_finding(&consumer, self.shards().log_time_now(room.shard)));
+            survey.add(self.no_worker_finding(room, consumer, census).await);
         }
         Ok(())
     }
 
-    /// One finding for each reason for which schedules of a room are suspended, or will be when they are due.
-    fn stopped_schedules(
+    /// Returns one finding for each reason for which schedules of a room are suspended, or will be when they are due.
+    fn stopped_schedule_findings(
         &self,
         room: &SurveyedRoom,
         schedules: &[StateEntry],
@@ -201,7 +204,7 @@ impl<E: Env> Service<E> {
         }
 
         let subject = &room.row.subject;
-        let first = if room.near_quota(quotas).is_some() { "once the room has space, " } else { "" };
+        let first = if room.near_quota_finding(quotas).is_some() { "once the room has space, " } else { "" };
         let describe = |(reason, names): (String, Vec<&str>)| {
             let name = names[0];
             let problem = match names.len() - 1 {
@@ -218,7 +221,7 @@ impl<E: Env> Service<E> {
         Ok(by_reason.into_iter().map(describe).collect())
     }
 
-    async fn unattended_jobs(
+    async fn no_worker_finding(
         &self,
         room: &SurveyedRoom,
         consumer: Consumer,
@@ -233,7 +236,7 @@ impl<E: Env> Service<E> {
         if todo.consumer.workers != Some(0) {
             return None;
         }
-        let oldest_ms = timeout::<E, _>(READ_TIMEOUT, self.first_message_ms(&mut todo)).await?.ok()??;
+        let oldest_ms = timeout::<E, _>(READ_TIMEOUT, self.oldest_unfinished_job_ms(&mut todo)).await?.ok()??;
         let waited_ms = self.shards().log_time_now(room.shard).saturating_sub(oldest_ms);
 
         let Consumer { subject, user, name, owner_lacks_access, .. } = &todo.consumer;
@@ -250,7 +253,7 @@ impl<E: Env> Service<E> {
                 format!("start a worker as {user}"),
             ),
         };
-        let predicate = format!("has {} and no worker; {cause}", count(jobs, "job"));
+        let predicate = format!("has {} and no worker; {cause}", format_count(jobs, "job"));
         let remove = format!("`unibusctl consumer remove {subject} {name} --owner {user}`");
         let remedy = format!("{action}; if nobody needs the jobs, an admin of the room runs {remove}");
         Some(room.consumer_finding(&todo.consumer, FindingKind::NoWorker, &predicate, remedy))

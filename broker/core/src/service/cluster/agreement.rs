@@ -19,7 +19,7 @@ const NO_MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of comparing this node's state of a group with that of the other voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum StateComparison {
     /// A majority of the voters has the same state as this node.
     OwnStateWins,
     /// A majority of the voters has a different state than this node.
@@ -32,7 +32,7 @@ enum Verdict {
 
 /// The groups whose replicas differ without a majority for any state, each with the time since when, and a description
 /// of the difference.
-type Undecided<E> = BTreeMap<GroupId, (InstantOf<E>, String)>;
+type UndecidedGroups<E> = BTreeMap<GroupId, (InstantOf<E>, String)>;
 
 impl<E: Env> Service<E> {
     /// Compares this node's replicas with the reports of the others, until the node stops.
@@ -47,12 +47,13 @@ impl<E: Env> Service<E> {
             let differing = self.differing_groups();
             undecided.retain(|group, _| differing.contains(group));
             for group in differing {
-                self.resolve_difference(group, &mut undecided).await;
+                self.resolve_state_difference(group, &mut undecided).await;
             }
         }
     }
 
-    /// The groups in which a peer reported another state at an index that this node remembers.
+    /// Returns the groups for which a peer has reported a different state hash than this node had at the same log
+    /// index.
     fn differing_groups(&self) -> BTreeSet<GroupId> {
         let peers = self.shards().peers();
         let said = peers.ids().into_iter().filter_map(|peer| peers.status_of(peer)).flat_map(|status| status.replicas);
@@ -67,30 +68,30 @@ impl<E: Env> Service<E> {
 
     /// Asks all voters of a group for their state hash at one index. Stops this node if a majority has a different
     /// state, or if no state has had a majority for too long.
-    async fn resolve_difference(&self, group: GroupId, undecided: &mut Undecided<E>) {
+    async fn resolve_state_difference(&self, group: GroupId, undecided: &mut UndecidedGroups<E>) {
         let Ok(replica) = self.shards().group(group) else { return };
         let found = self.verify_group(group).await;
         let own = self.replica_content(group, found.index).await;
         let differences = found.differences.join("; ");
-        match verdict(&own, &found.replicas) {
-            Verdict::OwnStateWins => {
+        match compare_with_voters(&own, &found.replicas) {
+            StateComparison::OwnStateWins => {
                 undecided.remove(&group);
                 if !differences.is_empty() {
                     tracing::error!(%group, differences, "another node's replica differs; that node will stop");
                 }
             }
-            Verdict::OtherStateWins => {
+            StateComparison::OtherStateWins => {
                 let why = format!(
                     "{differences}: this node's state differs from the majority's, so the node is stopping; start it \
                      again, and it will replace its copy of the data with the majority's"
                 );
                 return replica.distrust(why, true).await;
             }
-            Verdict::Undecided => {
+            StateComparison::Undecided => {
                 tracing::error!(%group, differences, "replicas differ, and no state has a majority");
                 undecided.entry(group).or_insert_with(|| (now::<E>(), differences));
             }
-            Verdict::Unknown => {}
+            StateComparison::Unknown => {}
         }
         // Also when the other node has stopped meanwhile.
         if let Some((since, differences)) = undecided.get(&group)
@@ -105,9 +106,9 @@ impl<E: Env> Service<E> {
     }
 }
 
-fn verdict(own: &ReplicaContent, voters: &[ReplicaContent]) -> Verdict {
+fn compare_with_voters(own: &ReplicaContent, voters: &[ReplicaContent]) -> StateComparison {
     if !own.missing.is_empty() {
-        return Verdict::Unknown;
+        return StateComparison::Unknown;
     }
     let mut holders = BTreeMap::<_, usize>::new();
     for voter in voters.iter().filter(|voter| voter.missing.is_empty()) {
@@ -115,10 +116,10 @@ fn verdict(own: &ReplicaContent, voters: &[ReplicaContent]) -> Verdict {
     }
     let differ = holders.keys().any(|hash| **hash != own.state_hash);
     match holders.into_iter().find(|(_, holders)| 2 * holders > voters.len()) {
-        Some((right, _)) if *right == own.state_hash => Verdict::OwnStateWins,
-        Some(_) => Verdict::OtherStateWins,
-        None if differ => Verdict::Undecided,
-        None => Verdict::Unknown,
+        Some((right, _)) if *right == own.state_hash => StateComparison::OwnStateWins,
+        Some(_) => StateComparison::OtherStateWins,
+        None if differ => StateComparison::Undecided,
+        None => StateComparison::Unknown,
     }
 }
 
@@ -136,22 +137,22 @@ mod tests {
 
     #[test]
     fn a_majority_of_all_voters_decides_and_nothing_less() {
-        assert_eq!(verdict(&holds(1), &[holds(1), holds(1), holds(2)]), Verdict::OwnStateWins);
-        assert_eq!(verdict(&holds(2), &[holds(1), holds(1), holds(2)]), Verdict::OtherStateWins);
+        assert_eq!(compare_with_voters(&holds(1), &[holds(1), holds(1), holds(2)]), StateComparison::OwnStateWins);
+        assert_eq!(compare_with_voters(&holds(2), &[holds(1), holds(1), holds(2)]), StateComparison::OtherStateWins);
         assert_eq!(
-            verdict(&holds(2), &[holds(1), holds(1), silent()]),
-            Verdict::OtherStateWins,
+            compare_with_voters(&holds(2), &[holds(1), holds(1), silent()]),
+            StateComparison::OtherStateWins,
             "who does not vote differs too"
         );
         for voters in [[holds(1), holds(2), silent()], [holds(1), holds(2), holds(3)]] {
-            assert_eq!(verdict(&holds(1), &voters), Verdict::Undecided);
+            assert_eq!(compare_with_voters(&holds(1), &voters), StateComparison::Undecided);
         }
     }
 
     #[test]
     fn who_is_slow_or_alone_has_no_reason_to_stop() {
-        assert_eq!(verdict(&silent(), &[holds(1), holds(1), silent()]), Verdict::Unknown);
-        assert_eq!(verdict(&holds(1), &[holds(1), silent(), silent()]), Verdict::Unknown);
-        assert_eq!(verdict(&holds(1), &[]), Verdict::Unknown, "no index to compare at");
+        assert_eq!(compare_with_voters(&silent(), &[holds(1), holds(1), silent()]), StateComparison::Unknown);
+        assert_eq!(compare_with_voters(&holds(1), &[holds(1), silent(), silent()]), StateComparison::Unknown);
+        assert_eq!(compare_with_voters(&holds(1), &[]), StateComparison::Unknown, "no index to compare at");
     }
 }

@@ -33,7 +33,7 @@ const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of parts of a backup that are buffered for the client.
 const BUFFERED_PARTS_MAX: usize = 4;
 /// Maximum number of read barriers that a backup tries in a group without a leader. Each attempt takes 2 s.
-const BARRIER_ATTEMPTS: u32 = 5;
+const READ_BARRIER_ATTEMPTS_MAX: u32 = 5;
 /// Maximum time that a backup waits for deleted messages to be wiped from the segments. A backup that contains some is
 /// better than none.
 const WIPE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -129,7 +129,7 @@ impl<E: Env> Service<E> {
             tracing::warn!("the backup goes on before all deleted messages have left the segments, and may hold some");
         }
         for group in self.shards().ids() {
-            let snapshot = self.export(group).await?;
+            let snapshot = self.export_group_snapshot(group).await?;
             let files = snapshot.files().map(|sum| BackupFile { hash: sum.hash.to_vec().into(), length: sum.length });
             let part = BackupGroup {
                 group: group.0,
@@ -152,7 +152,7 @@ impl<E: Env> Service<E> {
 
     /// Waits until no segment of a shard has the bytes of a message that was deleted before the call.
     async fn wait_for_wipe(&self, shard: GroupId) -> Outcome<()> {
-        self.backup_barrier(shard).await?;
+        self.read_barrier_with_retries(shard).await?;
         let number = self.shards().begin_wipe(shard).await?;
         while self.shards().group(shard)?.view(|machine| machine.wipes().done) < number {
             sleep::<E>(RETRY_PAUSE).await;
@@ -180,26 +180,26 @@ impl<E: Env> Service<E> {
         }
     }
 
-    async fn backup_barrier(&self, group: GroupId) -> Outcome<()> {
+    async fn read_barrier_with_retries(&self, group: GroupId) -> Outcome<()> {
         if mutants::is("backup-unconfirmed") { Ok(()) } else { self.shards().barrier(group).await }
     }
 
-    /// Builds a snapshot with everything that was committed before the call.
-    async fn export(&self, group: GroupId) -> Outcome<Exported<E>> {
+    /// Builds a snapshot of `group` for a backup, with everything that the group committed before the call.
+    async fn export_group_snapshot(&self, group: GroupId) -> Outcome<Exported<E>> {
         let mut attempt = 1;
-        while let Err(failure) = self.backup_barrier(group).await {
-            if attempt == BARRIER_ATTEMPTS || failure.code.retry() != Retry::Safe {
+        while let Err(failure) = self.read_barrier_with_retries(group).await {
+            if attempt == READ_BARRIER_ATTEMPTS_MAX || failure.code.retry() != Retry::Safe {
                 return Err(failure);
             }
             attempt += 1;
             sleep::<E>(RETRY_PAUSE).await;
         }
         let exported = self.shards().group(group)?.export(&self.inner.parts.env).await;
-        exported.map_err(|error| backup_interrupted(&format!("snapshot of group {group}: {error}")))
+        exported.map_err(|error| backup_interrupted_failure(&format!("snapshot of group {group}: {error}")))
     }
 }
 
-fn backup_interrupted(why: &str) -> Failure {
+fn backup_interrupted_failure(why: &str) -> Failure {
     Failure::new(
         ErrorCode::Overloaded,
         format!("{why}; run the same backup command again to continue; the data received so far is kept"),
@@ -212,15 +212,15 @@ async fn next_request<E: Env, S: Stream<Item = CreateBackupRequest> + Send + Unp
 ) -> Outcome<Option<CreateBackupRequest>> {
     timeout::<E, _>(CLIENT_IDLE_TIMEOUT, wanted.next())
         .await
-        .ok_or_else(|| backup_interrupted(&format!("the client requested no data for {CLIENT_IDLE_TIMEOUT:?}")))
+        .ok_or_else(|| backup_interrupted_failure(&format!("the client requested no data for {CLIENT_IDLE_TIMEOUT:?}")))
 }
 
 async fn send_part<E: Env>(parts: &mpsc::Sender<Outcome<CreateBackupResponse>>, part: Part) -> Outcome<()> {
     let response = CreateBackupResponse { part: Some(part) };
     match timeout::<E, _>(CLIENT_IDLE_TIMEOUT, parts.send(Ok(response))).await {
         Some(Ok(())) => Ok(()),
-        Some(Err(_)) => Err(backup_interrupted("the client has disconnected")),
-        None => Err(backup_interrupted(&format!("the client accepted no data for {CLIENT_IDLE_TIMEOUT:?}"))),
+        Some(Err(_)) => Err(backup_interrupted_failure("the client has disconnected")),
+        None => Err(backup_interrupted_failure(&format!("the client accepted no data for {CLIENT_IDLE_TIMEOUT:?}"))),
     }
 }
 
@@ -234,8 +234,8 @@ async fn send_file<E: Env>(
         let unreadable = |error: StoreError| {
             snapshot.suspect(hash);
             match error {
-                StoreError::Damaged(damage) => backup_interrupted(&damage.finding()),
-                other => backup_interrupted(&other.to_string()),
+                StoreError::Damaged(damage) => backup_interrupted_failure(&damage.finding()),
+                other => backup_interrupted_failure(&other.to_string()),
             }
         };
         let Some(mut file) = snapshot.open(hash).await.map_err(unreadable)? else { continue };

@@ -28,7 +28,7 @@ const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl<E: Env> Service<E> {
     /// Raises the cluster's feature level to the newest one that every node supports. The leader of meta calls this
     /// periodically, and so do requests that would otherwise wait for that.
-    pub(in crate::service) async fn raise_level(&self) {
+    pub(in crate::service) async fn raise_feature_level(&self) {
         let level = self.shards().feature_level();
         if level >= FEATURE_LEVEL {
             return;
@@ -51,7 +51,7 @@ impl<E: Env> Service<E> {
 
     /// Writes the cluster's feature level to the log of each shard that has a lower one. Does nothing below
     /// `KEYRINGS_LEVEL`, the first level that shards record.
-    pub(in crate::service) async fn raise_shard_levels(&self) -> Outcome<()> {
+    pub(in crate::service) async fn raise_shard_feature_levels(&self) -> Outcome<()> {
         let level = self.shards().feature_level();
         if level < KEYRINGS_LEVEL {
             return Ok(());
@@ -70,17 +70,18 @@ impl<E: Env> Service<E> {
     pub async fn settle_level(&self) -> Outcome<()> {
         self.shards().barrier(GroupId::META).await?;
         let known = level_supported_by_all(&self.status().nodes);
-        self.enable_level("raise the feature level", known).await
+        self.enable_feature_level("raise the feature level", known).await
     }
 
-    /// Returns whether keyrings can be used, after enabling them in all groups if every node supports them. Callers
-    /// fall back to letters otherwise, so that a cluster keeps working during its upgrade.
+    /// Enables keyrings, the stored keys of encrypted rooms, in all groups if every node supports them, and returns
+    /// whether they can be used. Otherwise callers send session keys to each device's mailbox, so that a cluster keeps
+    /// working during its upgrade.
     pub(in crate::service) async fn enable_keyrings(&self) -> Outcome<bool> {
         while self.shards().feature_level() < KEYRINGS_LEVEL {
             let nodes = self.status().nodes;
             if level_supported_by_all(&nodes) >= KEYRINGS_LEVEL {
-                self.raise_level().await;
-                self.require_level("keyrings", KEYRINGS_LEVEL).await?;
+                self.raise_feature_level().await;
+                self.require_feature_level("keyrings", KEYRINGS_LEVEL).await?;
             } else if self.inner.started.elapsed() < LEVEL_RAISE_TIMEOUT && nodes.iter().all(may_know_keyrings) {
                 // A node that has just started has not heard from all others yet.
                 sleep::<E>(LEVEL_POLL_INTERVAL).await;
@@ -89,21 +90,21 @@ impl<E: Env> Service<E> {
                 break;
             }
         }
-        self.raise_shard_levels().await?;
+        self.raise_shard_feature_levels().await?;
         Ok(self.shards().feature_level() >= KEYRINGS_LEVEL)
     }
 
     /// Enables work queues in all shards. Fails unless every node supports them.
     pub(in crate::service) async fn enable_work_queues(&self, what: &str) -> Outcome<()> {
-        self.enable_level(what, WORK_QUEUES_LEVEL).await
+        self.enable_feature_level(what, WORK_QUEUES_LEVEL).await
     }
 
     /// Enables the feature level `level` in meta and all shards. Fails unless every node supports it. `what` names the
     /// feature in the error.
-    pub(in crate::service) async fn enable_level(&self, what: &str, level: u32) -> Outcome<()> {
-        self.raise_level().await;
-        self.require_level(what, level).await?;
-        self.raise_shard_levels().await
+    pub(in crate::service) async fn enable_feature_level(&self, what: &str, level: u32) -> Outcome<()> {
+        self.raise_feature_level().await;
+        self.require_feature_level(what, level).await?;
+        self.raise_shard_feature_levels().await
     }
 
     /// Returns the limit of producers per user to put into a log entry that opens a producer; 0 while an older node
@@ -120,7 +121,7 @@ impl<E: Env> Service<E> {
 
     /// Fails unless the cluster has reached the feature level `level`. Waits up to 8 s for a cluster that is about to
     /// raise its level, but only 2 s while an outdated node is running.
-    pub(in crate::service) async fn require_level(&self, what: &str, level: u32) -> Outcome<()> {
+    pub(in crate::service) async fn require_feature_level(&self, what: &str, level: u32) -> Outcome<()> {
         let began = now::<E>();
         while self.shards().feature_level() < level {
             let old: Vec<_> = self.status().nodes.into_iter().filter(|node| supported_level(node) < level).collect();

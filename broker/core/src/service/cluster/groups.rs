@@ -13,23 +13,24 @@ use unibus_raft_store::env::{Env, Instant, now};
 
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Time for which a group stays where an admin moved it; then it returns to its preferred leader.
+/// Time for which a group's leadership stays on the node to which an admin has moved it. It then returns to the
+/// preferred leader.
 const MANUAL_TRANSFER_DURATION: Duration = Duration::from_secs(600);
 
 impl<E: Env> Service<E> {
     /// The current and preferred leader of each group, and the progress of its members, from the last status of each
     /// peer.
     pub fn list_groups(&self) -> ListGroupsResponse {
-        self.groups_of(&self.statuses_without(&BTreeSet::new()))
+        self.build_group_list(&self.statuses_with_unreachable(&BTreeSet::new()))
     }
 
     /// Like [`list_groups`](Self::list_groups), but first asks each peer for its current status.
     pub async fn list_groups_now(&self) -> ListGroupsResponse {
         let silent = self.ask_peers().await;
-        self.groups_of(&self.statuses_without(&silent))
+        self.build_group_list(&self.statuses_with_unreachable(&silent))
     }
 
-    fn groups_of(&self, nodes: &[NodeStatus]) -> ListGroupsResponse {
+    fn build_group_list(&self, nodes: &[NodeStatus]) -> ListGroupsResponse {
         let groups = self.shards().ids().filter_map(|group| self.group_info(group, nodes)).collect();
         ListGroupsResponse { groups, node_id: self.node().0 }
     }
@@ -50,7 +51,7 @@ impl<E: Env> Service<E> {
             leader: self.working_leader(replica).map_or(0, |leader| leader.0),
             preferred: preferred.map_or(0, |node| node.0),
             term: status.term,
-            members: voters.into_iter().map(|(node, replica)| member(node, replica, newest)).collect(),
+            members: voters.into_iter().map(|(node, replica)| build_group_member(node, replica, newest)).collect(),
         })
     }
 
@@ -75,7 +76,7 @@ impl<E: Env> Service<E> {
     }
 }
 
-fn member(node: &NodeStatus, replica: ReplicaStatus, newest: u64) -> GroupMember {
+fn build_group_member(node: &NodeStatus, replica: ReplicaStatus, newest: u64) -> GroupMember {
     GroupMember {
         node_id: node.node_id,
         name: node.name.clone(),

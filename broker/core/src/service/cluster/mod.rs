@@ -36,13 +36,13 @@ const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_millis(1_200);
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl<E: Env> Service<E> {
-    /// The nodes' addresses and the leaders of the groups.
+    /// Returns the nodes' addresses and the leader of each Raft group.
     pub fn topology(&self) -> GetTopologyResponse {
         let shards = self.shards();
         let leader = |group: GroupId| self.working_leader(shards.group(group).ok()?);
         GetTopologyResponse {
             cluster_id: self.inner.parts.identity.cluster.to_bytes(),
-            nodes: self.nodes().into_values().map(endpoint).collect(),
+            nodes: self.nodes().into_values().map(to_node_endpoint).collect(),
             leaders: shards
                 .ids()
                 .map(|group| GroupLeader { group: group.0, leader: leader(group).map_or(0, |leader| leader.0) })
@@ -53,13 +53,13 @@ impl<E: Env> Service<E> {
 
     /// The state of the nodes and groups, from the last status of each peer.
     pub fn status(&self) -> GetStatusResponse {
-        self.status_without(&BTreeSet::new())
+        self.cluster_status_with_unreachable(&BTreeSet::new())
     }
 
     /// Like [`status`](Self::status), but first asks each peer for its current status.
     pub async fn status_now(&self) -> GetStatusResponse {
         let silent = self.ask_peers().await;
-        self.status_without(&silent)
+        self.cluster_status_with_unreachable(&silent)
     }
 
     /// Like [`status_now`](Self::status_now), but for an admin also lists the users who are connected to this node.
@@ -89,14 +89,14 @@ impl<E: Env> Service<E> {
         let peers = self.shards().peers();
         // The others are already known to be silent.
         let heard = peers.ids().into_iter().filter(|&peer| peers.is_reachable(peer));
-        let asked = heard.map(|peer| async move { (peer, self.ask_peer(peer).await) });
+        let asked = heard.map(|peer| async move { (peer, self.request_peer_status(peer).await) });
         let answered = futures::future::join_all(asked).await;
         answered.into_iter().filter(|(_, answers)| !answers).map(|(peer, _)| peer).collect()
     }
 
     /// Asks a peer for its status. Returns true if the peer answers, or sends its status by itself meanwhile, since
     /// this node's requests may not reach it.
-    async fn ask_peer(&self, peer: NodeId) -> bool {
+    async fn request_peer_status(&self, peer: NodeId) -> bool {
         let (peers, asked) = (self.shards().peers(), now::<E>());
         if let Some(link) = peers.link(peer)
             && let Ok(Response::Exchange(said)) =
@@ -117,8 +117,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    fn status_without(&self, silent: &BTreeSet<NodeId>) -> GetStatusResponse {
-        let nodes = self.statuses_without(silent);
+    fn cluster_status_with_unreachable(&self, silent: &BTreeSet<NodeId>) -> GetStatusResponse {
+        let nodes = self.statuses_with_unreachable(silent);
         let problems = problems::list_problems(&nodes, self.shards().ids());
         GetStatusResponse {
             cluster_id: self.inner.parts.identity.cluster.to_bytes(),
@@ -130,7 +130,7 @@ impl<E: Env> Service<E> {
     }
 
     /// The last status of each node; nodes in `silent` count as not reachable.
-    pub(super) fn statuses_without(&self, silent: &BTreeSet<NodeId>) -> Vec<NodeStatus> {
+    pub(super) fn statuses_with_unreachable(&self, silent: &BTreeSet<NodeId>) -> Vec<NodeStatus> {
         let status = |node: PlannedNode| {
             let status = self.status_of(node);
             let reachable = status.reachable && !silent.contains(&NodeId(status.node_id));
@@ -165,7 +165,7 @@ impl<E: Env> Service<E> {
         Ok(SnapshotResponse { replicas: self.local_status().replicas })
     }
 
-    /// This node's own status.
+    /// Builds the status report of this node and its replicas.
     pub fn local_status(&self) -> NodeStatus {
         let parts = &self.inner.parts;
         let node = self.nodes().remove(&self.node()).unwrap_or_default();
@@ -181,7 +181,7 @@ impl<E: Env> Service<E> {
             uptime_ms: self.inner.started.elapsed().as_millis() as u64,
             disk_used_bytes: parts.vitals.disk_used_bytes(),
             disk_free_bytes: parts.vitals.disk_free_bytes(),
-            replicas: self.shards().ids().filter_map(|group| self.replica(group)).collect(),
+            replicas: self.shards().ids().filter_map(|group| self.local_replica_status(group)).collect(),
             not_ready: parts.vitals.not_ready(),
             subscriptions: self.subscriptions() as u64,
             last_fsync_us: parts.vitals.last_fsync_us(),
@@ -207,7 +207,7 @@ impl<E: Env> Service<E> {
         NodeStatus { node_id, name, client_address, peer_address, ..said }
     }
 
-    fn replica(&self, group: GroupId) -> Option<ReplicaStatus> {
+    fn local_replica_status(&self, group: GroupId) -> Option<ReplicaStatus> {
         let replica = self.shards().group(group).ok()?;
         let (status, leader) = (replica.status(), self.working_leader(replica));
         let role = if status.role == Role::Leader && leader.is_none() { Role::Candidate } else { status.role };
@@ -265,7 +265,7 @@ impl<E: Env> Service<E> {
     }
 }
 
-fn endpoint(node: PlannedNode) -> NodeEndpoint {
+fn to_node_endpoint(node: PlannedNode) -> NodeEndpoint {
     NodeEndpoint { node_id: node.node_id, name: node.name, client_address: node.client_address }
 }
 

@@ -48,7 +48,7 @@ impl<E: Env> Service<E> {
         let what = "replace node";
         let admin = self.admin_permit(caller, what).await?;
         self.shards().barrier(GroupId::META).await?;
-        let replaced = self.find(what, &request.node)?;
+        let replaced = self.find_node_row(what, &request.node)?;
         self.admit_node(admin, what, request.request_id, &request.with, id_of(&replaced).0).await
     }
 
@@ -62,11 +62,11 @@ impl<E: Env> Service<E> {
     ) -> Outcome<NodeInfo> {
         let what = if draining { "drain node" } else { "undrain node" };
         let admin = self.admin_permit(caller, what).await?;
-        check::request_id(&request_id)?;
+        check::parse_request_id(&request_id)?;
         self.shards().barrier(GroupId::META).await?;
-        let row = self.find(what, node)?;
+        let row = self.find_node_row(what, node)?;
         let node_id = id_of(&row).0;
-        let drain = NodeDrain { request_id, node_id, draining, actor: admin.actor(), origin: self.origin(admin) };
+        let drain = NodeDrain { request_id, node_id, draining, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.propose_node_change(Command::NodeDrain(drain), node_id).await
     }
 
@@ -74,24 +74,24 @@ impl<E: Env> Service<E> {
     pub async fn move_node(&self, caller: &Caller, request: MoveNodeRequest) -> Outcome<NodeInfo> {
         let what = "move node";
         let admin = self.admin_permit(caller, what).await?;
-        check::request_id(&request.request_id)?;
+        check::parse_request_id(&request.request_id)?;
         let checked = |field: &str, text: &str| {
             address::host_port(text).map_err(|why| Failure::invalid(format!("{what}: {field}: {why}")))
         };
         let peer_address = checked("peer_address", &request.peer_address)?;
         let client_address = checked("client_address", &request.client_address)?;
         self.shards().barrier(GroupId::META).await?;
-        let node_id = id_of(&self.find(what, &request.node)?).0;
+        let node_id = id_of(&self.find_node_row(what, &request.node)?).0;
 
-        self.raise_level().await;
-        self.require_level(what, NODE_MOVES_LEVEL).await?;
+        self.raise_feature_level().await;
+        self.require_feature_level(what, NODE_MOVES_LEVEL).await?;
         let moved = NodeMove {
             request_id: request.request_id,
             node_id,
             peer_address,
             client_address,
             actor: admin.actor(),
-            origin: self.origin(admin),
+            origin: self.audit_origin(admin),
         };
         self.propose_node_change(Command::NodeMove(moved), node_id).await
     }
@@ -100,17 +100,21 @@ impl<E: Env> Service<E> {
     pub async fn remove_node(&self, caller: &Caller, request: RemoveNodeRequest) -> Outcome<NodeInfo> {
         let what = "remove node";
         let admin = self.admin_permit(caller, what).await?;
-        check::request_id(&request.request_id)?;
+        check::parse_request_id(&request.request_id)?;
         self.shards().barrier(GroupId::META).await?;
-        let row = self.find(what, &request.node)?;
+        let row = self.find_node_row(what, &request.node)?;
         if self.check_quorum_without(id_of(&row)).is_err() {
             // A node that has just started or joined has not heard the others yet.
             sleep::<E>(SILENCE_MAX).await;
             self.check_quorum_without(id_of(&row))?;
         }
         let node_id = id_of(&row).0;
-        let remove =
-            NodeRemove { request_id: request.request_id, node_id, actor: admin.actor(), origin: self.origin(admin) };
+        let remove = NodeRemove {
+            request_id: request.request_id,
+            node_id,
+            actor: admin.actor(),
+            origin: self.audit_origin(admin),
+        };
         self.propose_node_change(Command::NodeRemove(remove), node_id).await
     }
 
@@ -122,15 +126,16 @@ impl<E: Env> Service<E> {
         node: &str,
         replaces: u64,
     ) -> Outcome<NodeInfo> {
-        check::request_id(&request_id)?;
+        check::parse_request_id(&request_id)?;
         self.shards().barrier(GroupId::META).await?;
-        let named = |found: &PlannedNode| is_named(found, node);
+        let named = |found: &PlannedNode| matches_name_or_id(found, node);
         // On a retry, the node is already a member.
-        let known = self.find(what, node).ok().and_then(|row| row.node);
+        let known = self.find_node_row(what, node).ok().and_then(|row| row.node);
         let found = self.askers().into_iter().find(named).or(known);
         let found = found.ok_or_else(|| self.no_join_request_failure(what, node))?;
         let node_id = found.node_id;
-        let add = NodeAdd { request_id, node: Some(found), replaces, actor: admin.actor(), origin: self.origin(admin) };
+        let add =
+            NodeAdd { request_id, node: Some(found), replaces, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.propose_node_change(Command::NodeAdd(add), node_id).await
     }
 
@@ -160,9 +165,9 @@ impl<E: Env> Service<E> {
         )))
     }
 
-    fn find(&self, what: &str, node: &str) -> Outcome<NodeRow> {
+    fn find_node_row(&self, what: &str, node: &str) -> Outcome<NodeRow> {
         let rows = self.node_rows();
-        let named = |row: &&NodeRow| row.node.as_ref().is_some_and(|found| is_named(found, node));
+        let named = |row: &&NodeRow| row.node.as_ref().is_some_and(|found| matches_name_or_id(found, node));
         // A removed node may have had the same name; a present one takes precedence.
         let present = rows.iter().filter(named).find(|row| !has_left(&rows, row));
         let found = present.or_else(|| spare_holder(&rows, node)).or_else(|| rows.iter().rfind(named)).cloned();
@@ -223,7 +228,7 @@ impl<E: Env> Service<E> {
         let (replaces, replaced_by, changed_ms) = (row.replaces, row.replaced_by, row.changed_ms);
         let count = |holds: &dyn Fn(GroupId) -> bool| self.shards().ids().filter(|&group| holds(group)).count() as u32;
         let leads = |group: GroupId| self.shards().group(group).is_ok_and(|replica| replica.leader() == Some(id));
-        let moved = |group: GroupId| self.has_reached_state(group, id, wanted);
+        let moved = |group: GroupId| self.has_node_reached_state(group, id, wanted);
         NodeInfo {
             state: wanted.into(),
             replaces,
@@ -237,7 +242,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns true if a group has reached a node's wanted state, according to this node's replica.
-    fn has_reached_state(&self, group: GroupId, node: NodeId, wanted: NodeState) -> bool {
+    fn has_node_reached_state(&self, group: GroupId, node: NodeId, wanted: NodeState) -> bool {
         let Ok(replica) = self.shards().group(group) else { return false };
         let membership = replica.membership();
         let votes = membership.is_settled() && membership.target_voters().contains(&node);
@@ -249,6 +254,6 @@ impl<E: Env> Service<E> {
     }
 }
 
-fn is_named(node: &PlannedNode, wanted: &str) -> bool {
+fn matches_name_or_id(node: &PlannedNode, wanted: &str) -> bool {
     node.name == wanted || wanted.parse() == Ok(node.node_id)
 }

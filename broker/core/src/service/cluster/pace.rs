@@ -12,37 +12,37 @@ const RATE_MIN: u64 = 64 << 10;
 /// Time without new entries after which the cluster is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// Maximum delay from late timers and slow reads that a backup makes up for by sending faster.
-const CATCH_UP_MAX: Duration = Duration::from_millis(50);
+const RECOVERABLE_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// The rate limiter of one backup. All times are measured from the start of the backup.
 #[derive(Debug)]
 pub(super) struct BackupThrottle {
     /// Total number of applied log entries in all groups, when the last chunk was sent.
-    entries: u64,
+    applied_entries: u64,
     /// Time at which the number of applied log entries last grew.
-    busy_at: Option<Duration>,
+    last_busy_at: Option<Duration>,
     /// Earliest time at which the next chunk may be sent.
     next_send_at: Duration,
 }
 
 impl BackupThrottle {
-    pub fn new(entries: u64) -> Self {
-        Self { entries, busy_at: None, next_send_at: Duration::ZERO }
+    pub fn new(applied_entries: u64) -> Self {
+        Self { applied_entries, last_busy_at: None, next_send_at: Duration::ZERO }
     }
 
     /// Returns the time to wait before sending a chunk of `bytes`. `rate` is the caller's limit in bytes per second. If
-    /// it is 0, the backup is limited only while `entries`, the number of applied log entries, grows.
-    pub fn delay(&mut self, now: Duration, entries: u64, bytes: usize, rate: u64) -> Duration {
-        if entries != self.entries {
-            (self.entries, self.busy_at) = (entries, Some(now));
+    /// it is 0, the backup is limited only while `applied_entries`, the number of applied log entries, grows.
+    pub fn delay(&mut self, now: Duration, applied_entries: u64, bytes: usize, rate: u64) -> Duration {
+        if applied_entries != self.applied_entries {
+            (self.applied_entries, self.last_busy_at) = (applied_entries, Some(now));
         }
-        let is_busy = self.busy_at.is_some_and(|at| now < at + IDLE_AFTER);
+        let is_busy = self.last_busy_at.is_some_and(|at| now < at + IDLE_AFTER);
         let rate = match rate {
             0 if !is_busy => return Duration::ZERO,
             0 => RATE_UNDER_LOAD,
             chosen => chosen.max(RATE_MIN),
         };
-        self.next_send_at = self.next_send_at.max(now.saturating_sub(CATCH_UP_MAX))
+        self.next_send_at = self.next_send_at.max(now.saturating_sub(RECOVERABLE_DELAY_MAX))
             + Duration::from_secs_f64(bytes as f64 / rate as f64);
         self.next_send_at.saturating_sub(now)
     }
@@ -58,9 +58,9 @@ mod tests {
     fn sent(gap: Duration, rate: u64) -> u32 {
         let (mut pace, mut now, mut pieces) = (BackupThrottle::new(0), Duration::ZERO, 0);
         while now < Duration::from_secs(10) {
-            let entries = now.as_millis() / gap.as_millis();
+            let applied_entries = now.as_millis() / gap.as_millis();
             // The disk takes a millisecond.
-            now += pace.delay(now, entries as u64, PIECE, rate) + Duration::from_millis(1);
+            now += pace.delay(now, applied_entries as u64, PIECE, rate) + Duration::from_millis(1);
             pieces += 1;
         }
         pieces

@@ -26,21 +26,21 @@ impl<E: Env> Service<E> {
         const STEP: &str = "change the cluster's policy";
         let admin = self.admin_permit(caller, STEP).await?;
         let SetPolicyRequest { request_id, policy } = request;
-        check::request_id(&request_id)?;
-        self.enable_level(STEP, POLICY_LEVEL).await?;
-        let set = PolicySet { request_id, policy, actor: admin.actor(), origin: self.origin(admin) };
+        check::parse_request_id(&request_id)?;
+        self.enable_feature_level(STEP, POLICY_LEVEL).await?;
+        let set = PolicySet { request_id, policy, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::PolicySet(set)).await?;
         Ok(SetPolicyResponse {})
     }
 
-    /// Lists the plaintext rooms in a page of the directory.
+    /// Lists the plaintext rooms among one page of the cluster's rooms.
     pub async fn list_plaintext_rooms(
         &self,
         caller: &Caller,
         request: ListPlaintextRoomsRequest,
     ) -> Outcome<ListPlaintextRoomsResponse> {
         self.admin_permit(caller, "list the plaintext rooms").await?;
-        let after: Option<Subject> = check::page_token(&request.page_token)?;
+        let after: Option<Subject> = check::parse_page_token(&request.page_token)?;
         self.shards().barriers(self.shards().ids()).await?;
         let size = PAGE_MAX as usize;
         let page = self.shards().meta().view(|machine| machine.directory_page(after.as_ref(), size));
@@ -54,7 +54,7 @@ impl<E: Env> Service<E> {
         Ok(ListPlaintextRoomsResponse { rooms: page.into_iter().filter_map(plaintext).collect(), next_page_token })
     }
 
-    /// The policy of a room in the directory, also of one that its shard has not created yet.
+    /// Returns the settings of a listed room, even if the room is only reserved and its shard has not created it yet.
     fn room_policy(&self, room: RoomId) -> Option<RoomPolicy> {
         let entry = self.shards().meta().view(|machine| machine.directory(room))?;
         match self.shards().group(GroupId(entry.shard)).ok()?.view(|machine| machine.room(room)) {

@@ -29,7 +29,7 @@ enum Severity {
     Attention,
 }
 
-/// The problems found in the nodes' statuses.
+/// Describes each problem that the nodes' statuses reveal, with its remedy, the worst first.
 pub(in crate::service) fn list_problems(nodes: &[NodeStatus], groups: impl Iterator<Item = GroupId>) -> Vec<String> {
     let (mut problems, groups) = (BTreeSet::new(), groups.collect::<Vec<_>>());
     report_leaderless_groups(nodes, &groups, &mut problems);
@@ -45,14 +45,14 @@ pub(in crate::service) fn list_problems(nodes: &[NodeStatus], groups: impl Itera
 type Problems = BTreeSet<(Severity, String)>;
 
 /// The replicas of a group on reachable nodes, with the nodes' names.
-fn replicas(nodes: &[NodeStatus], group: GroupId) -> impl Iterator<Item = (&str, &ReplicaStatus)> {
+fn reachable_replicas(nodes: &[NodeStatus], group: GroupId) -> impl Iterator<Item = (&str, &ReplicaStatus)> {
     let replicas = nodes.iter().filter(|node| node.reachable);
     let replicas = replicas.flat_map(|node| node.replicas.iter().map(|replica| (node.name.as_str(), replica)));
     replicas.filter(move |(_, replica)| replica.group == group.0)
 }
 
 fn report_leaderless_groups(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
-    let has_none = |group: &GroupId| replicas(nodes, *group).all(|(_, replica)| replica.leader == 0);
+    let has_none = |group: &GroupId| reachable_replicas(nodes, *group).all(|(_, replica)| replica.leader == 0);
     let without: Vec<GroupId> = groups.iter().copied().filter(has_none).collect();
     if !without.is_empty() {
         let found = name_groups(&without, groups.len());
@@ -61,15 +61,17 @@ fn report_leaderless_groups(nodes: &[NodeStatus], groups: &[GroupId], problems: 
     }
 }
 
-/// Reports log time that is ahead of most clocks, and the clocks that may have caused it.
+/// Reports groups whose log time (the timestamp on log entries) is ahead of most clocks, and the clocks that may have
+/// caused it.
 fn report_log_time_ahead(nodes: &[NodeStatus], groups: &[GroupId], problems: &mut Problems) {
     let ahead = |group: GroupId| {
-        let ahead_ms = replicas(nodes, group).map(|(_, replica)| replica.log_time_ahead_ms).max().unwrap_or(0);
+        let ahead_ms =
+            reachable_replicas(nodes, group).map(|(_, replica)| replica.log_time_ahead_ms).max().unwrap_or(0);
         (ahead_ms >= CLOCK_SKEW_MAX.as_millis() as u64).then_some((group, ahead_ms / 1_000))
     };
     let (found, seconds): (Vec<_>, Vec<_>) = groups.iter().filter_map(|group| ahead(*group)).unzip();
     let Some(most) = seconds.into_iter().max() else { return };
-    let clocks = match fast_clocks(nodes).join(", ") {
+    let clocks = match nodes_with_fast_clocks(nodes).join(", ") {
         none if none.is_empty() => "no clock is ahead any more, so the problem passes by itself".into(),
         names => format!("check the clocks of {names}"),
     };
@@ -91,7 +93,7 @@ fn clock_offsets(nodes: &[NodeStatus]) -> Vec<(&str, i64)> {
 }
 
 /// The nodes whose clocks are ahead of most others.
-fn fast_clocks(nodes: &[NodeStatus]) -> Vec<&str> {
+fn nodes_with_fast_clocks(nodes: &[NodeStatus]) -> Vec<&str> {
     let fast = clock_offsets(nodes).into_iter().filter(|(_, offset)| *offset > CLOCK_SKEW_MAX.as_millis() as i64);
     fast.map(|(name, _)| name).collect()
 }
@@ -163,7 +165,7 @@ fn report_cut_off_follower(nodes: &[NodeStatus], node: &NodeStatus, all: usize, 
 }
 
 fn report_group_problems(nodes: &[NodeStatus], group: GroupId, problems: &mut Problems) {
-    let replicas: Vec<(&str, &ReplicaStatus)> = replicas(nodes, group).collect();
+    let replicas: Vec<(&str, &ReplicaStatus)> = reachable_replicas(nodes, group).collect();
     report_differing_hashes(group, &replicas, problems);
     let newest = replicas.iter().map(|(_, replica)| replica.committed_index).max().unwrap_or(0);
     for (name, replica) in replicas {

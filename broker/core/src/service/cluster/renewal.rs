@@ -29,11 +29,11 @@ impl<E: Env> Service<E> {
 
         let mut has_new_keys = request.new_keys && !request.files.is_empty();
         if has_new_keys {
-            self.raise_level().await;
+            self.raise_feature_level().await;
             has_new_keys = self.shards().feature_level() >= NODE_KEYS_LEVEL;
         }
         if let Some(key) = certificates.sign_key().filter(|_| has_new_keys) {
-            self.register_sign_key(&key, admin.actor(), self.origin(admin)).await?;
+            self.register_sign_key(&key, admin.actor(), self.audit_origin(admin)).await?;
         }
         Ok(RenewCertificatesResponse { node_id: self.node().0, peer_request, client_request, has_new_keys })
     }
@@ -44,7 +44,7 @@ impl<E: Env> Service<E> {
     pub async fn sign_key(&self) -> Outcome<SigningKey> {
         let planned = &self.inner.parts.sign_key;
         let certificates = &self.inner.certificates;
-        let is_retired = self.has_other_key_than(planned)
+        let is_retired = self.is_other_sign_key_registered(planned)
             || (certificates.is_bundled() && self.shards().feature_level() >= NODE_KEYS_LEVEL);
         let Some(derived) = certificates.sign_key().filter(|_| is_retired) else {
             return Ok(planned.clone());
@@ -53,17 +53,17 @@ impl<E: Env> Service<E> {
         Ok(derived)
     }
 
-    fn has_other_key_than(&self, key: &SigningKey) -> bool {
+    fn is_other_sign_key_registered(&self, key: &SigningKey) -> bool {
         let registered = self.shards().meta().view(|machine| machine.node(self.node()));
         registered.is_some_and(|node| node.sign_key != key.verifying_key().as_bytes()[..])
     }
 
     async fn register_sign_key(&self, key: &SigningKey, actor: String, origin: String) -> Outcome<()> {
         let _turn = self.inner.sign_key_lock.lock().await;
-        if !self.has_other_key_than(key) {
+        if !self.is_other_sign_key_registered(key) {
             return Ok(());
         }
-        self.require_level("replacing a node's signing key", NODE_KEYS_LEVEL).await?;
+        self.require_feature_level("replacing a node's signing key", NODE_KEYS_LEVEL).await?;
         let mut request_id = vec![0; 16];
         self.inner.parts.env.rng().fill(&mut request_id);
         let sign_key = key.verifying_key().to_bytes().to_vec().into();

@@ -13,17 +13,18 @@ use crate::cluster::healing::FirstAdmin;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
-    /// Replaces the spares of the named nodes.
+    /// Replaces the registered spare identities of the named nodes. A node that has lost its disk rejoins under one of
+    /// them.
     pub async fn set_spares(&self, caller: &Caller, request: SetSparesRequest) -> Outcome<SetSparesResponse> {
         let what = "register spares";
         let admin = self.admin_permit(caller, what).await?;
         let SetSparesRequest { request_id, nodes } = request;
-        check::request_id(&request_id)?;
-        self.raise_level().await;
-        self.require_level(what, SPARES_LEVEL).await?;
+        check::parse_request_id(&request_id)?;
+        self.raise_feature_level().await;
+        self.require_feature_level(what, SPARES_LEVEL).await?;
 
         let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
-        let set = SparesSet { request_id, nodes, actor: admin.actor(), origin: self.origin(admin) };
+        let set = SparesSet { request_id, nodes, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::SparesSet(set)).await?;
 
         let rows = self.shards().meta().view(|machine| machine.node_rows());
@@ -41,11 +42,11 @@ impl<E: Env> Service<E> {
     /// describes what to wait for before calling again.
     pub(crate) async fn add_first_admin(&self, admin: &FirstAdmin, spares: &[NodeSpares]) -> Result<(), String> {
         let failed = |failure: Failure| format!("the first admin to be added: {failure}");
-        let principal = Principal::User(check::handle(&admin.handle).map_err(failed)?);
+        let principal = Principal::User(check::parse_handle(&admin.handle).map_err(failed)?);
         let meta = self.shards().meta();
         if meta.view(|machine| machine.users(None, 1).is_empty()) {
             if meta.is_leader() && meta.view(|machine| machine.cluster().is_some()) {
-                self.raise_level().await;
+                self.raise_feature_level().await;
             }
             if self.shards().feature_level() < SPARES_LEVEL {
                 return Err("all nodes to be running, so that the first admin can be added".into());
@@ -58,7 +59,7 @@ impl<E: Env> Service<E> {
             };
             self.shards().propose_and_see(GroupId::META, Command::ClusterFound(found)).await.map_err(failed)?;
             if self.is_first_admin_pending(&principal) {
-                self.fence(&principal).await;
+                self.write_fences_and_confirm(&principal).await;
             }
         }
         // After a crash, the leader of meta tells the shards.

@@ -27,7 +27,7 @@ impl<E: Env> Service<E> {
     }
 
     pub(in crate::service) async fn verify_group(&self, group: GroupId) -> GroupVerification {
-        let index = match self.tick_to_compare(group).await {
+        let index = match self.commit_comparison_tick(group).await {
             Ok(index) => index,
             Err(failure) => {
                 let missing = vec![format!(
@@ -39,9 +39,9 @@ impl<E: Env> Service<E> {
             }
         };
         let voters = self.shards().group(group).map(|replica| replica.status().voters).unwrap_or_default();
-        let asked = voters.into_iter().map(|node| self.ask_content(node, group, index));
+        let asked = voters.into_iter().map(|node| self.request_replica_content(node, group, index));
         let mut replicas = futures::future::join_all(asked).await;
-        let differences = differences(group, index, &replicas);
+        let differences = describe_replica_differences(group, index, &replicas);
         let missing = replicas.iter().filter(|replica| !replica.missing.is_empty());
         let missing = missing.map(|replica| format!("group {group}: {}: {}", replica.name, replica.missing)).collect();
         // A large timeline has more segments than one answer should carry; all of them are compared here.
@@ -49,9 +49,9 @@ impl<E: Env> Service<E> {
         GroupVerification { group: group.0, index, differences, missing, replicas }
     }
 
-    /// Commits a tick and returns its index, at which every replica computes its state hash. Fails while log time is
-    /// ahead of most clocks, because a tick would then expire messages too early.
-    async fn tick_to_compare(&self, group: GroupId) -> Outcome<u64> {
+    /// Commits a tick, a log entry at which every replica computes its state hash, and returns its index. Fails while
+    /// the log's timestamps are ahead of most clocks, because a tick would then expire messages too early.
+    async fn commit_comparison_tick(&self, group: GroupId) -> Outcome<u64> {
         let in_doubt = self.shards().group(group)?.view(|machine| machine.group_row()).time_in_doubt;
         if in_doubt || self.shards().log_time_ahead_ms(group) > 0 {
             let why = "its log time is ahead of most clocks; compare again when `unibusctl status` no longer says so";
@@ -60,7 +60,7 @@ impl<E: Env> Service<E> {
         self.shards().propose(group, Command::Tick(Tick::default())).await.map(|(index, _)| index)
     }
 
-    async fn ask_content(&self, node: NodeId, group: GroupId, index: u64) -> ReplicaContent {
+    async fn request_replica_content(&self, node: NodeId, group: GroupId, index: u64) -> ReplicaContent {
         let content = match self.shards().peers().link(node) {
             _ if node == self.node() => self.replica_content(group, index).await,
             None => missing_content("it is not a peer of the node that runs the comparison".into()),
@@ -121,7 +121,7 @@ fn missing_content(missing: String) -> ReplicaContent {
 
 /// Describes the differences between the replicas that answered. A segment that one of them has not sealed, or no
 /// longer has, is not a difference: the state hash covers the list of segments.
-fn differences(group: GroupId, index: u64, replicas: &[ReplicaContent]) -> Vec<String> {
+fn describe_replica_differences(group: GroupId, index: u64, replicas: &[ReplicaContent]) -> Vec<String> {
     let mut hashes: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let mut segments: BTreeMap<u64, BTreeMap<String, Vec<&str>>> = BTreeMap::new();
     for replica in replicas.iter().filter(|replica| replica.missing.is_empty()) {
@@ -153,10 +153,10 @@ fn describe_disagreement(contents: &BTreeMap<String, Vec<&str>>) -> Option<Strin
 
 /// Shortens hashes to their beginning, which is enough to tell them apart.
 fn shorten_hash(content: &str) -> String {
-    const DIGITS: usize = 16;
+    const SHORT_HASH_DIGITS: usize = 16;
     match content.rsplit_once(' ') {
-        Some((before, hash)) => format!("{before} {}", &hash[..hash.len().min(DIGITS)]),
-        None => content[..content.len().min(DIGITS)].to_string(),
+        Some((before, hash)) => format!("{before} {}", &hash[..hash.len().min(SHORT_HASH_DIGITS)]),
+        None => content[..content.len().min(SHORT_HASH_DIGITS)].to_string(),
     }
 }
 
@@ -174,14 +174,14 @@ mod tests {
     fn equal_replicas_and_those_that_could_not_be_asked_make_no_difference() {
         let silent = ReplicaContent { name: "n3".into(), ..missing_content("it could not be asked".into()) };
         let same = [replica("n1", 1, &[(0, 7), (1, 8)]), replica("n2", 1, &[(0, 7)]), silent];
-        assert_eq!(differences(GroupId(1), 512, &same), Vec::<String>::new());
+        assert_eq!(describe_replica_differences(GroupId(1), 512, &same), Vec::<String>::new());
     }
 
     #[test]
     fn a_difference_names_node_group_index_and_segment() {
         let replicas = [replica("n1", 1, &[(4, 7)]), replica("n2", 2, &[(4, 7)]), replica("n3", 1, &[(4, 6)])];
         assert_eq!(
-            differences(GroupId(2), 300, &replicas),
+            describe_replica_differences(GroupId(2), 300, &replicas),
             [
                 "group s2 at entry 300: state hash 0101010101010101 on n1, n3 against 0202020202020202 on n2",
                 "group s2 segment 4: 9 bytes, hash 0707070707070707 on n1, n2 against 9 bytes, hash 0606060606060606 on n3",

@@ -8,10 +8,10 @@ use unibus_raft_store::env::Env;
 use crate::service::{Caller, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
-    /// A page of the audit log.
+    /// Returns a page of the audit log, which records the actions of admins.
     pub async fn read_audit(&self, caller: &Caller, request: ReadAuditRequest) -> Outcome<ReadAuditResponse> {
         self.admin_permit(caller, "read the audit log").await?;
-        let size = check::page_size("page_size", request.page_size)?;
+        let size = check::resolve_page_size("page_size", request.page_size)?;
         self.shards().barrier(GroupId::META).await?;
         let (group, mut entries) =
             self.shards().meta().view(|machine| (machine.group_row(), machine.audit(request.from_sequence, size)));

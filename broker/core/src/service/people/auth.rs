@@ -22,7 +22,7 @@ const TOKEN_BYTES_MAX: usize = 4 << 10;
 /// Maximum time, in milliseconds, by which the node that issued a token may be ahead of this one. Nodes that hear a
 /// majority differ by at most two seconds, whatever their clocks show. Beyond this limit, the client signs in again at
 /// the node that refuses its token.
-const ISSUER_AHEAD_MS_MAX: u64 = 30_000;
+const ISSUER_CLOCK_AHEAD_MS_MAX: u64 = 30_000;
 
 /// The authenticated caller of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// The user and the device; fails for the local socket.
+    /// Returns the caller's user and device. Fails for a caller on the local Unix socket, which has neither.
     pub fn user(&self) -> Outcome<(&Handle, DeviceId)> {
         match self {
             Self::User { handle, device, .. } => Ok((handle, *device)),
@@ -108,21 +108,21 @@ impl<E: Env> Service<E> {
     pub async fn authenticate(&self, token: &[u8]) -> Outcome<Caller> {
         self.check_running()?;
         let hash = sha256(token);
-        let known = self.tokens().verified.get(&hash).cloned();
+        let known = self.lock_token_cache().verified.get(&hash).cloned();
         let signed_in = match known.filter(|known| self.sign_key_of(known.issuer).as_ref() == Some(&known.issuer_key)) {
             Some(signed_in) => signed_in,
             None => {
                 let verified = Arc::new(self.verify_token(token).await?);
-                self.tokens().insert(hash, Arc::clone(&verified));
+                self.lock_token_cache().insert(hash, Arc::clone(&verified));
                 verified
             }
         };
         let now_ms = self.now_ms();
-        self.check_period(signed_in.expires_ms, now_ms)?;
+        self.check_token_expiry(signed_in.expires_ms, now_ms)?;
         if signed_in.device_expires_ms != 0 && now_ms >= signed_in.device_expires_ms {
             return Err(expired_failure("device", signed_in.device_expires_ms, now_ms));
         }
-        let role = self.check_active(&signed_in.user, signed_in.device).await?;
+        let role = self.require_active_device(&signed_in.user, signed_in.device).await?;
         let VerifiedToken { user, device, expires_ms, .. } = &*signed_in;
         Ok(Caller::User { handle: user.clone(), device: *device, role, expires_ms: *expires_ms })
     }
@@ -131,8 +131,8 @@ impl<E: Env> Service<E> {
     pub async fn reauthenticate(&self, caller: &Caller) -> Outcome<()> {
         self.check_running()?;
         let Caller::User { handle, device, expires_ms, .. } = caller else { return Ok(()) };
-        self.check_period(*expires_ms, self.now_ms())?;
-        self.check_active(handle, *device).await.map(drop)
+        self.check_token_expiry(*expires_ms, self.now_ms())?;
+        self.require_active_device(handle, *device).await.map(drop)
     }
 
     /// Authenticates a new token for an open stream, and returns the updated caller. Fails unless the token belongs to
@@ -157,7 +157,7 @@ impl<E: Env> Service<E> {
     pub(in crate::service) async fn reauthenticate_stream(&self, caller: &Caller) -> Outcome<()> {
         self.check_running()?;
         let (user, device) = caller.user()?;
-        self.check_active(user, device).await.map(drop)
+        self.require_active_device(user, device).await.map(drop)
     }
 
     /// Returns the caller's user, device, role and token expiry.
@@ -179,16 +179,16 @@ impl<E: Env> Service<E> {
 
     /// Returns a user's cluster role, and fails unless the user and `device` are both active. Before it fails, it
     /// checks again after a read barrier, because the local replicas may be behind.
-    pub(in crate::service) async fn check_active(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
-        if let Ok(role) = self.check_active_locally(user, device) {
+    pub(in crate::service) async fn require_active_device(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
+        if let Ok(role) = self.require_active_device_locally(user, device) {
             return Ok(role);
         }
         let shards = self.shards();
         shards.barriers([GroupId::META, shards.of_user(user)]).await?;
-        self.check_active_locally(user, device)
+        self.require_active_device_locally(user, device)
     }
 
-    fn check_active_locally(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
+    fn require_active_device_locally(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
         let row = self.shards().meta().view(|machine| machine.user(user));
         let row =
             row.ok_or_else(|| Failure::unauthenticated(format!("user {user} is unknown; ask an admin to add it")))?;
@@ -222,7 +222,7 @@ impl<E: Env> Service<E> {
         let claims = claims.ok_or_else(|| Failure::unauthenticated("token: cannot be decoded; sign in"))?;
         match self.verify_claims(&claims) {
             Err(_) => {
-                let user = unverified_user(&claims)?;
+                let user = parse_unverified_user(&claims)?;
                 let groups = [GroupId::META, self.shards().of_user(&user)];
                 self.shards().barriers(groups).await?;
                 self.verify_claims(&claims)
@@ -246,21 +246,21 @@ impl<E: Env> Service<E> {
             .verify::<TokenClaims>(cluster, &[&bundle.ed25519_key, &issuer_key])
             .map_err(|error| Failure::unauthenticated(format!("token of user {user}: {error}; sign in again")))?;
         // The bound holds even if a node has countersigned a longer lifetime.
-        super::sign_in::check_lifetime(claims.issued_ms, claims.expires_ms)?;
+        super::sign_in::check_token_lifetime(claims.issued_ms, claims.expires_ms)?;
         let expires_ms = claims.expires_ms;
         Ok(VerifiedToken { user, device, device_expires_ms: bundle.expires_ms, expires_ms, issuer, issuer_key })
     }
 
     /// Checks that a token has not expired, and that its expiry is at most the maximum lifetime away. Devices sign the
     /// period that a node names, so a token from a node whose clock was ahead would otherwise stay valid for too long.
-    fn check_period(&self, expires_ms: u64, now_ms: u64) -> Outcome<()> {
+    fn check_token_expiry(&self, expires_ms: u64, now_ms: u64) -> Outcome<()> {
         if now_ms >= expires_ms {
             return Err(expired_failure("token", expires_ms, now_ms));
         }
         let lifetime_ms = TOKEN_LIFETIME_MAX.as_millis() as u64;
-        let starts_ms = expires_ms.saturating_sub(lifetime_ms + ISSUER_AHEAD_MS_MAX);
+        let starts_ms = expires_ms.saturating_sub(lifetime_ms + ISSUER_CLOCK_AHEAD_MS_MAX);
         // Only a token that seems early costs a look at the other nodes' clocks.
-        if starts_ms > now_ms && starts_ms > self.shards().latest_time_ms() {
+        if starts_ms > now_ms && starts_ms > self.shards().time_upper_bound_ms() {
             let left_ms = expires_ms - now_ms;
             return Err(Failure::unauthenticated(format!(
                 "token is not valid yet: it ends in {left_ms} ms by this node's clock, expected at most {lifetime_ms} ms; \
@@ -275,18 +275,18 @@ impl<E: Env> Service<E> {
         self.shards().meta().view(|machine| machine.node(node)).map(|node| node.sign_key)
     }
 
-    fn tokens(&self) -> parking_lot::MutexGuard<'_, TokenCache> {
+    fn lock_token_cache(&self) -> parking_lot::MutexGuard<'_, TokenCache> {
         self.inner.tokens.lock()
     }
 }
 
-/// The user and device named in the claims.
+/// Parses the user and the device that a sign-in token's claims name.
 pub(in crate::service) fn claimed_user_and_device(claims: &TokenClaims) -> Outcome<(Handle, DeviceId)> {
     let malformed = |error| Failure::unauthenticated(format!("token: {error}"));
     Ok((claims.user.parse().map_err(malformed)?, DeviceId::from_bytes(&claims.device_id).map_err(malformed)?))
 }
 
-fn unverified_user(claims: &Signed) -> Outcome<Handle> {
+fn parse_unverified_user(claims: &Signed) -> Outcome<Handle> {
     let claims = claims.decode_unverified().map_err(|error| Failure::unauthenticated(format!("token: {error}")))?;
     claimed_user_and_device(&claims).map(|(user, _)| user)
 }

@@ -17,7 +17,7 @@ use crate::service::permit::{Action, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
-    /// Stores a certificate that the caller's device has signed.
+    /// Stores a certificate in which the caller's device vouches for a user's key.
     pub async fn put_certificate(
         &self,
         caller: &Caller,
@@ -27,44 +27,45 @@ impl<E: Env> Service<E> {
         let admin = self.admin_permit(caller, STEP).await?;
         let (_, device) = caller.user()?;
         let PutCertificateRequest { request_id, link, replaced_root } = request;
-        check::request_id(&request_id)?;
-        fingerprint("replaced_root", &replaced_root)?;
+        check::parse_request_id(&request_id)?;
+        parse_optional_fingerprint("replaced_root", &replaced_root)?;
         let link = link.unwrap_or_default();
-        check::signed("certificate", &link.certificate)?;
+        check::require_signed("certificate", &link.certificate)?;
         let bundle = link.issuer.clone().unwrap_or_default().bundle;
-        let bundle: DeviceBundle = check::signed("issuer's bundle", &bundle)?.decode_unverified()?;
+        let bundle: DeviceBundle = check::require_signed("issuer's bundle", &bundle)?.decode_unverified()?;
         let signer = DeviceId::from_bytes(&bundle.device_id)?;
         if signer != device {
             return Err(Failure::forbidden(format!("certificate: it is signed by device {signer}, expected {device}")));
         }
 
-        self.enable_level(STEP, CERTIFICATES_LEVEL).await?;
+        self.enable_feature_level(STEP, CERTIFICATES_LEVEL).await?;
         let put = CertificatePut {
             request_id,
             link: Some(link),
             replaced_root,
             actor: admin.actor(),
-            origin: self.origin(admin),
+            origin: self.audit_origin(admin),
         };
         self.shards().propose_and_see(GroupId::META, Command::CertificatePut(put)).await?;
         Ok(PutCertificateResponse {})
     }
 
-    /// Returns the certificates of a key.
+    /// Returns the stored certificates that vouch for a user's key.
     pub async fn get_certificates(&self, request: GetCertificatesRequest) -> Outcome<GetCertificatesResponse> {
-        let root = fingerprint("root", &request.root)?;
-        let key = fingerprint("key_fingerprint", &request.key_fingerprint)?;
+        let root = parse_optional_fingerprint("root", &request.root)?;
+        let key = parse_optional_fingerprint("key_fingerprint", &request.key_fingerprint)?;
         self.shards().barrier(GroupId::META).await?;
         Ok(self.certificates_of(key, root))
     }
 
-    /// Returns the signed creation of a room, with the room's certificates or else its creator's.
+    /// Returns the signed event that created a room, with the certificates that vouch for the room, or else those for
+    /// its creator.
     pub async fn get_room_creation(
         &self,
         caller: &Caller,
         request: GetRoomCreationRequest,
     ) -> Outcome<GetRoomCreationResponse> {
-        let root = fingerprint("root", &request.root)?;
+        let root = parse_optional_fingerprint("root", &request.root)?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
         let permit = match self.linearizable_permit(caller, &wanted, Action::Find).await {
             Err(hidden) if hidden.code == ErrorCode::RoomNotFound => {
@@ -90,7 +91,7 @@ impl<E: Env> Service<E> {
         request: ListUncertifiedRequest,
     ) -> Outcome<ListUncertifiedResponse> {
         self.admin_permit(caller, "list uncertified users").await?;
-        let after: Option<Handle> = check::page_token(&request.page_token)?;
+        let after: Option<Handle> = check::parse_page_token(&request.page_token)?;
         self.shards().barrier(GroupId::META).await?;
         let size = PAGE_MAX as usize;
         let mut page: Vec<_> = self.shards().meta().view(|machine| {
@@ -115,7 +116,7 @@ impl<E: Env> Service<E> {
 }
 
 /// Parses an optional 32-byte fingerprint from a request field; `None` if the field is empty.
-fn fingerprint(field: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {
+fn parse_optional_fingerprint(field: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {
     if bytes.is_empty() {
         return Ok(None);
     }

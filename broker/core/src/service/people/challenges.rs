@@ -42,7 +42,7 @@ impl<E: Env> Default for Challenges<E> {
 impl<E: Env> Challenges<E> {
     /// Stores a new nonce that `source` requested; in-process calls have no source.
     pub(in crate::service) fn issue(&mut self, now: InstantOf<E>, nonce: Nonce, source: Option<IpAddr>) {
-        self.expire(now);
+        self.remove_expired(now);
         let own =
             source.and_then(|source| self.by_source.get(&source)).filter(|own| own.len() >= CHALLENGES_PER_SOURCE_MAX);
         if let Some(oldest) = own.and_then(|own| own.first().copied()) {
@@ -62,7 +62,7 @@ impl<E: Env> Challenges<E> {
 
     /// Consumes a nonce. Returns true if this node had issued it, and it was neither used nor expired.
     pub(in crate::service) fn take(&mut self, now: InstantOf<E>, nonce: &[u8]) -> bool {
-        self.expire(now);
+        self.remove_expired(now);
         let number = Nonce::try_from(nonce).ok().and_then(|nonce| self.number_by_nonce.get(&nonce).copied());
         number.is_some_and(|number| self.remove(number))
     }
@@ -81,7 +81,7 @@ impl<E: Env> Challenges<E> {
         true
     }
 
-    fn expire(&mut self, now: InstantOf<E>) {
+    fn remove_expired(&mut self, now: InstantOf<E>) {
         while let Some((&number, IssuedChallenge { issued_at, .. })) = self.by_number.first_key_value()
             && now.saturating_duration_since(*issued_at) >= CHALLENGE_LIFETIME
         {
@@ -137,7 +137,7 @@ mod tests {
         assert!(challenges.take(start, &nonce(0)));
         assert!(!challenges.take(start, &nonce(1)), "its own oldest went");
         assert!(challenges.take(start, &nonce(2 * CHALLENGES_MAX)));
-        challenges.expire(start + CHALLENGE_LIFETIME);
+        challenges.remove_expired(start + CHALLENGE_LIFETIME);
         assert!(
             challenges.number_by_nonce.is_empty() && challenges.by_source.is_empty() && challenges.by_number.is_empty()
         );

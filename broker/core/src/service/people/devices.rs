@@ -23,10 +23,10 @@ impl<E: Env> Service<E> {
         request: PublishDeviceListRequest,
     ) -> Outcome<PublishDeviceListResponse> {
         let (user, _) = caller.user()?;
-        check::request_id(&request.request_id)?;
-        let list = check::signed("device_list", &request.device_list)?;
+        check::parse_request_id(&request.request_id)?;
+        let list = check::require_signed("device_list", &request.device_list)?;
         let before = self.ended_devices(user);
-        let (index, version) = self.put_devices(user, list, &request.bundles).await?;
+        let (index, version) = self.store_device_list(user, list, &request.bundles).await?;
         let mut missing = Vec::new();
         if self.ended_devices(user) != before {
             missing =
@@ -42,18 +42,18 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         request: GetDeviceListRequest,
     ) -> Outcome<GetDeviceListResponse> {
-        let user = check::handle(&request.user)?;
+        let user = check::parse_handle(&request.user)?;
         if caller != &Caller::Local {
             caller.user()?;
         }
         let shard = self.shards().of_user(&user);
         self.shards().barriers([GroupId::META, shard]).await?;
-        self.known_devices(&user)
+        self.local_device_list(&user)
     }
 
-    /// A user's key and devices, from the local replicas.
-    pub(in crate::service) fn known_devices(&self, user: &Handle) -> Outcome<GetDeviceListResponse> {
-        let user_key = self.known_user(user)?.user_key;
+    /// Returns a user's public key, device list and device keys, from the local replicas.
+    pub(in crate::service) fn local_device_list(&self, user: &Handle) -> Outcome<GetDeviceListResponse> {
+        let user_key = self.require_local_user(user)?.user_key;
         Ok(self.shards().group(self.shards().of_user(user))?.view(|machine| GetDeviceListResponse {
             user_key,
             device_list: machine.devices(user).and_then(|row| row.device_list),
@@ -71,7 +71,7 @@ impl<E: Env> Service<E> {
     /// device was revoked, retired or never listed.
     pub(in crate::service) fn inactive_device_failure(&self, user: &Handle, device: DeviceId) -> Failure {
         let ended = self.ended_devices(user);
-        let replaced = self.known_user(user).ok().filter(|user| user.key_change.is_some());
+        let replaced = self.require_local_user(user).ok().filter(|user| user.key_change.is_some());
         let message = match ended.iter().find(|ended| ended.device_id == device.0[..]).map(EndedDevice::reason) {
             Some(DeviceEnd::Revoked) => {
                 format!("{SIGN_IN_DEVICE} {device} of user {user} was revoked{DEVICE_ENDED}")
@@ -93,15 +93,15 @@ impl<E: Env> Service<E> {
         Failure::new(ErrorCode::DeviceNotFound, message)
     }
 
-    /// Pins the user's key in the user's shard, if it is not pinned yet, and stores the next device list. Returns the
-    /// index in the shard's log, and the version of the list.
-    pub(in crate::service) async fn put_devices(
+    /// Stores the next version of a user's device list in the user's shard, together with the user's key if the shard
+    /// has none yet. Returns the index in the shard's log, and the version of the list.
+    pub(in crate::service) async fn store_device_list(
         &self,
         user: &Handle,
         list: &Signed,
         bundles: &[Signed],
     ) -> Outcome<(u64, u64)> {
-        let user_key = self.known_user(user)?.user_key;
+        let user_key = self.require_local_user(user)?.user_key;
         let put = DeviceListPut { device_list: Some(list.clone()), bundles: bundles.to_vec() };
         self.check_device_list(user, &user_key, &put)?;
         let shard = self.shards().of_user(user);
@@ -112,7 +112,7 @@ impl<E: Env> Service<E> {
         }
         match self.shards().propose_and_see(shard, Command::DeviceListPut(put)).await? {
             (index, Reply::DeviceList(reply)) => Ok((index, reply.version)),
-            (_, other) => Err(check::unexpected("device list", &other)),
+            (_, other) => Err(check::unexpected_reply("device list", &other)),
         }
     }
 
@@ -133,7 +133,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns a user from the local replica of meta, or fails with `UserNotFound`.
-    pub(in crate::service) fn known_user(&self, user: &Handle) -> Outcome<User> {
+    pub(in crate::service) fn require_local_user(&self, user: &Handle) -> Outcome<User> {
         let row = self.shards().meta().view(|machine| machine.user(user));
         row.ok_or_else(|| {
             Failure::new(ErrorCode::UserNotFound, format!("user {user}: not found; ask an admin to add it"))

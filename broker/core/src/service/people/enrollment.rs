@@ -37,9 +37,9 @@ impl<E: Env> Service<E> {
     /// an older one: the program that created the join token checks the sender, and that the token admits only one
     /// node.
     pub fn enroll(&self, request: EnrollRequest) -> Outcome<EnrollResponse> {
-        let application = checked_letter("application", request.application, APPLICATION_BYTES_MAX)?;
-        let mut enrollments = self.enrollments();
-        let attended = token_id(&request.token_id).ok().and_then(|id| enrollments.0.get_mut(&id));
+        let application = validate_letter("application", request.application, APPLICATION_BYTES_MAX)?;
+        let mut enrollments = self.lock_active_enrollments();
+        let attended = parse_token_id(&request.token_id).ok().and_then(|id| enrollments.0.get_mut(&id));
         let attended = attended.ok_or_else(|| {
             Failure::unauthenticated(
                 "enroll: this token is not in use, so this host cannot join the cluster with it. A join token is \
@@ -59,11 +59,11 @@ impl<E: Env> Service<E> {
         request: AttendEnrollmentRequest,
     ) -> Outcome<AttendEnrollmentResponse> {
         self.admin_permit(caller, "serve a join token").await?;
-        let id = token_id(&request.token_id)?;
+        let id = parse_token_id(&request.token_id)?;
         let admission =
-            request.admission.map(|admission| checked_letter("admission", Some(admission), ADMISSION_BYTES_MAX));
+            request.admission.map(|admission| validate_letter("admission", Some(admission), ADMISSION_BYTES_MAX));
         let admission = admission.transpose()?;
-        let mut enrollments = self.enrollments();
+        let mut enrollments = self.lock_active_enrollments();
         if enrollments.0.len() >= JOIN_TOKENS_MAX && !enrollments.0.contains_key(&id) {
             return Err(Failure::invalid(format!(
                 "create a join token: this node has reached its limit of {JOIN_TOKENS_MAX} active tokens; stop the \
@@ -78,19 +78,19 @@ impl<E: Env> Service<E> {
     }
 
     /// Locks the join tokens that are in use, after removing the expired ones.
-    fn enrollments(&self) -> MutexGuard<'_, Enrollments<E>> {
+    fn lock_active_enrollments(&self) -> MutexGuard<'_, Enrollments<E>> {
         let mut enrollments = self.inner.enrollments.lock();
         enrollments.0.retain(|_, enrollment| enrollment.last_polled_at.elapsed() < TOKEN_IDLE_TIMEOUT);
         enrollments
     }
 }
 
-fn token_id(bytes: &[u8]) -> Outcome<[u8; 16]> {
+fn parse_token_id(bytes: &[u8]) -> Outcome<[u8; 16]> {
     let wrong = |_| Failure::invalid(format!("token_id: found {} bytes, expected 16", bytes.len()));
     bytes.try_into().map_err(wrong)
 }
 
-fn checked_letter(what: &str, letter: Option<Letter>, bytes_max: usize) -> Outcome<Letter> {
+fn validate_letter(what: &str, letter: Option<Letter>, bytes_max: usize) -> Outcome<Letter> {
     let letter = letter.ok_or_else(|| Failure::invalid(format!("{what}: not set, expected a Letter message")))?;
     let found = letter.payload.len() + letter.mac.len();
     match found > bytes_max {

@@ -21,7 +21,7 @@ use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 use unibus_raft_store::mutants;
 
 use crate::service::{Failure, Service};
-use crate::shard::propose::node_error;
+use crate::shard::propose::to_peer_error_response;
 
 /// Pause before a node that has not confirmed a change of access is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -29,9 +29,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const FENCES_PER_ROUND_MAX: usize = 256;
 
 impl<E: Env> Service<E> {
-    /// Writes a principal's current access rights from meta to every shard. Returns a message for each shard or node
-    /// where they are not yet in effect.
-    pub(in crate::service) async fn fence(&self, principal: &Principal) -> Vec<String> {
+    /// Copies the current access rights of a user or role from meta into the log of every shard, so that they apply to
+    /// all later messages. Returns a message for each shard or node where they are not yet in effect.
+    pub(in crate::service) async fn write_fences_and_confirm(&self, principal: &Principal) -> Vec<String> {
         let known = self.shards().meta().view(|machine| machine.access(principal));
         let takes_away = known.grants.is_empty() || known.status == UserStatus::Revoked as i32;
         if takes_away && mutants::is("fence-not-told") {
@@ -120,17 +120,17 @@ impl<E: Env> Service<E> {
     pub(in crate::service) async fn serve_confirm(&self, Confirm { positions }: Confirm) -> Response {
         let waits = positions.iter().map(|at| self.shards().wait_applied(GroupId(at.group), at.index, LEASE));
         let applied: Result<Vec<()>, Failure> = join_all(waits).await.into_iter().collect();
-        applied.map_or_else(|failure| node_error(&failure), |_| Response::Confirmed(Confirmed {}))
+        applied.map_or_else(|failure| to_peer_error_response(&failure), |_| Response::Confirmed(Confirmed {}))
     }
 
     /// Completes interrupted changes of access. Only those that were already pending in the last round are resumed,
     /// because the original call may still be working on the others. `seen` holds their principals, and is updated for
     /// the next round.
-    pub(in crate::service) async fn finish_fences(&self, seen: &mut BTreeSet<String>) {
+    pub(in crate::service) async fn resume_pending_fences(&self, seen: &mut BTreeSet<String>) {
         let pending = self.shards().meta().view(|machine| machine.pending_access(FENCES_PER_ROUND_MAX));
         let waiting = pending.iter().map(Principal::to_string).collect();
         for principal in pending.iter().filter(|principal| seen.contains(&principal.to_string())) {
-            let missing = self.fence(principal).await;
+            let missing = self.write_fences_and_confirm(principal).await;
             tracing::info!(%principal, ?missing, "resumed an interrupted change of access and sent it to the shards");
         }
         *seen = waiting;

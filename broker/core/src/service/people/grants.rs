@@ -14,12 +14,12 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use crate::service::check::unexpected;
+use crate::service::check::unexpected_reply;
 use crate::service::permit::AdminPermit;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
-    /// Grants rights to a principal.
+    /// Gives a user or role rights on the rooms that match a filter.
     pub async fn add_grant(&self, caller: &Caller, request: AddGrantRequest) -> Outcome<AddGrantResponse> {
         let AddGrantRequest { request_id, principal, grant } = request;
         let admin = self.admin_permit(caller, "add grant").await?;
@@ -28,7 +28,7 @@ impl<E: Env> Service<E> {
         Ok(AddGrantResponse { grants, missing })
     }
 
-    /// Takes rights away from a principal.
+    /// Takes granted rights away from a user or role.
     pub async fn remove_grant(&self, caller: &Caller, request: RemoveGrantRequest) -> Outcome<RemoveGrantResponse> {
         let RemoveGrantRequest { request_id, principal, grant } = request;
         let admin = self.admin_permit(caller, "remove grant").await?;
@@ -38,25 +38,26 @@ impl<E: Env> Service<E> {
     }
 
     async fn change_grants(&self, admin: AdminPermit<'_>, change: GrantChange) -> Outcome<(Vec<Grant>, Vec<String>)> {
-        let change = GrantChange { actor: admin.actor(), origin: self.origin(admin), ..change };
-        check::request_id(&change.request_id)?;
+        let change = GrantChange { actor: admin.actor(), origin: self.audit_origin(admin), ..change };
+        check::parse_request_id(&change.request_id)?;
         let principal: Principal = change.principal.parse()?;
         if change.grant.as_ref().is_some_and(|grant| grant.rights().any(|right| right == Right::Backup)) {
-            self.require_level("the right to back up", BACKUP_RIGHT_LEVEL).await?;
+            self.require_feature_level("the right to back up", BACKUP_RIGHT_LEVEL).await?;
         }
         let (index, reply) = self.shards().propose(GroupId::META, Command::GrantChange(change)).await?;
         self.shards().wait_applied(GroupId::META, index, PROPOSE_PATIENCE).await?;
         match reply {
             // Also when nothing changed: the earlier change may not hold everywhere yet.
-            Reply::Grants(reply) => Ok((reply.grants, self.fence(&principal).await)),
-            other => Err(unexpected("grants", &other)),
+            Reply::Grants(reply) => Ok((reply.grants, self.write_fences_and_confirm(&principal).await)),
+            other => Err(unexpected_reply("grants", &other)),
         }
     }
 
-    /// Lists grants: users see their own and those of roles.
+    /// Lists grants, which are rights on the rooms that match a filter. Ordinary users see only their own and those of
+    /// roles.
     pub async fn list_grants(&self, caller: &Caller, request: ListGrantsRequest) -> Outcome<ListGrantsResponse> {
-        let size = check::page_size("page_size", request.page_size)?;
-        let after: Option<Principal> = check::page_token(&request.page_token)?;
+        let size = check::resolve_page_size("page_size", request.page_size)?;
+        let after: Option<Principal> = check::parse_page_token(&request.page_token)?;
         let wanted: Option<Principal> = match request.principal.as_str() {
             "" => None,
             name => Some(name.parse()?),
@@ -85,11 +86,11 @@ impl<E: Env> Service<E> {
         Ok(ListGrantsResponse { principals: page.into_iter().map(of).collect(), next_page_token })
     }
 
-    /// Tells whether a user has a right, and the rule that decides.
+    /// Returns whether a user has a right on a subject, and the rule that decides it.
     pub async fn check_access(&self, caller: &Caller, request: CheckAccessRequest) -> Outcome<CheckAccessResponse> {
         let user: Handle = match request.user.as_str() {
             "" => caller.user()?.0.clone(),
-            name => check::handle(name)?,
+            name => check::parse_handle(name)?,
         };
         if caller.user().ok().is_none_or(|(own, _)| *own != user) {
             self.admin_permit(caller, "check access of another user").await?;
@@ -100,7 +101,7 @@ impl<E: Env> Service<E> {
         };
         let subject: Subject = request.subject.parse()?;
         self.shards().barrier(GroupId::META).await?;
-        self.known_user(&user)?;
-        self.explain(&user, subject, right).await
+        self.require_local_user(&user)?;
+        self.explain_access(&user, subject, right).await
     }
 }

@@ -32,17 +32,18 @@ impl<E: Env> Service<E> {
         let admin = self.admin_permit(caller, STEP).await?;
         let (_, device) = caller.user()?;
         let CreateInvitationRequest { request_id, invitation, actor: proof } = request;
-        check::request_id(&request_id)?;
-        let signed = check::signed("invitation", &invitation)?;
+        check::parse_request_id(&request_id)?;
+        let signed = check::require_signed("invitation", &invitation)?;
         let cluster = self.inner.parts.identity.cluster;
         let (document, signer) = verify_invitation(cluster, signed, &proof.clone().unwrap_or_default())?;
         if signer != device {
             return Err(Failure::forbidden(format!("invitation: it is signed by device {signer}, expected {device}")));
         }
-        self.enable_level(STEP, INVITATIONS_LEVEL).await?;
-        let user = check::handle(&document.user)?;
+        self.enable_feature_level(STEP, INVITATIONS_LEVEL).await?;
+        let user = check::parse_handle(&document.user)?;
         let earlier = self.invited_rooms(&user).await?;
-        let put = InvitationPut { request_id, invitation, proof, actor: admin.actor(), origin: self.origin(admin) };
+        let put =
+            InvitationPut { request_id, invitation, proof, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::InvitationPut(put)).await?;
         self.record_invitation_in_rooms(&user, earlier).await?;
         Ok(CreateInvitationResponse {})
@@ -55,7 +56,7 @@ impl<E: Env> Service<E> {
         request: ListInvitationsRequest,
     ) -> Outcome<ListInvitationsResponse> {
         self.admin_permit(caller, "list invitations").await?;
-        let after: Option<Handle> = check::page_token(&request.page_token)?;
+        let after: Option<Handle> = check::parse_page_token(&request.page_token)?;
         self.shards().barrier(GroupId::META).await?;
         let size = PAGE_DEFAULT as usize;
         let mut page = self.shards().meta().view(|machine| machine.invitations(after.as_ref(), size + 1));
@@ -75,7 +76,7 @@ impl<E: Env> Service<E> {
         if !is_own {
             self.admin_permit(caller, "read the invitation of another user").await?;
         }
-        let user = check::handle(&request.user)?;
+        let user = check::parse_handle(&request.user)?;
         self.shards().barriers(self.shards().ids()).await?;
         let Some((row, invitation)) = self.shards().meta().view(|machine| machine.invitation(&user)) else {
             return Ok(GetInvitationResponse::default());
@@ -112,11 +113,11 @@ impl<E: Env> Service<E> {
         const STEP: &str = "withdraw an invitation";
         let admin = self.admin_permit(caller, STEP).await?;
         let WithdrawInvitationRequest { request_id, user } = request;
-        check::request_id(&request_id)?;
-        let handle = check::handle(&user)?;
-        self.enable_level(STEP, INVITATIONS_LEVEL).await?;
+        check::parse_request_id(&request_id)?;
+        let handle = check::parse_handle(&user)?;
+        self.enable_feature_level(STEP, INVITATIONS_LEVEL).await?;
         let earlier = self.invited_rooms(&handle).await?;
-        let withdraw = InvitationWithdraw { request_id, user, actor: admin.actor(), origin: self.origin(admin) };
+        let withdraw = InvitationWithdraw { request_id, user, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::InvitationWithdraw(withdraw)).await?;
         // The withdrawal holds without the rooms: nodes ask meta before they list an invitation or take a wrap for it.
         self.record_invitation_in_rooms(&handle, earlier).await.ok();
@@ -171,26 +172,29 @@ impl<E: Env> Service<E> {
         failures.find(|failure| !refusals.contains(&failure.code)).map_or(Ok(()), Err)
     }
 
-    /// Returns the stand-in device id under which keyrings are wrapped for an invited user; `None` if the invitation
-    /// has expired or was withdrawn.
-    pub(in crate::service) fn invited_reader(&self, user: &Handle) -> Option<DeviceId> {
+    /// Returns the placeholder device id for which room keys are encrypted while an invited user has no device yet;
+    /// `None` if the invitation has expired or was withdrawn.
+    pub(in crate::service) fn open_invitation_device_id(&self, user: &Handle) -> Option<DeviceId> {
         let (_, invitation) = self.shards().meta().view(|machine| machine.invitation(user))?;
         (self.now_ms() < invitation.expires_ms).then(|| stand_in_device(&invitation.invitation_key))
     }
 
-    /// Returns the stand-in device id under which keyrings were wrapped for a user's invitation; `None` unless the user
-    /// has accepted it.
-    pub(in crate::service) fn accepted_reader(&self, user: &Handle) -> Option<DeviceId> {
+    /// Returns the placeholder device id for which room keys were encrypted while the user was only invited; `None`
+    /// unless the user has accepted the invitation.
+    pub(in crate::service) fn accepted_invitation_device_id(&self, user: &Handle) -> Option<DeviceId> {
         let (row, invitation) = self.shards().meta().view(|machine| machine.invitation(user))?;
         row.acceptance.map(|_| stand_in_device(&invitation.invitation_key))
     }
 
-    /// Returns the open invitations to a room, each with the stand-in device id under which keyrings are wrapped for
-    /// it.
-    pub(in crate::service) fn invitees(&self, permit: &Permit) -> Outcome<Vec<(RoomInvitationProof, DeviceId)>> {
+    /// Returns the open invitations to a room, each with the placeholder device id for which the room's keys are
+    /// encrypted until the invited user has a device.
+    pub(in crate::service) fn open_room_invitations(
+        &self,
+        permit: &Permit,
+    ) -> Outcome<Vec<(RoomInvitationProof, DeviceId)>> {
         let recorded = self.shards().group(permit.shard)?.view(|machine| machine.invitees(permit.room));
         let open = recorded.into_iter().filter_map(|(proof, invitation)| {
-            let reader = self.invited_reader(&invitation.user.parse().ok()?)?;
+            let reader = self.open_invitation_device_id(&invitation.user.parse().ok()?)?;
             (reader == stand_in_device(&invitation.invitation_key)).then_some((proof, reader))
         });
         Ok(open.collect())
@@ -198,12 +202,12 @@ impl<E: Env> Service<E> {
 
     /// Adds an invited user. Anybody may call this, so only a valid first acceptance costs a log entry.
     pub async fn accept_invitation(&self, request: AcceptInvitationRequest) -> Outcome<AcceptInvitationResponse> {
-        let acceptance = check::signed("acceptance", &request.acceptance)?;
+        let acceptance = check::require_signed("acceptance", &request.acceptance)?;
         self.shards().barrier(GroupId::META).await?;
         let now_ms = self.now_ms();
         let row = self.shards().meta().view(|machine| machine.check_acceptance(acceptance, now_ms))?;
         if row.acceptance.is_none() {
-            self.check_inviter(&row).await?;
+            self.require_active_inviter_device(&row).await?;
             let accept = InvitationAccept { acceptance: request.acceptance, origin: self.name_of(self.node()) };
             self.shards().propose_and_see(GroupId::META, Command::InvitationAccept(accept)).await?;
         }
@@ -212,11 +216,11 @@ impl<E: Env> Service<E> {
 
     /// Refuses an invitation if the device that signed it is no longer active, because a thief may have signed it. The
     /// state machine of meta cannot check this, since devices are stored in the shards.
-    async fn check_inviter(&self, row: &StoredInvitation) -> Outcome<()> {
-        let signed = check::signed("invitation", &row.invitation)?;
+    async fn require_active_inviter_device(&self, row: &StoredInvitation) -> Outcome<()> {
+        let signed = check::require_signed("invitation", &row.invitation)?;
         let proof = row.actor.clone().unwrap_or_default();
         let (invitation, device) = verify_invitation(self.inner.parts.identity.cluster, signed, &proof)?;
-        let inviter = check::handle(&invitation.actor_user)?;
+        let inviter = check::parse_handle(&invitation.actor_user)?;
         self.shards().barrier(self.shards().of_user(&inviter)).await?;
         self.device_bundle(&inviter, device).map(drop).map_err(|failure| match failure.code {
             ErrorCode::Unauthenticated => {
@@ -227,7 +231,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Checks that a user has accepted an invitation with this room in it, and returns the room's shard.
-    pub(in crate::service) async fn admit_invited(
+    pub(in crate::service) async fn require_accepted_invitation(
         &self,
         user: &Handle,
         room: &RoomLookup,
@@ -242,8 +246,8 @@ impl<E: Env> Service<E> {
         if self.now_ms() >= invitation.expires_ms {
             return Err(Failure::forbidden("the invitation has expired"));
         }
-        self.check_inviter(&row).await?;
-        self.enable_level("join a room by invitation", INVITATIONS_LEVEL).await?;
+        self.require_active_inviter_device(&row).await?;
+        self.enable_feature_level("join a room by invitation", INVITATIONS_LEVEL).await?;
         self.shard_for_outsider(room).ok_or_else(|| room.not_found())
     }
 }

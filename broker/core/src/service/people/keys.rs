@@ -21,15 +21,16 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, now};
 
-use crate::service::check::unexpected;
+use crate::service::check::unexpected_reply;
 use crate::service::permit::{Action, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
-/// Maximum time that a read of an empty mailbox waits for a letter.
+/// Maximum time that a device's read of its empty mailbox waits for a letter, which is a message that carries an
+/// encryption key.
 const MAILBOX_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The items of a request, grouped by shard. Each shard has the items' indexes in the request, and the items.
-type ByShard<T> = BTreeMap<GroupId, (Vec<usize>, Vec<T>)>;
+type ItemsByShard<T> = BTreeMap<GroupId, (Vec<usize>, Vec<T>)>;
 
 impl<E: Env> Service<E> {
     /// Fills the pool of one-time keys of the caller's device.
@@ -51,7 +52,7 @@ impl<E: Env> Service<E> {
                 self.rotate_epochs_if_pending(user).await;
                 Ok(reply)
             }
-            (_, other) => Err(unexpected("publish keys", &other)),
+            (_, other) => Err(unexpected_reply("publish keys", &other)),
         }
     }
 
@@ -59,12 +60,12 @@ impl<E: Env> Service<E> {
     /// drain the pool, and force senders to fall back to a reused key.
     pub async fn claim_keys(&self, caller: &Caller, request: ClaimKeysRequest) -> Outcome<ClaimKeysResponse> {
         let (user, device) = caller.user()?;
-        check::request_id(&request.request_id)?;
+        check::parse_request_id(&request.request_id)?;
         let ClaimKeysRequest { request_id, devices, room } = request;
         let mut keys: Vec<_> =
             devices.iter().map(|device| ClaimedKey { device: Some(device.clone()), key: None }).collect();
-        let parts = self.by_shard(devices, |device| Some(device))?;
-        let users = parts.values().flat_map(|(_, devices)| devices).map(|device| check::handle(&device.user));
+        let parts = self.group_by_user_shard(devices, |device| Some(device))?;
+        let users = parts.values().flat_map(|(_, devices)| devices).map(|device| check::parse_handle(&device.user));
         let met = self.users_sharing_room(caller, room.as_ref(), users.collect::<Outcome<_>>()?).await?;
         let claims = parts.into_iter().map(|(shard, (places, devices))| {
             let of_met = places.into_iter().zip(devices).filter(|(_, device)| met.contains(&device.user));
@@ -77,7 +78,7 @@ impl<E: Env> Service<E> {
                 }
                 match self.shards().propose(shard, Command::KeysClaim(claim)).await? {
                     (_, Reply::Claimed(reply)) => Ok(places.into_iter().zip(reply.keys).collect::<Vec<_>>()),
-                    (_, other) => Err(unexpected("claim keys", &other)),
+                    (_, other) => Err(unexpected_reply("claim keys", &other)),
                 }
             }
         });
@@ -115,26 +116,28 @@ impl<E: Env> Service<E> {
         Ok(LastSealedResponse { session_id, index })
     }
 
-    /// Puts letters into mailboxes. Only users who share a room may fill each other's.
+    /// Puts letters, which carry encryption keys, into the mailboxes of devices. Only users who share a room may send
+    /// each other letters.
     pub async fn send_mail(&self, caller: &Caller, request: SendMailRequest) -> Outcome<SendMailResponse> {
         let (user, device) = caller.user()?;
-        check::request_id(&request.request_id)?;
+        check::parse_request_id(&request.request_id)?;
         let SendMailRequest { request_id, mail, room } = request;
-        let parts = self.by_shard(mail, |mail| mail.to.as_ref())?;
-        let users = parts.values().flat_map(|(_, mail)| mail).map(|mail| check::handle(addressee(mail)));
+        let parts = self.group_by_user_shard(mail, |mail| mail.to.as_ref())?;
+        let users = parts.values().flat_map(|(_, mail)| mail).map(|mail| check::parse_handle(recipient_handle(mail)));
         let met = self.users_sharing_room(caller, room.as_ref(), users.collect::<Outcome<_>>()?).await?;
         let sends = parts.into_iter().map(|(shard, (_, mail))| {
-            let (mail, strange): (Vec<_>, Vec<_>) = mail.into_iter().partition(|mail| met.contains(addressee(mail)));
+            let (mail, strange): (Vec<_>, Vec<_>) =
+                mail.into_iter().partition(|mail| met.contains(recipient_handle(mail)));
             let send = MailSend { request_id: request_id.clone(), from: Some(device_name(user, device)), mail };
             async move {
                 if send.mail.is_empty() {
-                    return Ok(strange.into_iter().map(undeliverable).collect());
+                    return Ok(strange.into_iter().map(to_undelivered).collect());
                 }
                 match self.shards().propose(shard, Command::MailSend(send)).await? {
                     (_, Reply::Sent(reply)) => {
-                        Ok(reply.undelivered.into_iter().chain(strange.into_iter().map(undeliverable)).collect())
+                        Ok(reply.undelivered.into_iter().chain(strange.into_iter().map(to_undelivered)).collect())
                     }
-                    (_, other) => Err(unexpected("send mail", &other)),
+                    (_, other) => Err(unexpected_reply("send mail", &other)),
                 }
             }
         });
@@ -142,7 +145,7 @@ impl<E: Env> Service<E> {
         Ok(SendMailResponse { undelivered: undelivered.concat() })
     }
 
-    /// The letters in the mailbox of the caller's device.
+    /// Returns the letters, which carry encryption keys, in the mailbox of the caller's device.
     pub async fn read_mailbox(&self, caller: &Caller, request: ReadMailboxRequest) -> Outcome<ReadMailboxResponse> {
         let (user, device) = caller.user()?;
         let shard = self.shards().of_user(user);
@@ -161,7 +164,7 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Removes letters from the mailbox of the caller's device.
+    /// Removes letters, which carry encryption keys, from the mailbox of the caller's device.
     pub async fn take_mail(&self, caller: &Caller, request: TakeMailRequest) -> Outcome<TakeMailResponse> {
         let (user, device) = caller.user()?;
         let taken = MailTaken { device: Some(device_name(user, device)), up_to: request.up_to };
@@ -187,14 +190,14 @@ impl<E: Env> Service<E> {
         let (user, _) = caller.user()?;
         let PutBackupRequest { version, keys } = request;
         if keys.iter().any(|key| key.is_keyring) {
-            self.require_level("keyrings in a key backup", KEYRINGS_LEVEL).await?;
+            self.require_feature_level("keyrings in a key backup", KEYRINGS_LEVEL).await?;
         }
         let put = Command::BackupPut(BackupPut { user: user.to_string(), version, keys });
         self.shards().propose(self.shards().of_user(user), put).await?;
         Ok(PutBackupResponse {})
     }
 
-    /// The caller's backup, and a page of its keys.
+    /// Returns the description of the caller's backup of room keys, and a page of those keys.
     pub async fn read_backup(&self, caller: &Caller, request: ReadBackupRequest) -> Outcome<ReadBackupResponse> {
         let (user, _) = caller.user()?;
         let mut after = match &request.after[..] {
@@ -223,16 +226,20 @@ impl<E: Env> Service<E> {
 
     /// Groups the items of a request by the shard of each item's user, keeping their indexes. `device` returns the
     /// device that an item names.
-    fn by_shard<T>(&self, all: Vec<T>, device: impl Fn(&T) -> Option<&DeviceName>) -> Outcome<ByShard<T>> {
+    fn group_by_user_shard<T>(
+        &self,
+        all: Vec<T>,
+        device: impl Fn(&T) -> Option<&DeviceName>,
+    ) -> Outcome<ItemsByShard<T>> {
         if all.is_empty() || all.len() > DEVICES_PER_REQUEST_MAX {
             let found = all.len();
             return Err(Failure::invalid(format!(
                 "devices: found {found}, expected 1 to {DEVICES_PER_REQUEST_MAX} devices in one request"
             )));
         }
-        let mut parts = ByShard::<T>::new();
+        let mut parts = ItemsByShard::<T>::new();
         for (place, one) in all.into_iter().enumerate() {
-            let user = check::handle(device(&one).map_or("", |device| &device.user))?;
+            let user = check::parse_handle(device(&one).map_or("", |device| &device.user))?;
             let (places, part) = parts.entry(self.shards().of_user(&user)).or_default();
             places.push(place);
             part.push(one);
@@ -241,11 +248,11 @@ impl<E: Env> Service<E> {
     }
 }
 
-fn addressee(mail: &OutgoingMail) -> &str {
+fn recipient_handle(mail: &OutgoingMail) -> &str {
     mail.to.as_ref().map_or("", |to| &to.user)
 }
 
-fn undeliverable(mail: OutgoingMail) -> Undelivered {
+fn to_undelivered(mail: OutgoingMail) -> Undelivered {
     Undelivered { to: mail.to, code: ErrorCode::DeviceNotFound.as_str().into() }
 }
 

@@ -22,11 +22,11 @@ use unibus_raft_store::env::{Env, Rng, now};
 use super::auth;
 use super::challenges::{Challenges, Nonce};
 use crate::service::{Failure, Outcome, Service, check};
-use crate::shard::propose::node_error;
+use crate::shard::propose::to_peer_error_response;
 
 /// Maximum time by which the start of a requested token may be ahead of this node's clock. It can be short, because the
 /// client got this node's time with the challenge.
-const CLAIMS_AHEAD_MS_MAX: u64 = 5 * CLOCK_SKEW_MAX.as_millis() as u64;
+const TOKEN_START_AHEAD_MS_MAX: u64 = 5 * CLOCK_SKEW_MAX.as_millis() as u64;
 
 /// Maximum number of sign-ins that this node forwards to other nodes at the same time. Their callers are not
 /// authenticated yet, and the same links carry proposals.
@@ -47,7 +47,7 @@ impl<E: Env> Service<E> {
         self.check_running()?;
         let mut nonce = Nonce::default();
         self.inner.parts.env.rng().fill(&mut nonce);
-        self.challenges().issue(now::<E>(), nonce, source);
+        self.lock_challenges().issue(now::<E>(), nonce, source);
         Ok(ChallengeResponse {
             nonce: Bytes::copy_from_slice(&nonce),
             cluster_id: self.inner.parts.identity.cluster.to_bytes(),
@@ -122,31 +122,31 @@ impl<E: Env> Service<E> {
 
     /// Handles a sign-in that another node has forwarded, because this node issued its challenge.
     pub(in crate::service) async fn serve_sign_in(&self, request: SignInRequest) -> Response {
-        self.sign_in_locally(request).await.map_or_else(|failure| node_error(&failure), Response::SignedIn)
+        self.sign_in_locally(request).await.map_or_else(|failure| to_peer_error_response(&failure), Response::SignedIn)
     }
 
     async fn sign_in_locally(&self, request: SignInRequest) -> Outcome<SignInResponse> {
         self.check_running()?;
-        let signed = check::signed("claims", &request.claims)?;
+        let signed = check::require_signed("claims", &request.claims)?;
         let claims: TokenClaims = signed.decode_unverified()?;
-        if !self.challenges().take(now::<E>(), &claims.nonce) {
+        if !self.lock_challenges().take(now::<E>(), &claims.nonce) {
             return Err(Failure::unauthenticated(format!(
                 "sign-in: the nonce is unknown, used or expired at node {}; each sign-in needs a fresh nonce, so ask \
                  for a new challenge and sign in with the nonce that it contains",
                 self.node()
             )));
         }
-        let (user, device) = self.check_claims(&claims)?;
-        self.check_user(&user).await?;
+        let (user, device) = self.validate_token_claims(&claims)?;
+        self.check_user_may_sign_in(&user).await?;
         if request.device_list.is_some() && self.device_bundle(&user, device).is_err() {
-            self.check_first_list(&user, device, signed, &request)?;
-            self.put_first_list(&user, &request).await?;
+            self.verify_first_device_list(&user, device, signed, &request)?;
+            self.store_first_device_list(&user, &request).await?;
         }
-        let bundle = self.device_or_barrier(&user, device).await?;
-        self.countersign(signed, &bundle).await
+        let bundle = self.find_device_bundle(&user, device).await?;
+        self.countersign_token(signed, &bundle).await
     }
 
-    fn check_claims(&self, claims: &TokenClaims) -> Outcome<(Handle, DeviceId)> {
+    fn validate_token_claims(&self, claims: &TokenClaims) -> Outcome<(Handle, DeviceId)> {
         let named = auth::claimed_user_and_device(claims)?;
         if claims.node_id != self.node().0 {
             let (found, own) = (claims.node_id, self.node());
@@ -155,9 +155,9 @@ impl<E: Env> Service<E> {
                  issued the challenge; copy node_id from the challenge"
             )));
         }
-        check_lifetime(claims.issued_ms, claims.expires_ms)?;
+        check_token_lifetime(claims.issued_ms, claims.expires_ms)?;
         let now_ms = self.now_ms();
-        if claims.issued_ms > now_ms + CLAIMS_AHEAD_MS_MAX || claims.expires_ms <= now_ms {
+        if claims.issued_ms > now_ms + TOKEN_START_AHEAD_MS_MAX || claims.expires_ms <= now_ms {
             return Err(Failure::unauthenticated(format!(
                 "claims: the requested token would be valid from {} to {}, but this node's clock shows {now_ms} (all \
                  in Unix milliseconds); if your clock is wrong, compute issued_ms and expires_ms from the now_ms \
@@ -168,7 +168,7 @@ impl<E: Env> Service<E> {
         Ok(named)
     }
 
-    async fn check_user(&self, user: &Handle) -> Outcome<()> {
+    async fn check_user_may_sign_in(&self, user: &Handle) -> Outcome<()> {
         let look = || self.shards().meta().view(|machine| machine.user(user));
         let is_active = |row: &unibus_proto::v1::User| row.status() == UserStatus::Active;
         let row = match look().filter(is_active) {
@@ -187,14 +187,14 @@ impl<E: Env> Service<E> {
 
     /// Checks that a first sign-in is signed by the device whose bundle it carries. Only the holder of that device's
     /// key may cause a log entry; device lists and bundles are public, so presenting them proves nothing.
-    fn check_first_list(
+    fn verify_first_device_list(
         &self,
         user: &Handle,
         device: DeviceId,
         claims: &Signed,
         request: &SignInRequest,
     ) -> Outcome<()> {
-        let (cluster, user_key) = (self.inner.parts.identity.cluster, self.known_user(user)?.user_key);
+        let (cluster, user_key) = (self.inner.parts.identity.cluster, self.require_local_user(user)?.user_key);
         let found = request.bundles.iter().find_map(|bundle| {
             let named: DeviceBundle = bundle.decode_unverified().ok()?;
             (named.device_id == device.0[..]).then_some(bundle)
@@ -210,12 +210,12 @@ impl<E: Env> Service<E> {
         proved.map_err(|error| Failure::unauthenticated(format!("sign-in: {error}; sign with the device's key")))
     }
 
-    async fn put_first_list(&self, user: &Handle, request: &SignInRequest) -> Outcome<()> {
-        let list = check::signed("device_list", &request.device_list)?;
-        self.put_devices(user, list, &request.bundles).await.map(drop)
+    async fn store_first_device_list(&self, user: &Handle, request: &SignInRequest) -> Outcome<()> {
+        let list = check::require_signed("device_list", &request.device_list)?;
+        self.store_device_list(user, list, &request.bundles).await.map(drop)
     }
 
-    async fn device_or_barrier(&self, user: &Handle, device: DeviceId) -> Outcome<DeviceBundle> {
+    async fn find_device_bundle(&self, user: &Handle, device: DeviceId) -> Outcome<DeviceBundle> {
         let bundle = match self.device_bundle(user, device) {
             Ok(bundle) => bundle,
             Err(_) => {
@@ -226,7 +226,7 @@ impl<E: Env> Service<E> {
         Ok(bundle.decode_unverified()?)
     }
 
-    async fn countersign(&self, claims: &Signed, bundle: &DeviceBundle) -> Outcome<SignInResponse> {
+    async fn countersign_token(&self, claims: &Signed, bundle: &DeviceBundle) -> Outcome<SignInResponse> {
         if bundle.expires_ms != 0 && bundle.expires_ms <= self.now_ms() {
             return Err(Failure::unauthenticated("sign-in: the device has expired; use another device"));
         }
@@ -245,13 +245,13 @@ impl<E: Env> Service<E> {
         })
     }
 
-    fn challenges(&self) -> MutexGuard<'_, Challenges<E>> {
+    fn lock_challenges(&self) -> MutexGuard<'_, Challenges<E>> {
         self.inner.challenges.lock()
     }
 }
 
 /// Checks that a token expires after it was issued, and that its lifetime does not exceed the maximum.
-pub(in crate::service) fn check_lifetime(issued_ms: u64, expires_ms: u64) -> Outcome<()> {
+pub(in crate::service) fn check_token_lifetime(issued_ms: u64, expires_ms: u64) -> Outcome<()> {
     let longest = TOKEN_LIFETIME_MAX.as_millis() as u64;
     match expires_ms.checked_sub(issued_ms) {
         Some(1..) if expires_ms - issued_ms <= longest => Ok(()),

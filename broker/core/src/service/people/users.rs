@@ -17,17 +17,17 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use crate::service::check::unexpected;
+use crate::service::check::unexpected_reply;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
     /// Adds a user, with a first device list if the request has one.
     pub async fn add_user(&self, caller: &Caller, request: AddUserRequest) -> Outcome<AddUserResponse> {
         let admin = self.admin_permit(caller, "add user").await?;
-        let handle = check::handle(&request.handle)?;
-        let user_key = check::key("user_key", &request.user_key)?;
-        let role = check::role(request.role)?;
-        check::request_id(&request.request_id)?;
+        let handle = check::parse_handle(&request.handle)?;
+        let user_key = check::parse_key("user_key", &request.user_key)?;
+        let role = check::parse_user_role(request.role)?;
+        check::parse_request_id(&request.request_id)?;
         if let Some(list) = &request.device_list {
             list.verify::<DeviceList>(self.inner.parts.identity.cluster, &[&user_key])?;
         }
@@ -37,29 +37,29 @@ impl<E: Env> Service<E> {
             user_key: request.user_key,
             role: role.into(),
             actor: admin.actor(),
-            origin: self.origin(admin),
+            origin: self.audit_origin(admin),
         };
         let UserChangeResult { index: applied_index, user, created, .. } =
             self.commit_user_command(Command::UserAdd(add)).await?;
         if let Some(list) = &request.device_list {
-            self.put_devices(&handle, list, &request.bundles).await?;
+            self.store_device_list(&handle, list, &request.bundles).await?;
         }
         Ok(AddUserResponse { user: Some(user), created, applied_index })
     }
 
-    /// Returns one user. Any user may ask: a caller who adds a member to a room pins that member's key.
+    /// Returns one user. Any user may ask, because a caller who adds a member to a room needs that member's key.
     pub async fn get_user(&self, caller: &Caller, request: GetUserRequest) -> Outcome<GetUserResponse> {
-        let handle = check::handle(&request.handle)?;
+        let handle = check::parse_handle(&request.handle)?;
         self.shards().barrier(GroupId::META).await?;
         tracing::trace!(caller = caller.actor(), %handle, "user read");
-        Ok(GetUserResponse { user: Some(self.known_user(&handle)?) })
+        Ok(GetUserResponse { user: Some(self.require_local_user(&handle)?) })
     }
 
     /// Lists a page of users.
     pub async fn list_users(&self, caller: &Caller, request: ListUsersRequest) -> Outcome<ListUsersResponse> {
         self.admin_permit(caller, "list users").await?;
-        let size = check::page_size("page_size", request.page_size)?;
-        let after: Option<Handle> = check::page_token(&request.page_token)?;
+        let size = check::resolve_page_size("page_size", request.page_size)?;
+        let after: Option<Handle> = check::parse_page_token(&request.page_token)?;
         self.shards().barrier(GroupId::META).await?;
         let mut users = self.shards().meta().view(|machine| machine.users(after.as_ref(), size + 1));
         let is_more = check::truncate_to_page(&mut users, size, Message::encoded_len);
@@ -69,7 +69,7 @@ impl<E: Env> Service<E> {
 
     /// Changes a user's role.
     pub async fn set_user_role(&self, caller: &Caller, request: SetUserRoleRequest) -> Outcome<(User, Vec<String>)> {
-        let role = check::role(request.role)?;
+        let role = check::parse_user_role(request.role)?;
         self.change_user(caller, "set role", request.request_id, request.handle, role, UserStatus::Unspecified).await
     }
 
@@ -83,7 +83,7 @@ impl<E: Env> Service<E> {
     pub async fn reinstate_user(&self, caller: &Caller, request: ReinstateUserRequest) -> Outcome<(User, Vec<String>)> {
         let ReinstateUserRequest { request_id, handle } = request;
         self.admin_permit(caller, "reinstate user").await?;
-        self.check_rekeyed(&check::handle(&handle)?).await?;
+        self.check_old_devices_removed(&check::parse_handle(&handle)?).await?;
         self.change_user(caller, "reinstate user", request_id, handle, UserRole::Unspecified, UserStatus::Active).await
     }
 
@@ -97,24 +97,24 @@ impl<E: Env> Service<E> {
                  rekey` as that admin",
             )
         })?;
-        check::request_id(&request.request_id)?;
+        check::parse_request_id(&request.request_id)?;
         let proof =
             request.change.ok_or_else(|| Failure::invalid("change: not set, expected a signed change of a key"))?;
         let change = verify_key_change(self.inner.parts.identity.cluster, &proof)?;
-        check::handle(&change.user)?;
+        check::parse_handle(&change.user)?;
         if change.actor_user != signer.as_str() || change.actor_device != device.0[..] {
             return Err(Failure::forbidden(format!(
                 "change: it was signed by {}, expected {signer}",
                 change.actor_user
             )));
         }
-        self.require_level("change the key of a user", REKEY_LEVEL).await?;
+        self.require_feature_level("change the key of a user", REKEY_LEVEL).await?;
         let request_id = request.request_id;
         let rekey = UserRekey {
             request_id: request_id.clone(),
             change: Some(proof),
             actor: admin.actor(),
-            origin: self.origin(admin),
+            origin: self.audit_origin(admin),
         };
         let UserChangeResult { missing, .. } = self.commit_user_command(Command::UserRekey(rekey)).await?;
         // The devices of the old key have ended: the user may sign in with the new key.
@@ -129,9 +129,9 @@ impl<E: Env> Service<E> {
 
     /// Fails while the user's shard still lists the devices of a replaced user key, because reinstating the user would
     /// let those devices sign in again.
-    async fn check_rekeyed(&self, handle: &Handle) -> Outcome<()> {
+    async fn check_old_devices_removed(&self, handle: &Handle) -> Outcome<()> {
         self.shards().barrier(GroupId::META).await?;
-        let user = self.known_user(handle)?;
+        let user = self.require_local_user(handle)?;
         if user.key_change.is_none() {
             return Ok(());
         }
@@ -143,7 +143,7 @@ impl<E: Env> Service<E> {
                 return Ok(());
             }
             if !is_last {
-                self.fence(&Principal::User(handle.clone())).await;
+                self.write_fences_and_confirm(&Principal::User(handle.clone())).await;
             }
         }
         let message = format!(
@@ -163,10 +163,11 @@ impl<E: Env> Service<E> {
         status: UserStatus,
     ) -> Outcome<(User, Vec<String>)> {
         let admin = self.admin_permit(caller, what).await?;
-        check::handle(&handle)?;
-        check::request_id(&request_id)?;
+        check::parse_handle(&handle)?;
+        check::parse_request_id(&request_id)?;
         let (role, status) = (role.into(), status.into());
-        let change = UserChange { request_id, handle, role, status, actor: admin.actor(), origin: self.origin(admin) };
+        let change =
+            UserChange { request_id, handle, role, status, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.commit_user_command(Command::UserChange(change)).await.map(|changed| (changed.user, changed.missing))
     }
 
@@ -180,11 +181,11 @@ impl<E: Env> Service<E> {
                 let user = reply.user.unwrap_or_default();
                 let missing = match reply.access_version {
                     0 if !asks_again => Vec::new(),
-                    _ => self.fence(&Principal::User(user.handle.parse()?)).await,
+                    _ => self.write_fences_and_confirm(&Principal::User(user.handle.parse()?)).await,
                 };
                 Ok(UserChangeResult { index, user, created: reply.created, missing })
             }
-            other => Err(unexpected("user", &other)),
+            other => Err(unexpected_reply("user", &other)),
         }
     }
 }

@@ -28,7 +28,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 
-use crate::service::check::unexpected;
+use crate::service::check::unexpected_reply;
 use crate::service::permit::{Action, Permit, Refusal, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
@@ -67,7 +67,7 @@ enum ConsumerAction {
 }
 
 /// Parses a consumer's name of the form "USER/NAME" into owner and name. Without "USER/", the owner is `caller`.
-pub(super) fn owner_and_name(caller: &Handle, name: &str) -> Outcome<(Handle, ConsumerName)> {
+pub(super) fn parse_consumer_owner_and_name(caller: &Handle, name: &str) -> Outcome<(Handle, ConsumerName)> {
     Ok(match name.split_once('/') {
         Some((user, name)) => (user.parse()?, name.parse()?),
         None => (caller.clone(), name.parse()?),
@@ -75,7 +75,7 @@ pub(super) fn owner_and_name(caller: &Handle, name: &str) -> Outcome<(Handle, Co
 }
 
 impl AuthorizedConsumer {
-    fn reference(&self) -> Option<ConsumerRef> {
+    fn to_consumer_ref(&self) -> Option<ConsumerRef> {
         let room_id = self.permit.room.to_bytes();
         let user = self.user.to_string();
         let name = self.name.to_string();
@@ -89,9 +89,9 @@ impl AuthorizedConsumer {
         self.permit.member().filter(|_| is_encrypted).map(|member| member.since_sequence)
     }
 
-    /// Returns the sequence at which the caller joined the encrypted room, if workers who joined later have declined
-    /// jobs from that sequence on, which the caller can take instead.
-    fn takes_declined_from<R: Rows>(&self, machine: &Machine<R>) -> Option<u64> {
+    /// Returns the sequence at which the caller joined the encrypted room, if the caller can take over jobs from there
+    /// on that were declined by workers who joined later and could not decrypt them; otherwise `None`.
+    fn declined_jobs_start_sequence<R: Rows>(&self, machine: &Machine<R>) -> Option<u64> {
         self.member_since().filter(|since| machine.has_declined(self.permit.room, (&self.user, &self.name), *since))
     }
 
@@ -114,7 +114,7 @@ impl<E: Env> Service<E> {
         let (actor, _) = caller.user()?;
         let wanted = RoomLookup::of(room)?;
         let permit = self.permit(caller, &wanted, Action::Read).await?;
-        let (user, name) = owner_and_name(actor, name)?;
+        let (user, name) = parse_consumer_owner_and_name(actor, name)?;
         let mut target = AuthorizedConsumer { permit, actor: actor.clone(), user, name };
         if target.user == *actor {
             return Ok(target);
@@ -134,7 +134,7 @@ impl<E: Env> Service<E> {
         if actor == user {
             return Ok(());
         }
-        match self.decide(actor, permit, Action::Moderate) {
+        match self.decide_action(actor, permit, Action::Moderate) {
             Err(Refusal::NoRight) => {}
             decided => return decided.map_err(|_| other_key(&permit.row, actor.as_str()).into()),
         }
@@ -160,8 +160,12 @@ impl<E: Env> Service<E> {
 
     /// Returns true if a work queue must keep the jobs that the caller skips: either the caller asks for that
     /// (`is_wanted`), or the caller may not purge the room.
-    fn keeps_skipped(&self, AuthorizedConsumer { permit, actor, .. }: &AuthorizedConsumer, is_wanted: bool) -> bool {
-        let may_purge = self.decide(actor, permit, Action::Purge).is_ok();
+    fn must_keep_skipped_jobs(
+        &self,
+        AuthorizedConsumer { permit, actor, .. }: &AuthorizedConsumer,
+        is_wanted: bool,
+    ) -> bool {
+        let may_purge = self.decide_action(actor, permit, Action::Purge).is_ok();
         (is_wanted || !may_purge) && self.shards().feature_level() >= JOBS_LEVEL
     }
 
@@ -169,7 +173,7 @@ impl<E: Env> Service<E> {
     pub async fn put_consumer(&self, caller: &Caller, request: PutConsumerRequest) -> Outcome<PutConsumerResponse> {
         let mut target =
             self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Manage).await?;
-        self.require_level("consumers", CONSUMERS_LEVEL).await?;
+        self.require_feature_level("consumers", CONSUMERS_LEVEL).await?;
         // "Latest" refers to what is committed now.
         target.permit = self.linearizable_permit(caller, &RoomLookup::Id(target.permit.room), Action::Read).await?;
         let must_exist = request.must_exist || target.user != target.actor;
@@ -177,14 +181,18 @@ impl<E: Env> Service<E> {
             self.enable_work_queues(&format!("consumer {}: sharing", target.name)).await?;
         }
         if request.rate.is_some() {
-            self.enable_level(&format!("consumer {}: a rate", target.name), JOBS_LEVEL).await?;
+            self.enable_feature_level(&format!("consumer {}: a rate", target.name), JOBS_LEVEL).await?;
         }
         if request.clears || must_exist || request.paused.is_some() {
-            self.require_level(&format!("consumer {}: resetting or pausing", target.name), CONSUMER_CHANGES_LEVEL)
-                .await?;
+            self.require_feature_level(
+                &format!("consumer {}: resetting or pausing", target.name),
+                CONSUMER_CHANGES_LEVEL,
+            )
+            .await?;
         }
         if !request.key_header.is_empty() {
-            self.require_level(&format!("consumer {}: ordering by key", target.name), ORDERING_KEYS_LEVEL).await?;
+            self.require_feature_level(&format!("consumer {}: ordering by key", target.name), ORDERING_KEYS_LEVEL)
+                .await?;
         }
         let is_partial = (request.keeps_unset || request.moves) && self.supports_partial_change(&target).await?;
         let start = match request.start.and_then(|start| start.from) {
@@ -194,7 +202,7 @@ impl<E: Env> Service<E> {
         };
         let next_sequence = self.start_position(&target.permit, start).await?;
         let put = ConsumerPut {
-            consumer: target.reference(),
+            consumer: target.to_consumer_ref(),
             settings: request.settings,
             next_sequence,
             keeps_unset: is_partial && request.keeps_unset,
@@ -205,7 +213,7 @@ impl<E: Env> Service<E> {
             sharing: request.sharing,
             rate: request.rate,
             key_header: request.key_header,
-            keeps_skipped: self.keeps_skipped(&target, request.keeps_skipped),
+            keeps_skipped: self.must_keep_skipped_jobs(&target, request.keeps_skipped),
         };
         match self.shards().propose_and_see(target.permit.shard, Command::ConsumerPut(put)).await? {
             (_, Reply::Consumer(mut reply)) => {
@@ -216,7 +224,7 @@ impl<E: Env> Service<E> {
                 reply.consumer = reply.consumer.map(|it| Consumer { subject: permit.row.subject, undelivered, ..it });
                 Ok(reply)
             }
-            (_, other) => Err(unexpected("consumer put", &other)),
+            (_, other) => Err(unexpected_reply("consumer put", &other)),
         }
     }
 
@@ -234,7 +242,7 @@ impl<E: Env> Service<E> {
         if !known.iter().any(|consumer| consumer.name == name.as_str()) {
             return Ok(false);
         }
-        self.require_level(
+        self.require_feature_level(
             &format!("consumer {name}: changing individual settings or the position of an existing consumer"),
             CONSUMER_CHANGES_LEVEL,
         )
@@ -255,13 +263,13 @@ impl<E: Env> Service<E> {
             return self.busiest_consumers(user, &request, is_admin).await;
         }
         let permit = self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
-        let sees_all = is_admin || request.of_all_users && self.decide(user, &permit, Action::Oversee).is_ok();
+        let sees_all = is_admin || request.of_all_users && self.decide_action(user, &permit, Action::Oversee).is_ok();
         let replica = self.shards().group(permit.shard)?;
         let (mut found, others) = replica.view(|machine| {
             let mut consumers = machine.consumers_of_all(permit.room);
             let all = consumers.len();
             consumers.retain(|consumer| {
-                sees_all || consumer.user == user.as_str() || request.of_all_users && is_shared(consumer, user)
+                sees_all || consumer.user == user.as_str() || request.of_all_users && is_shared_with(consumer, user)
             });
             let others = (all - consumers.len()) as u32;
             let row = machine.room(permit.room).unwrap_or_default();
@@ -269,12 +277,12 @@ impl<E: Env> Service<E> {
             (consumers.into_iter().map(todo).collect::<Vec<_>>(), others)
         });
         if request.counts_workers {
-            self.add_workers(&mut found, Some(permit.room)).await;
+            self.fill_worker_counts(&mut found, Some(permit.room)).await;
         }
         let mut consumers = Vec::new();
         for mut todo in found {
             // Retention may delete the entry meanwhile: then its age is not known for a moment.
-            let oldest_ms = self.first_message_ms(&mut todo).await.ok().flatten().unwrap_or_default();
+            let oldest_ms = self.oldest_unfinished_job_ms(&mut todo).await.ok().flatten().unwrap_or_default();
             consumers.push(Consumer { oldest_ms, ..todo.consumer });
         }
         Ok(ListConsumersResponse { consumers, others, more: false })
@@ -305,7 +313,7 @@ impl<E: Env> Service<E> {
                             rooms = Some((room, machine.room_access(room, user)));
                         }
                         let Some((_, Some((row, may)))) = &rooms else { continue };
-                        if may.subscribe && (is_own || is_admin || may.manage || is_shared(&consumer, user)) {
+                        if may.subscribe && (is_own || is_admin || may.manage || is_shared_with(&consumer, user)) {
                             busiest.push(ConsumerBacklog::of(group, room, row, consumer));
                         }
                     }
@@ -323,12 +331,12 @@ impl<E: Env> Service<E> {
             }
         }
         if request.counts_workers {
-            self.add_workers(&mut busiest, None).await;
+            self.fill_worker_counts(&mut busiest, None).await;
         }
         let mut consumers = Vec::new();
         for mut todo in busiest {
             if todo.unfinished.end - todo.unfinished.start <= NON_JOBS_SKIPPED_MAX {
-                drop(self.first_message_ms(&mut todo).await);
+                drop(self.oldest_unfinished_job_ms(&mut todo).await);
             }
             consumers.push(todo.consumer);
         }
@@ -337,7 +345,7 @@ impl<E: Env> Service<E> {
 
     /// Fills in the number of workers of each consumer in `listed`. If `room` is given, all of them must belong to that
     /// room.
-    async fn add_workers(&self, listed: &mut [ConsumerBacklog], room: Option<RoomId>) {
+    async fn fill_worker_counts(&self, listed: &mut [ConsumerBacklog], room: Option<RoomId>) {
         if !listed.is_empty() {
             let census = self.collect_workers(room).await;
             listed.iter_mut().for_each(|todo| self.count_workers(todo, census.as_ref()));
@@ -345,7 +353,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Advances the start of a consumer's unfinished range past the entries that the shard knows are not jobs.
-    pub(in crate::service) fn skip_to_job(&self, todo: &mut ConsumerBacklog) {
+    pub(in crate::service) fn skip_leading_non_jobs(&self, todo: &mut ConsumerBacklog) {
         let Ok(replica) = self.shards().group(todo.shard) else { return };
         let has_work = todo.consumer.undelivered > 0 || todo.consumer.unacked > 0;
         let first = replica.view(|machine| machine.next_job(todo.room, todo.unfinished.start)).filter(|_| has_work);
@@ -355,8 +363,11 @@ impl<E: Env> Service<E> {
     /// Returns the log time of a consumer's oldest unfinished message. If there is none, returns `None` and sets the
     /// consumer's backlog to 0. Entries from before feature level 9 must be read to tell whether they are jobs. If many
     /// in a row are not, the result is the time of the last one that was read.
-    pub(in crate::service) async fn first_message_ms(&self, todo: &mut ConsumerBacklog) -> Outcome<Option<u64>> {
-        self.skip_to_job(todo);
+    pub(in crate::service) async fn oldest_unfinished_job_ms(
+        &self,
+        todo: &mut ConsumerBacklog,
+    ) -> Outcome<Option<u64>> {
+        self.skip_leading_non_jobs(todo);
         let mut passed_ms = None;
         for sequence in todo.unfinished.clone().take(NON_JOBS_SKIPPED_MAX as usize) {
             let found = self.read_timeline(todo.shard, todo.room, sequence, 1, 1).await?;
@@ -412,7 +423,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<RemoveConsumerResponse> {
         let target =
             self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Manage).await?;
-        let remove = ConsumerRemove { consumer: target.reference() };
+        let remove = ConsumerRemove { consumer: target.to_consumer_ref() };
         self.shards().propose(target.permit.shard, Command::ConsumerRemove(remove)).await?;
         Ok(RemoveConsumerResponse {})
     }
@@ -443,10 +454,10 @@ impl<E: Env> Service<E> {
         let mut patience = Duration::ZERO;
         let mut response = FetchResponse::default();
         while self.wait_for_jobs(&target, fetch_id, ends, patience).await? {
-            let keys = self.next_keys(permit, (user, name), looked_at).await?;
-            let takes_declined_from = replica.view(|machine| target.takes_declined_from(machine));
+            let keys = self.read_next_ordering_keys(permit, (user, name), looked_at).await?;
+            let takes_declined_from = replica.view(|machine| target.declined_jobs_start_sequence(machine));
             let fetch = ConsumerFetch {
-                consumer: target.reference(),
+                consumer: target.to_consumer_ref(),
                 count_max,
                 keys,
                 fetch_id,
@@ -456,10 +467,10 @@ impl<E: Env> Service<E> {
             let fetched = match self.shards().propose_and_see(target.permit.shard, Command::ConsumerFetch(fetch)).await
             {
                 Ok((_, Reply::Fetched(fetched))) => fetched,
-                Ok((_, other)) => return Err(unexpected("consumer fetch", &other)),
+                Ok((_, other)) => return Err(unexpected_reply("consumer fetch", &other)),
                 Err(error) => return Err(self.explain_lost_room(&target, error).await),
             };
-            let found = self.read_fetched(&target, fetched, bytes_max).await?;
+            let found = self.build_fetch_response(&target, fetched, bytes_max).await?;
             if !found.deliveries.is_empty() {
                 self.counters().delivered(found.deliveries.len());
                 response = found;
@@ -520,12 +531,12 @@ impl<E: Env> Service<E> {
             set_aside = times.unwrap_or_default();
         }
         let ack = ConsumerAck {
-            consumer: target.reference(),
+            consumer: target.to_consumer_ref(),
             settlements,
             reasons,
             fetch_id,
             history,
-            keeps_skipped: skips && self.keeps_skipped(target, false),
+            keeps_skipped: skips && self.must_keep_skipped_jobs(target, false),
             unreadable,
             set_aside: set_aside.clone(),
             member_since: target.member_since().filter(|_| unreadable).unwrap_or(0),
@@ -568,7 +579,9 @@ impl<E: Env> Service<E> {
             let pause = match replica.view(|machine| machine.fetch_ready_ms(permit.room, user, name, fetch_id)) {
                 // A consumer that is unknown here may have been created a moment ago.
                 None | Some(0) => return Ok(true),
-                Some(_) if replica.view(|machine| target.takes_declined_from(machine)).is_some() => return Ok(true),
+                Some(_) if replica.view(|machine| target.declined_jobs_start_sequence(machine)).is_some() => {
+                    return Ok(true);
+                }
                 Some(due_ms) => Duration::from_millis(due_ms.saturating_sub(self.shards().log_time_now(permit.shard))),
             };
             if pause.is_zero() {
@@ -581,7 +594,7 @@ impl<E: Env> Service<E> {
             }
             // Callers without fetch ids expect empty answers during an outage, and may exit on an error.
             if fetch_id != 0 {
-                self.shards().check_current("fetch", |group| group == permit.shard)?;
+                self.shards().check_replicas_not_stale("fetch", |group| group == permit.shard)?;
             }
             replica.wait_applied(applied + 1, pause.min(left).min(STALENESS_CHECK_INTERVAL)).await.ok();
         }
@@ -589,15 +602,15 @@ impl<E: Env> Service<E> {
 
     /// Reads the messages that the log has assigned to a fetch, and builds the response. Acknowledges the entries that
     /// are not jobs, and releases the messages that exceed `bytes_max`.
-    async fn read_fetched(
+    async fn build_fetch_response(
         &self,
         target: &AuthorizedConsumer,
         fetched: FetchReply,
         bytes_max: usize,
     ) -> Outcome<FetchResponse> {
         let mut out = FetchResponseBuilder { bytes_max, ..FetchResponseBuilder::default() };
-        for runs in fetched.runs.chunk_by(|run, next| next.first_sequence <= end_of(run) + READ_GAP_MAX) {
-            self.read_runs(&target.permit, runs, &mut out).await?;
+        for runs in fetched.runs.chunk_by(|run, next| next.first_sequence <= end_sequence_of(run) + READ_GAP_MAX) {
+            self.read_fetched_ranges(&target.permit, runs, &mut out).await?;
         }
         let FetchResponseBuilder { chunk, deliveries, own_settlements, .. } = out;
         if !own_settlements.is_empty() {
@@ -614,19 +627,25 @@ impl<E: Env> Service<E> {
             batch.push(chunk.finish());
         }
         let FetchReply { until_ms, confirm, ack_wait_ms, .. } = fetched;
-        let history = Some(self.history_of(permit.shard)?);
+        let history = Some(self.history_id_of(permit.shard)?);
         Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms, history, missed: 0 })
     }
 
-    /// Reads nearby runs of fetched entries into `out`, in as few reads as their size allows.
-    async fn read_runs(&self, permit: &Permit, runs: &[HandedOut], out: &mut FetchResponseBuilder) -> Outcome<()> {
-        let last_end = runs.last().map_or(0, end_of);
+    /// Reads the entries of several nearby ranges of sequences that a fetch was assigned into `out`, in as few reads as
+    /// their size allows.
+    async fn read_fetched_ranges(
+        &self,
+        permit: &Permit,
+        runs: &[HandedOut],
+        out: &mut FetchResponseBuilder,
+    ) -> Outcome<()> {
+        let last_end = runs.last().map_or(0, end_sequence_of);
         let mut read = Vec::<StoredDelivery>::new().into_iter();
         for run in runs {
             let mut next = run.first_sequence;
-            while next < end_of(run) && !out.is_full {
+            while next < end_sequence_of(run) && !out.is_full {
                 if let Some(stored) = read.find(|stored| stored.sequence.0 >= next) {
-                    next += u64::from(out.take(&stored, run.deliveries)?);
+                    next += u64::from(out.add_entry(&stored, run.deliveries)?);
                     continue;
                 }
                 let bytes_left = out.bytes_max.saturating_sub(out.chunk.bytes()).max(1);
@@ -641,15 +660,15 @@ impl<E: Env> Service<E> {
                     Err(failure) => return Err(failure),
                 };
             }
-            if next < end_of(run) {
-                out.own_settlements.push(settlement(next, (end_of(run) - next) as u32, Became::Release));
+            if next < end_sequence_of(run) {
+                out.own_settlements.push(build_settlement(next, (end_sequence_of(run) - next) as u32, Became::Release));
             }
         }
         Ok(())
     }
 }
 
-fn end_of(run: &HandedOut) -> u64 {
+fn end_sequence_of(run: &HandedOut) -> u64 {
     run.first_sequence + u64::from(run.count)
 }
 
@@ -674,11 +693,11 @@ impl ConsumerBacklog {
     }
 }
 
-fn is_shared(consumer: &Consumer, user: &Handle) -> bool {
+fn is_shared_with(consumer: &Consumer, user: &Handle) -> bool {
     consumer.shared_with.iter().any(|with| with == user.as_str())
 }
 
-fn settlement(first_sequence: u64, count: u32, outcome: Became) -> Settlement {
+fn build_settlement(first_sequence: u64, count: u32, outcome: Became) -> Settlement {
     Settlement { first_sequence, count, outcome: outcome.into(), ..Settlement::default() }
 }
 
@@ -687,7 +706,8 @@ fn settlement(first_sequence: u64, count: u32, outcome: Became) -> Settlement {
 struct FetchResponseBuilder {
     chunk: ChunkWriter,
     deliveries: Vec<u32>,
-    /// Settlements that the node makes itself, for fetched entries that the worker does not get.
+    /// The acknowledgements and releases that the node makes itself, for fetched entries that it does not pass to the
+    /// worker.
     own_settlements: Vec<Settlement>,
     bytes_max: usize,
     is_full: bool,
@@ -695,7 +715,7 @@ struct FetchResponseBuilder {
 
 impl FetchResponseBuilder {
     /// Adds a fetched entry to the response, or skips it if it is not a job. Returns false if the entry does not fit.
-    fn take(&mut self, stored: &StoredDelivery, deliveries: u32) -> Outcome<bool> {
+    fn add_entry(&mut self, stored: &StoredDelivery, deliveries: u32) -> Outcome<bool> {
         if !is_job(stored)? {
             self.ack_non_job(stored.sequence.0);
             return Ok(true);
@@ -716,7 +736,7 @@ impl FetchResponseBuilder {
             Some(last) if last.outcome() == Became::Ack && last.first_sequence + u64::from(last.count) == sequence => {
                 last.count += 1;
             }
-            _ => self.own_settlements.push(settlement(sequence, 1, Became::Ack)),
+            _ => self.own_settlements.push(build_settlement(sequence, 1, Became::Ack)),
         }
     }
 }

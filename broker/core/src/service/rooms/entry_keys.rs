@@ -16,7 +16,7 @@ use crate::service::{Outcome, Service};
 impl<E: Env> Service<E> {
     /// Returns the hashed ordering keys of up to `count_max` entries that a consumer delivers next; `None` if the
     /// consumer has no key header.
-    pub(super) async fn next_keys(
+    pub(super) async fn read_next_ordering_keys(
         &self,
         permit: &Permit,
         (user, name): (&Handle, &ConsumerName),
@@ -32,13 +32,13 @@ impl<E: Env> Service<E> {
             Err(failure) if failure.code == ErrorCode::OutOfRange => Vec::new(),
             Err(failure) => return Err(failure),
         };
-        let hashes = found.iter().map(|stored| key_hash(stored, &header)).collect::<Outcome<_>>()?;
+        let hashes = found.iter().map(|stored| ordering_key_hash(stored, &header)).collect::<Outcome<_>>()?;
         Ok(Some(EntryKeys { header, first_sequence, hashes }))
     }
 }
 
 /// Returns a hash of the value of `header` in an entry; 0 if the entry lacks that header or is not a job.
-fn key_hash(stored: &StoredDelivery, header: &str) -> Outcome<u64> {
+fn ordering_key_hash(stored: &StoredDelivery, header: &str) -> Outcome<u64> {
     let message = job_message(stored)?;
     let headers = || message.iter().flat_map(|message| &message.headers);
     // The gate, like HTTP/2, writes the names of headers in lower case.

@@ -32,19 +32,19 @@ impl<E: Env> Service<E> {
         self.reauthenticate_stream(caller).await?;
         let (permit, refusals) = self.check_ephemeral_messages(caller, found.room, &request.messages).await?;
         let (time_ms, tag) = (self.now_ms(), request.request);
-        let mut writer = BurstWriter { room: permit.room, chunk: ChunkWriter::default(), count: 0, nodes: 0 };
+        let mut writer = BurstWriter { room: permit.room, chunk: ChunkWriter::default(), count: 0, nodes_reached: 0 };
         let mut outcomes = Vec::new();
         for ((number, message), refusal) in (request.first_number..).zip(request.messages).zip(refusals) {
             if let Some(reject) = refusal {
                 outcomes.push(PublishOutcome { first_number: number, count: 1, outcome: Some(Became::Reject(reject)) });
                 continue;
             }
-            let delivery = delivery((user, device), &request.producer_id, number, message, time_ms);
+            let delivery = build_delivery((user, device), &request.producer_id, number, message, time_ms);
             writer.push(self, &delivery.encode_to_vec());
             record_accepted(&mut outcomes, number);
         }
         writer.flush(self);
-        let nodes = writer.nodes;
+        let nodes = writer.nodes_reached;
         for PublishOutcome { count, outcome, .. } in &mut outcomes {
             match outcome {
                 Some(Became::Accepted(accepted)) => {
@@ -90,12 +90,13 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Collects the ephemeral messages of one request into bursts of limited size, and sends them.
+/// Collects the ephemeral messages of one request into batches of limited size, and sends the batches to the
+/// subscribers' nodes.
 struct BurstWriter {
     room: RoomId,
     chunk: ChunkWriter,
     count: u32,
-    nodes: u32,
+    nodes_reached: u32,
 }
 
 impl BurstWriter {
@@ -111,12 +112,12 @@ impl BurstWriter {
         if self.count > 0 {
             let bytes = std::mem::take(&mut self.chunk).finish();
             let burst = Burst { room: self.room, count: std::mem::take(&mut self.count), bytes };
-            self.nodes = self.nodes.max(service.inner.ephemeral.send(&burst));
+            self.nodes_reached = self.nodes_reached.max(service.inner.ephemeral.send(&burst));
         }
     }
 }
 
-fn delivery(
+fn build_delivery(
     (user, device): (&Handle, DeviceId),
     producer: &bytes::Bytes,
     number: u64,
@@ -134,7 +135,7 @@ fn delivery(
     Delivery { sequence: 0, time_ms, entry: Some(delivery::Entry::Message(message)) }
 }
 
-/// Adds one accepted message to the outcomes.
+/// Records in a publish response's `outcomes` that the message with this `number` was accepted.
 fn record_accepted(outcomes: &mut Vec<PublishOutcome>, number: u64) {
     match outcomes.last_mut() {
         Some(last) if matches!(last.outcome, Some(Became::Accepted(_))) => last.count += 1,

@@ -83,7 +83,7 @@ impl<E: Env> Service<E> {
     /// Completes interrupted revocations. Only those that were already pending in the last round are resumed, because
     /// the original call may still be working on the others. `seen` holds their users, and is updated for the next
     /// round.
-    pub(in crate::service) async fn finish_revocations(&self, seen: &mut BTreeSet<Handle>) {
+    pub(in crate::service) async fn resume_pending_revocations(&self, seen: &mut BTreeSet<Handle>) {
         let shards = self.shards().ids().filter(|group| !group.is_meta());
         let replicas = shards.filter_map(|shard| self.shards().group(shard).ok());
         let waiting: BTreeSet<Handle> = replicas

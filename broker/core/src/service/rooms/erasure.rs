@@ -17,20 +17,20 @@ use unibus_raft_store::env::Env;
 use super::messages::decode;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
-use crate::shard::propose::node_error;
+use crate::shard::propose::to_peer_error_response;
 
 /// Timeout for a node to report the progress of its wipes. After it, the node is listed as unreachable.
 const WIPE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<E: Env> Service<E> {
-    /// Erases one message for every reader, and begins the wipe that removes its bytes.
+    /// Erases one message for every reader, and begins to remove its bytes from the nodes' files (a wipe).
     pub async fn erase_message(&self, caller: &Caller, request: EraseMessageRequest) -> Outcome<EraseMessageResponse> {
         let (user, _) = caller.user()?;
         let sequence = request.sequence;
         let permit =
             self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Moderate).await?;
         self.check_erasable(&permit, sequence).await?;
-        self.enable_level("erasing messages", WIPES_LEVEL).await?;
+        self.enable_feature_level("erasing messages", WIPES_LEVEL).await?;
 
         let erase = MessageErase { room_id: permit.room.to_bytes(), user: user.to_string(), sequence };
         self.shards().propose_and_see(permit.shard, Command::MessageErase(erase)).await?;
@@ -69,7 +69,7 @@ impl<E: Env> Service<E> {
         let found = self.linearizable_permit(caller, &wanted, Action::Oversee).await.or_else(|failure| {
             let removed =
                 (failure.code == ErrorCode::RoomClosed).then(|| self.removed_room_permit(user, &wanted)).flatten();
-            self.require(user, &wanted, removed.ok_or(failure)?, Action::Oversee)
+            self.require_action(user, &wanted, removed.ok_or(failure)?, Action::Oversee)
         });
         let permit = match (self.or_operator_permit(caller, &wanted, found).await, &wanted) {
             (Err(refusal), RoomLookup::Id(room))
@@ -80,7 +80,7 @@ impl<E: Env> Service<E> {
             }
             (found, _) => found?.0,
         };
-        self.enable_level("wiping deleted messages", WIPES_LEVEL).await?;
+        self.enable_feature_level("wiping deleted messages", WIPES_LEVEL).await?;
 
         // Large deletions take several ticks, and the wipe must begin after the last one. The client asks again.
         let shard = self.shards().group(permit.shard)?;
@@ -92,17 +92,19 @@ impl<E: Env> Service<E> {
         Ok(BeginWipeResponse { wipe: Some(Wipe { shard: permit.shard.0, number }) })
     }
 
-    /// Names the nodes that have not completed a wipe.
+    /// Returns the nodes that have not yet completed a wipe, which removes the bytes of deleted messages from their
+    /// files.
     pub async fn get_wipe(&self, caller: &Caller, request: GetWipeRequest) -> Outcome<GetWipeResponse> {
         caller.user()?;
         let Wipe { shard, number } = request.wipe.ok_or_else(|| Failure::invalid("wipe: not set"))?;
         self.shards().group(GroupId(shard))?;
-        self.require_level("wiping deleted messages", WIPES_LEVEL).await?;
+        self.require_feature_level("wiping deleted messages", WIPES_LEVEL).await?;
         // A node that has just joined may have the bytes too.
         self.shards().barrier(GroupId::META).await?;
 
         let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
-        let wiped = join_all(nodes.iter().map(|node| self.ask_wiped(*node, WipeQuery { group: shard }))).await;
+        let wiped =
+            join_all(nodes.iter().map(|node| self.query_last_completed_wipe(*node, WipeQuery { group: shard }))).await;
         let mut response = GetWipeResponse::default();
         for (node, wiped) in nodes.into_iter().zip(wiped) {
             match wiped {
@@ -114,8 +116,9 @@ impl<E: Env> Service<E> {
         Ok(response)
     }
 
-    /// Asks a node for the number of its newest completed wipe; `None` if the node does not answer.
-    async fn ask_wiped(&self, node: NodeId, query: WipeQuery) -> Option<u64> {
+    /// Asks a node for the number of its newest completed wipe, which removes deleted bytes from its files; `None` if
+    /// the node does not answer.
+    async fn query_last_completed_wipe(&self, node: NodeId, query: WipeQuery) -> Option<u64> {
         let answer = match node == self.node() {
             true => self.serve_wipe_query(query),
             false => self
@@ -135,7 +138,7 @@ impl<E: Env> Service<E> {
     pub(in crate::service) fn serve_wipe_query(&self, WipeQuery { group }: WipeQuery) -> Response {
         match self.shards().group(GroupId(group)) {
             Ok(replica) => Response::Wiped(Wiped { number: replica.wiped() }),
-            Err(failure) => node_error(&failure),
+            Err(failure) => to_peer_error_response(&failure),
         }
     }
 }

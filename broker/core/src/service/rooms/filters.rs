@@ -21,7 +21,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, now, sleep};
 
-use super::consumers::{STALENESS_CHECK_INTERVAL, owner_and_name};
+use super::consumers::{STALENESS_CHECK_INTERVAL, parse_consumer_owner_and_name};
 use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Maximum number of rooms in one response to `FindWork`.
@@ -31,7 +31,7 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(2);
 /// Number of consumers that one step of a scan examines.
 const SCAN_BATCH_SIZE: usize = 1_000;
 /// Timeout for a change of a filter's consumer to reach all its rooms. A shard updates 32,000 rooms a second.
-const SWEEP_TIMEOUT: Duration = Duration::from_secs(60);
+const ALL_ROOMS_UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Identifies a consumer that covers all rooms matching a filter: by its owner, name and filter.
 struct FilterConsumerId {
@@ -41,12 +41,13 @@ struct FilterConsumerId {
 }
 
 impl FilterConsumerId {
-    fn selects(&self, room: &RoomRow) -> bool {
+    fn matches_room(&self, room: &RoomRow) -> bool {
         room.subject.parse().is_ok_and(|subject| self.filter.matches(&subject))
     }
 
-    /// Returns whether a shard has a consumer of this name over this or a wider filter.
-    fn is_covered<R: Rows>(&self, machine: &Machine<R>) -> bool {
+    /// Returns true if the shard in `machine` has a consumer with this owner and name, whose filter is the same or
+    /// wider.
+    fn is_covered_in_shard<R: Rows>(&self, machine: &Machine<R>) -> bool {
         let found = machine.filter_consumers(&self.user, Some(&self.name));
         found
             .iter()
@@ -67,9 +68,11 @@ impl<E: Env> Service<E> {
         self.shards().ids().filter(|group| !group.is_meta())
     }
 
-    /// Returns whether every shard has a consumer of this name over this or a wider filter.
+    /// Returns true if every shard has a consumer with the owner and name in `named`, whose filter is the same or
+    /// wider.
     fn all_shards_have_consumer(&self, named: &FilterConsumerId) -> bool {
-        let has = |shard| self.shards().group(shard).is_ok_and(|it| it.view(|machine| named.is_covered(machine)));
+        let has =
+            |shard| self.shards().group(shard).is_ok_and(|it| it.view(|machine| named.is_covered_in_shard(machine)));
         self.room_shards().all(has)
     }
 
@@ -88,7 +91,7 @@ impl<E: Env> Service<E> {
         };
         self.enable_work_queues("consumers over a filter").await?;
         if request.change.as_ref().is_some_and(|change| change.rate.is_some()) {
-            self.enable_level(&format!("consumer {}: a rate", named.name), JOBS_LEVEL).await?;
+            self.enable_feature_level(&format!("consumer {}: a rate", named.name), JOBS_LEVEL).await?;
         }
         self.shards().barriers(self.room_shards()).await?;
         if request.kind() == Kind::Adopt && self.all_shards_have_consumer(&named) {
@@ -96,7 +99,7 @@ impl<E: Env> Service<E> {
         }
 
         let model = if kind == filter_change::Kind::Put {
-            self.find_template(&named, &request.key_header).await?
+            self.find_template_consumer(&named, &request.key_header).await?
         } else {
             None
         };
@@ -123,7 +126,11 @@ impl<E: Env> Service<E> {
     /// Returns the consumer whose settings a new consumer over a filter inherits: the oldest one with the same owner
     /// and name, in a matching room or over a narrower filter. Fails if `key_header` is set and any such consumer has a
     /// different one.
-    async fn find_template(&self, named: &FilterConsumerId, key_header: &str) -> Outcome<Option<FilterConsumer>> {
+    async fn find_template_consumer(
+        &self,
+        named: &FilterConsumerId,
+        key_header: &str,
+    ) -> Outcome<Option<FilterConsumer>> {
         let mut oldest: Option<FilterConsumer> = None;
         let mut note = |found: FilterConsumer| {
             if !key_header.is_empty() && found.key_header != key_header {
@@ -150,9 +157,9 @@ impl<E: Env> Service<E> {
                     for (room, found) in page {
                         let is_named = found.user == named.user.as_str() && found.name == named.name.as_str();
                         if let Some(row) =
-                            is_named.then(|| machine.room(room)).flatten().filter(|row| named.selects(row))
+                            is_named.then(|| machine.room(room)).flatten().filter(|row| named.matches_room(row))
                         {
-                            note(as_template(row.subject, found))?;
+                            note(to_filter_consumer_template(row.subject, found))?;
                         }
                     }
                     Ok::<_, Failure>(last)
@@ -175,7 +182,7 @@ impl<E: Env> Service<E> {
         for shard in self.room_shards() {
             let replica = self.shards().group(shard)?;
             while replica.view(|machine| machine.is_sweeping(user, name, filter)) {
-                if began.elapsed() > SWEEP_TIMEOUT {
+                if began.elapsed() > ALL_ROOMS_UPDATE_TIMEOUT {
                     let message =
                         format!("consumer {name}: the change has not reached all rooms of {filter} yet; it goes on");
                     return Err(Failure::new(ErrorCode::OutcomeUnknown, message));
@@ -186,7 +193,8 @@ impl<E: Env> Service<E> {
         Ok(())
     }
 
-    /// The caller's consumers over filters, also those that an interrupted change has left in only some shards.
+    /// Lists the caller's consumers that cover all rooms matching a filter, including those that an interrupted change
+    /// has left in only some shards.
     pub async fn list_filters(&self, caller: &Caller) -> Outcome<ListFiltersResponse> {
         let (user, _) = caller.user()?;
         self.shards().barriers(self.room_shards()).await?;
@@ -199,10 +207,11 @@ impl<E: Env> Service<E> {
         Ok(ListFiltersResponse { consumers })
     }
 
-    /// Finds rooms that have work for a consumer over a filter; waits for one if there is none. It writes nothing.
+    /// Returns rooms that have jobs for a consumer that covers a filter, and waits for one if there is none. The call
+    /// changes nothing.
     pub async fn find_work(&self, caller: &Caller, request: FindWorkRequest) -> Outcome<FindWorkResponse> {
         let (actor, _) = caller.user()?;
-        let (user, name) = owner_and_name(actor, &request.name)?;
+        let (user, name) = parse_consumer_owner_and_name(actor, &request.name)?;
         let named = FilterConsumerId { user, name, filter: request.filter.parse()? };
         let ends = now::<E>() + Duration::from_millis(request.wait_ms).min(FETCH_WAIT_MAX);
         let replicas = self.room_shards().map(|shard| self.shards().group(shard)).collect::<Result<Vec<_>, _>>()?;
@@ -229,7 +238,7 @@ impl<E: Env> Service<E> {
             if left.is_zero() {
                 return Ok(FindWorkResponse::default());
             }
-            self.shards().check_current("find work", |group| !group.is_meta())?;
+            self.shards().check_replicas_not_stale("find work", |group| !group.is_meta())?;
             sleep::<E>(SEARCH_PAUSE).await;
             let patience = pause.min(left).min(STALENESS_CHECK_INTERVAL);
             let waits =
@@ -252,7 +261,7 @@ impl<E: Env> Service<E> {
             self.shards().group(shard)?.view(|machine| {
                 let now_ms = estimate_ms.max(machine.log_time());
                 let until_ms = now_ms + STALENESS_CHECK_INTERVAL.as_millis() as u64;
-                let wanted = |room| !parked.contains(&room) && may_work_in(machine, room, actor, named);
+                let wanted = |room| !parked.contains(&room) && may_fetch_in_room(machine, room, actor, named);
                 for (due_ms, room) in
                     machine.rooms_with_work((&named.user, &named.name), until_ms, ROOMS_PER_RESPONSE_MAX, wanted)
                 {
@@ -272,9 +281,9 @@ impl<E: Env> Service<E> {
 }
 
 /// Returns whether the filter selects a room, and `actor` may fetch from its consumer there.
-fn may_work_in<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, named: &FilterConsumerId) -> bool {
+fn may_fetch_in_room<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, named: &FilterConsumerId) -> bool {
     let readable = |user| machine.room_access(room, user).filter(|(row, may)| may.subscribe && row.closed_ms == 0);
-    if !readable(&named.user).is_some_and(|(row, _)| named.selects(&row)) {
+    if !readable(&named.user).is_some_and(|(row, _)| named.matches_room(&row)) {
         return false;
     }
     let is_shared = || {
@@ -286,7 +295,7 @@ fn may_work_in<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, name
 
 /// Converts the consumer of one room to the template for a consumer over a filter. The paused state is not copied,
 /// because it is meant for that room only.
-fn as_template(subject: String, consumer: Consumer) -> FilterConsumer {
+fn to_filter_consumer_template(subject: String, consumer: Consumer) -> FilterConsumer {
     let Consumer { name, settings, key_header, created_ms, rate, .. } = consumer;
     FilterConsumer { filter: subject, name, settings, key_header, created_ms, rate, ..FilterConsumer::default() }
 }

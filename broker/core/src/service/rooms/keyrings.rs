@@ -18,7 +18,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::proof;
+use super::require_actor_proof;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
@@ -30,8 +30,8 @@ impl<E: Env> Service<E> {
     pub async fn get_audience(&self, caller: &Caller, request: GetAudienceRequest) -> Outcome<GetAudienceResponse> {
         let (user, device) = caller.user()?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
-        let after: Option<Handle> = check::page_token(&request.page_token)?;
-        let (permit, users) = self.confirmed_members(caller, &wanted, after.as_ref()).await?;
+        let after: Option<Handle> = check::parse_page_token(&request.page_token)?;
+        let (permit, users) = self.members_page_after_barriers(caller, &wanted, after.as_ref()).await?;
 
         let mut members = users.iter().map(|user| self.audience_member(user)).collect::<Outcome<Vec<_>>>()?;
         let is_more = check::truncate_to_page(&mut members, AUDIENCE_PAGE_SIZE, Message::encoded_len);
@@ -43,7 +43,7 @@ impl<E: Env> Service<E> {
         let (recovered_ms, keyring_id) = self.shards().group(permit.shard)?.view(|machine| {
             (machine.group_row().recovered_ms, machine.newest_keyring(permit.room, user, device).unwrap_or_default())
         });
-        let invitees = if after.is_none() { self.invitees(&permit)? } else { Vec::new() };
+        let invitees = if after.is_none() { self.open_room_invitations(&permit)? } else { Vec::new() };
         let invitations = invitees.into_iter().map(|(proof, _)| proof).collect();
         let roster_hash = permit.row.roster_hash;
         let epoch = permit.row.epoch;
@@ -60,9 +60,9 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns the permit for a room and a page of its members, after read barriers that make their device lists at
-    /// least as new as the room's state. Otherwise a publisher could wrap the keyring of a new epoch for the devices of
-    /// the previous epoch.
-    async fn confirmed_members(
+    /// least as new as the room's state. Otherwise a publisher could encrypt the room's new keys for an outdated list
+    /// of devices.
+    async fn members_page_after_barriers(
         &self,
         caller: &Caller,
         wanted: &RoomLookup,
@@ -99,17 +99,18 @@ impl<E: Env> Service<E> {
         let now_ms = self.now_ms();
         let letter_devices = home.view(|machine| machine.letter_devices(user, now_ms));
         Ok(AudienceMember {
-            user: Some(self.known_user(user)?),
-            devices: Some(self.known_devices(user)?),
+            user: Some(self.require_local_user(user)?),
+            devices: Some(self.local_device_list(user)?),
             letter_devices: letter_devices.iter().map(|device| device.to_bytes()).collect(),
         })
     }
 
-    /// Stores a keyring of the caller's device.
+    /// Stores a keyring of the caller's device: the secret that protects its session keys in a room, encrypted for each
+    /// reading device.
     pub async fn put_keyring(&self, caller: &Caller, mut request: PutKeyringRequest) -> Outcome<PutKeyringResponse> {
         let (user, device) = caller.user()?;
-        let signed = check::signed("keyring", &request.keyring)?;
-        let keyring = verify_keyring(self.inner.parts.identity.cluster, signed, proof(&request.actor)?)?;
+        let signed = check::require_signed("keyring", &request.keyring)?;
+        let keyring = verify_keyring(self.inner.parts.identity.cluster, signed, require_actor_proof(&request.actor)?)?;
         if keyring.user != *user || keyring.device.id != device {
             return Err(Failure::forbidden(format!(
                 "store a keyring: it belongs to device {} of {}, but the caller is device {device} of {user}; a device \
@@ -118,9 +119,9 @@ impl<E: Env> Service<E> {
             )));
         }
         let permit = self.permit(caller, &RoomLookup::Id(keyring.room), Action::Publish).await?;
-        self.require_level("keyrings", KEYRINGS_LEVEL).await?;
+        self.require_feature_level("keyrings", KEYRINGS_LEVEL).await?;
         if keyring.terms.is_for_state {
-            self.enable_state(permit.shard).await?;
+            self.enable_state_feature(permit.shard).await?;
         }
         self.drop_wraps_for_unknown_devices(&mut request.wraps).await?;
         let stored = self.shards().propose_and_see(permit.shard, Command::KeyringPut(request)).await;
@@ -128,11 +129,12 @@ impl<E: Env> Service<E> {
         Ok(PutKeyringResponse {})
     }
 
-    /// Adds wraps to stored keyrings, so that more devices can decrypt them.
+    /// Adds wraps to stored keyrings, so that more devices can decrypt them. A wrap is a copy of a keyring's secret
+    /// that is encrypted for one device.
     pub async fn add_wraps(&self, caller: &Caller, request: AddWrapsRequest) -> Outcome<AddWrapsResponse> {
         let (user, device) = caller.user()?;
         let permit = self.permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
-        self.require_level("keyrings", KEYRINGS_LEVEL).await?;
+        self.require_feature_level("keyrings", KEYRINGS_LEVEL).await?;
         let mut wraps = request.wraps;
         self.drop_wraps_for_unknown_devices(&mut wraps).await?;
         let giver = Some(DeviceName { user: user.to_string(), device_id: device.to_bytes() });
@@ -141,8 +143,8 @@ impl<E: Env> Service<E> {
         Ok(AddWrapsResponse {})
     }
 
-    /// Drops the wraps that nobody could fetch, so that invented devices take no space. The room's shard cannot decide
-    /// that, because devices are stored in the shards of their users.
+    /// Drops the wraps (encrypted copies of a keyring's secret) that no device could fetch, so that invented devices
+    /// take no space. The room's shard cannot decide that, because devices are stored in the shards of their users.
     async fn drop_wraps_for_unknown_devices(&self, wraps: &mut Vec<Wrap>) -> Outcome<()> {
         if wraps.len() > WRAPS_PER_REQUEST_MAX {
             let found = wraps.len();
@@ -152,13 +154,13 @@ impl<E: Env> Service<E> {
         }
         let mut readers = Vec::with_capacity(wraps.len());
         for to in wraps.iter().map(|wrap| wrap.to.clone().unwrap_or_default()) {
-            readers.push((check::handle(&to.user)?, DeviceId::from_bytes(&to.device_id)?));
+            readers.push((check::parse_handle(&to.user)?, DeviceId::from_bytes(&to.device_id)?));
         }
         let is_known = |(user, device): &(Handle, DeviceId)| {
             let home = self.shards().group(self.shards().of_user(user));
             home.is_ok_and(|home| home.view(|machine| machine.device(user, *device)).is_some())
-                || self.known_user(user).is_ok_and(|user| stand_in_device(&user.user_key) == *device)
-                || self.invited_reader(user) == Some(*device)
+                || self.require_local_user(user).is_ok_and(|user| stand_in_device(&user.user_key) == *device)
+                || self.open_invitation_device_id(user) == Some(*device)
         };
 
         let unknown = readers.iter().filter(|reader| !is_known(reader));
@@ -171,12 +173,13 @@ impl<E: Env> Service<E> {
         Ok(())
     }
 
-    /// Returns a keyring with the caller's wraps, and a ticket.
+    /// Returns a keyring, the copies of its secret that are encrypted for the caller (wraps), and a session key that is
+    /// encrypted with that secret (a ticket).
     pub async fn get_keyring(&self, caller: &Caller, request: GetKeyringRequest) -> Outcome<GetKeyringResponse> {
         let readers = self.wrap_recipient_ids(caller)?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
-        let id = check::key("keyring_id", &request.keyring_id)?;
-        let session = optional_id("session_id", &request.session_id)?;
+        let id = check::parse_key("keyring_id", &request.keyring_id)?;
+        let session = parse_optional_id("session_id", &request.session_id)?;
         let read = |permit: Permit| -> Outcome<GetKeyringResponse> {
             Ok(self.shards().group(permit.shard)?.view(|machine| GetKeyringResponse {
                 keyring: machine.keyring(permit.room, &id, &readers),
@@ -198,24 +201,24 @@ impl<E: Env> Service<E> {
             }
         }
         let permit = self.linearizable_permit(caller, &wanted, Action::SeeAudience).await?;
-        let is_guest = self.decide(caller.user()?.0, &permit, Action::Read).is_err();
+        let is_guest = self.decide_action(caller.user()?.0, &permit, Action::Read).is_err();
         let found = read(permit)?;
         let is_hidden = is_guest && !found.keyring.as_ref().is_some_and(is_own);
         Ok(if is_hidden { GetKeyringResponse::default() } else { found })
     }
 
-    /// Lists a page of a room's keyrings with the caller's wraps.
+    /// Lists a page of a room's keyrings, each with the copies of its secret that are encrypted for the caller (wraps).
     pub async fn list_keyrings(&self, caller: &Caller, request: ListKeyringsRequest) -> Outcome<ListKeyringsResponse> {
         let readers = self.wrap_recipient_ids(caller)?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
-        let after = optional_id("after", &request.after)?;
+        let after = parse_optional_id("after", &request.after)?;
         if after.is_none()
             && let Some(missing) = self.rotate_epochs_after_revocation(caller.user()?.0).await.pop()
         {
             return Err(Failure::new(ErrorCode::NoLeader, format!("list keyrings: {missing}")));
         }
         let permit = self.linearizable_permit(caller, &wanted, Action::Read).await?;
-        let invited: Vec<_> = readers.into_iter().chain(self.accepted_reader(caller.user()?.0)).collect();
+        let invited: Vec<_> = readers.into_iter().chain(self.accepted_invitation_device_id(caller.user()?.0)).collect();
         let shares_history = permit.row.policy.is_some_and(|policy| policy.share_history);
         let since = permit.member_since_sequence();
         let mut keyrings: Vec<_> = self.shards().group(permit.shard)?.view(|machine| {
@@ -232,14 +235,14 @@ impl<E: Env> Service<E> {
         Ok(ListKeyringsResponse { keyrings })
     }
 
-    /// Returns the two device ids under which wraps for the caller are stored: the id of the caller's device, and the
-    /// stand-in id of the user key.
+    /// Returns the two device ids for which keyring secrets may be encrypted for the caller: the id of the caller's
+    /// device, and the placeholder id that stands for the user key.
     pub(super) fn wrap_recipient_ids(&self, caller: &Caller) -> Outcome<[DeviceId; 2]> {
         let (user, device) = caller.user()?;
-        Ok([device, stand_in_device(&self.known_user(user)?.user_key)])
+        Ok([device, stand_in_device(&self.require_local_user(user)?.user_key)])
     }
 }
 
-pub(super) fn optional_id(what: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {
-    (!bytes.is_empty()).then(|| check::key(what, bytes)).transpose()
+pub(super) fn parse_optional_id(what: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {
+    (!bytes.is_empty()).then(|| check::parse_key(what, bytes)).transpose()
 }

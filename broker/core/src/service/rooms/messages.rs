@@ -35,14 +35,14 @@ impl<E: Env> Service<E> {
     /// Stores messages; returns when they are fsynced on a majority. Messages of an ephemeral room are sent instead.
     pub async fn publish(&self, caller: &Caller, request: PublishRequest) -> Outcome<PublishResponse> {
         if request.messages.is_empty() && !request.find_ids.is_empty() {
-            return self.find_ids(caller, &request).await;
+            return self.look_up_message_ids(caller, &request).await;
         }
         self.admit_publish(caller, request).await?.await
     }
 
     /// Looks up which message ids a room has stored for the caller, who needs the right to publish. The read is
     /// linearizable.
-    async fn find_ids(&self, caller: &Caller, request: &PublishRequest) -> Outcome<PublishResponse> {
+    async fn look_up_message_ids(&self, caller: &Caller, request: &PublishRequest) -> Outcome<PublishResponse> {
         let (user, _) = caller.user()?;
         let ids = &request.find_ids;
         if ids.len() > BATCH_MESSAGES_MAX {
@@ -83,15 +83,15 @@ impl<E: Env> Service<E> {
         let (user, device) = caller.user()?;
         let room = RoomId::from_bytes(&request.room_id)?;
         ProducerId::from_bytes(&request.producer_id)?;
-        check::publish(&request)?;
+        check::validate_publish_size(&request)?;
         self.apply_rate_limit(user, &request.messages).await?;
         let permit = self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
         self.check_signatures(caller, &permit, &request)?;
         if request.ttl_ms > 0 {
-            self.require_level("messages with a time to live", TTL_LEVEL).await?;
+            self.require_feature_level("messages with a time to live", TTL_LEVEL).await?;
         }
         if let Some(level) = request.messages.iter().filter_map(|message| message.id.as_deref()).map(id_level).max() {
-            self.admit_ids(&permit, level).await?;
+            self.check_message_ids_allowed(&permit, level).await?;
         }
         if Self::is_ephemeral(&permit) {
             if request.ttl_ms > 0 {
@@ -121,8 +121,8 @@ impl<E: Env> Service<E> {
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);
         if !is_question {
             let retention = permit.row.policy.and_then(|policy| policy.retention).unwrap_or_default();
-            self.shards().admit_lifetime(permit.shard, retention.max_age_ms)?;
-            self.shards().admit_lifetime(permit.shard, request.ttl_ms)?;
+            self.shards().check_clocks_allow_lifetime(permit.shard, retention.max_age_ms)?;
+            self.shards().check_clocks_allow_lifetime(permit.shard, request.ttl_ms)?;
         }
         let group = PublishGroup {
             room_id: request.room_id,
@@ -136,8 +136,8 @@ impl<E: Env> Service<E> {
             kept_ms: self.producer_kept_ms(request.kept_ms),
             ttl_ms: request.ttl_ms,
         };
-        let queued = match self.size_limit(&permit.row).filter(|_| !is_question) {
-            Some(limit) => self.publish_within(limit, permit, group, spans)?.boxed().left_future(),
+        let queued = match self.room_size_limit(&permit.row).filter(|_| !is_question) {
+            Some(limit) => self.publish_within_quota(limit, permit, group, spans)?.boxed().left_future(),
             None => self.shards().publish(permit.shard, group, spans)?.right_future(),
         };
         let service = self.clone();
@@ -159,13 +159,13 @@ impl<E: Env> Service<E> {
     }
 
     /// Checks that a room can remember more message ids, and that the cluster has the feature level that they need.
-    pub(super) async fn admit_ids(&self, permit: &Permit, level: u32) -> Outcome<()> {
+    pub(super) async fn check_message_ids_allowed(&self, permit: &Permit, level: u32) -> Outcome<()> {
         let subject = &permit.row.subject;
         if Self::is_ephemeral(permit) {
             let message = format!("publish: {subject} is ephemeral and remembers no ids; publish without an id");
             return Err(Failure::invalid(message));
         }
-        self.require_level("messages with an id", level).await?;
+        self.require_feature_level("messages with an id", level).await?;
         if self.shards().group(permit.shard)?.view(|machine| machine.takes_ids(permit.room)) {
             return Ok(());
         }
@@ -183,8 +183,8 @@ impl<E: Env> Service<E> {
         if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= REPLIES_LEVEL {
             return Ok(());
         }
-        self.raise_level().await;
-        self.raise_shard_levels().await
+        self.raise_feature_level().await;
+        self.raise_shard_feature_levels().await
     }
 
     fn count_outcomes(&self, outcomes: &[PublishOutcome]) {
@@ -202,7 +202,7 @@ impl<E: Env> Service<E> {
         if let Some(page) = &request.page {
             return self.fetch_page(caller, &RoomLookup::of(request.room.as_ref())?, page).await;
         }
-        let count = check::page_size("count_max", request.count_max)?;
+        let count = check::resolve_page_size("count_max", request.count_max)?;
         let (user, _) = caller.user()?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
         let from = request.from_sequence;
@@ -211,14 +211,14 @@ impl<E: Env> Service<E> {
                 Some(permit) => permit,
                 None => self.linearizable_permit(caller, &wanted, Action::SeeAudience).await?,
             };
-        check_position(&permit.row, from)?;
+        check_sequence_in_range(&permit.row, from)?;
         let stored = self.read_timeline(permit.shard, permit.room, from, PAGE_BYTES_MAX, count).await?;
         // The entries may lie behind a removal that this node has applied since.
         let now = self
             .local_permit(user, &wanted, Action::SeeAudience)
             .ok_or_else(|| self.no_access_failure(user, &wanted))?;
         let mut deliveries = decode(&stored)?;
-        if self.decide(user, &now, Action::Read).is_err() {
+        if self.decide_action(user, &now, Action::Read).is_err() {
             deliveries.iter_mut().for_each(|delivery| hide_unless_published_by(user, delivery));
         }
         self.counters().delivered(deliveries.len());
@@ -254,7 +254,8 @@ impl<E: Env> Service<E> {
                 let now_ms = self.expiry_clock_ms(shard);
                 for stored in &mut deliveries {
                     if (1..=now_ms).contains(&expires_ms(&stored.bytes)) {
-                        stored.bytes = expired(&stored.bytes).map_err(|error| undecodable(stored.sequence, &error))?;
+                        stored.bytes = expired(&stored.bytes)
+                            .map_err(|error| undecodable_entry_failure(stored.sequence, &error))?;
                     }
                 }
                 Ok(deliveries)
@@ -266,7 +267,7 @@ impl<E: Env> Service<E> {
                         |sequence| StoredDelivery { sequence: Sequence(sequence), at_ms: 0, bytes: deleted(sequence) };
                     return Ok((from..row.floor).take(count_max).map(entry).collect());
                 }
-                Err(out_of_range(&row.subject, from, floor.0, head.0))
+                Err(out_of_range_failure(&row.subject, from, floor.0, head.0))
             }
             Err(TimelineError::NotFound) => Err(RoomLookup::Id(room).not_found()),
             Err(TimelineError::Corrupt(why)) => {
@@ -289,21 +290,21 @@ fn hide_unless_published_by(guest: &Handle, delivery: &mut Delivery) {
     }
 }
 
-/// Returns the lowest sequence at which a reader may start: the room's floor, less the expired messages directly below
-/// it.
+/// Returns the lowest sequence at which a reader may start: the room's oldest kept sequence (its floor), minus the
+/// number of expired messages directly below it.
 fn lowest_readable_sequence(row: &RoomRow) -> u64 {
     row.floor.saturating_sub(row.expired)
 }
 
 /// Fails with `OutOfRange` unless `from` lies between the room's lowest readable sequence and its next sequence.
-pub(in crate::service) fn check_position(row: &RoomRow, from: u64) -> Outcome<()> {
+pub(in crate::service) fn check_sequence_in_range(row: &RoomRow, from: u64) -> Outcome<()> {
     if from < lowest_readable_sequence(row) || from > row.next_sequence {
-        return Err(out_of_range(&row.subject, from, row.floor, row.next_sequence.saturating_sub(1)));
+        return Err(out_of_range_failure(&row.subject, from, row.floor, row.next_sequence.saturating_sub(1)));
     }
     Ok(())
 }
 
-fn out_of_range(subject: &str, from: u64, floor: u64, head: u64) -> Failure {
+fn out_of_range_failure(subject: &str, from: u64, floor: u64, head: u64) -> Failure {
     let message = match (floor <= head, from < floor) {
         (true, true) => {
             format!(
@@ -325,7 +326,7 @@ fn out_of_range(subject: &str, from: u64, floor: u64, head: u64) -> Failure {
     Failure::new(ErrorCode::OutOfRange, message).fact("floor", floor).fact("head", head)
 }
 
-fn undecodable(sequence: Sequence, error: &prost::DecodeError) -> Failure {
+fn undecodable_entry_failure(sequence: Sequence, error: &prost::DecodeError) -> Failure {
     let message = format!(
         "the room's entry with sequence number {sequence} cannot be decoded on this node: {error}; read from \
              another node"
@@ -336,7 +337,7 @@ fn undecodable(sequence: Sequence, error: &prost::DecodeError) -> Failure {
 /// Decodes stored bytes as messages; bodies are shared, not copied.
 pub(in crate::service) fn decode(stored: &[StoredDelivery]) -> Outcome<Vec<Delivery>> {
     let decode = |stored: &StoredDelivery| {
-        prost::Message::decode(stored.bytes.clone()).map_err(|error| undecodable(stored.sequence, &error))
+        prost::Message::decode(stored.bytes.clone()).map_err(|error| undecodable_entry_failure(stored.sequence, &error))
     };
     stored.iter().map(decode).collect()
 }

@@ -37,26 +37,26 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
-use super::check::unexpected;
+use super::check::unexpected_reply;
 use super::permit::{Action, Permit, RoomLookup};
 use super::{Caller, Failure, Outcome, Service, check};
 
 /// Maximum number of subjects that one listing call examines. Its page may then be shorter than requested, and the page
 /// token continues the scan.
 const SUBJECTS_PER_CALL_MAX: usize = 20_000;
-/// Number of subjects that are read from the directory at a time.
+/// Number of subjects that are read at a time from the list of rooms in meta.
 const SCAN_BATCH_SIZE: usize = 1_000;
 
 impl<E: Env> Service<E> {
     /// Creates a room from the creator's signed event; a repeated event gets the same answer.
     pub async fn create_room(&self, caller: &Caller, request: CreateRoomRequest) -> Outcome<CreateRoomResponse> {
-        let event = check::signed("event", &request.event)?;
-        let actor = proof(&request.actor)?;
+        let event = check::require_signed("event", &request.event)?;
+        let actor = require_actor_proof(&request.actor)?;
         let creation = verify_create(self.inner.parts.identity.cluster, event, actor)?;
-        self.check_actor(caller, &creation.creator, creation.device.id, actor).await?;
+        self.check_caller_is_event_author(caller, &creation.creator, creation.device.id, actor).await?;
         self.check_policy_supported(&creation.policy, creation.until_acked).await?;
         if creation.policy.sign {
-            self.enable_level("signed rooms", SIGNED_ROOMS_LEVEL).await?;
+            self.enable_feature_level("signed rooms", SIGNED_ROOMS_LEVEL).await?;
         }
         let document: RosterEvent = event.decode_unverified()?;
         if document.keyrings() {
@@ -65,31 +65,31 @@ impl<E: Env> Service<E> {
         self.enable_guests(&document).await?;
         let created = self.run_room_creation(creation.room, &creation.subject, event, actor).await?;
         let permit = self.permit(caller, &RoomLookup::Id(creation.room), Action::Read).await?;
-        Ok(CreateRoomResponse { room: Some(self.describe(&permit)), created })
+        Ok(CreateRoomResponse { room: Some(self.describe_room(&permit)), created })
     }
 
-    /// Returns one room.
+    /// Returns the description of the room that the request names.
     pub async fn get_room(&self, caller: &Caller, request: GetRoomRequest) -> Outcome<GetRoomResponse> {
         let wanted = RoomLookup::of(request.room.as_ref())?;
         if request.leader_only {
             let permit =
                 self.local_permit(caller.user()?.0, &wanted, Action::Find).filter(|permit| !Self::is_ephemeral(permit));
-            let leader = permit.map_or(0, |permit| self.describe(&permit).leader);
+            let leader = permit.map_or(0, |permit| self.describe_room(&permit).leader);
             return Ok(GetRoomResponse { room: Some(Room { leader, ..Room::default() }) });
         }
         let permit = self.linearizable_permit(caller, &wanted, Action::Find).await?;
-        Ok(GetRoomResponse { room: Some(self.describe(&permit)) })
+        Ok(GetRoomResponse { room: Some(self.describe_room(&permit)) })
     }
 
     /// Lists a page of the rooms where the caller has any right.
     pub async fn list_rooms(&self, caller: &Caller, request: ListRoomsRequest) -> Outcome<ListRoomsResponse> {
         let (user, _) = caller.user()?;
-        let size = check::page_size("page_size", request.page_size)?;
+        let size = check::resolve_page_size("page_size", request.page_size)?;
         let filter: Option<SubjectFilter> = match request.filter.as_str() {
             "" => None,
             filter => Some(filter.parse()?),
         };
-        let after: Option<RoomId> = check::page_token(&request.page_token)?;
+        let after: Option<RoomId> = check::parse_page_token(&request.page_token)?;
         self.shards().barriers(self.shards().ids()).await?;
         let mut after = after.map(|room| self.subject_of(room)).transpose()?;
         let (mut rooms, mut last, mut bytes) = (Vec::new(), None, 0);
@@ -100,7 +100,7 @@ impl<E: Env> Service<E> {
                 let matches = filter.as_ref().is_none_or(|filter| filter.matches(&subject));
                 let permit = matches.then(|| self.local_permit(user, &RoomLookup::Id(room), Action::Find)).flatten();
                 (after, last) = (Some(subject), Some(room));
-                let found = permit.map(|permit| self.describe(&permit));
+                let found = permit.map(|permit| self.describe_room(&permit));
                 bytes += found.as_ref().map_or(0, Message::encoded_len);
                 rooms.extend(found);
                 if rooms.len() == size || bytes >= PAGE_BYTES_MAX {
@@ -129,8 +129,8 @@ impl<E: Env> Service<E> {
 
     /// Lists a page of a room's members.
     pub async fn list_members(&self, caller: &Caller, request: ListMembersRequest) -> Outcome<ListMembersResponse> {
-        let size = check::page_size("page_size", request.page_size)?;
-        let after: Option<Handle> = check::page_token(&request.page_token)?;
+        let size = check::resolve_page_size("page_size", request.page_size)?;
+        let after: Option<Handle> = check::parse_page_token(&request.page_token)?;
         let permit = self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
         let shard = self.shards().group(permit.shard)?;
         let mut page = shard.view(|machine| machine.members(permit.room, after.as_ref(), size + 1));
@@ -147,7 +147,7 @@ impl<E: Env> Service<E> {
 
     /// Reads the signed roster events of a room, also of a removed one.
     pub async fn read_roster(&self, caller: &Caller, request: ReadRosterRequest) -> Outcome<ReadRosterResponse> {
-        let size = check::page_size("page_size", request.page_size)?;
+        let size = check::resolve_page_size("page_size", request.page_size)?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
         let permit = match self.linearizable_permit(caller, &wanted, Action::SeeAudience).await {
             Ok(permit) => permit,
@@ -156,7 +156,8 @@ impl<E: Env> Service<E> {
         self.roster_page(&permit, request.from_height, request.from_epoch, size)
     }
 
-    /// A page of a room's roster events and epoch bumps, from the local replica.
+    /// Returns a page of a room's signed membership events and of its key rotations (epoch bumps), from the local
+    /// replica.
     fn roster_page(
         &self,
         permit: &Permit,
@@ -170,27 +171,32 @@ impl<E: Env> Service<E> {
         let has_more_entries = check::truncate_to_page(&mut entries, size, Message::encoded_len);
         let has_more_bumps = check::truncate_to_page(&mut bumps, size, Message::encoded_len);
         let is_complete = !has_more_entries && !has_more_bumps;
-        let history = self.history_of(permit.shard)?;
+        let history = self.history_id_of(permit.shard)?;
         Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&permit.row), history })
     }
 
-    /// Appends a signed event to the roster.
+    /// Appends a signed change of members or settings to a room's roster, the history of such changes.
     pub async fn append_roster(&self, caller: &Caller, request: AppendRosterRequest) -> Outcome<AppendRosterResponse> {
-        let event = check::signed("event", &request.event)?;
-        let actor = proof(&request.actor)?;
+        let event = check::require_signed("event", &request.event)?;
+        let actor = require_actor_proof(&request.actor)?;
         let document: RosterEvent = event.decode_unverified()?;
         let wanted = RoomLookup::Id(RoomId::from_bytes(&document.room_id)?);
         let (user, _) = caller.user()?;
-        self.check_actor(caller, &document.actor_user.parse()?, DeviceId::from_bytes(&document.actor_device)?, actor)
-            .await?;
+        self.check_caller_is_event_author(
+            caller,
+            &document.actor_user.parse()?,
+            DeviceId::from_bytes(&document.actor_device)?,
+            actor,
+        )
+        .await?;
         // A retry of the event by which its author left must still be answered.
         let leaves = document.op() == RosterOp::Leave && document.subject_user == user.as_str();
         let closes = document.op() == RosterOp::Close;
         if closes {
-            self.require_level("removing rooms", REMOVALS_LEVEL).await?;
+            self.require_feature_level("removing rooms", REMOVALS_LEVEL).await?;
         }
         let shard = match &document.invitation {
-            Some(proof) => self.admit_invited(user, &wanted, proof).await?,
+            Some(proof) => self.require_accepted_invitation(user, &wanted, proof).await?,
             None => match self.permit(caller, &wanted, Action::Read).await {
                 Ok(permit) => permit.shard,
                 // So must one of the event that removed the room.
@@ -200,7 +206,7 @@ impl<E: Env> Service<E> {
             },
         };
         let room = RoomId::from_bytes(&document.room_id)?;
-        self.admit_roster(shard, event, actor)
+        self.verify_roster_event(shard, event, actor)
             .await
             .map_err(|failure| self.advise_if_no_admin(shard, room, failure))?;
         if document.op() == RosterOp::Add {
@@ -220,18 +226,18 @@ impl<E: Env> Service<E> {
         };
         let sequence = match self.shards().propose_and_see(shard, Command::RosterAppend(append)).await? {
             (_, Reply::Roster(reply)) => reply.sequence,
-            (_, other) => return Err(unexpected("roster", &other)),
+            (_, other) => return Err(unexpected_reply("roster", &other)),
         };
         if closes {
-            self.forget_room(room, shard).await?;
+            self.remove_room_from_directory(room, shard).await?;
         }
-        let room = self.local_permit(user, &wanted, Action::Read).map(|permit| self.describe(&permit));
+        let room = self.local_permit(user, &wanted, Action::Read).map(|permit| self.describe_room(&permit));
         Ok(AppendRosterResponse { sequence, room })
     }
 
     /// Verifies a roster event with the state machine's own check, before it costs a log entry. If the local replica
     /// refuses the event, checks again after a read barrier.
-    async fn admit_roster(&self, shard: GroupId, event: &Signed, actor: &ActorProof) -> Outcome<()> {
+    async fn verify_roster_event(&self, shard: GroupId, event: &Signed, actor: &ActorProof) -> Outcome<()> {
         let cluster = self.inner.parts.identity.cluster;
         let now_ms = self.now_ms();
         let check = || -> Outcome<Result<RosterCheck, _>> {
@@ -251,14 +257,19 @@ impl<E: Env> Service<E> {
 
     /// If the event allows guests in an encrypted room, enables that feature. Fails unless every node supports it.
     async fn enable_guests(&self, event: &RosterEvent) -> Outcome<()> {
-        if event.guests() { self.enable_level("encrypted rooms with guests", GUESTS_LEVEL).await } else { Ok(()) }
+        if event.guests() {
+            self.enable_feature_level("encrypted rooms with guests", GUESTS_LEVEL).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Fails if a room policy needs a feature that some node does not support, or combines `until_acked` with an
     /// ephemeral room.
     async fn check_policy_supported(&self, policy: &RoomPolicy, until_acked: bool) -> Outcome<()> {
         if until_acked {
-            self.require_level("rooms that keep messages until they are acknowledged", UNTIL_ACKED_LEVEL).await?;
+            self.require_feature_level("rooms that keep messages until they are acknowledged", UNTIL_ACKED_LEVEL)
+                .await?;
             if !policy.persist {
                 return Err(Failure::invalid(
                     "policy: until_acked keeps messages until they are acknowledged, but an ephemeral room \
@@ -268,10 +279,10 @@ impl<E: Env> Service<E> {
         }
         match policy {
             RoomPolicy { encrypt: true, persist: false, .. } => {
-                self.require_level("encrypted ephemeral rooms", ROOM_POLICIES_LEVEL).await
+                self.require_feature_level("encrypted ephemeral rooms", ROOM_POLICIES_LEVEL).await
             }
             RoomPolicy { share_history: true, .. } => {
-                self.require_level("rooms that share their history", ROOM_POLICIES_LEVEL).await
+                self.require_feature_level("rooms that share their history", ROOM_POLICIES_LEVEL).await
             }
             _ => Ok(()),
         }
@@ -279,7 +290,13 @@ impl<E: Env> Service<E> {
 
     /// Checks that the caller is the author of a roster event: `actor` is the caller's user, `device` is one of that
     /// user's active devices, and `proof` has the user's current key.
-    async fn check_actor(&self, caller: &Caller, actor: &Handle, device: DeviceId, proof: &ActorProof) -> Outcome<()> {
+    async fn check_caller_is_event_author(
+        &self,
+        caller: &Caller,
+        actor: &Handle,
+        device: DeviceId,
+        proof: &ActorProof,
+    ) -> Outcome<()> {
         let (user, _) = caller.user()?;
         if actor != user {
             return Err(Failure::forbidden(format!(
@@ -287,8 +304,8 @@ impl<E: Env> Service<E> {
                  but the signed-in user is {user}; users can submit only their own changes"
             )));
         }
-        self.check_active(user, device).await?;
-        if self.known_user(user)?.user_key != proof.user_key {
+        self.require_active_device(user, device).await?;
+        if self.require_local_user(user)?.user_key != proof.user_key {
             return Err(Failure::forbidden(format!(
                 "roster event: the user key sent with this change to the room's members or settings differs from the \
                  key that the cluster has for {user}; sign the change with that user's current identity"
@@ -297,13 +314,14 @@ impl<E: Env> Service<E> {
         Ok(())
     }
 
-    /// Checks that an added member is a user, and that the pinned key is that user's.
+    /// If a roster event adds a member, checks that the member is a known user, and that the key in the event is that
+    /// user's.
     async fn check_added_member(&self, event: &RosterEvent) -> Outcome<()> {
         let user: Handle = event.subject_user.parse()?;
-        if self.known_user(&user).is_err() {
+        if self.require_local_user(&user).is_err() {
             self.shards().barrier(GroupId::META).await?;
         }
-        let found = sha256(&self.known_user(&user)?.user_key);
+        let found = sha256(&self.require_local_user(&user)?.user_key);
         if event.subject_key_fingerprint != found[..] {
             let message = format!(
                 "add {user}: the key fingerprint in the request does not match the user's current key, which may \
@@ -318,7 +336,7 @@ impl<E: Env> Service<E> {
     }
 }
 
-fn proof(actor: &Option<ActorProof>) -> Outcome<&ActorProof> {
+fn require_actor_proof(actor: &Option<ActorProof>) -> Outcome<&ActorProof> {
     actor.as_ref().ok_or_else(|| {
         Failure::invalid(
             "actor: not set; this field must contain the public user key and the device bundle (signed device keys) \

@@ -26,7 +26,7 @@ struct PageScan<'a> {
     request: &'a PageRequest,
     start: u64,
     /// The sequence that the scan has reached. It has covered everything between `start` and here.
-    reached: u64,
+    reached_sequence: u64,
     /// The sequence at which the scan must stop: the room's floor when reading backwards, and otherwise its next
     /// sequence.
     end: u64,
@@ -36,7 +36,7 @@ struct PageScan<'a> {
     bytes: usize,
     scanned_bytes: usize,
     /// Maximum number of entries in one read. It shrinks when entries are large.
-    window_max: u64,
+    entries_per_read_max: u64,
 }
 
 impl<'a> PageScan<'a> {
@@ -44,13 +44,13 @@ impl<'a> PageScan<'a> {
         Self {
             request,
             start,
-            reached: start,
+            reached_sequence: start,
             end,
             deliveries: Vec::new(),
             messages: 0,
             bytes: 0,
             scanned_bytes: 0,
-            window_max: PAGE_MAX.into(),
+            entries_per_read_max: PAGE_MAX.into(),
         }
     }
 
@@ -58,26 +58,26 @@ impl<'a> PageScan<'a> {
         self.messages >= self.request.messages_max || self.bytes >= PAGE_BYTES_MAX
     }
 
-    /// The first sequence and the number of the entries to read next; `None` if the page is complete.
-    fn window(&self) -> Option<(u64, u64)> {
-        let scanned = self.reached.abs_diff(self.start);
+    /// Returns the first sequence and the number of the entries to read next; `None` if the page is complete.
+    fn next_read_range(&self) -> Option<(u64, u64)> {
+        let scanned = self.reached_sequence.abs_diff(self.start);
         let is_spent = scanned >= SCAN_ENTRIES_MAX || self.scanned_bytes >= SCAN_BYTES_MAX;
-        if self.reached == self.end || self.is_full() || is_spent {
+        if self.reached_sequence == self.end || self.is_full() || is_spent {
             return None;
         }
         // Windows double while they hold no messages.
         let wanted = (self.request.messages_max - self.messages).max(scanned - self.messages);
-        let count = wanted.min(self.window_max).min(self.reached.abs_diff(self.end));
-        Some((if self.request.backward { self.reached - count } else { self.reached }, count))
+        let count = wanted.min(self.entries_per_read_max).min(self.reached_sequence.abs_diff(self.end));
+        Some((if self.request.backward { self.reached_sequence - count } else { self.reached_sequence }, count))
     }
 
     /// Adds the result of one read to the page. `count` entries were requested, and `entries` may be only the first of
     /// them.
-    fn take(&mut self, mut entries: Vec<Delivery>, count: u64) {
+    fn add_entries(&mut self, mut entries: Vec<Delivery>, count: u64) {
         if self.request.backward {
             // Timelines are read forwards, so a short read lacks the entries that are needed first.
             if (entries.len() as u64) < count {
-                self.window_max = (entries.len() as u64).min(count / 2);
+                self.entries_per_read_max = (entries.len() as u64).min(count / 2);
                 return;
             }
             entries.reverse();
@@ -89,7 +89,7 @@ impl<'a> PageScan<'a> {
                 break;
             }
             let size = entry.encoded_len();
-            self.reached = entry.sequence + u64::from(!self.request.backward);
+            self.reached_sequence = entry.sequence + u64::from(!self.request.backward);
             self.scanned_bytes += size;
             self.messages += u64::from(matches!(entry.entry, Some(Entry::Message(_))));
             if !self.request.count_only && !matches!(entry.entry, Some(Entry::Part(_))) {
@@ -98,7 +98,7 @@ impl<'a> PageScan<'a> {
             }
         }
         if self.scanned_bytes - scanned_before < PAGE_BYTES_MAX / 2 {
-            self.window_max = (2 * self.window_max).min(PAGE_MAX.into());
+            self.entries_per_read_max = (2 * self.entries_per_read_max).min(PAGE_MAX.into());
         }
     }
 }
@@ -114,7 +114,7 @@ impl<E: Env> Service<E> {
         let (user, _) = caller.user()?;
         let mut permit = self.linearizable_permit(caller, wanted, Action::Read).await?;
         let from = match &request.start {
-            Some(Start::Position(position)) => From::Sequence(self.checked_sequence(&permit, position)?),
+            Some(Start::Position(position)) => From::Sequence(self.validate_position(&permit, position)?),
             Some(Start::From(StartFrom { from: Some(from) })) => *from,
             _ => return Err(Failure::invalid("page.start: not set, expected `from` or `position`")),
         };
@@ -130,7 +130,7 @@ impl<E: Env> Service<E> {
                 Err(failure) if failure.code != ErrorCode::OutOfRange => return Err(failure),
                 Err(_) if scan.messages == 0 => {}
                 // A page that retention has overtaken ends there, so it never hides a gap.
-                _ => return Ok(self.page_of(&permit, scan)),
+                _ => return Ok(self.build_page_response(&permit, scan)),
             }
         }
         let message =
@@ -140,7 +140,7 @@ impl<E: Env> Service<E> {
 
     /// Returns the sequence of a reader's position. Fails if the position belongs to another room, or if a restore may
     /// have replaced entries before it.
-    fn checked_sequence(&self, permit: &Permit, position: &Position) -> Outcome<u64> {
+    fn validate_position(&self, permit: &Permit, position: &Position) -> Outcome<u64> {
         let subject = &permit.row.subject;
         if position.room_id[..] != permit.room.0 {
             let message = format!(
@@ -149,7 +149,10 @@ impl<E: Env> Service<E> {
             );
             return Err(Failure::new(ErrorCode::RoomClosed, message));
         }
-        let Some(cut) = self.cut_for_reader(permit, position.history, 0)?.filter(|cut| *cut < position.sequence) else {
+        let Some(cut) = self
+            .safe_resume_sequence_after_restore(permit, position.history, 0)?
+            .filter(|cut| *cut < position.sequence)
+        else {
             return Ok(position.sequence);
         };
         let message = format!(
@@ -172,33 +175,33 @@ impl<E: Env> Service<E> {
     }
 
     async fn run_scan(&self, permit: &Permit, scan: &mut PageScan<'_>) -> Outcome<()> {
-        while let Some((from, count)) = scan.window() {
+        while let Some((from, count)) = scan.next_read_range() {
             let stored = self.read_timeline(permit.shard, permit.room, from, PAGE_BYTES_MAX, count as usize).await?;
             if stored.is_empty() {
                 let message = format!("read {}: this node does not have entry {from} yet; retry", permit.row.subject);
                 return Err(Failure::new(ErrorCode::Overloaded, message));
             }
-            scan.take(decode(&stored)?, count);
+            scan.add_entries(decode(&stored)?, count);
         }
         Ok(())
     }
 
-    fn page_of(&self, permit: &Permit, scan: PageScan<'_>) -> FetchRangeResponse {
-        let PageScan { request, start, reached, end, mut deliveries, messages, .. } = scan;
+    fn build_page_response(&self, permit: &Permit, scan: PageScan<'_>) -> FetchRangeResponse {
+        let PageScan { request, start, reached_sequence, end, mut deliveries, messages, .. } = scan;
         if request.backward {
             deliveries.reverse();
         }
         self.counters().delivered(deliveries.len());
 
-        let room = self.describe(permit);
+        let room = self.describe_room(permit);
         let floor = room.floor;
         let head = room.head;
         let page = PageExtent {
             room: Some(room),
-            first_sequence: start.min(reached),
-            next_sequence: start.max(reached),
+            first_sequence: start.min(reached_sequence),
+            next_sequence: start.max(reached_sequence),
             messages,
-            at_end: reached == end,
+            at_end: reached_sequence == end,
         };
         FetchRangeResponse { deliveries, floor, head, page: Some(page) }
     }

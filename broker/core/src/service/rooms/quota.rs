@@ -45,7 +45,7 @@ impl RateLimiter {
 
     /// Charges messages and bytes to a user. `Ok` is the time to wait before sending them; `Err` the time after which
     /// to retry, with nothing charged.
-    fn take(&self, now: Duration, user: &Handle, messages: usize, bytes: usize) -> Result<Duration, Duration> {
+    fn charge_user(&self, now: Duration, user: &Handle, messages: usize, bytes: usize) -> Result<Duration, Duration> {
         let Quota { messages: per_second, bytes: bytes_per_second } = self.quota;
         let cost = |used: usize, limit: Option<u64>| {
             limit.map_or(Duration::ZERO, |limit| Duration::from_secs_f64(used as f64 / limit.max(1) as f64))
@@ -81,7 +81,7 @@ impl<E: Env> Service<E> {
         };
         let bytes = messages.iter().map(Message::encoded_len).sum();
         let since_start = now::<E>().saturating_duration_since(self.inner.started);
-        match rate_limiter.take(since_start, user, messages.len(), bytes) {
+        match rate_limiter.charge_user(since_start, user, messages.len(), bytes) {
             Ok(Duration::ZERO) => {}
             Ok(wait) => sleep::<E>(wait).await,
             Err(after) => {
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn p12_a_user_is_slowed_down_then_refused_and_another_is_not() {
         let rate_limiter = RateLimiter::new(Quota { messages: Some(100), bytes: None });
-        let take = |at_ms: u32, name| rate_limiter.take(MS * at_ms, &user(name), 10, 1 << 30);
+        let take = |at_ms: u32, name| rate_limiter.charge_user(MS * at_ms, &user(name), 10, 1 << 30);
         assert_eq!([0; 11].map(|_| take(0, "alice")), [Ok(Duration::ZERO); 11], "a second's worth at once");
         assert_eq!(take(0, "alice"), Ok(MS * 100));
         assert_eq!([0; 4].map(|_| take(0, "alice")).last(), Some(&Ok(MS * 500)));
@@ -126,10 +126,14 @@ mod tests {
     #[test]
     fn p12_bytes_count_and_idle_users_are_forgotten() {
         let rate_limiter = RateLimiter::new(Quota { messages: None, bytes: Some(1_000) });
-        assert_eq!(rate_limiter.take(MS, &user("alice"), 1, 3_000), Ok(Duration::ZERO), "one batch may be larger");
-        assert_eq!(rate_limiter.take(MS, &user("alice"), 1, 1), Err(MS * 1_500));
+        assert_eq!(
+            rate_limiter.charge_user(MS, &user("alice"), 1, 3_000),
+            Ok(Duration::ZERO),
+            "one batch may be larger"
+        );
+        assert_eq!(rate_limiter.charge_user(MS, &user("alice"), 1, 1), Err(MS * 1_500));
         for at in 0..2 * TRACKED_USERS_MAX as u32 {
-            rate_limiter.take(MS * (10 * at), &user(&format!("u{at}")), 1, 1).expect("within the quota");
+            rate_limiter.charge_user(MS * (10 * at), &user(&format!("u{at}")), 1, 1).expect("within the quota");
         }
         assert!(rate_limiter.refilled_at.lock().len() <= TRACKED_USERS_MAX);
     }

@@ -32,7 +32,7 @@ impl<E: Env> Service<E> {
         let consumer = request.consumer.unwrap_or_default();
         let user: Handle = consumer.user.parse()?;
         let name: ConsumerName = consumer.name.parse()?;
-        self.enable_level("restoring a consumer", JOBS_LEVEL).await?;
+        self.enable_feature_level("restoring a consumer", JOBS_LEVEL).await?;
         self.shards().barrier(GroupId::META).await?;
         if self.shards().meta().view(|machine| machine.user(&user)).is_none() {
             let message = format!("restore consumer {name}: there is no user {user}; an admin can add that user");
@@ -49,22 +49,27 @@ impl<E: Env> Service<E> {
 
     /// Returns the id of the local replica's history, which is the time of the cluster's last restore or recovery; 0
     /// before the first.
-    pub(super) fn history_of(&self, group: GroupId) -> Outcome<u64> {
+    pub(super) fn history_id_of(&self, group: GroupId) -> Outcome<u64> {
         Ok(self.shards().group(group)?.view(|machine| machine.restored_ms()))
     }
 
-    /// Returns the first sequence of a room that a restore may have changed since `history`; `None` if `history` is the
-    /// current one.
-    pub(super) fn restore_cut(&self, permit: &Permit, history: u64) -> Outcome<Option<u64>> {
+    /// Returns the first sequence of a room that a restore of the cluster may have changed since a client read it.
+    /// `history` identifies the last restore that the client knows; the result is `None` if there was no later one.
+    pub(super) fn first_sequence_changed_by_restore(&self, permit: &Permit, history: u64) -> Outcome<Option<u64>> {
         let cut = self.shards().group(permit.shard)?.view(|machine| machine.cut(&permit.row, history));
         Ok(cut.filter(|_| !mutants::is(mutants::CUT_IGNORED)))
     }
 
-    /// Like [`restore_cut`](Self::restore_cut), but cautious enough for a reader that must miss nothing. If the cluster
-    /// does not know `history`, everything that the reader has read since a restore may differ, so the result is at
-    /// most `restored_from`, where that reading began.
-    pub(super) fn cut_for_reader(&self, permit: &Permit, history: u64, restored_from: u64) -> Outcome<Option<u64>> {
-        let cut = self.restore_cut(permit, history)?;
+    /// Like [`first_sequence_changed_by_restore`](Self::first_sequence_changed_by_restore), but for a reader that must
+    /// miss nothing. If the cluster does not know the restore that `history` identifies, everything that the reader has
+    /// read since then may differ, so the result is at most `restored_from`, where that reading began.
+    pub(super) fn safe_resume_sequence_after_restore(
+        &self,
+        permit: &Permit,
+        history: u64,
+        restored_from: u64,
+    ) -> Outcome<Option<u64>> {
+        let cut = self.first_sequence_changed_by_restore(permit, history)?;
         if !self.is_history_unknown(permit, history)? {
             return Ok(cut);
         }
@@ -76,15 +81,16 @@ impl<E: Env> Service<E> {
         Ok(self.shards().group(permit.shard)?.view(|machine| machine.is_history_unknown(history)))
     }
 
-    /// Returns the first sequence of a room that a restore may have changed since the history that the client has read.
+    /// Returns the first sequence of a room that a restore of the cluster may have changed since the client last read
+    /// the room.
     pub async fn find_cut(&self, caller: &Caller, request: FindCutRequest) -> Outcome<FindCutResponse> {
         let permit = self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
-        let sequence = self.restore_cut(&permit, request.history)?;
+        let sequence = self.first_sequence_changed_by_restore(&permit, request.history)?;
         let is_history_unknown = self.is_history_unknown(&permit, request.history)?;
-        Ok(FindCutResponse { sequence, history: self.history_of(permit.shard)?, is_history_unknown })
+        Ok(FindCutResponse { sequence, history: self.history_id_of(permit.shard)?, is_history_unknown })
     }
 
-    /// Returns the id of the cluster's current history, and the signed notices of all restores.
+    /// Returns the id of the cluster's last restore or recovery, and the signed notices of all restores.
     pub async fn list_restores(&self) -> Outcome<ListRestoresResponse> {
         self.shards().barrier(GroupId::META).await?;
         let meta = self.shards().meta();
@@ -94,7 +100,7 @@ impl<E: Env> Service<E> {
         }))
     }
 
-    /// Stores the notice of a restore.
+    /// Stores the signed notice that tells clients that the cluster was restored from a backup.
     pub async fn put_restore_notice(
         &self,
         caller: &Caller,
@@ -114,7 +120,7 @@ impl<E: Env> Service<E> {
         if self.list_restores().await?.history == 0 {
             return Err(Failure::invalid("restore notice: the cluster has recorded no restore, so it needs no notice"));
         }
-        let put = RestoreNoticePut { notice, actor: admin.actor(), origin: self.origin(admin) };
+        let put = RestoreNoticePut { notice, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose(GroupId::META, Command::RestoreNoticePut(put)).await?;
         Ok(PutRestoreNoticeResponse {})
     }

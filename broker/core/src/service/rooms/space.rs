@@ -49,15 +49,15 @@ impl<E: Env> Service<E> {
         const STEP: &str = "change a quota";
         let admin = self.admin_permit(caller, STEP).await?;
         let SetQuotaRequest { request_id, change } = request;
-        check::request_id(&request_id)?;
-        self.enable_level(STEP, QUOTAS_LEVEL).await?;
-        let set = QuotaSet { request_id, change, actor: admin.actor(), origin: self.origin(admin) };
+        check::parse_request_id(&request_id)?;
+        self.enable_feature_level(STEP, QUOTAS_LEVEL).await?;
+        let set = QuotaSet { request_id, change, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::QuotaSet(set)).await?;
         Ok(SetQuotaResponse {})
     }
 
     /// The size in bytes above which a room refuses messages.
-    pub(super) fn size_limit(&self, room: &RoomRow) -> Option<u64> {
+    pub(super) fn room_size_limit(&self, room: &RoomRow) -> Option<u64> {
         let meta = self.shards().meta();
         let index = Some(meta.applied_index());
         let mut known = self.inner.space_quotas.lock();
@@ -70,7 +70,7 @@ impl<E: Env> Service<E> {
     /// Queues as many messages of a publish request as fit into the room's quota `limit`. The remaining messages keep
     /// their numbers, and the publisher sends them again. Only the returned future waits, so other rooms on the same
     /// stream are not held up.
-    pub(super) fn publish_within(
+    pub(super) fn publish_within_quota(
         &self,
         limit: u64,
         permit: Permit,
@@ -79,9 +79,14 @@ impl<E: Env> Service<E> {
     ) -> Outcome<impl Future<Output = Outcome<Published>> + Send + 'static + use<E>> {
         let Permit { shard, row, .. } = permit;
         let replica = self.shards().group(shard)?;
-        let mut taken = count_fitting(&group, &[], row.size_bytes, limit);
+        let mut taken = count_messages_within_quota(&group, &[], row.size_bytes, limit);
         if taken < group.messages.len() {
-            taken = count_fitting(&group, &replica.view(|machine| machine.repeats(&group)), row.size_bytes, limit);
+            taken = count_messages_within_quota(
+                &group,
+                &replica.view(|machine| machine.repeats(&group)),
+                row.size_bytes,
+                limit,
+            );
         }
         let left = group.messages.drain(taken..).count();
         let waiter = replica.await_commits();
@@ -97,7 +102,7 @@ impl<E: Env> Service<E> {
             };
             let mut published = queued.await?;
             shards.wait_applied(shard, published.index, PROPOSE_PATIENCE).await?;
-            reject_remaining(&mut published.outcomes, left as u32, &row.subject);
+            reject_remaining_messages(&mut published.outcomes, left as u32, &row.subject);
             Ok(published)
         })
     }
@@ -105,7 +110,7 @@ impl<E: Env> Service<E> {
 
 /// Returns how many messages fit into a room of `size` bytes, including the one that takes it above `limit`.
 /// Duplicates, which `repeats` marks, take no space.
-fn count_fitting(group: &PublishGroup, repeats: &[bool], mut size: u64, limit: u64) -> usize {
+fn count_messages_within_quota(group: &PublishGroup, repeats: &[bool], mut size: u64, limit: u64) -> usize {
     for (at, message) in group.messages.iter().enumerate() {
         if repeats.get(at) == Some(&true) {
             continue;
@@ -119,7 +124,7 @@ fn count_fitting(group: &PublishGroup, repeats: &[bool], mut size: u64, limit: u
 }
 
 /// Adds the outcome of the last `count` messages of a request, which were not proposed.
-fn reject_remaining(outcomes: &mut Vec<PublishOutcome>, count: u32, subject: &str) {
+fn reject_remaining_messages(outcomes: &mut Vec<PublishOutcome>, count: u32, subject: &str) {
     let Some(last) = outcomes.last_mut().filter(|_| count > 0) else { return };
     let names_position =
         |reject: &Reject| matches!(reject.error_code(), ErrorCode::OutOfOrder | ErrorCode::UnknownProducer);

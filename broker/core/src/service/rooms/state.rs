@@ -18,7 +18,7 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::{Env, timeout};
 use unibus_raft_store::{GroupMachine, mutants};
 
-use super::keyrings::optional_id;
+use super::keyrings::parse_optional_id;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
@@ -28,11 +28,11 @@ const WATCH_WAIT_MAX: Duration = Duration::from_secs(4);
 
 impl<E: Env> Service<E> {
     /// Enables keys, locks and schedules in a shard. Fails unless every node supports them.
-    pub(super) async fn enable_state(&self, shard: GroupId) -> Outcome<()> {
+    pub(super) async fn enable_state_feature(&self, shard: GroupId) -> Outcome<()> {
         if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= STATE_LEVEL {
             return Ok(());
         }
-        self.enable_level("keys, locks and schedules", STATE_LEVEL).await
+        self.enable_feature_level("keys, locks and schedules", STATE_LEVEL).await
     }
 
     /// Returns the statistics of each shard's keys, locks and schedules, from the local replicas.
@@ -51,11 +51,11 @@ impl<E: Env> Service<E> {
         self.apply_rate_limit(user, std::slice::from_ref(&request)).await?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
         let terms = request.content.as_ref().and_then(|content| content.terms.as_ref());
-        self.shards().admit_lifetime(shard, terms.map_or(0, |terms| terms.ttl_ms))?;
+        self.shards().check_clocks_allow_lifetime(shard, terms.map_or(0, |terms| terms.ttl_ms))?;
         if request.id.is_some() {
             let permit =
                 self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
-            self.admit_ids(&permit, BATCH_IDS_LEVEL).await?;
+            self.check_message_ids_allowed(&permit, BATCH_IDS_LEVEL).await?;
         }
 
         let room = RoomId::from_bytes(&request.room_id)?;
@@ -65,10 +65,10 @@ impl<E: Env> Service<E> {
         let written = self.shards().propose(shard, Command::StateWrite(write)).await;
         let (_, Reply::State(answer)) = written.map_err(|failure| self.advise_if_no_admin(shard, room, failure))?
         else {
-            return Err(unexpected("a write"));
+            return Err(unexpected_reply_failure("a write"));
         };
         if answer.due_ms > 0 {
-            self.shards().follow_state_deadlines(shard).ok();
+            self.shards().start_state_deadline_timer(shard).ok();
         }
         let leader = self.shards().group(shard)?.leader().map_or(0, |leader| leader.0);
         Ok(WriteStateResponse { leader, ..answer })
@@ -80,11 +80,11 @@ impl<E: Env> Service<E> {
         let lock = request.fence.as_ref().map_or("", |fence| &fence.lock);
         StateKind::Lock.check_name(lock).map_err(Failure::invalid)?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
-        self.shards().admit_lifetime(shard, LOCK_TTL_MIN.as_millis() as u64)?;
+        self.shards().check_clocks_allow_lifetime(shard, LOCK_TTL_MIN.as_millis() as u64)?;
         let renew = LockRenew { request: Some(request), user: user.to_string() };
         match self.shards().propose(shard, Command::LockRenew(renew)).await? {
             (_, Reply::Lock(answer)) => Ok(answer),
-            _ => Err(unexpected("a renewal")),
+            _ => Err(unexpected_reply_failure("a renewal")),
         }
     }
 
@@ -92,21 +92,21 @@ impl<E: Env> Service<E> {
     /// shard.
     async fn writable_shard(&self, caller: &Caller, room: &[u8]) -> Outcome<GroupId> {
         let shard = self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(room)?), Action::Publish).await?.shard;
-        self.enable_state(shard).await?;
+        self.enable_state_feature(shard).await?;
         Ok(shard)
     }
 
     /// Returns one key, lock or schedule. The read is linearizable.
     pub async fn get_state(&self, caller: &Caller, request: GetStateRequest) -> Outcome<GetStateResponse> {
-        let kind = check_kind(request.kind())?;
+        let kind = validate_state_kind(request.kind())?;
         kind.check_name(&request.name).map_err(Failure::invalid)?;
         let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
-        self.enable_state(permit.shard).await?;
+        self.enable_state_feature(permit.shard).await?;
         let read = || self.read_state(caller, &permit, |machine| machine.state_entry(permit.room, kind, &request.name));
 
         let mut answer = read()?;
         if kind == StateKind::Schedule {
-            self.mark_suspended(permit.shard, permit.room, answer.entry.as_mut_slice()).await;
+            self.mark_suspended_schedules(permit.shard, permit.room, answer.entry.as_mut_slice()).await;
             return Ok(answer);
         }
 
@@ -121,8 +121,8 @@ impl<E: Env> Service<E> {
 
     /// Returns a page of a room's keys, locks or schedules. The read is linearizable.
     pub async fn list_state(&self, caller: &Caller, request: ListStateRequest) -> Outcome<ListStateResponse> {
-        let kind = check_kind(request.kind())?;
-        check_prefix(&request.prefix)?;
+        let kind = validate_state_kind(request.kind())?;
+        validate_name_prefix(&request.prefix)?;
         let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
         let deadlines = self.shards().group(permit.shard)?.view(|machine| machine.state_deadlines());
         if deadlines.log_ms.is_some_and(|due_ms| due_ms <= self.shards().log_time_now(permit.shard)) {
@@ -132,14 +132,19 @@ impl<E: Env> Service<E> {
             machine.state_page(permit.room, kind, &request.prefix, &request.after)
         })?;
         if kind == StateKind::Schedule {
-            self.mark_suspended(permit.shard, permit.room, &mut page.entries).await;
+            self.mark_suspended_schedules(permit.shard, permit.room, &mut page.entries).await;
         }
         Ok(page)
     }
 
     /// Marks those of `schedules` that cannot fire as suspended, for a response. The state machine suspends a schedule
     /// only when it is due.
-    pub(in crate::service) async fn mark_suspended(&self, shard: GroupId, room: RoomId, schedules: &mut [StateEntry]) {
+    pub(in crate::service) async fn mark_suspended_schedules(
+        &self,
+        shard: GroupId,
+        room: RoomId,
+        schedules: &mut [StateEntry],
+    ) {
         let Ok(replica) = self.shards().group(shard) else { return };
         let active = schedules.iter().filter(|entry| entry.suspended.is_empty());
         let authors = active.map(|entry| (entry.user.clone(), entry.device_id.clone())).collect();
@@ -154,10 +159,11 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Returns the changes after a position, and waits for the first one if there is none.
+    /// Returns the changes to a room's keys, locks or schedules after the requested position, and waits for the first
+    /// one if there is none.
     pub async fn watch_state(&self, caller: &Caller, request: WatchStateRequest) -> Outcome<WatchStateResponse> {
-        let kind = check_kind(request.kind())?;
-        check_prefix(&request.prefix)?;
+        let kind = validate_state_kind(request.kind())?;
+        validate_name_prefix(&request.prefix)?;
         let room = RoomId::from_bytes(&request.room_id)?;
         // These bytes keep the call's receive buffer of 8 KiB alive.
         drop(request.room_id);
@@ -214,20 +220,21 @@ impl<E: Env> Service<E> {
         found.ok_or_else(|| self.lost_access_failure(user, permit.shard, permit.room, &RoomLookup::Id(permit.room)))
     }
 
-    /// Lists the keyrings of a room's keys, locks and schedules for which some entitled device has no wrap, as far as
-    /// this node knows the members' devices.
+    /// Lists the keyrings that protect a room's keys, locks and schedules, and that some entitled device cannot decrypt
+    /// because it has no copy of their secret (no wrap). The result covers the members' devices as far as this node
+    /// knows them.
     pub async fn find_missing_wraps(
         &self,
         caller: &Caller,
         request: FindMissingWrapsRequest,
     ) -> Outcome<FindMissingWrapsResponse> {
         let own = self.wrap_recipient_ids(caller)?;
-        let mut after = optional_id("after", &request.after)?;
+        let mut after = parse_optional_id("after", &request.after)?;
         let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
         if self.shards().group(permit.shard)?.view(|machine| !machine.invitees(permit.room).is_empty()) {
             self.shards().barrier(GroupId::META).await?;
         }
-        let invitees = self.invitees(&permit)?;
+        let invitees = self.open_room_invitations(&permit)?;
         let Permit { room, shard, row, .. } = permit;
         let replica = self.shards().group(shard)?;
         let mut keyrings = Vec::new();
@@ -265,11 +272,12 @@ impl<E: Env> Service<E> {
         Ok(FindMissingWrapsResponse { keyrings })
     }
 
-    /// Returns the ids for which keyrings must be wrapped for a user: those of the unexpired devices, or the stand-in
-    /// id of the user key if there is no device list. Returns `None` for an unknown or revoked user.
+    /// Returns the device ids for which a keyring's secret must be encrypted so that `user` can read: those of the
+    /// unexpired devices, or the placeholder id of the user key if there is no device list. Returns `None` for an
+    /// unknown or revoked user.
     fn local_wrap_recipients(&self, user: &Handle) -> Option<Vec<DeviceId>> {
-        self.known_user(user).ok().filter(|about| about.status() != UserStatus::Revoked)?;
-        let devices = self.known_devices(user).ok()?;
+        self.require_local_user(user).ok().filter(|about| about.status() != UserStatus::Revoked)?;
+        let devices = self.local_device_list(user).ok()?;
         if devices.device_list.is_none() {
             return Some(vec![stand_in_device(&devices.user_key)]);
         }
@@ -279,14 +287,14 @@ impl<E: Env> Service<E> {
     }
 }
 
-fn check_kind(kind: StateKind) -> Outcome<StateKind> {
+fn validate_state_kind(kind: StateKind) -> Outcome<StateKind> {
     match kind {
         StateKind::Unspecified => Err(Failure::invalid("kind: not set, expected a key, a lock or a schedule")),
         kind => Ok(kind),
     }
 }
 
-fn check_prefix(prefix: &str) -> Outcome<()> {
+fn validate_name_prefix(prefix: &str) -> Outcome<()> {
     match prefix.len() {
         ..=STATE_NAME_BYTES_MAX => Ok(()),
         found => {
@@ -295,7 +303,7 @@ fn check_prefix(prefix: &str) -> Outcome<()> {
     }
 }
 
-fn unexpected(command: &str) -> Failure {
+fn unexpected_reply_failure(command: &str) -> Failure {
     Failure::new(
         ErrorCode::Internal,
         format!("internal error: {command} got the reply of another command; please report this bug"),

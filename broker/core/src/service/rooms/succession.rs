@@ -29,11 +29,11 @@ impl<E: Env> Service<E> {
         request: ListDependenciesRequest,
     ) -> Outcome<ListDependenciesResponse> {
         let (actor, _) = caller.user()?;
-        let user = check::handle(&request.user)?;
-        let after: Option<RoomId> = check::page_token(&request.page_token)?;
+        let user = check::parse_handle(&request.user)?;
+        let after: Option<RoomId> = check::parse_page_token(&request.page_token)?;
         let admin = self.admin_permit(caller, "list all rooms").await.ok();
         self.shards().barriers(self.shards().ids()).await?;
-        let key = sha256(&self.known_user(&user)?.user_key);
+        let key = sha256(&self.require_local_user(&user)?.user_key);
 
         let after = after.map(|room| self.subject_of(room)).transpose()?;
         let page = self.shards().meta().view(|machine| machine.directory_page(after.as_ref(), SCAN_BATCH_SIZE));
@@ -50,8 +50,8 @@ impl<E: Env> Service<E> {
             };
             let Some(permit) = permit else { continue };
             let sees_consumers =
-                admin.is_some() || *actor == user || self.decide(actor, &permit, Action::Oversee).is_ok();
-            if let Some(found) = self.dependency(&permit, &user, &key, sees_consumers).await? {
+                admin.is_some() || *actor == user || self.decide_action(actor, &permit, Action::Oversee).is_ok();
+            if let Some(found) = self.find_dependency_in_room(&permit, &user, &key, sees_consumers).await? {
                 bytes += found.encoded_len();
                 answer.rooms.push(found);
             }
@@ -62,7 +62,7 @@ impl<E: Env> Service<E> {
         Ok(answer)
     }
 
-    async fn dependency(
+    async fn find_dependency_in_room(
         &self,
         permit: &Permit,
         user: &Handle,
@@ -79,7 +79,7 @@ impl<E: Env> Service<E> {
             return Ok(None);
         }
 
-        self.mark_suspended(permit.shard, room, &mut schedules).await;
+        self.mark_suspended_schedules(permit.shard, room, &mut schedules).await;
         schedules.sort_by_key(|entry| entry.suspended.is_empty());
         let admins = replica.view(|machine| machine.working_admins(room));
         Ok(Some(Dependency {
@@ -95,7 +95,7 @@ impl<E: Env> Service<E> {
         }))
     }
 
-    /// Gives a consumer to another user.
+    /// Makes another user the owner of a consumer.
     pub async fn hand_over_consumer(
         &self,
         caller: &Caller,
@@ -105,10 +105,10 @@ impl<E: Env> Service<E> {
         let permit =
             self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Moderate).await?;
         let HandOverConsumerRequest { user, name, successor, .. } = request;
-        check::handle(&user)?;
+        check::parse_handle(&user)?;
         name.parse::<ConsumerName>()?;
-        self.known_user(&check::handle(&successor)?)?;
-        self.enable_level("handing consumers over", SUCCESSION_LEVEL).await?;
+        self.require_local_user(&check::parse_handle(&successor)?)?;
+        self.enable_feature_level("handing consumers over", SUCCESSION_LEVEL).await?;
 
         let consumer = Some(ConsumerRef { room_id: permit.room.to_bytes(), user, name });
         let command = ConsumerHandOver { consumer, successor, actor: actor.to_string() };
@@ -116,7 +116,7 @@ impl<E: Env> Service<E> {
         Ok(HandOverConsumerResponse {})
     }
 
-    /// Removes a room without a working admin, for an admin of the cluster.
+    /// Removes a room that has no working admin of its own. Only an admin of the cluster may call this.
     pub async fn free_room(&self, caller: &Caller, request: FreeRoomRequest) -> Outcome<FreeRoomResponse> {
         let admin = self.admin_permit(caller, "remove a room without a working admin").await?;
         caller.user()?;
@@ -127,16 +127,16 @@ impl<E: Env> Service<E> {
         };
         let shard = GroupId(entry.shard);
         self.shards().barrier(shard).await?;
-        self.enable_level("removing rooms without a working admin", SUCCESSION_LEVEL).await?;
+        self.enable_feature_level("removing rooms without a working admin", SUCCESSION_LEVEL).await?;
 
-        let free = RoomFree { room_id: request.room_id, actor: admin.actor(), origin: self.origin(admin) };
+        let free = RoomFree { room_id: request.room_id, actor: admin.actor(), origin: self.audit_origin(admin) };
         // An earlier attempt may have closed the room already.
         if self.operator_permit(admin, &RoomLookup::Id(room)).is_some() {
             self.shards().group(shard)?.view(|machine| machine.check_abandoned(room, &entry.subject))?;
             self.shards().propose(GroupId::META, Command::RoomFree(free.clone())).await?;
         }
         self.shards().propose_and_see(shard, Command::RoomFree(free)).await?;
-        self.forget_room(room, shard).await?;
+        self.remove_room_from_directory(room, shard).await?;
         Ok(FreeRoomResponse {})
     }
 

@@ -31,9 +31,9 @@ impl<E: Env> Service<E> {
     ) -> Outcome<ListRoomUsageResponse> {
         let admin = self.admin_permit(caller, "list all rooms").await?;
         caller.user()?;
-        let size = check::page_size("page_size", request.page_size)?;
+        let size = check::resolve_page_size("page_size", request.page_size)?;
         let filter: SubjectFilter = if request.filter.is_empty() { ">" } else { &request.filter }.parse()?;
-        let after: Option<Subject> = check::page_token(&request.page_token)?;
+        let after: Option<Subject> = check::parse_page_token(&request.page_token)?;
         self.shards().barriers(self.shards().ids()).await?;
 
         let page = self.shards().meta().view(|machine| match filter.as_subject() {
@@ -44,7 +44,7 @@ impl<E: Env> Service<E> {
         let mut bytes = 0;
         let mut members = 0;
         for (subject, room) in &page {
-            if let Some(usage) = filter.matches(subject).then(|| self.usage(admin, *room)).flatten() {
+            if let Some(usage) = filter.matches(subject).then(|| self.room_usage(admin, *room)).flatten() {
                 if answer.rooms.len() == size || bytes >= PAGE_BYTES_MAX || members >= PAGE_MEMBERS_MAX {
                     return Ok(answer);
                 }
@@ -60,13 +60,13 @@ impl<E: Env> Service<E> {
         Ok(answer)
     }
 
-    fn usage(&self, admin: AdminPermit<'_>, room: RoomId) -> Option<RoomUsage> {
+    fn room_usage(&self, admin: AdminPermit<'_>, room: RoomId) -> Option<RoomUsage> {
         let creator = self.shards().meta().view(|machine| machine.directory(room))?.creator;
         let permit = self.operator_permit(admin, &RoomLookup::Id(room))?;
         let members = self.shards().group(permit.shard).ok()?.view(|machine| machine.members(room, None, usize::MAX));
         let admins = members.iter().filter(|(_, member)| member.role() == RoomRole::Admin);
         let admins = admins.map(|(admin, _)| admin.to_string()).collect();
-        Some(RoomUsage { room: Some(self.describe(&permit)), admins, creator })
+        Some(RoomUsage { room: Some(self.describe_room(&permit)), admins, creator })
     }
 
     /// Returns the caller's `own` permit. If that was refused for lack of rights and the caller is an admin of the
@@ -99,13 +99,14 @@ impl<E: Env> Service<E> {
 
         let room_id = permit.room.to_bytes();
         let command = if let Some(admin) = operator {
-            self.enable_level("purging the rooms of other users", QUOTAS_LEVEL).await?;
+            self.enable_feature_level("purging the rooms of other users", QUOTAS_LEVEL).await?;
             let before_sequence = before_sequence.min(permit.row.next_sequence);
-            let reclaim = RoomReclaim { room_id, before_sequence, actor: admin.actor(), origin: self.origin(admin) };
+            let reclaim =
+                RoomReclaim { room_id, before_sequence, actor: admin.actor(), origin: self.audit_origin(admin) };
             self.shards().propose(GroupId::META, Command::RoomReclaim(reclaim.clone())).await?;
             Command::RoomReclaim(reclaim)
         } else {
-            self.require_level("purging rooms", REMOVALS_LEVEL).await?;
+            self.require_feature_level("purging rooms", REMOVALS_LEVEL).await?;
             Command::RoomPurge(RoomPurge { room_id, user: user.to_string(), before_sequence })
         };
         self.shards().propose_and_see(permit.shard, command).await?;
@@ -113,6 +114,6 @@ impl<E: Env> Service<E> {
             Some(admin) => self.operator_permit(admin, &RoomLookup::Id(permit.room)),
             None => self.local_permit(user, &RoomLookup::Id(permit.room), Action::Find),
         };
-        Ok(PurgeRoomResponse { room: after.map(|after| self.describe(&after)) })
+        Ok(PurgeRoomResponse { room: after.map(|after| self.describe_room(&after)) })
     }
 }

@@ -17,7 +17,7 @@ use unibus_proto::subject::{SubjectFilter, matches};
 use unibus_proto::v1::{Consumer, RoomRef};
 use unibus_raft_store::env::Env;
 
-use super::consumers::{ConsumerBacklog, owner_and_name};
+use super::consumers::{ConsumerBacklog, parse_consumer_owner_and_name};
 use crate::service::permit::{Action, RoomLookup};
 use crate::service::{Caller, Service};
 
@@ -35,7 +35,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(700);
 pub struct Presence(Mutex<BTreeMap<WorkerRegistration, Duration>>);
 
 /// The connections that have asked this node for jobs.
-pub(in crate::service) type Presences = Mutex<Vec<Weak<Presence>>>;
+pub(in crate::service) type WorkerConnections = Mutex<Vec<Weak<Presence>>>;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct WorkerRegistration {
@@ -58,7 +58,7 @@ enum WorkerScope {
 pub(in crate::service) struct WorkerIndex(BTreeMap<(String, String, Bytes), Vec<Worker>>);
 
 /// The owner of a consumer, and the users with whom it is shared.
-pub(in crate::service) fn users_of(consumer: &Consumer) -> Vec<String> {
+pub(in crate::service) fn consumer_owner_and_sharers(consumer: &Consumer) -> Vec<String> {
     consumer.shared_with.iter().chain([&consumer.user]).cloned().collect()
 }
 
@@ -66,9 +66,9 @@ impl<E: Env> Service<E> {
     /// Notes that a connection works for a consumer of a room. An invalid request is ignored.
     pub fn note_worker(&self, presence: &Arc<Presence>, caller: &Caller, room: Option<&RoomRef>, name: &str) {
         match RoomLookup::of(room) {
-            Ok(RoomLookup::Id(id)) => self.note_work(presence, caller, WorkerScope::Id(id), name),
+            Ok(RoomLookup::Id(id)) => self.record_worker_request(presence, caller, WorkerScope::Id(id), name),
             Ok(RoomLookup::Subject(subject)) => {
-                self.note_work(presence, caller, WorkerScope::Filter(subject.to_string()), name)
+                self.record_worker_request(presence, caller, WorkerScope::Filter(subject.to_string()), name)
             }
             Err(_) => {}
         }
@@ -77,13 +77,13 @@ impl<E: Env> Service<E> {
     /// Like [`note_worker`](Self::note_worker), for a consumer over a filter.
     pub fn note_filter_worker(&self, presence: &Arc<Presence>, caller: &Caller, filter: &str, name: &str) {
         if filter.parse::<SubjectFilter>().is_ok() {
-            self.note_work(presence, caller, WorkerScope::Filter(filter.into()), name);
+            self.record_worker_request(presence, caller, WorkerScope::Filter(filter.into()), name);
         }
     }
 
-    fn note_work(&self, presence: &Arc<Presence>, caller: &Caller, rooms: WorkerScope, name: &str) {
+    fn record_worker_request(&self, presence: &Arc<Presence>, caller: &Caller, rooms: WorkerScope, name: &str) {
         let Ok((actor, _)) = caller.user() else { return };
-        let Ok((owner, name)) = owner_and_name(actor, name) else { return };
+        let Ok((owner, name)) = parse_consumer_owner_and_name(actor, name) else { return };
         let mut seen = presence.0.lock();
         if seen.is_empty() {
             let mut all = self.inner.presences.lock();
@@ -99,7 +99,7 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// The workers that are connected to this node.
+    /// Builds the report of the workers that are connected to this node and match `query`.
     pub(in crate::service) fn worker_report(&self, query: &WorkerQuery) -> WorkerReport {
         let presences: Vec<_> = self.inner.presences.lock().iter().filter_map(Weak::upgrade).collect();
         let now = self.shards().since_boot();
@@ -156,10 +156,11 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Sets `workers` and `owner_lacks_access` of a consumer.
+    /// Fills in a consumer's number of connected workers (`workers`), and whether its owner has lost access to the room
+    /// (`owner_lacks_access`).
     pub(in crate::service) fn count_workers(&self, todo: &mut ConsumerBacklog, census: Option<&WorkerIndex>) {
         let consumer = &todo.consumer;
-        let users = users_of(consumer);
+        let users = consumer_owner_and_sharers(consumer);
         let may_work = |user: &str| user.parse().is_ok_and(|user| self.may_use_consumer(&user, todo.room, &users));
         // A worker with a long job need not say anything until the job's time is over.
         let holds_jobs = consumer.unacked > consumer.waiting;
@@ -185,7 +186,7 @@ impl<E: Env> Service<E> {
     /// consumer.
     pub(in crate::service) fn may_use_consumer(&self, user: &Handle, room: RoomId, users: &[String]) -> bool {
         self.local_permit(user, &RoomLookup::Id(room), Action::Read).is_some_and(|permit| {
-            users.iter().any(|it| it == user.as_str()) || self.decide(user, &permit, Action::Oversee).is_ok()
+            users.iter().any(|it| it == user.as_str()) || self.decide_action(user, &permit, Action::Oversee).is_ok()
         })
     }
 }

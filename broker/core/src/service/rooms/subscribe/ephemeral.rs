@@ -9,7 +9,7 @@ use unibus_proto::v1::{DeliveryBatch, SubscribeResponse, start_from::From, subsc
 use unibus_raft_store::env::Env;
 use unibus_raft_store::mutants;
 
-use super::stream::response_of;
+use super::stream::to_subscribe_response;
 use super::{DeliveryMode, Subscription};
 use crate::delivery::ephemeral::Listening;
 use crate::delivery::fanout::{Burst, CHUNK_BYTES};
@@ -48,7 +48,8 @@ impl<E: Env> Subscription<E> {
         ephemeral.listen((permit.shard, permit.room), &self.user, self.selector, &self.mailbox).map(Some)
     }
 
-    /// Delivers messages, if the user may still read them according to this node's leases.
+    /// Queues ephemeral messages for the subscriber, if this node is up to date enough to check access (it holds the
+    /// leases) and the user may still read the room.
     pub(super) fn deliver_burst(&mut self, burst: Burst) -> Outcome<()> {
         let Some(followed) = self.rooms.get(&burst.room) else { return Ok(()) };
         let Some(listening) = followed.listening.as_ref().filter(|_| followed.mode != DeliveryMode::Left) else {
@@ -82,11 +83,12 @@ impl<E: Env> Subscription<E> {
         self.last_batch_bytes = burst.bytes.len();
         let mut batch = DeliveryBatch::new(room_id, subject);
         batch.push(burst.bytes);
-        self.pending_responses.push_back(response_of(subscribe_response::Item::Ephemeral(batch)));
+        self.pending_responses.push_back(to_subscribe_response(subscribe_response::Item::Ephemeral(batch)));
     }
 
-    /// Ends the subscription when a lease that it depends on has lapsed: messages may be missing, and this node may
-    /// not know of a removal.
+    /// Fails, which ends the subscription, if this node was for a time not up to date enough to check access to its
+    /// ephemeral rooms (a lease has expired). Messages may then be missing, and this node may not know of a member's
+    /// removal.
     pub(super) fn check_leases(&self) -> Outcome<()> {
         let is_broken = |listening: &Listening<E>| !listening.holds();
         let broken = self.rooms.values().find(|followed| followed.listening.as_ref().is_some_and(is_broken));
@@ -94,8 +96,8 @@ impl<E: Env> Subscription<E> {
     }
 
     /// Listens again to a room that the user has rejoined.
-    pub(super) async fn listen_again(&mut self, room: RoomId) -> Outcome<()> {
-        let Some(permit) = self.service.find_in_shards(&self.user, room) else { return Ok(()) };
+    pub(super) async fn resume_ephemeral_listening(&mut self, room: RoomId) -> Outcome<()> {
+        let Some(permit) = self.service.find_read_permit_in_shards(&self.user, room) else { return Ok(()) };
         let listening = self.listen(&permit).await?;
         if let Some(followed) = self.rooms.get_mut(&room) {
             followed.listening = listening;

@@ -56,7 +56,7 @@ pub struct Subscription<E: Env> {
     caught_up: bool,
     /// Log time of each group when the subscription began. Rooms that are created later are delivered from their
     /// beginning.
-    opened_ms: BTreeMap<GroupId, u64>,
+    log_time_at_open_ms: BTreeMap<GroupId, u64>,
     /// Items from the mailbox that were not processed yet.
     pending_items: VecDeque<Item>,
     pending_responses: VecDeque<SubscribeResponse>,
@@ -103,16 +103,16 @@ struct FollowedRoom<E: Env> {
 }
 
 impl<E: Env> Service<E> {
-    /// Opens a subscription.
+    /// Opens a subscription to the rooms that match the request's filter and that the caller may read.
     pub async fn subscribe(&self, caller: &Caller, request: SubscribeRequest) -> Outcome<Subscription<E>> {
         self.check_running()?;
         let (user, _) = caller.user()?;
         let filter: SubjectFilter = request.filter.parse()?;
-        let entries_max = entries_max(&request)?;
+        let entries_max = validate_entries_max(&request)?;
         let selector = request.selector.as_ref().map(Selector::from_wire).transpose();
         let selector = selector.map_err(|error| Failure::invalid(format!("subscribe: {error}")))?;
         let mut resume = position::resume_positions(&request)?;
-        let restore = self.move_to_cuts(user, &request, &mut resume).await?;
+        let restore = self.rewind_positions_after_restore(user, &request, &mut resume).await?;
         let (mailbox, wake_receiver) = Mailbox::new();
         let registration = self.inner.registry.register(user, &filter, Arc::clone(&mailbox))?;
         let mut subscription = Subscription {
@@ -121,7 +121,7 @@ impl<E: Env> Service<E> {
             user: user.clone(),
             filter,
             single_room: None,
-            start: start(request.start.as_ref()),
+            start: requested_start(request.start.as_ref()),
             until_end: request.until_end,
             entries_max,
             selector,
@@ -132,26 +132,26 @@ impl<E: Env> Service<E> {
             rooms_behind: VecDeque::new(),
             rooms_catching_up: 0,
             caught_up: false,
-            opened_ms: BTreeMap::new(),
+            log_time_at_open_ms: BTreeMap::new(),
             pending_items: VecDeque::new(),
             pending_responses: VecDeque::new(),
             last_batch_bytes: 0,
             is_history_turn: false,
             rechecked_at: now::<E>(),
-            heartbeat: stream::heartbeat(request.heartbeat_ms),
+            heartbeat: stream::heartbeat_interval(request.heartbeat_ms),
             ended: false,
         };
         if restore.is_some() {
             subscription
                 .pending_responses
-                .push_back(stream::response_of(subscribe_response::Item::Heartbeat(Heartbeat { restore })));
+                .push_back(stream::to_subscribe_response(subscribe_response::Item::Heartbeat(Heartbeat { restore })));
         }
         subscription.open(&resume).await?;
         Ok(subscription)
     }
 }
 
-fn entries_max(request: &SubscribeRequest) -> Outcome<Option<u64>> {
+fn validate_entries_max(request: &SubscribeRequest) -> Outcome<Option<u64>> {
     match request.entries_max {
         0 => Ok(None),
         limit if request.until_end => Ok(Some(limit.into())),
@@ -163,12 +163,12 @@ fn entries_max(request: &SubscribeRequest) -> Outcome<Option<u64>> {
 
 /// Returns the sequence at which a room that starts at `next` has caught up: `end`, but at most `entries_max` entries
 /// later. Returns `None` if there is nothing to catch up on.
-fn target(next: u64, end: u64, entries_max: Option<u64>) -> Option<u64> {
+fn catch_up_end_sequence(next: u64, end: u64, entries_max: Option<u64>) -> Option<u64> {
     (next < end).then(|| entries_max.map_or(end, |limit| end.min(next + limit)))
 }
 
 /// Returns where the subscription starts in rooms that it does not resume. The default is to deliver only new entries.
-fn start(start: Option<&StartFrom>) -> From {
+fn requested_start(start: Option<&StartFrom>) -> From {
     start.and_then(|start| start.from).unwrap_or(From::Latest(unibus_proto::v1::Latest {}))
 }
 
@@ -176,13 +176,13 @@ impl<E: Env> Subscription<E> {
     async fn open(&mut self, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
         let shards = self.service.shards().clone();
         match self.filter.as_subject() {
-            Some(subject) => self.open_single(RoomLookup::Subject(subject), resume).await?,
+            Some(subject) => self.open_single_room(RoomLookup::Subject(subject), resume).await?,
             None => {
                 if self.needs_read_barrier() {
                     shards.barriers(shards.ids()).await?;
                 }
                 self.remember_log_times();
-                self.open_all(resume).await?;
+                self.open_matching_rooms(resume).await?;
             }
         }
         if self.rooms.values().any(|followed| followed.listening.is_some()) {
@@ -191,7 +191,7 @@ impl<E: Env> Subscription<E> {
         Ok(())
     }
 
-    async fn open_single(&mut self, wanted: RoomLookup, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
+    async fn open_single_room(&mut self, wanted: RoomLookup, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
         // The subject may stand for another room by now, in which the position means nothing.
         let removed =
             resume.keys().find(|room| self.service.removed_room_permit(&self.user, &RoomLookup::Id(**room)).is_some());
@@ -217,10 +217,10 @@ impl<E: Env> Subscription<E> {
     fn remember_log_times(&mut self) {
         let shards = self.service.shards();
         let time = |group| Some((group, shards.group(group).ok()?.view(|machine| machine.log_time())));
-        self.opened_ms = shards.ids().filter_map(time).collect();
+        self.log_time_at_open_ms = shards.ids().filter_map(time).collect();
     }
 
-    async fn open_all(&mut self, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
+    async fn open_matching_rooms(&mut self, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
         for permit in self.matching_rooms()? {
             self.open_room(permit, resume).await?;
         }
@@ -235,13 +235,13 @@ impl<E: Env> Subscription<E> {
                 found.extend(self.service.local_permit(&self.user, &RoomLookup::Id(room), Action::Read));
             }
             if found.len() > ROOMS_PER_SUBSCRIPTION_MAX {
-                return Err(self.too_many_rooms());
+                return Err(self.too_many_rooms_failure());
             }
         }
         Ok(found)
     }
 
-    fn too_many_rooms(&self) -> Failure {
+    fn too_many_rooms_failure(&self) -> Failure {
         let message = format!(
             "subscribe {}: more than {ROOMS_PER_SUBSCRIPTION_MAX} rooms match; use several narrower filters",
             self.filter
@@ -249,15 +249,15 @@ impl<E: Env> Subscription<E> {
         Failure::new(ErrorCode::QuotaExceeded, message)
     }
 
-    /// Follows a room that existed when the subscription began.
+    /// Adds a room that existed when the subscription began, starting at its position in `resume` if it has one.
     async fn open_room(&mut self, permit: Permit, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
         let resumed = resume.get(&permit.room);
         self.check_ephemeral_start(&permit, resumed.is_some())?;
         let next = match resumed {
-            Some(&next) => self.check_resumed(&permit, next).await?,
+            Some(&next) => self.validate_resume_sequence(&permit, next).await?,
             None => self.service.start_position(&permit, self.start).await?,
         };
-        let catch_up_end = target(next, permit.row.next_sequence, self.entries_max);
+        let catch_up_end = catch_up_end_sequence(next, permit.row.next_sequence, self.entries_max);
         let may_skip_deleted = resumed.is_none() && self.starts_at_oldest_kept();
         self.follow(permit, next, may_skip_deleted, catch_up_end).await
     }
@@ -268,15 +268,15 @@ impl<E: Env> Subscription<E> {
         matches!(self.start, From::Earliest(_) | From::TimeMs(_))
     }
 
-    /// Checks a position to resume from. One above the local head is checked again after a barrier: this node may be
-    /// behind.
-    async fn check_resumed(&self, permit: &Permit, next: u64) -> Outcome<u64> {
+    /// Checks that a subscription can resume a room at the sequence `next`. A sequence beyond the end of the local
+    /// replica is checked again after a read barrier, because this node may be behind.
+    async fn validate_resume_sequence(&self, permit: &Permit, next: u64) -> Outcome<u64> {
         if next > permit.row.next_sequence {
             let now =
                 self.service.linearizable_permit(&self.caller, &RoomLookup::Id(permit.room), Action::Read).await?;
-            super::messages::check_position(&now.row, next)?;
+            super::messages::check_sequence_in_range(&now.row, next)?;
         } else {
-            super::messages::check_position(&permit.row, next)?;
+            super::messages::check_sequence_in_range(&permit.row, next)?;
         }
         Ok(next)
     }
@@ -289,7 +289,7 @@ impl<E: Env> Subscription<E> {
         catch_up_end: Option<u64>,
     ) -> Outcome<()> {
         if self.rooms.len() >= ROOMS_PER_SUBSCRIPTION_MAX {
-            return Err(self.too_many_rooms());
+            return Err(self.too_many_rooms_failure());
         }
         let listening = self.listen(&permit).await?;
         let Permit { room, shard, row, .. } = permit;
@@ -312,16 +312,16 @@ impl<E: Env> Subscription<E> {
         Ok(())
     }
 
-    /// Follows a room that was created, or that the user got access to, after the subscription began.
+    /// Adds a room to the subscription that was created, or that the user got access to, after the subscription began.
     async fn follow_new_room(&mut self, room: RoomId) -> Outcome<()> {
         if self.single_room.is_some_and(|single_room| single_room != room) || self.rooms.contains_key(&room) {
             return Ok(());
         }
-        let Some(permit) = self.service.find_in_shards(&self.user, room) else { return Ok(()) };
+        let Some(permit) = self.service.find_read_permit_in_shards(&self.user, room) else { return Ok(()) };
         if !permit.row.subject.parse().is_ok_and(|subject| self.filter.matches(&subject)) {
             return Ok(());
         }
-        let is_new = permit.row.created_ms > self.opened_ms.get(&permit.shard).copied().unwrap_or(0);
+        let is_new = permit.row.created_ms > self.log_time_at_open_ms.get(&permit.shard).copied().unwrap_or(0);
         let may_skip_deleted = is_new || self.starts_at_oldest_kept();
         let next = match self.start {
             _ if is_new => permit.row.floor,

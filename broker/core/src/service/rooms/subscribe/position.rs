@@ -9,7 +9,7 @@ use unibus_raft_store::env::Env;
 
 use super::ROOMS_PER_SUBSCRIPTION_MAX;
 use crate::service::permit::{Action, Permit, RoomLookup};
-use crate::service::rooms::messages::check_position;
+use crate::service::rooms::messages::check_sequence_in_range;
 use crate::service::{Failure, Outcome, Service};
 
 /// Returns the sequence at which a request resumes each room. Fails if the request names too many rooms.
@@ -26,9 +26,9 @@ pub(super) fn resume_positions(request: &SubscribeRequest) -> Outcome<BTreeMap<R
 }
 
 impl<E: Env> Service<E> {
-    /// Returns, for each room, the lowest sequence that the subscriber has read in a history of the cluster that this
-    /// cluster does not know.
-    fn read_in_lost_histories(&self, request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
+    /// Returns, for each room, the lowest sequence that the subscriber has read after a restore that this cluster does
+    /// not know.
+    fn sequences_read_in_unknown_histories(&self, request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
         let meta = self.shards().group(GroupId::META)?;
         let mut lowest = BTreeMap::new();
         for first in
@@ -41,15 +41,15 @@ impl<E: Env> Service<E> {
     }
 
     /// Moves the positions in `resume` that were read before a restore back to the first sequence that the restore may
-    /// have changed. Returns the notice of the restore for the subscriber; `None` if the subscriber knows the current
-    /// history.
-    pub(super) async fn move_to_cuts(
+    /// have changed. Returns the notice of the restore for the subscriber; `None` if the subscriber already knows the
+    /// last restore.
+    pub(super) async fn rewind_positions_after_restore(
         &self,
         user: &Handle,
         request: &SubscribeRequest,
         resume: &mut BTreeMap<RoomId, u64>,
     ) -> Outcome<Option<Restore>> {
-        let history = self.history_of(GroupId::META)?;
+        let history = self.history_id_of(GroupId::META)?;
         if history == request.history.unwrap_or(0) {
             return Ok(None);
         }
@@ -57,18 +57,19 @@ impl<E: Env> Service<E> {
 
         // A node that has joined since the restore may not have applied it yet.
         self.shards().barriers(self.shards().ids()).await?;
-        let mut restore = Restore { history: self.history_of(GroupId::META)?, ..Restore::default() };
+        let mut restore = Restore { history: self.history_id_of(GroupId::META)?, ..Restore::default() };
         if restore.history == read_in {
             return Ok(None);
         }
-        let lost_from = self.read_in_lost_histories(request)?;
+        let lost_from = self.sequences_read_in_unknown_histories(request)?;
         for (room, next) in std::mem::take(resume) {
             let Some(permit) = self.local_permit(user, &RoomLookup::Id(room), Action::Read) else {
                 restore.missing_room_ids.push(room.to_bytes());
                 continue;
             };
             let restored_from = lost_from.get(&room).copied().unwrap_or(next);
-            let cut = self.cut_for_reader(&permit, read_in, restored_from)?.filter(|cut| *cut < next);
+            let cut =
+                self.safe_resume_sequence_after_restore(&permit, read_in, restored_from)?.filter(|cut| *cut < next);
             restore.cuts.extend(cut.map(|next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence }));
             resume.insert(room, cut.unwrap_or(next));
         }
@@ -80,7 +81,7 @@ impl<E: Env> Service<E> {
         match start {
             From::Latest(_) => Ok(permit.row.next_sequence),
             From::Earliest(_) => Ok(permit.row.floor),
-            From::Sequence(sequence) => check_position(&permit.row, sequence).map(|()| sequence),
+            From::Sequence(sequence) => check_sequence_in_range(&permit.row, sequence).map(|()| sequence),
             From::TimeMs(time_ms) => self.first_sequence_at(permit, time_ms).await,
         }
     }

@@ -28,7 +28,7 @@ const REREAD_PAUSE: Duration = Duration::from_millis(5);
 
 /// Returns the heartbeat interval for a client that asks for `asked_ms`, clamped to the allowed range. 0 selects the
 /// default.
-pub(super) fn heartbeat(asked_ms: u32) -> Duration {
+pub(super) fn heartbeat_interval(asked_ms: u32) -> Duration {
     match asked_ms {
         0 => HEARTBEAT_INTERVAL_RANGE.1,
         _ => Duration::from_millis(asked_ms.into()).clamp(HEARTBEAT_INTERVAL_RANGE.0, HEARTBEAT_INTERVAL_RANGE.1),
@@ -41,7 +41,7 @@ impl<E: Env> Subscription<E> {
         if self.ended {
             return None;
         }
-        match self.advance().await {
+        match self.produce_next_response().await {
             Ok(Some(response)) => Some(Ok(response)),
             Ok(None) => {
                 self.ended = true;
@@ -54,7 +54,7 @@ impl<E: Env> Subscription<E> {
         }
     }
 
-    async fn advance(&mut self) -> Outcome<Option<SubscribeResponse>> {
+    async fn produce_next_response(&mut self) -> Outcome<Option<SubscribeResponse>> {
         loop {
             if let Some(response) = self.pending_responses.pop_front() {
                 return Ok(Some(response));
@@ -84,7 +84,7 @@ impl<E: Env> Subscription<E> {
         }
         // A new room that matches a wildcard may appear in any shard.
         let needs = |group| self.filter.as_subject().is_none() || self.rooms.values().any(|room| room.shard == group);
-        self.service.shards().check_current("subscribe", needs)
+        self.service.shards().check_replicas_not_stale("subscribe", needs)
     }
 
     /// Processes the mailbox's next items or reads one chunk of a room's history, alternating between the two. Waits if
@@ -131,7 +131,8 @@ impl<E: Env> Subscription<E> {
             }
         };
         if timeout::<E, _>(self.heartbeat, woken).await.is_none() {
-            self.pending_responses.push_back(response_of(subscribe_response::Item::Heartbeat(Heartbeat::default())));
+            self.pending_responses
+                .push_back(to_subscribe_response(subscribe_response::Item::Heartbeat(Heartbeat::default())));
         }
     }
 
@@ -159,9 +160,9 @@ impl<E: Env> Subscription<E> {
         let is_gap = entries.first > followed.next || is_expired;
         match followed.mode {
             // The segments have the missing entries. A joining room reads them next anyway.
-            DeliveryMode::Live if is_gap => self.fall_behind(entries.room),
+            DeliveryMode::Live if is_gap => self.switch_to_segment_reads(entries.room),
             DeliveryMode::Joining | DeliveryMode::Live if !is_gap => {
-                self.deliver(entries);
+                self.deliver_entries(entries);
                 if let Some(committed) = entries.committed {
                     let took = self.service.shards().since_boot().saturating_sub(committed);
                     self.service.counters().deliveries.observe(took);
@@ -172,7 +173,7 @@ impl<E: Env> Subscription<E> {
     }
 
     /// Queues those of `entries` for the subscriber that it has not received yet, and advances the room's position.
-    fn deliver(&mut self, entries: &Entries) {
+    fn deliver_entries(&mut self, entries: &Entries) {
         let Some(followed) = self.rooms.get_mut(&entries.room) else { return };
         let end = if self.until_end { followed.catch_up_end.unwrap_or(followed.next) } else { u64::MAX };
         let Some(fresh) = entries.within(followed.next, end) else { return };
@@ -201,7 +202,7 @@ impl<E: Env> Subscription<E> {
         self.last_batch_bytes = chunk.len();
         let mut batch = DeliveryBatch::new(room_id, subject);
         batch.push(chunk);
-        self.pending_responses.push_back(response_of(subscribe_response::Item::Batch(batch)));
+        self.pending_responses.push_back(to_subscribe_response(subscribe_response::Item::Batch(batch)));
     }
 
     /// Reads and delivers the next chunk of a room's history from the segment files. At the end of the history,
@@ -225,7 +226,9 @@ impl<E: Env> Subscription<E> {
         self.service.reauthenticate_stream(&self.caller).await?;
         // The entries may lie behind a removal. The rows are at least as new as the segments, except while a snapshot
         // is being installed: then the piece is read again.
-        let Some(permit) = self.service.find_in_shards(&self.user, room) else { return self.handle_access_lost(room) };
+        let Some(permit) = self.service.find_read_permit_in_shards(&self.user, room) else {
+            return self.handle_access_lost(room);
+        };
         let is_certain = entries.last().is_none_or(|last| last.sequence.0 < permit.row.next_sequence);
         if !is_certain || (entries.is_empty() && next < self.known_end(room)) {
             sleep::<E>(REREAD_PAUSE).await;
@@ -233,25 +236,28 @@ impl<E: Env> Subscription<E> {
             return Ok(());
         }
         if entries.is_empty() {
-            self.go_live(room);
+            self.switch_to_live_delivery(room);
             return Ok(());
         }
         self.rooms_behind.push_back(room);
-        Joiner::join(room, &entries).iter().for_each(|entries| self.deliver(entries));
+        Joiner::join(room, &entries).iter().for_each(|entries| self.deliver_entries(entries));
         Ok(())
     }
 
     /// Handles a room whose next entry was removed by retention. A subscriber that asked for the earliest entry and
     /// got none yet starts at the new earliest one; for any other it would be a gap, and the subscription ends.
     fn handle_deleted_start(&mut self, room: RoomId, failure: Failure) -> Outcome<()> {
-        let Some(permit) = self.service.find_in_shards(&self.user, room) else { return self.handle_access_lost(room) };
+        let Some(permit) = self.service.find_read_permit_in_shards(&self.user, room) else {
+            return self.handle_access_lost(room);
+        };
         let Some(followed) = self.rooms.get_mut(&room) else { return Ok(()) };
         match permit.row.floor {
             floor if followed.may_skip_deleted && floor > followed.next => {
                 followed.next = floor;
                 // The end moves with the start. Otherwise a room that was never empty could appear so.
                 if followed.catch_up_end.is_some() {
-                    followed.catch_up_end = super::target(floor, permit.row.next_sequence, self.entries_max);
+                    followed.catch_up_end =
+                        super::catch_up_end_sequence(floor, permit.row.next_sequence, self.entries_max);
                     followed.known_end = followed.known_end.max(permit.row.next_sequence);
                     self.rooms_catching_up -= usize::from(followed.catch_up_end.is_none());
                 }
@@ -268,7 +274,7 @@ impl<E: Env> Subscription<E> {
 
     /// Takes the next of the two steps that switch a room to live delivery. First the mailbox starts to queue the
     /// room's entries, and then one more read finds the entries that arrived in between.
-    fn go_live(&mut self, room: RoomId) {
+    fn switch_to_live_delivery(&mut self, room: RoomId) {
         let Some(followed) = self.rooms.get_mut(&room) else { return };
         if followed.mode == DeliveryMode::Joining {
             followed.mode = DeliveryMode::Live;
@@ -279,7 +285,7 @@ impl<E: Env> Subscription<E> {
         }
     }
 
-    fn fall_behind(&mut self, room: RoomId) {
+    fn switch_to_segment_reads(&mut self, room: RoomId) {
         self.mailbox.set_not_live(room);
         if let Some(followed) = self.rooms.get_mut(&room)
             && matches!(followed.mode, DeliveryMode::Live | DeliveryMode::Left)
@@ -298,7 +304,7 @@ impl<E: Env> Subscription<E> {
             match self.rooms.get_mut(&room) {
                 // The room waits in `rooms_behind`; the mailbox must be joined once more.
                 Some(followed) if followed.mode == DeliveryMode::Joining => followed.mode = DeliveryMode::Behind,
-                Some(followed) if followed.mode == DeliveryMode::Live => self.fall_behind(room),
+                Some(followed) if followed.mode == DeliveryMode::Live => self.switch_to_segment_reads(room),
                 _ => {}
             }
         }
@@ -309,8 +315,8 @@ impl<E: Env> Subscription<E> {
         match self.rooms.get(&room).map(|followed| followed.mode) {
             Some(DeliveryMode::Left) => {
                 self.registration.follow(room);
-                self.fall_behind(room);
-                self.listen_again(room).await
+                self.switch_to_segment_reads(room);
+                self.resume_ephemeral_listening(room).await
             }
             Some(_) => Ok(()),
             None => self.follow_new_room(room).await,
@@ -344,9 +350,11 @@ impl<E: Env> Subscription<E> {
         for room in rooms {
             let Some(followed) = self.rooms.get(&room) else { continue };
             let (mode, next) = (followed.mode, followed.next);
-            match self.service.find_in_shards(&self.user, room) {
+            match self.service.find_read_permit_in_shards(&self.user, room) {
                 None if mode != DeliveryMode::Left => self.handle_access_lost(room)?,
-                Some(permit) if mode == DeliveryMode::Live && permit.row.next_sequence > next => self.fall_behind(room),
+                Some(permit) if mode == DeliveryMode::Live && permit.row.next_sequence > next => {
+                    self.switch_to_segment_reads(room)
+                }
                 _ => {}
             }
         }
@@ -373,10 +381,10 @@ impl<E: Env> Subscription<E> {
             next_sequence: followed.next,
         };
         let caught_up = CaughtUp { positions: positions.map(position).collect() };
-        self.pending_responses.push_back(response_of(subscribe_response::Item::CaughtUp(caught_up)));
+        self.pending_responses.push_back(to_subscribe_response(subscribe_response::Item::CaughtUp(caught_up)));
     }
 }
 
-pub(super) fn response_of(item: subscribe_response::Item) -> SubscribeResponse {
+pub(super) fn to_subscribe_response(item: subscribe_response::Item) -> SubscribeResponse {
     SubscribeResponse { item: Some(item) }
 }
