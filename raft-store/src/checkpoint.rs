@@ -44,9 +44,11 @@ use renewal::{ReplacementTree, WriteStats};
 const DIVERGED_FLAG_FILE: &str = "disowned";
 /// Name of the flag file that exists while a tree is being opened and verified.
 const OPENING_FLAG_FILE: &str = "tree-opening";
-/// Prefix of a tree's directory name, which ends with the tree's number. The checkpoint file names the current tree.
+/// Prefix of the directory name of a tree (the on-disk map of rows). The name ends with the tree's number. The
+/// checkpoint file names the current tree.
 const TREE_DIR_PREFIX: &str = "tree-";
-/// Timeout for opening, writing or syncing a tree. It exists because sled can hang in a busy loop.
+/// Timeout for opening, writing or syncing a tree (the on-disk map of rows). It exists because sled can hang in a busy
+/// loop.
 const TREE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Slowest expected read rate, which even a throttled network disk reaches. The timeout for opening a tree grows by the
 /// time needed to read the tree's files at this rate.
@@ -62,7 +64,7 @@ const DISK_BYTES_PER_ROW_BYTE: u64 = 3;
 /// not exceed the amount of log between two checkpoints.
 const FREE_MARGIN_BYTES: std::ops::RangeInclusive<u64> = (1 << 20)..=(16 << 20);
 
-/// The settings of a group's tree.
+/// The settings of a group's tree, the on-disk map that stores its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TreeConfig {
     /// Memory for pages of the tree, in bytes.
@@ -72,7 +74,7 @@ pub struct TreeConfig {
     pub check_bytes: u64,
 }
 
-/// Manages a group's tree on disk: opens it, writes checkpoints to it, and rebuilds it.
+/// Manages a group's tree, the on-disk map of its rows: opens the tree, writes checkpoints to it, and rebuilds it.
 pub struct Checkpoints<E: Env> {
     tree_directory: TreeDirectory<E>,
     current: Mutex<Current<E>>,
@@ -89,18 +91,19 @@ struct TreeDirectory<E: Env> {
     free_bytes: u64,
 }
 
-/// The tree that is in use, and the marker of its last checkpoint. Nobody else changes the tree while this is locked.
+/// The tree (on-disk map of rows) that is in use, and the description of its last checkpoint. Nobody else changes the
+/// tree while this is locked.
 pub struct Current<E: Env> {
     number: u64,
     tree: TreeOf<E>,
     marker: Marker,
     /// The row files of the last snapshot whose rows have not changed since. The next snapshot reuses them.
-    pub(crate) unchanged: UnchangedFiles,
+    pub(crate) unchanged_row_files: UnchangedFiles,
     write_stats: WriteStats,
-    /// The replacement tree, while a renewal is copying rows into it.
-    successor: Option<ReplacementTree<E>>,
+    /// The new tree into which a running renewal copies all rows, and which will then replace the current tree.
+    replacement: Option<ReplacementTree<E>>,
     /// The highest tree number that has been allocated so far.
-    last_number: u64,
+    last_tree_number: u64,
 }
 
 type TreeOf<E> = <<E as Env>::Trees as Trees>::Tree;
@@ -111,20 +114,20 @@ impl<E: Env> Current<E> {
             number,
             tree,
             marker,
-            unchanged: UnchangedFiles::default(),
+            unchanged_row_files: UnchangedFiles::default(),
             write_stats,
-            successor: None,
-            last_number: number,
+            replacement: None,
+            last_tree_number: number,
         }
     }
 
     /// Allocates the number for a new tree. Numbers are not reused, since an abandoned tree may still be closing.
-    fn next_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+    fn allocate_tree_number(&mut self) -> u64 {
+        self.last_tree_number += 1;
+        self.last_tree_number
     }
 
-    /// Returns the marker of the last checkpoint that was written to the tree.
+    /// Returns the marker that describes the last checkpoint in the tree: its log position, row hash and segment files.
     pub fn marker(&self) -> &Marker {
         &self.marker
     }
@@ -163,23 +166,25 @@ impl<E: Env> Checkpoints<E> {
         current.marker.sum.bytes > self.tree_directory.config.check_bytes
     }
 
-    /// Writes the checkpoint `marker` to the tree. `rows` are the changes since the previous checkpoint. After
-    /// [`StoreError::Tables`] the tree cannot be trusted; after any other error the call may be repeated.
+    /// Writes a checkpoint to the tree. `marker` describes it, and `rows` are the changes since the previous
+    /// checkpoint. After [`StoreError::Tables`] the tree cannot be trusted; after any other error the call may be
+    /// repeated.
     pub async fn save(&self, current: &mut Current<E>, marker: Marker, rows: &Overlay) -> Result<(), StoreError> {
         let tree_directory = &self.tree_directory;
-        tree_directory.check_space(rows.bytes() as u64).await?;
+        tree_directory.require_space_for_rows(rows.bytes() as u64).await?;
         // Reserved before anything is written, so that other writers cannot make the tree run out of space.
-        tree_directory.reserve(&current.tree, rows.bytes() as u64).await?;
+        tree_directory.reserve_tree_space(&current.tree, rows.bytes() as u64).await?;
         let named = (current.number, current.marker.name(), &marker);
-        file::write(&tree_directory.env, &tree_directory.dir, tree_directory.owner, named, rows).await?;
+        file::write_checkpoint_file(&tree_directory.env, &tree_directory.dir, tree_directory.owner, named, rows)
+            .await?;
         if !mutants::is("changed-rows-unnoticed") {
-            rows.iter().for_each(|(key, _)| current.unchanged.note_change(key));
+            rows.iter().for_each(|(key, _)| current.unchanged_row_files.note_change(key));
         }
         let changed = rows.iter().map(|(key, value)| (key.clone(), value.cloned()));
         tree_directory
             .write_rows_and_marker(&current.tree, changed, &marker)
             .await
-            .map_err(|why| tree_directory.tables_error(why))?;
+            .map_err(|why| tree_directory.unusable_tables_error(why))?;
         current.marker = marker;
         Box::pin(self.record_checkpoint_writes(current, rows)).await;
         Ok(())
@@ -188,54 +193,55 @@ impl<E: Env> Checkpoints<E> {
     /// Waits until the disk has space for a new tree with `bytes` of rows. Running out of space while that tree is
     /// written would stop the node.
     pub async fn wait_for_space(&self, bytes: u64) -> Result<(), StoreError> {
-        while let Err(error) = self.tree_directory.check_space(bytes).await {
+        while let Err(error) = self.tree_directory.require_space_for_rows(bytes).await {
             self.tree_directory.wait_if_full(error).await?;
         }
         Ok(())
     }
 
-    /// Replaces the tree with a new one that contains `rows` and `marker`.
+    /// Replaces the tree with a new one that contains `rows`, and `marker` as the description of its checkpoint.
     pub async fn rebuild(
         &self,
         current: &mut Current<E>,
         marker: Marker,
         rows: Option<RowPages<E>>,
     ) -> Result<(), StoreError> {
-        self.remove_unused(current).await?;
-        let rebuilt = Box::pin(self.tree_directory.build(current.next_number(), marker, rows)).await?;
+        self.remove_unused_trees(current).await?;
+        let rebuilt = Box::pin(self.tree_directory.build_tree(current.allocate_tree_number(), marker, rows)).await?;
         // Other writers may have filled the disk meanwhile, and only the checkpoint file is missing.
-        while let Err(error) = self.tree_directory.make_current(rebuilt.number, &rebuilt.marker).await {
+        while let Err(error) = self.tree_directory.make_tree_current(rebuilt.number, &rebuilt.marker).await {
             self.tree_directory.wait_if_full(error).await?;
         }
         let old = std::mem::replace(current, rebuilt);
         self.tree_directory.remove_tree(old.number).await
     }
 
-    /// Checks that the hash, count and size of the tree's rows match its marker. The error describes the difference.
+    /// Checks that the hash, count and size of the tree's rows match those recorded at its last checkpoint. The error
+    /// describes the difference.
     pub async fn verify(&self, current: &Current<E>) -> Result<(), String> {
-        self.tree_directory.verify(&current.tree, &current.marker).await
+        self.tree_directory.verify_row_sum(&current.tree, &current.marker).await
     }
 
     /// Marks the tree as damaged, so that the node discards it at the next start.
     pub async fn condemn(&self) -> Result<(), StoreError> {
-        self.tree_directory.set_flag(DAMAGED).await
+        self.tree_directory.create_flag_file(DAMAGED).await
     }
 
     /// Marks this replica as diverged from the majority. At the next start, the node discards the tree and all other
     /// local state that the replica derived from the log.
     pub async fn mark_diverged(&self) -> Result<(), StoreError> {
-        self.tree_directory.set_flag(DIVERGED_FLAG_FILE).await
+        self.tree_directory.create_flag_file(DIVERGED_FLAG_FILE).await
     }
 
     /// Returns whether `mark_diverged` has marked this replica as diverged from the majority.
     pub async fn is_diverged(&self) -> Result<bool, StoreError> {
-        self.tree_directory.is_flag_set(DIVERGED_FLAG_FILE).await
+        self.tree_directory.flag_file_exists(DIVERGED_FLAG_FILE).await
     }
 
     /// Removes the divergence mark that `mark_diverged` has set. Call it only after the diverged state has been
     /// replaced.
     pub async fn clear_diverged(&self) -> Result<(), StoreError> {
-        self.tree_directory.clear_flag(DIVERGED_FLAG_FILE).await
+        self.tree_directory.remove_flag_file(DIVERGED_FLAG_FILE).await
     }
 
     /// Marks this replica as diverged from the majority. This is an alias of `mark_diverged`.
@@ -262,13 +268,13 @@ impl<E: Env> TreeDirectory<E> {
         CheckedRows::new(Arc::new(tree.clone()), self.seal.clone())
     }
 
-    async fn measure_space(&self) -> Result<u64, StoreError> {
+    async fn measure_free_bytes(&self) -> Result<u64, StoreError> {
         self.env.disk().free_bytes(&self.dir).await.map_err(io_at("measure the space of", &self.dir))
     }
 
-    async fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
+    async fn require_space_for_rows(&self, bytes: u64) -> Result<(), StoreError> {
         let need = DISK_BYTES_PER_ROW_BYTE * bytes + self.free_bytes;
-        let free = self.measure_space().await?;
+        let free = self.measure_free_bytes().await?;
         if free >= need {
             return Ok(());
         }
@@ -279,11 +285,12 @@ impl<E: Env> TreeDirectory<E> {
         Err(io_at("write a checkpoint in", &self.dir)(io::Error::new(io::ErrorKind::StorageFull, found)))
     }
 
-    async fn reserve(&self, tree: &TreeOf<E>, bytes: u64) -> Result<(), StoreError> {
+    async fn reserve_tree_space(&self, tree: &TreeOf<E>, bytes: u64) -> Result<(), StoreError> {
         tree.reserve(bytes).await.map_err(io_at("reserve space for the tables in", &self.dir))
     }
 
-    /// Writes and syncs `rows`, and only then writes and syncs `marker`.
+    /// Writes and syncs `rows`, and only then writes and syncs `marker`, so that a tree with a checkpoint's marker has
+    /// all of its rows.
     async fn write_rows_and_marker(
         &self,
         tree: &TreeOf<E>,
@@ -291,25 +298,30 @@ impl<E: Env> TreeDirectory<E> {
         marker: &Marker,
     ) -> Result<(), String> {
         loop {
-            let batch: Vec<_> = rows.by_ref().take(PAGE_ROWS).map(|row| self.with_checksum(row)).collect();
+            let batch: Vec<_> = rows.by_ref().take(PAGE_ROWS).map(|row| self.append_checksum_to_row(row)).collect();
             if batch.is_empty() {
                 break;
             }
             with_tree_timeout::<E, _>("writing rows", tree.write(batch)).await?;
         }
         with_tree_timeout::<E, _>("a sync", tree.sync()).await?;
-        let marker = self.with_checksum((Bytes::copy_from_slice(&MARKER_KEY), Some(marker.encode())));
+        let marker = self.append_checksum_to_row((Bytes::copy_from_slice(&MARKER_KEY), Some(marker.encode())));
         with_tree_timeout::<E, _>("writing the marker", tree.write(vec![marker])).await?;
         with_tree_timeout::<E, _>("a sync", tree.sync()).await
     }
 
-    fn with_checksum(&self, (key, value): TreeWrite) -> TreeWrite {
+    fn append_checksum_to_row(&self, (key, value): TreeWrite) -> TreeWrite {
         let value = value.map(|value| self.seal.seal(&key, &value));
         (key, value)
     }
 
     /// Builds a new tree that contains `rows`. The tree is not current until the checkpoint file names it.
-    async fn build(&self, number: u64, marker: Marker, rows: Option<RowPages<E>>) -> Result<Current<E>, StoreError> {
+    async fn build_tree(
+        &self,
+        number: u64,
+        marker: Marker,
+        rows: Option<RowPages<E>>,
+    ) -> Result<Current<E>, StoreError> {
         let tree = loop {
             self.remove_tree(number).await?;
             match self.open_tree(number).await? {
@@ -317,28 +329,30 @@ impl<E: Env> TreeDirectory<E> {
                 Err(error) if is_full(&error) => {
                     self.wait_if_full(io_at("make", &self.tree_dir(number))(error)).await?;
                 }
-                Err(error) => return Err(self.tables_error(format!("a new tree does not open: {error}"))),
+                Err(error) => return Err(self.unusable_tables_error(format!("a new tree does not open: {error}"))),
             }
         };
         let sum = match rows {
-            Some(rows) => self.load(&tree, rows).await?,
+            Some(rows) => self.load_rows_into_tree(&tree, rows).await?,
             None => RowSum::default(),
         };
         if sum.hash != marker.sum.hash {
-            return Err(self.tables_error(format!(
+            return Err(self.unusable_tables_error(format!(
                 "the rows for rebuilding the tables have the hash {}, expected {}",
                 sum.hash, marker.sum.hash
             )));
         }
         let marker = Marker { sum, ..marker };
-        self.write_rows_and_marker(&tree, std::iter::empty(), &marker).await.map_err(|why| self.tables_error(why))?;
+        self.write_rows_and_marker(&tree, std::iter::empty(), &marker)
+            .await
+            .map_err(|why| self.unusable_tables_error(why))?;
         Ok(Current::new(number, tree, marker, WriteStats::default()))
     }
 
     /// Writes a checkpoint file that names the tree `number`, which makes that tree the current one.
-    async fn make_current(&self, number: u64, marker: &Marker) -> Result<(), StoreError> {
+    async fn make_tree_current(&self, number: u64, marker: &Marker) -> Result<(), StoreError> {
         let named = (number, marker.name(), marker);
-        file::write(&self.env, &self.dir, self.owner, named, &Overlay::default()).await
+        file::write_checkpoint_file(&self.env, &self.dir, self.owner, named, &Overlay::default()).await
     }
 
     /// Sleeps briefly if `error` means that the disk is full, so that the caller can retry. Returns any other error.
@@ -353,21 +367,23 @@ impl<E: Env> TreeDirectory<E> {
         }
     }
 
-    async fn load(&self, tree: &TreeOf<E>, mut rows: RowPages<E>) -> Result<RowSum, StoreError> {
+    async fn load_rows_into_tree(&self, tree: &TreeOf<E>, mut rows: RowPages<E>) -> Result<RowSum, StoreError> {
         let mut sum = RowSum::default();
         while let Some(page) = rows.next().await? {
             page.iter().for_each(|(key, value)| sum.add(key, value));
             let bytes = page.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
-            while let Err(error) = self.reserve(tree, bytes).await {
+            while let Err(error) = self.reserve_tree_space(tree, bytes).await {
                 self.wait_if_full(error).await?;
             }
-            let rows = page.into_iter().map(|(key, value)| self.with_checksum((key, Some(value)))).collect();
-            with_tree_timeout::<E, _>("writing rows", tree.write(rows)).await.map_err(|why| self.tables_error(why))?;
+            let rows = page.into_iter().map(|(key, value)| self.append_checksum_to_row((key, Some(value)))).collect();
+            with_tree_timeout::<E, _>("writing rows", tree.write(rows))
+                .await
+                .map_err(|why| self.unusable_tables_error(why))?;
         }
         Ok(sum)
     }
 
-    async fn verify(&self, tree: &TreeOf<E>, marker: &Marker) -> Result<(), String> {
+    async fn verify_row_sum(&self, tree: &TreeOf<E>, marker: &Marker) -> Result<(), String> {
         let rows = self.rows(tree);
         let mut sum = RowSum::default();
         let mut last: Option<Bytes> = None;
@@ -402,11 +418,12 @@ impl<E: Env> TreeDirectory<E> {
         let reading = Duration::from_secs(bytes / OPEN_BYTES_PER_SECOND_MIN);
         tracing::info!(group = %self.owner.group, bytes, "the tables are still being opened");
         let opened = timeout::<E, _>(reading, opening).await;
-        opened
-            .ok_or_else(|| self.tables_error(format!("{} did not open in {:?}", dir.display(), TREE_TIMEOUT + reading)))
+        opened.ok_or_else(|| {
+            self.unusable_tables_error(format!("{} did not open in {:?}", dir.display(), TREE_TIMEOUT + reading))
+        })
     }
 
-    fn tables_error(&self, why: String) -> StoreError {
+    fn unusable_tables_error(&self, why: String) -> StoreError {
         StoreError::Tables { group: self.owner.group, why }
     }
 
@@ -423,14 +440,14 @@ impl<E: Env> TreeDirectory<E> {
         self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))
     }
 
-    async fn set_flag(&self, name: &str) -> Result<(), StoreError> {
+    async fn create_flag_file(&self, name: &str) -> Result<(), StoreError> {
         let path = self.dir.join(name);
         self.env.disk().open(&path, OpenMode::Create).await.map_err(io_at("create", &path))?;
         self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))
     }
 
-    async fn clear_flag(&self, name: &str) -> Result<(), StoreError> {
-        if self.is_flag_set(name).await? {
+    async fn remove_flag_file(&self, name: &str) -> Result<(), StoreError> {
+        if self.flag_file_exists(name).await? {
             let path = self.dir.join(name);
             self.env.disk().remove_file(&path).await.map_err(io_at("remove", &path))?;
             self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))?;
@@ -438,7 +455,7 @@ impl<E: Env> TreeDirectory<E> {
         Ok(())
     }
 
-    async fn is_flag_set(&self, name: &str) -> Result<bool, StoreError> {
+    async fn flag_file_exists(&self, name: &str) -> Result<bool, StoreError> {
         let path = self.dir.join(name);
         self.env.disk().exists(&path).await.map_err(io_at("look for", &path))
     }

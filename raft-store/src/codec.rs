@@ -39,7 +39,7 @@ fn decode_node_id(id: u64, object: &'static str) -> Result<NodeId, CodecError> {
     }
 }
 
-/// Encodes a vote.
+/// Converts a Raft vote to its protobuf message.
 pub fn encode_vote(vote: &Vote) -> peer::Vote {
     peer::Vote { term: vote.leader_id.term, node_id: vote.leader_id.node_id.0, committed: vote.committed }
 }
@@ -49,7 +49,7 @@ pub fn decode_vote(vote: &peer::Vote) -> Vote {
     Vote { leader_id: LeaderId { term: vote.term, node_id: NodeId(vote.node_id) }, committed: vote.committed }
 }
 
-/// Encodes a log id.
+/// Converts a Raft log id (term, leader and index) to its protobuf message.
 pub fn encode_log_id(id: &LogId) -> peer::LogId {
     peer::LogId { term: id.leader_id.term, node_id: id.leader_id.node_id.0, index: id.index }
 }
@@ -59,7 +59,7 @@ pub fn decode_log_id(id: &peer::LogId) -> LogId {
     log_id(id.term, NodeId(id.node_id), id.index)
 }
 
-/// Encodes a membership.
+/// Converts a group's voters and learners to their protobuf message.
 pub fn encode_membership(membership: &Membership) -> peer::Membership {
     let configs = membership.get_joint_config().iter();
     peer::Membership {
@@ -68,7 +68,8 @@ pub fn encode_membership(membership: &Membership) -> peer::Membership {
     }
 }
 
-/// Decodes a membership.
+/// Converts a protobuf message to a group's voters and learners. Fails if a node is listed twice, or a voter is not
+/// among the nodes.
 pub fn decode_membership(membership: &peer::Membership) -> Result<Membership, CodecError> {
     let nodes = membership.nodes.iter().map(decode_member).collect::<Result<BTreeMap<_, _>, _>>()?;
     if nodes.len() != membership.nodes.len() {
@@ -122,7 +123,7 @@ pub fn encode_entry(entry: &Entry) -> peer::LogEntry {
     peer::LogEntry { log_id: Some(encode_log_id(&entry.log_id)), payload: Some(payload) }
 }
 
-/// Decodes a log entry.
+/// Converts a protobuf message to a Raft log entry. Fails if its log id or payload is missing or invalid.
 pub fn decode_entry(entry: peer::LogEntry) -> Result<Entry, CodecError> {
     let log_id = decode_log_id(&required(entry.log_id, "log id of an entry")?);
     let payload = match required(entry.payload, "payload of an entry")? {
@@ -133,19 +134,19 @@ pub fn decode_entry(entry: peer::LogEntry) -> Result<Entry, CodecError> {
     Ok(Entry { log_id, payload })
 }
 
-/// Encodes the manifest entry of a segment file.
+/// Converts the id, length and hash of a segment file to the protobuf message that a snapshot's manifest stores.
 pub fn encode_segment(entry: &SegmentEntry) -> peer::SnapshotSegment {
     let hash = Bytes::copy_from_slice(&entry.hash);
     peer::SnapshotSegment { id: entry.id, length: entry.length, hash, sealed: entry.sealed }
 }
 
-/// Decodes the manifest entry of a segment file.
+/// Decodes the id, length and hash of a segment file from the protobuf message in a snapshot's manifest.
 pub fn decode_segment(entry: &peer::SnapshotSegment) -> Result<SegmentEntry, CodecError> {
     let hash = decode_hash(&entry.hash, "hash of a segment")?;
     Ok(SegmentEntry { id: entry.id, length: entry.length, hash, sealed: entry.sealed })
 }
 
-/// Decodes a hash of 32 bytes.
+/// Converts `bytes` to a 32-byte hash. If the length differs, the error names the field `object`.
 pub fn decode_hash(bytes: &[u8], object: &'static str) -> Result<[u8; 32], CodecError> {
     bytes.try_into().map_err(|_| codec_error(object, format!("{} bytes", bytes.len()), "32 bytes"))
 }

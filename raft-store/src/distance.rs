@@ -11,7 +11,7 @@ use crate::env::{Env, Instant, Net, now, timeout};
 const TIMEOUT_ROUND_TRIPS: u32 = 4;
 /// Cap on the measured round-trip time. A longer time is caused by queueing, not by distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
-/// The maximum time that [`allowance`] adds to a timeout.
+/// The maximum time that is added to a timeout to allow for a distant peer's round-trip time; see [`allowance`].
 pub const ALLOWANCE_MAX: Duration = ROUND_TRIP_MAX.saturating_mul(TIMEOUT_ROUND_TRIPS);
 /// Round-trip time up to which a peer counts as local. For local peers, few large requests are faster than a deep
 /// pipeline.

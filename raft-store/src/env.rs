@@ -49,7 +49,7 @@ pub trait Env: Clone + Send + Sync + 'static {
     fn trees(&self) -> Self::Trees;
     /// Returns the node's clock.
     fn clock(&self) -> &Self::Clock;
-    /// The random source.
+    /// Returns the node's source of random bytes.
     fn rng(&self) -> &Self::Rng;
     /// Returns the internal limits of the state machine. Only simulations override the defaults.
     fn limits(&self) -> unibus_machine::Limits {
@@ -116,7 +116,7 @@ pub trait Rng: Clone + Send + Sync + 'static {
     /// Fills `buffer` with random bytes.
     fn fill(&self, buffer: &mut [u8]);
 
-    /// A random integer.
+    /// Returns a uniformly distributed random 64-bit integer.
     fn next_u64(&self) -> u64 {
         let mut buffer = [0; 8];
         self.fill(&mut buffer);
@@ -314,7 +314,8 @@ pub struct PathStats {
 }
 
 impl PathStats {
-    /// Creates the measurements of a path.
+    /// Creates the statistics of a network path from its round-trip time, its packet loss (0 to 1) and its send rate in
+    /// bytes per second.
     pub fn new(round_trip: Duration, loss: f64, send_rate: u64) -> Self {
         Self { round_trip, loss, send_rate }
     }

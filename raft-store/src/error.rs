@@ -38,7 +38,7 @@ pub enum StoreError {
     /// The write-ahead log cannot be opened.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// The tables of a group cannot be used.
+    /// A group's tables, the on-disk copy of its state machine's rows, cannot be used. The next start rebuilds them.
     #[error("group {group}: tables: {why}; start the node again, which rebuilds them")]
     Tables {
         /// The group whose tables cannot be used.
@@ -140,7 +140,7 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// Damage in the file `path` at `offset`.
+    /// Describes damage at byte `offset` of the file `path`, with what was found there and what was expected.
     pub fn new(path: &Path, offset: u64, found: impl Into<String>, expected: impl Into<String>) -> Self {
         Self { path: path.to_path_buf(), offset, found: found.into(), expected: expected.into() }
     }

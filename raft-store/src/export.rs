@@ -73,7 +73,7 @@ impl<E: Env> Exported<E> {
     /// Reports the file with this hash as missing or damaged, so that the node repairs it.
     pub fn suspect(&self, hash: &[u8]) {
         if let Some((path, _)) = self.data.files().find(|(_, sum)| sum.hash == hash) {
-            self.group.0.replica.suspect(&self.data, path);
+            self.group.0.replica.report_damaged_snapshot_file(&self.data, path);
         }
     }
 

@@ -28,13 +28,15 @@ impl<E: Env> Group<E> {
     /// Returns the last time at which a majority confirmed receiving bytes of entries from this leader, or `None` if
     /// this node is not the leader.
     pub fn replicated_at(&self) -> Option<InstantOf<E>> {
-        self.majority_value(|voter| self.0.peers.progress.delivered_at(voter)).filter(|_| self.is_leader()).flatten()
+        self.highest_value_reached_by_majority(|voter| self.0.peers.progress.delivered_at(voter))
+            .filter(|_| self.is_leader())
+            .flatten()
     }
 
     /// Returns the rate in bytes per second at which a majority has received entries from this node during the last
     /// `time`, summed over all groups.
     pub fn majority_rate(&self, time: Duration) -> u64 {
-        self.majority_value(|voter| self.0.peers.progress.link_rate(voter, time)).unwrap_or(0)
+        self.highest_value_reached_by_majority(|voter| self.0.peers.progress.link_rate(voter, time)).unwrap_or(0)
     }
 
     /// Returns the last time at which this node received bytes of log entries from a leader.
@@ -44,7 +46,7 @@ impl<E: Env> Group<E> {
 
     /// Computes `value` for each other voter, and returns the highest result that enough of them reach to form a
     /// majority together with this node.
-    fn majority_value<T: Ord>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
+    fn highest_value_reached_by_majority<T: Ord>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
         let membership = self.0.raft.server_metrics().borrow_watched().membership_config.clone();
         let mut values: Vec<T> = membership.voter_ids().filter(|voter| *voter != self.0.node).map(value).collect();
         values.sort_unstable();

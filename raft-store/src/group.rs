@@ -117,16 +117,17 @@ pub struct GroupStatus {
     /// For each other member, the index up to which its log is known to match the leader's. Empty on other nodes than
     /// the leader.
     pub matched: BTreeMap<NodeId, u64>,
-    /// The newest applied index that is a multiple of 256, and the state hash at that index.
+    /// The newest applied index that is a multiple of 256, and the hash of all rows at that index, by which replicas
+    /// are compared.
     pub state_hash: (u64, [u8; 32]),
     /// Ids of the damaged sealed segments on this node. Reads are verified and never return the damaged parts.
     pub damaged_segments: Vec<u64>,
 }
 
 /// The handle of a group; cheap to clone.
-pub struct Group<E: Env>(pub(crate) Arc<Inner<E>>);
+pub struct Group<E: Env>(pub(crate) Arc<GroupInner<E>>);
 
-pub(crate) struct Inner<E: Env> {
+pub(crate) struct GroupInner<E: Env> {
     pub id: GroupId,
     pub node: NodeId,
     pub raft: Raft<E, StateMachine<E>>,
@@ -134,13 +135,13 @@ pub(crate) struct Inner<E: Env> {
     pub synced: LogSynced,
     pub log: GroupLog<E>,
     /// Ensures that only one group builds a snapshot at a time.
-    pub build: Arc<Semaphore>,
+    pub snapshot_build_lock: Arc<Semaphore>,
     pub space: Arc<Space<E>>,
     pub waits: Waits,
     pub followers: Arc<Followers<E>>,
     pub peers: Arc<GroupPeers<E>>,
-    /// Sequence number of the newest wipe that this node has completed.
-    pub wiped: AtomicU64,
+    /// Serial number of the newest wipe (removal of deleted data from the files) that this node has completed.
+    pub last_completed_wipe: AtomicU64,
 }
 
 impl<E: Env> Clone for Group<E> {
@@ -185,7 +186,7 @@ impl<E: Env> Group<E> {
     pub async fn propose(&self, proposal: Bytes) -> Result<Committed, ProposeError> {
         match self.0.raft.client_write(Proposal(proposal)).await {
             Ok(written) => Ok(Committed { index: written.log_id.index, reply: written.data.0 }),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(not_leader(&forward)),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(not_leader_error(&forward)),
             Err(RaftError::APIError(lost)) => Err(ProposeError::Unknown(lost.to_string())),
             Err(RaftError::Fatal(fatal)) => Err(ProposeError::Fault(fatal.to_string())),
         }
@@ -213,21 +214,23 @@ impl<E: Env> Group<E> {
         let node = self.0.node;
         let leading = self.0.raft.with_raft_state(move |state| LeaderState::from_raft_state::<E>(node, state)).await;
         let leading = leading.map_err(|fatal| ProposeError::Fault(fatal.to_string()))?;
-        let not_leader = |leader| ProposeError::NotLeader { leader };
-        let LeaderState { vote, membership, read_index } = leading.map_err(not_leader)?;
+        let not_leader_error = |leader| ProposeError::NotLeader { leader };
+        let LeaderState { vote, membership, read_index } = leading.map_err(not_leader_error)?;
         if !mutants::is("reads-unconfirmed") {
             let follower = reader.filter(|(_, held)| decode_vote(held) == vote).map(|(node, _)| node);
-            self.0.followers.confirm(vote, &membership, follower).await.map_err(not_leader)?;
+            self.0.followers.confirm_leadership(vote, &membership, follower).await.map_err(not_leader_error)?;
         }
         Ok(read_index)
     }
 
-    /// Gets the read index from openraft. This is only a planted bug: late heartbeats get earlier answers
-    /// (`network/heartbeats.rs`), so openraft may confirm a leader that has been deposed.
+    /// Gets the read index from openraft. Only a deliberately planted bug uses this, for tests: late heartbeats get
+    /// earlier answers (`network/heartbeats.rs`), so openraft may confirm a leader that has been deposed.
     async fn read_index_by_openraft(&self) -> Result<u64, ProposeError> {
         match self.0.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(read.log_id().index),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(not_leader(&forward)),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                Err(not_leader_error(&forward))
+            }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                 Err(ProposeError::NotLeader { leader: None })
             }
@@ -283,7 +286,7 @@ impl<E: Env> Group<E> {
         bytes_max: usize,
         count_max: usize,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
-        let head = self.check_range(room, from)?;
+        let head = self.validate_read_position(room, from)?;
         if from == head.next() {
             return Ok(Vec::new());
         }
@@ -294,27 +297,28 @@ impl<E: Env> Group<E> {
 
         let read = self.0.replica.segments.read_mended(room, from, bytes_max, count_max).await;
         // If the floor has risen meanwhile, that is a better reason than a missing file.
-        let mut deliveries = read.or_else(|error| self.check_range(room, from).and(Err(error)))?;
+        let mut deliveries = read.or_else(|error| self.validate_read_position(room, from).and(Err(error)))?;
         for delivery in deliveries.iter_mut().filter(|delivery| erased.contains(&delivery.sequence.0)) {
             delivery.bytes = expired(&delivery.bytes).map_err(|error| TimelineError::Corrupt(error.to_string()))?;
         }
         Ok(deliveries)
     }
 
-    /// Returns the number of the newest wipe that this node has completed. The bytes that it deleted are in none of
-    /// this node's files.
+    /// Returns the serial number of the newest wipe that this node has completed. A wipe removes the bytes of deleted
+    /// data from all of the node's files.
     pub fn wiped(&self) -> u64 {
-        self.0.wiped.load(Ordering::Relaxed)
+        self.0.last_completed_wipe.load(Ordering::Relaxed)
     }
 
-    /// Checks that `from` lies between the room's floor and its next sequence. Returns the room's newest sequence.
-    fn check_range(&self, room: RoomId, from: Sequence) -> Result<Sequence, TimelineError> {
+    /// Checks that `from` lies between the room's oldest retained sequence and its next sequence. Returns the room's
+    /// newest sequence.
+    fn validate_read_position(&self, room: RoomId, from: Sequence) -> Result<Sequence, TimelineError> {
         let row = self.view(|machine| machine.room(room)).ok_or(TimelineError::NotFound)?;
         let (floor, head) = (Sequence(row.floor), Sequence(row.next_sequence.saturating_sub(1)));
         if (floor..=head.next()).contains(&from) { Ok(head) } else { Err(TimelineError::OutOfRange { floor, head }) }
     }
 
-    /// Returns the length and hash of a sealed segment, which the leader proposes in `SegmentSealed`.
+    /// Returns the length and hash of a sealed (completed) segment file, which the leader proposes in `SegmentSealed`.
     pub fn sealed_segment(&self, segment: u64) -> Option<SegmentEntry> {
         self.0.replica.segments.sealed(segment)
     }
@@ -327,7 +331,7 @@ impl<E: Env> Group<E> {
         let replication = metrics.replication.iter().flatten();
         GroupStatus {
             group: self.id(),
-            role: role(metrics.state),
+            role: role_from_server_state(metrics.state),
             term: metrics.current_term,
             leader: metrics.current_leader,
             last_index: index(self.0.log.state().last),
@@ -383,7 +387,7 @@ impl<E: Env> Group<E> {
         let stopped = |why: String| StoreError::Raft { group: self.id(), why };
         // Other groups must not wait for this group's rewrites.
         self.0.replica.wait_for_rewrites().await?;
-        let _one = self.0.build.acquire().await.map_err(|_| stopped("the store is shut down".into()))?;
+        let _one = self.0.snapshot_build_lock.acquire().await.map_err(|_| stopped("the store is shut down".into()))?;
         let built = self.0.replica.build_snapshot(&self.0.synced).await?;
         self.0.raft.trigger().snapshot().await.map_err(|e| stopped(e.to_string()))?;
         if let Some(bound) = self.0.replica.snapshots.purge_bound() {
@@ -433,7 +437,7 @@ impl LeaderState {
     }
 }
 
-fn not_leader<E: Env>(forward: &ForwardToLeader<TypeConfig<E>>) -> ProposeError {
+fn not_leader_error<E: Env>(forward: &ForwardToLeader<TypeConfig<E>>) -> ProposeError {
     ProposeError::NotLeader { leader: known_leader_of(forward) }
 }
 
@@ -446,7 +450,7 @@ pub(crate) fn known_leader_of<E: Env>(forward: &ForwardToLeader<TypeConfig<E>>) 
     }
 }
 
-fn role(state: ServerState) -> Role {
+fn role_from_server_state(state: ServerState) -> Role {
     match state {
         ServerState::Leader => Role::Leader,
         ServerState::Follower => Role::Follower,

@@ -165,10 +165,10 @@ impl Identity {
         node: NodeId,
     ) -> Result<(Self, DirectoryLock<E>), IdentityError> {
         create_dir_durable(env.disk(), dir).await.map_err(io_at("create", dir))?;
-        let lock = lock::<E>(env, dir).await?;
+        let lock = lock_data_directory::<E>(env, dir).await?;
         let found = match Self::load(env, dir).await? {
             Some(found) => found,
-            None => Self::mint(env, dir, cluster, node).await?,
+            None => Self::create_pending_identity(env, dir, cluster, node).await?,
         };
         let path = || dir.to_path_buf();
         if found.cluster != cluster {
@@ -189,11 +189,11 @@ impl Identity {
     /// a WAL without an identity.
     pub async fn load<E: Env>(env: &E, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let wal = has_wal(env, dir).await?;
-        if let Some(found) = Self::read(env, &dir.join(IDENTITY_FILE)).await? {
+        if let Some(found) = Self::read_identity_file(env, &dir.join(IDENTITY_FILE)).await? {
             let without = IdentityError::WithoutWal { path: dir.to_path_buf(), node: found.node };
             return if wal { Ok(Some(found)) } else { Err(without) };
         }
-        match Self::read(env, &dir.join(PENDING_IDENTITY_FILE)).await? {
+        match Self::read_identity_file(env, &dir.join(PENDING_IDENTITY_FILE)).await? {
             Some(minting) => Ok(Some(minting)),
             None if wal => Err(IdentityError::WithoutIdentity { path: dir.to_path_buf() }),
             None => Ok(None),
@@ -202,19 +202,25 @@ impl Identity {
 
     /// Returns whether the creation of the directory is unfinished: the identity is written, but the WAL is not
     /// confirmed. Any WAL in such a directory is discarded.
-    pub(crate) async fn is_minting<E: Env>(env: &E, dir: &Path) -> Result<bool, IdentityError> {
-        let minted = exists(env, &dir.join(IDENTITY_FILE)).await?;
-        Ok(!minted && exists(env, &dir.join(PENDING_IDENTITY_FILE)).await?)
+    pub(crate) async fn is_creation_unfinished<E: Env>(env: &E, dir: &Path) -> Result<bool, IdentityError> {
+        let minted = path_exists(env, &dir.join(IDENTITY_FILE)).await?;
+        Ok(!minted && path_exists(env, &dir.join(PENDING_IDENTITY_FILE)).await?)
     }
 
-    /// Records durably that both identity and WAL exist.
-    pub(crate) async fn finish_minting<E: Env>(env: &E, dir: &Path) -> Result<(), IdentityError> {
+    /// Completes the creation of a data directory, by recording durably that both its identity file and its write-ahead
+    /// log exist.
+    pub(crate) async fn finish_directory_creation<E: Env>(env: &E, dir: &Path) -> Result<(), IdentityError> {
         let to = dir.join(IDENTITY_FILE);
         env.disk().rename(&dir.join(PENDING_IDENTITY_FILE), &to).await.map_err(io_at("rename", &to))?;
         env.disk().sync_dir(dir).await.map_err(io_at("sync", dir))
     }
 
-    async fn mint<E: Env>(env: &E, dir: &Path, cluster: ClusterId, node: NodeId) -> Result<Self, IdentityError> {
+    async fn create_pending_identity<E: Env>(
+        env: &E,
+        dir: &Path,
+        cluster: ClusterId,
+        node: NodeId,
+    ) -> Result<Self, IdentityError> {
         let mut uuid = [0; 16];
         env.rng().fill(&mut uuid);
         let identity = Self { cluster, node, directory: DirectoryId(uuid), agreed: None };
@@ -222,16 +228,16 @@ impl Identity {
         fields.push("cluster", identity.cluster);
         fields.push("node", identity.node);
         fields.push("directory", identity.directory);
-        write(env, dir, PENDING_IDENTITY_FILE, fields).await?;
+        write_fields_file(env, dir, PENDING_IDENTITY_FILE, fields).await?;
         Ok(identity)
     }
 
-    async fn read<E: Env>(env: &E, file: &Path) -> Result<Option<Self>, IdentityError> {
-        let Some(fields) = read_fields(env, file, "unibus-directory").await? else { return Ok(None) };
+    async fn read_identity_file<E: Env>(env: &E, file: &Path) -> Result<Option<Self>, IdentityError> {
+        let Some(fields) = read_fields_file(env, file, "unibus-directory").await? else { return Ok(None) };
         Ok(Some(Self {
-            cluster: fields.take(file, "cluster", "a cluster id")?,
-            node: NodeId(fields.take(file, "node", "a node id")?),
-            directory: fields.take(file, "directory", "a directory id")?,
+            cluster: fields.parse_value(file, "cluster", "a cluster id")?,
+            node: NodeId(fields.parse_value(file, "node", "a node id")?),
+            directory: fields.parse_value(file, "directory", "a directory id")?,
             agreed: None,
         }))
     }
@@ -250,22 +256,25 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// Loads the promise in `dir`, if one was made.
+    /// Loads what this node agreed to during cluster formation from the data directory `dir`. Returns `None` if it has
+    /// agreed to nothing yet.
     pub async fn load<E: Env>(env: &E, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let file = &dir.join(PROMISE_FILE);
-        let Some(fields) = read_fields(env, file, "unibus-promise").await? else { return Ok(None) };
-        let plan: ClusterId = fields.take(file, "plan", "32 hexadecimal digits")?;
-        let rest: ClusterId = fields.take(file, "plan-rest", "32 hexadecimal digits")?;
+        let Some(fields) = read_fields_file(env, file, "unibus-promise").await? else { return Ok(None) };
+        let plan: ClusterId = fields.parse_value(file, "plan", "32 hexadecimal digits")?;
+        let rest: ClusterId = fields.parse_value(file, "plan-rest", "32 hexadecimal digits")?;
         let mut plan_hash = [0; 32];
         plan_hash[..16].copy_from_slice(&plan.0);
         plan_hash[16..].copy_from_slice(&rest.0);
-        let members = fields.all("member").map(|member| parse_member(file, member)).collect::<Result<_, _>>()?;
-        let formed = fields.take::<u32>(file, "formed", "0 or 1")? == 1;
-        let initializer = fields.take(file, "initializer", "a directory id")?;
+        let members =
+            fields.values_named("member").map(|member| parse_member(file, member)).collect::<Result<_, _>>()?;
+        let formed = fields.parse_value::<u32>(file, "formed", "0 or 1")? == 1;
+        let initializer = fields.parse_value(file, "initializer", "a directory id")?;
         Ok(Some(Self { plan_hash, initializer, formed: formed.then_some(members) }))
     }
 
-    /// Stores the promise durably, in place of an earlier one.
+    /// Durably stores what this node has agreed to during cluster formation in the data directory `dir`, replacing any
+    /// earlier record.
     pub async fn save<E: Env>(&self, env: &E, dir: &Path) -> Result<(), IdentityError> {
         let (plan, rest) = self.plan_hash.split_at(16);
         let half = |bytes: &[u8]| ClusterId::from_bytes(bytes).expect("16 of 32 bytes");
@@ -277,7 +286,7 @@ impl Promise {
         for (node, directory) in self.formed.iter().flatten() {
             fields.push("member", format_args!("{node} {directory}"));
         }
-        write(env, dir, PROMISE_FILE, fields).await
+        write_fields_file(env, dir, PROMISE_FILE, fields).await
     }
 }
 
@@ -293,7 +302,7 @@ fn parse_member(file: &Path, member: &str) -> Result<(NodeId, DirectoryId), Iden
     })
 }
 
-async fn lock<E: Env>(env: &E, dir: &Path) -> Result<DirectoryLock<E>, IdentityError> {
+async fn lock_data_directory<E: Env>(env: &E, dir: &Path) -> Result<DirectoryLock<E>, IdentityError> {
     let file = dir.join(LOCK);
     match env.disk().lock(&file).await {
         Ok(lock) => Ok(DirectoryLock(lock)),
@@ -304,18 +313,18 @@ async fn lock<E: Env>(env: &E, dir: &Path) -> Result<DirectoryLock<E>, IdentityE
 
 async fn has_wal<E: Env>(env: &E, dir: &Path) -> Result<bool, IdentityError> {
     let wal = dir.join(WAL_DIR);
-    if !exists(env, &wal).await? {
+    if !path_exists(env, &wal).await? {
         return Ok(false);
     }
     Ok(env.disk().list(&wal).await.map_err(io_at("list", &wal))?.iter().any(|name| name.ends_with(".wal")))
 }
 
-async fn exists<E: Env>(env: &E, path: &Path) -> Result<bool, IdentityError> {
+async fn path_exists<E: Env>(env: &E, path: &Path) -> Result<bool, IdentityError> {
     env.disk().exists(path).await.map_err(io_at("look for", path))
 }
 
-async fn read_fields<E: Env>(env: &E, file: &Path, what: &'static str) -> Result<Option<Fields>, IdentityError> {
-    if !exists(env, file).await? {
+async fn read_fields_file<E: Env>(env: &E, file: &Path, what: &'static str) -> Result<Option<Fields>, IdentityError> {
+    if !path_exists(env, file).await? {
         return Ok(None);
     }
     let read = async {
@@ -331,15 +340,15 @@ async fn read_fields<E: Env>(env: &E, file: &Path, what: &'static str) -> Result
             tracing::warn!(file = %file.display(), "corrected one flipped bit");
             if let (Some(dir), Some(name)) = (file.parent(), file.file_name()) {
                 // If this fails, the next start corrects the file again.
-                write(env, dir, &name.to_string_lossy(), fields.clone()).await.ok();
+                write_fields_file(env, dir, &name.to_string_lossy(), fields.clone()).await.ok();
             }
             Ok(Some(fields))
         }
     }
 }
 
-async fn write<E: Env>(env: &E, dir: &Path, name: &str, fields: Fields) -> Result<(), IdentityError> {
-    let text = fields.render().into();
+async fn write_fields_file<E: Env>(env: &E, dir: &Path, name: &str, fields: Fields) -> Result<(), IdentityError> {
+    let text = fields.into_file_text().into();
     write_whole(env.disk(), dir, name, text).await.map_err(io_at("write", &dir.join(name)))
 }
 

@@ -6,8 +6,8 @@ use crate::segment::SegmentEntry;
 use crate::tables::StateHash;
 
 impl<E: Env> Group<E> {
-    /// Returns the state hash at `index`, if it is still remembered. Hashes are recorded at each multiple of 256 and at
-    /// each tick entry, and only the newest are kept.
+    /// Returns the hash of all rows at the log index `index`, if it is still remembered. Hashes are recorded at each
+    /// multiple of 256 and at each tick (an entry that only advances time), and only the newest are kept.
     pub fn state_hash_at(&self, index: u64) -> Option<StateHash> {
         self.0.replica.hash_at(index)
     }
@@ -24,7 +24,7 @@ impl<E: Env> Group<E> {
         self.0.replica.spoil();
     }
 
-    /// The sealed segments, ascending.
+    /// Returns the id, length and hash of each sealed (completed) segment file, oldest first.
     pub fn sealed_segments(&self) -> Vec<SegmentEntry> {
         self.0.replica.segments.manifest().into_iter().filter(|segment| segment.sealed).collect()
     }

@@ -19,10 +19,10 @@ impl<E: Env> Group<E> {
     /// Transfers the leadership to the voter `to`. Refuses a transfer that is unlikely to succeed, since the group
     /// accepts no writes during the attempt.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), String> {
-        self.check_transfer(to)?;
+        self.validate_leadership_transfer(to)?;
         let vote = self.0.raft.metrics().borrow_watched().vote;
         self.0.raft.trigger().transfer_leader(to).await.map_err(|e| e.to_string())?;
-        self.0.followers.hand_over(vote);
+        self.0.followers.record_leadership_transfer(vote);
         Ok(())
     }
 
@@ -56,13 +56,13 @@ impl<E: Env> Group<E> {
     /// This is for a leader whose heartbeats arrive but whose entries do not. Raft lets such a leader step down
     /// (Ongaro, section 6.2), but openraft does not.
     pub fn fall_silent(&self) -> Duration {
-        self.0.followers.keep_silent(true);
-        3 * self.0.peers.transport.timing.election_max + 2 * allowance(self.round_trip_max())
+        self.0.followers.set_sending_stopped(true);
+        3 * self.0.peers.transport.timing.election_max + 2 * allowance(self.longest_member_round_trip())
     }
 
     /// Resumes sending to the followers after [`fall_silent`](Self::fall_silent).
     pub fn speak(&self) {
-        self.0.followers.keep_silent(false);
+        self.0.followers.set_sending_stopped(false);
     }
 
     /// Returns the number of elections that this node took part in during the last `time`, up to 16. Leadership
@@ -71,11 +71,11 @@ impl<E: Env> Group<E> {
         self.0.peers.elections.count_within(time)
     }
 
-    fn round_trip_max(&self) -> Duration {
+    fn longest_member_round_trip(&self) -> Duration {
         self.members().map(|(node, _)| self.0.peers.transport.round_trip(node)).max().unwrap_or_default()
     }
 
-    fn check_transfer(&self, to: NodeId) -> Result<(), String> {
+    fn validate_leadership_transfer(&self, to: NodeId) -> Result<(), String> {
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         let refused = |why: String| Err(format!("hand over {} to node {to}: {why}", self.id()));
         if metrics.state != ServerState::Leader || metrics.current_leader != Some(self.0.node) {

@@ -44,11 +44,11 @@ impl<E: Env> LogStore<E> {
     }
 
     async fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
-        self.0.read(range, bytes_max).await?.into_iter().map(from_wal).collect()
+        self.0.read(range, bytes_max).await?.into_iter().map(from_wal_entry).collect()
     }
 
     /// Reads the entries of `range` in steps of bounded size.
-    fn read_in_steps(self, range: Range<u64>) -> BoxStream<'static, io::Result<Entry>> {
+    fn stream_entries(self, range: Range<u64>) -> BoxStream<'static, io::Result<Entry>> {
         let steps = stream::try_unfold((self, range), |(log, range)| async move {
             let entries = log.read(range.clone(), READ_BYTES_MAX).await?;
             let next = entries.last().map(|last| last.log_id.index + 1);
@@ -63,7 +63,7 @@ impl<E: Env> LogStore<E> {
 }
 
 /// Converts a log entry to its form in the WAL. The proposal's bytes are shared, not copied.
-pub(crate) fn to_wal(entry: Entry) -> LogEntry {
+pub(crate) fn to_wal_entry(entry: Entry) -> LogEntry {
     let (form, payload) = match entry.payload {
         Payload::Normal(Proposal(bytes)) => (Form::Normal, bytes),
         Payload::Blank => (Form::Blank, Bytes::new()),
@@ -74,7 +74,7 @@ pub(crate) fn to_wal(entry: Entry) -> LogEntry {
     LogEntry::new(entry.log_id, form, payload)
 }
 
-fn from_wal(entry: LogEntry) -> io::Result<Entry> {
+fn from_wal_entry(entry: LogEntry) -> io::Result<Entry> {
     let payload = match entry.form {
         Form::Normal => Payload::Normal(Proposal(entry.payload)),
         Form::Blank => Payload::Blank,
@@ -87,7 +87,7 @@ fn from_wal(entry: LogEntry) -> io::Result<Entry> {
     Ok(Entry { log_id: entry.log_id, payload })
 }
 
-fn to_range(range: impl RangeBounds<u64>) -> Range<u64> {
+fn to_half_open_range(range: impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
         Bound::Excluded(start) => start.saturating_add(1),
@@ -106,7 +106,7 @@ impl<E: Env> RaftLogReader<TypeConfig<E>> for LogStore<E> {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.read(to_range(range), u64::MAX).await
+        self.read(to_half_open_range(range), u64::MAX).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -120,7 +120,7 @@ impl<E: Env> RaftLogReader<TypeConfig<E>> for LogStore<E> {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.clone().read_in_steps(to_range(range))
+        self.clone().stream_entries(to_half_open_range(range))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -161,7 +161,7 @@ impl<E: Env> RaftLogStorage<TypeConfig<E>> for LogStore<E> {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(to_wal).collect();
+        let entries = entries.into_iter().map(to_wal_entry).collect();
         self.0.append(entries, Box::new(move |result| callback.io_completed(result))).await
     }
 

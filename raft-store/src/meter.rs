@@ -39,7 +39,7 @@ impl<I: Instant> Meter<I> {
         recent.map(|(_, bytes)| bytes).sum()
     }
 
-    /// Bytes per second during the last `time`.
+    /// Returns the average throughput in bytes per second during the last `time`, which may be up to 10 s.
     pub fn rate(&self, time: Duration) -> u64 {
         (self.within(time) as f64 / time.as_secs_f64()) as u64
     }

@@ -58,7 +58,7 @@ pub(crate) use serve::{serve, serve_heartbeats};
 pub(crate) use transport::Transport;
 
 use append::{AppendLink, IdleStreamSlot, SessionContext};
-use control::{ControlLink, response};
+use control::{ControlLink, response_or_error};
 use elections::Elections;
 use heartbeats::LatestAnswer;
 use lazy_followers::LazyFollowers;
@@ -86,8 +86,9 @@ pub(crate) struct GroupPeers<E: Env> {
     replica: Arc<Replica<E>>,
     log: GroupLog<E>,
     lazy_followers: Arc<LazyFollowers>,
-    links: PerPeer<ControlLink<E>>,
-    /// Number of snapshot transfers so far. A transfer makes the follower's cached [`Position`] stale.
+    control_links: PerPeer<ControlLink<E>>,
+    /// Number of snapshot transfers so far. A transfer invalidates what this leader has cached about the follower's log
+    /// ([`Position`]).
     snapshots_sent: AtomicU64,
 }
 
@@ -110,14 +111,15 @@ pub struct Client<E: Env> {
     kind: StreamKind,
     /// This node's vote when openraft created the client. The client's replication ends when that leadership ends.
     vote: Option<Vote>,
-    latest_heartbeat: Arc<LatestAnswer<E>>,
+    latest_heartbeat_answer: Arc<LatestAnswer<E>>,
     idle_stream: IdleStreamSlot<E>,
     /// The value of [`GroupPeers::snapshots_sent`] when the append stream was last used.
-    snapshots_seen: u64,
+    snapshots_sent_at_last_use: u64,
 }
 
 impl<E: Env> Network<E> {
-    /// Creates the network of `group`, with its `replica` and `log` on this node.
+    /// Creates the factory for the Raft clients of `group`. `replica` and `log` are the group's state and log on this
+    /// node.
     pub(crate) fn new(
         transport: Arc<Transport<E>>,
         group: GroupId,
@@ -128,7 +130,7 @@ impl<E: Env> Network<E> {
             elections: Elections::new(),
             progress: Arc::new(Progress::new(transport.meters.clone())),
             lazy_followers: Arc::new(LazyFollowers::new(transport.identity.node)),
-            links: Mutex::default(),
+            control_links: Mutex::default(),
             snapshots_sent: AtomicU64::new(0),
             transport,
             group,
@@ -155,9 +157,9 @@ impl<E: Env> Network<E> {
             member,
             kind,
             vote: self.peers.log.state().vote,
-            latest_heartbeat: Arc::default(),
+            latest_heartbeat_answer: Arc::default(),
             idle_stream: Arc::default(),
-            snapshots_seen: 0,
+            snapshots_sent_at_last_use: 0,
         }
     }
 }
@@ -179,19 +181,19 @@ impl<E: Env> RaftNetworkFactory<TypeConfig<E>> for Network<E> {
 }
 
 impl<E: Env> GroupPeers<E> {
-    fn group_stream(&self) -> peer::GroupStream {
+    fn group_stream_header(&self) -> peer::GroupStream {
         peer::GroupStream { group: self.group.0 }
     }
 
     /// Sends a small request and waits for its answer.
     async fn call(&self, (peer, member): (NodeId, Member), request: Request) -> Result<Response, String> {
-        let link = self.links.lock().entry((peer, member.directory)).or_default().clone();
-        let open = || self.transport.open((peer, member), Purpose::Control(self.group_stream()), Lane::Control);
+        let link = self.control_links.lock().entry((peer, member.directory)).or_default().clone();
+        let open = || self.transport.open((peer, member), Purpose::Control(self.group_stream_header()), Lane::Control);
         let request = peer::RaftRequest { request: Some(request) };
-        self.transport.with_request_timeout(peer, link.call(open, &request)).await.and_then(response)
+        self.transport.with_request_timeout(peer, link.call(open, &request)).await.and_then(response_or_error)
     }
 
-    async fn heartbeat(
+    async fn send_heartbeat(
         self: Arc<Self>,
         (peer, member): (NodeId, Member),
         append: peer::AppendRequest,
@@ -200,55 +202,56 @@ impl<E: Env> GroupPeers<E> {
             let sent_ms = Some(self.transport.delays.timestamp_ms());
             return self.call((peer, member), Request::Append(peer::AppendRequest { sent_ms, ..append })).await;
         }
-        heartbeats::send(&self.transport, (peer, member), self.group, append).await
+        heartbeats::send_batched_heartbeat(&self.transport, (peer, member), self.group, append).await
     }
 
     /// Records a vote that this node requests from `peer` or has granted to it, and suppresses pre-votes long enough
     /// for the election to finish.
-    fn note_vote(&self, peer: NodeId, request: &VoteRequest<TypeConfig<E>>) {
+    fn record_vote_request(&self, peer: NodeId, request: &VoteRequest<TypeConfig<E>>) {
         self.elections.suppress_pre_votes(self.transport.allowance(peer));
         if request.leadership_transfer_from.is_none() {
-            self.elections.count(request.vote.leader_id.term);
+            self.elections.record_election(request.vote.leader_id.term);
         }
     }
 
     /// Returns whether this node's saved vote is for a newer leader than the one in `vote`.
-    fn is_superseded(&self, vote: &Vote) -> bool {
+    fn is_vote_superseded(&self, vote: &Vote) -> bool {
         self.log.state().vote.is_some_and(|own| own.leader_id > vote.leader_id)
     }
 }
 
 impl<E: Env> Client<E> {
     async fn call(&self, request: Request) -> RpcResult<E, Response> {
-        self.peers.call((self.peer, self.member), request).await.map_err(unreachable)
+        self.peers.call((self.peer, self.member), request).await.map_err(unreachable_error)
     }
 
     /// Returns the idle append stream that the previous replication session left, or opens a new one.
-    async fn append_link(&mut self) -> Result<AppendLink<E>, String> {
+    async fn reuse_or_open_append_link(&mut self) -> Result<AppendLink<E>, String> {
         let snapshots = self.peers.snapshots_sent.load(Ordering::SeqCst);
-        let is_current = std::mem::replace(&mut self.snapshots_seen, snapshots) == snapshots;
+        let is_current = std::mem::replace(&mut self.snapshots_sent_at_last_use, snapshots) == snapshots;
         let parked = self.idle_stream.lock().take();
         if let Some(link) = parked.filter(|_| is_current) {
             return Ok(link);
         }
 
         let transport = &self.peers.transport;
-        let open = transport.open((self.peer, self.member), Purpose::Append(self.peers.group_stream()), Lane::Log);
+        let open =
+            transport.open((self.peer, self.member), Purpose::Append(self.peers.group_stream_header()), Lane::Log);
         let duplex =
             transport.with_request_timeout(self.peer, async { open.await.map_err(|error| error.to_string()) }).await?;
         // The follower spends this round trip on admitting the stream anyway.
-        Ok(AppendLink::new(duplex, self.locate().await?))
+        Ok(AppendLink::new(duplex, self.locate_matching_entry().await?))
     }
 
     /// Asks the follower how far its log matches this leader's. Returns `None` if openraft must find that out by
     /// probing.
-    async fn locate(&self) -> Result<Option<Position>, String> {
+    async fn locate_matching_entry(&self) -> Result<Option<Position>, String> {
         let GroupPeers { transport, log, .. } = &*self.peers;
-        let run_ends = position::run_ends(log).iter().map(encode_log_id).collect();
+        let run_ends = position::leadership_last_log_ids(log).iter().map(encode_log_id).collect();
         // Checked after the log was read: a later leader may have changed it.
         let leading = self
             .vote
-            .filter(|vote| vote.leader_id.node_id == transport.identity.node && !self.peers.is_superseded(vote));
+            .filter(|vote| vote.leader_id.node_id == transport.identity.node && !self.peers.is_vote_superseded(vote));
         let Some(vote) = leading.filter(|_| !transport.env.net().is_legacy(self.peer)) else { return Ok(None) };
 
         // openraft creates replication clients once a majority has granted the vote, but before it saves that fact.
@@ -263,24 +266,27 @@ impl<E: Env> Client<E> {
     }
 
     /// Runs one of openraft's replication sessions, which sends either a single probe or all further entries.
-    async fn run_replication_session<S>(&mut self, input: S) -> RpcResult<E, BoxStream<'static, append::Item<E>>>
+    async fn run_replication_session<S>(
+        &mut self,
+        input: S,
+    ) -> RpcResult<E, BoxStream<'static, append::AppendStreamItem<E>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig<E>>> + Send + Unpin + 'static,
     {
-        self.peers.lazy_followers.check_may_send().map_err(unreachable)?;
-        let link = self.append_link().await.map_err(unreachable)?;
+        self.peers.lazy_followers.check_may_send().map_err(unreachable_error)?;
+        let link = self.reuse_or_open_append_link().await.map_err(unreachable_error)?;
 
         let peers = &self.peers;
         let context = SessionContext {
             env: peers.transport.env.clone(),
             follower: self.peer,
-            slot: peers.lazy_followers.enter(self.peer),
+            slot: peers.lazy_followers.register_follower(self.peer),
             delays: peers.transport.delays.clone(),
             progress: peers.progress.clone(),
             idle_stream: self.idle_stream.clone(),
             silence_timeout: append::SILENCE_TIMEOUT.max(peers.transport.timing.election_max),
         };
-        Ok(Box::pin(append::stream(link, input, context)))
+        Ok(Box::pin(append::run_append_pipeline(link, input, context)))
     }
 }
 
@@ -292,15 +298,18 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         rpc: AppendEntriesRequest<TypeConfig<E>>,
         option: RPCOption,
     ) -> RpcResult<E, AppendResult<TypeConfig<E>>> {
-        self.peers.lazy_followers.check_may_send().map_err(unreachable)?;
-        let heartbeat = self.peers.clone().heartbeat((self.peer, self.member), message::encode_append(&rpc));
+        self.peers.lazy_followers.check_may_send().map_err(unreachable_error)?;
+        let heartbeat = self.peers.clone().send_heartbeat((self.peer, self.member), message::encode_append(&rpc));
         let age_max = match mutants::is("late-heartbeats-lost") {
             true => Duration::ZERO,
             false => self.peers.transport.timing.heartbeat + self.peers.transport.allowance(self.peer),
         };
-        let response =
-            self.latest_heartbeat.answer(heartbeat, option.soft_ttl(), age_max).await.map_err(unreachable)?;
-        message::decode_append_response::<E>(response, rpc.prev_log_id, rpc.prev_log_id).map_err(unreachable)
+        let response = self
+            .latest_heartbeat_answer
+            .answer(heartbeat, option.soft_ttl(), age_max)
+            .await
+            .map_err(unreachable_error)?;
+        message::decode_append_response::<E>(response, rpc.prev_log_id, rpc.prev_log_id).map_err(unreachable_error)
     }
 
     fn stream_append<'s, S>(
@@ -322,10 +331,10 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         rpc: VoteRequest<TypeConfig<E>>,
         _option: RPCOption,
     ) -> RpcResult<E, VoteResponse<TypeConfig<E>>> {
-        self.peers.elections.check_candidate(rpc.last_log_id).map_err(unreachable)?;
-        self.peers.note_vote(self.peer, &rpc);
+        self.peers.elections.reject_outdated_candidate(rpc.last_log_id).map_err(unreachable_error)?;
+        self.peers.record_vote_request(self.peer, &rpc);
         let response = self.call(Request::Vote(message::encode_vote_request(&rpc))).await?;
-        message::decode_vote_response(response).map_err(unreachable)
+        message::decode_vote_response(response).map_err(unreachable_error)
     }
 
     async fn pre_vote(
@@ -333,10 +342,10 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         rpc: VoteRequest<TypeConfig<E>>,
         _option: RPCOption,
     ) -> RpcResult<E, VoteResponse<TypeConfig<E>>> {
-        self.peers.elections.wait_until_pre_votes_allowed().await.map_err(unreachable)?;
+        self.peers.elections.wait_until_pre_votes_allowed().await.map_err(unreachable_error)?;
         // An unreachable peer must be an error and never a grant, or an isolated node would elect itself.
         let response = self.call(Request::PreVote(message::encode_vote_request(&rpc))).await?;
-        message::decode_vote_response(response).map_err(unreachable)
+        message::decode_vote_response(response).map_err(unreachable_error)
     }
 
     async fn full_snapshot(
@@ -349,10 +358,12 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         let cancel = std::pin::pin!(cancel);
         let send = std::pin::pin!(async {
             let Transport { env, identity, rate_limiter, .. } = &*self.peers.transport;
-            let purpose = Purpose::Snapshot(self.peers.group_stream());
+            let purpose = Purpose::Snapshot(self.peers.group_stream_header());
             let opened = open_stream_to(env, identity, (self.peer, self.member.directory), purpose, Lane::Bulk).await;
             let duplex = opened.map_err(|error| error.to_string())?;
-            let sent = transfer::send(env, &self.peers.replica, rate_limiter, duplex, &vote, &snapshot.snapshot).await;
+            let sent =
+                transfer::send_snapshot(env, &self.peers.replica, rate_limiter, duplex, &vote, &snapshot.snapshot)
+                    .await;
             self.peers.snapshots_sent.fetch_add(1, Ordering::SeqCst);
             sent
         });
@@ -370,7 +381,7 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         _option: RPCOption,
     ) -> RpcResult<E, TransferLeaderResponse<TypeConfig<E>>> {
         let response = self.call(Request::Transfer(message::encode_transfer(&req))).await?;
-        message::decode_transfer_response(&req, response).map_err(unreachable)
+        message::decode_transfer_response(&req, response).map_err(unreachable_error)
     }
 
     fn backoff(&self) -> Option<Backoff> {
@@ -379,6 +390,6 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
     }
 }
 
-fn unreachable<E: Env>(why: impl std::fmt::Display) -> RPCError<TypeConfig<E>> {
+fn unreachable_error<E: Env>(why: impl std::fmt::Display) -> RPCError<TypeConfig<E>> {
     RPCError::Unreachable(Unreachable::from_string(why))
 }

@@ -110,7 +110,7 @@ pub struct Obstacle {
 }
 
 impl Obstacle {
-    /// Creates the error from its category and its explanation.
+    /// Creates the error for a failed request to a peer, from the failure's category and a human-readable explanation.
     pub fn new(cause: Cause, text: impl fmt::Display) -> Self {
         Self { cause, text: text.to_string() }
     }

@@ -42,7 +42,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// Maximum factor by which the interval between snapshots is stretched for a group with a large state.
 const SNAPSHOT_INTERVAL_FACTOR_MAX: u64 = 4;
 
-/// A group's state machine, which stores its rows in `Tables`.
+/// A group's replicated state machine, whose rows are stored in memory and on disk by `Tables`.
 pub type GroupMachine = Machine<Tables>;
 
 /// A function that waits until this node's log is durable up to the given index.
@@ -52,7 +52,7 @@ pub type LogSynced = Arc<dyn Fn(u64) -> BoxFuture<'static, io::Result<()>> + Sen
 pub(crate) type CheckpointLock = Arc<tokio::sync::Mutex<()>>;
 
 /// Returns a function that waits until the group's log is durable on this node up to an index.
-pub(crate) fn log_synced<E: Env>(log: GroupLog<E>) -> LogSynced {
+pub(crate) fn log_sync_waiter<E: Env>(log: GroupLog<E>) -> LogSynced {
     Arc::new(move |index| {
         let log = log.clone();
         Box::pin(async move {
@@ -98,17 +98,17 @@ pub struct Replica<E: Env> {
     config: ReplicaConfig,
     limits: Limits,
     pub(crate) checkpoints: Checkpoints<E>,
-    sealed: Mutex<Option<checkpoint::PendingCheckpoint>>,
+    pending_checkpoint: Mutex<Option<checkpoint::PendingCheckpoint>>,
     /// The log index of the newest checkpoint.
-    checkpointed: Watched<E, u64>,
-    checkpoint_due: Watched<E, u64>,
+    last_checkpoint_index: Watched<E, u64>,
+    checkpoint_request_count: Watched<E, u64>,
     /// A lock that all replicas of the node share, so that only one of them writes a checkpoint at a time.
     checkpoint_lock: CheckpointLock,
     /// True if a checkpoint has been requested but has not begun yet.
     is_checkpoint_requested: AtomicBool,
     /// Bytes of log that were applied since the last checkpoint began.
-    unwritten_log_bytes: AtomicU64,
-    /// Records the first damage that is found in the tree on disk.
+    log_bytes_since_checkpoint: AtomicU64,
+    /// Records the first damage that is found in the on-disk copy of the rows.
     damage: Faults,
     /// True while the result of a segment rewrite can be neither written locally nor fetched from a peer.
     is_rewrite_stuck: AtomicBool,
@@ -178,7 +178,7 @@ impl<E: Env> Replica<E> {
             checkpoints.clear_diverged().await?;
         }
         let damage = Faults::default();
-        let tables = checkpoint::tables(&checkpoints, &current, &config, &damage);
+        let tables = checkpoint::build_tables(&checkpoints, &current, &config, &damage);
         let meta = current.marker().meta.clone();
         let index = meta.last_log_id.map_or(0, |id| id.index);
         drop(current);
@@ -194,12 +194,12 @@ impl<E: Env> Replica<E> {
             config,
             limits: env.limits(),
             checkpoints,
-            sealed: Mutex::new(None),
-            checkpointed: Watched::new(index),
-            checkpoint_due: Watched::new(0),
+            pending_checkpoint: Mutex::new(None),
+            last_checkpoint_index: Watched::new(index),
+            checkpoint_request_count: Watched::new(0),
             checkpoint_lock: CheckpointLock::default(),
             is_checkpoint_requested: AtomicBool::new(false),
-            unwritten_log_bytes: AtomicU64::new(0),
+            log_bytes_since_checkpoint: AtomicU64::new(0),
             damage,
             is_rewrite_stuck: AtomicBool::new(false),
         })
@@ -230,18 +230,18 @@ impl<E: Env> Replica<E> {
                 state.apply_proposal(self.owner.group, entry.log_id, proposal).map_err(fault)?
             }
         };
-        events.iter().try_for_each(|event| self.update_segments(event)).map_err(fault)?;
+        events.iter().try_for_each(|event| self.apply_event_to_segments(event)).map_err(fault)?;
         state.last_applied = Some(entry.log_id);
         state.record_hash_if_due(entry.log_id.index, is_tick);
         self.count_toward_checkpoint(&state, log_bytes);
         drop(state);
         self.applied.update(|applied| *applied = entry.log_id.index);
-        self.count_log_bytes(log_bytes);
+        self.count_toward_snapshot(log_bytes);
         Ok((answer, events))
     }
 
     /// Updates the segments according to an event of the state machine.
-    fn update_segments(&self, event: &Event) -> Result<(), String> {
+    fn apply_event_to_segments(&self, event: &Event) -> Result<(), String> {
         match event {
             Event::Appended { segment, room, deliveries } => self.segments.append(*segment, *room, deliveries),
             Event::SegmentCut { segment } => self.segments.cut(*segment).map(drop),
@@ -265,7 +265,7 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    fn count_log_bytes(&self, bytes: u64) {
+    fn count_toward_snapshot(&self, bytes: u64) {
         let bytes = self.log_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let least = self.config.snapshot_log_bytes;
         if bytes >= least && bytes >= snapshot_interval(least, self.row_bytes()) {
@@ -284,22 +284,22 @@ impl<E: Env> Replica<E> {
         self.snapshots.reclaimable_bytes(&self.segments)
     }
 
-    /// Requests a snapshot.
+    /// Asks the background task to build a snapshot, without waiting for it.
     pub(crate) fn request_snapshot(&self) {
         self.snapshot_due.update(|asked| *asked += 1);
     }
 
     /// Reports that a file of a snapshot is unreadable or has the wrong hash. A sealed segment is then repaired from
     /// peers, and a row file is written again from the tables.
-    pub(crate) fn suspect(&self, data: &SnapshotData, path: &Path) {
+    pub(crate) fn report_damaged_snapshot_file(&self, data: &SnapshotData, path: &Path) {
         let group = self.owner.group;
         if let Some((entry, _)) = data.segments.iter().find(|(_, listed)| listed == path) {
             if self.segments.sealed(entry.id).is_some() {
-                self.segments.suspect(entry.id);
+                self.segments.mark_damaged(entry.id);
             } else if self.segments.lists(entry.id) {
                 tracing::error!(%group, path = %path.display(), "the open segment is damaged; restart this node, which repairs it");
             }
-        } else if self.snapshots.suspect_rows(path) {
+        } else if self.snapshots.mark_row_file_damaged(path) {
             tracing::warn!(%group, path = %path.display(), "a file of a snapshot is damaged; the snapshot is written again");
             self.request_snapshot();
         }
@@ -342,7 +342,8 @@ impl<E: Env> Replica<E> {
         self.read().applied_meta()
     }
 
-    /// The state hash at the last multiple of [`HASH_INTERVAL`].
+    /// Returns the newest applied index that is a multiple of [`HASH_INTERVAL`], and the hash of all rows at that
+    /// index.
     pub fn hash_at_interval(&self) -> (u64, StateHash) {
         self.read().hash
     }
@@ -361,7 +362,7 @@ impl<E: Env> Replica<E> {
 
     /// Returns the state hash at `index`, if one was recorded there and is still remembered.
     pub fn hash_at(&self, index: u64) -> Option<StateHash> {
-        self.read().hashes.iter().find(|(at, _)| *at == index).map(|(_, hash)| *hash)
+        self.read().recent_hashes.iter().find(|(at, _)| *at == index).map(|(_, hash)| *hash)
     }
 
     /// Returns the bytes of log that were applied since the log's growth last triggered a snapshot.
@@ -379,18 +380,18 @@ impl<E: Env> Replica<E> {
         self.segments.reload(&installed.manifest.segments, &self.snapshots.listed_segments()).await?;
         let meta = installed.meta().clone();
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        *self.sealed() = None;
-        let tables = checkpoint::tables(&self.checkpoints, &current, &self.config, &self.damage);
+        *self.pending_checkpoint() = None;
+        let tables = checkpoint::build_tables(&self.checkpoints, &current, &self.config, &self.damage);
         *self.write() = State::restore(self.owner, self.config.segment_bytes, self.limits, meta, tables);
         drop(current);
-        self.checkpointed.update(|checkpointed| *checkpointed = index);
+        self.last_checkpoint_index.update(|last_checkpoint_index| *last_checkpoint_index = index);
         self.applied.update(|applied| *applied = index);
         self.send_events(index, vec![], true).await;
         Ok(())
     }
 
-    fn sealed(&self) -> MutexGuard<'_, Option<checkpoint::PendingCheckpoint>> {
-        self.sealed.lock()
+    fn pending_checkpoint(&self) -> MutexGuard<'_, Option<checkpoint::PendingCheckpoint>> {
+        self.pending_checkpoint.lock()
     }
 
     fn read(&self) -> RwLockReadGuard<'_, State> {
@@ -402,8 +403,8 @@ impl<E: Env> Replica<E> {
     }
 }
 
-/// Returns whether `command` is a tick or a batch that contains one. `unibusctl verify` proposes a tick, and then asks
-/// for the state hash at that entry.
+/// Returns whether `command` is a tick (a command that only advances time) or a batch that contains one. `unibusctl
+/// verify` proposes a tick, and then asks for the state hash at that entry.
 fn contains_tick(command: Option<&Command>) -> bool {
     match command {
         Some(Command::Tick(_)) => true,

@@ -43,7 +43,7 @@ pub(crate) use stage::{StagedFile, Staging};
 pub(crate) use unchanged::UnchangedFiles;
 pub use unibus_proto::stored::rows::RowPage;
 
-use files::{manifest_name, segments_of};
+use files::{listed_segment_ids, manifest_name};
 
 /// Number of snapshots that are kept.
 const RETAINED_SNAPSHOTS: usize = 2;
@@ -127,10 +127,11 @@ pub struct Snapshots<E: Env> {
     /// The retained snapshots, oldest first.
     kept: Mutex<Vec<SnapshotData>>,
     /// Weak handles to all snapshots that may be in use: those that are retained, being sent, or being received.
-    known: Mutex<Vec<Weak<SnapshotFiles>>>,
+    in_use: Mutex<Vec<Weak<SnapshotFiles>>>,
     /// Snapshots that are being backed up. They keep their files, but do not keep the log from being purged.
     exported: Mutex<Vec<Weak<SnapshotFiles>>>,
-    /// Tells which segment files are known to have been created before the newest snapshot.
+    /// Records which segment files had been created before the newest snapshot. Only those may be deleted when no
+    /// snapshot lists them.
     horizon: Mutex<Horizon>,
     /// True if the newest snapshot was found damaged and has not been written again yet.
     is_damaged: AtomicBool,
@@ -139,16 +140,16 @@ pub struct Snapshots<E: Env> {
     /// Held while a snapshot is received.
     receive_lock: tokio::sync::Mutex<()>,
     /// Counts the snapshots that leaders have offered. A new offer cancels the reception of an earlier one.
-    offers: Watched<E, u64>,
+    offer_count: Watched<E, u64>,
 }
 
 impl<E: Env> Snapshots<E> {
     fn new(env: E, owner: FileOwner, dir: PathBuf, segments_dir: PathBuf, kept: Vec<SnapshotData>) -> Self {
         let (files_lock, receive_lock) = (tokio::sync::Mutex::new(()), tokio::sync::Mutex::new(()));
-        let known = Mutex::new(kept.iter().map(|data| Arc::downgrade(&data.0)).collect());
-        let horizon = Mutex::new(Horizon::of(segments_of(&kept)));
+        let in_use = Mutex::new(kept.iter().map(|data| Arc::downgrade(&data.0)).collect());
+        let horizon = Mutex::new(Horizon::of(listed_segment_ids(&kept)));
         let is_damaged = AtomicBool::new(false);
-        let offers = Watched::new(0);
+        let offer_count = Watched::new(0);
         let (kept, exported) = (Mutex::new(kept), Mutex::default());
         Self {
             env,
@@ -156,17 +157,17 @@ impl<E: Env> Snapshots<E> {
             dir,
             segments_dir,
             kept,
-            known,
+            in_use,
             exported,
             horizon,
             is_damaged,
             files_lock,
             receive_lock,
-            offers,
+            offer_count,
         }
     }
 
-    /// The newest snapshot.
+    /// Returns the newest retained snapshot, if there is one.
     pub fn current(&self) -> Option<SnapshotData> {
         self.kept().last().cloned()
     }
@@ -199,17 +200,17 @@ impl<E: Env> Snapshots<E> {
 
     /// Returns the ids of the segment files that any retained snapshot or running transfer needs.
     pub fn listed_segments(&self) -> BTreeSet<u64> {
-        segments_of(&self.snapshots_in_use())
+        listed_segment_ids(&self.snapshots_in_use())
     }
 
     /// Writes a snapshot of `rows`. The segments in its manifest must be durable already.
     pub async fn save(&self, manifest: Manifest, rows: &dyn RowSource) -> Result<SnapshotData, StoreError> {
-        self.save_changes(manifest, rows, &mut UnchangedFiles::default()).await
+        self.save_reusing_unchanged_files(manifest, rows, &mut UnchangedFiles::default()).await
     }
 
     /// Like `save`, but reuses the `unchanged` row files instead of writing them again. Afterwards `unchanged` lists
     /// the files of the new snapshot.
-    pub(crate) async fn save_changes(
+    pub(crate) async fn save_reusing_unchanged_files(
         &self,
         manifest: Manifest,
         rows: &dyn RowSource,
@@ -222,14 +223,14 @@ impl<E: Env> Snapshots<E> {
         }
         match Box::pin(self.write(manifest, rows, unchanged)).await {
             Ok(data) => {
-                self.retain_as_newest(data.clone(), horizon_of(rows).await.unwrap_or_default()).await?;
+                self.retain_as_newest(data.clone(), read_horizon_from_rows(rows).await.unwrap_or_default()).await?;
                 Ok(data)
             }
             Err(error) => {
                 // The files that were written may take the space that is missing.
-                files::sweep_rows(&self.env, &self.dir, &self.snapshots_in_use()).await.ok();
+                files::remove_unlisted_snapshot_files(&self.env, &self.dir, &self.snapshots_in_use()).await.ok();
                 if matches!(&error, StoreError::Io { source, .. } if is_full(source)) {
-                    self.make_space().await;
+                    self.delete_older_to_free_space().await;
                 }
                 Err(error)
             }
@@ -249,26 +250,26 @@ impl<E: Env> Snapshots<E> {
         let name = manifest_name(manifest.meta.last_log_id);
         let path = self.dir.join(&name);
         write_whole(self.env.disk(), &self.dir, &name, encoded.clone()).await.map_err(io_at("write", &path))?;
-        Ok(installed_snapshot((manifest, files, encoded), path, &self.dir, &self.segments_dir))
+        Ok(installed_snapshot_handle((manifest, files, encoded), path, &self.dir, &self.segments_dir))
     }
 
     /// Starts or resumes receiving the snapshot with the manifest `encoded`. Sealed files that are in the local
-    /// `segments` are reused. An earlier reception is cancelled through [`offers`](Self::offers).
+    /// `segments` are reused. An earlier reception is cancelled through [`offer_count`](Self::offer_count).
     pub(crate) async fn stage(&self, encoded: Bytes, segments: &Segments<E>) -> Result<Staging<E>, StoreError> {
         let _changing = self.files_lock.lock().await;
         let own = |entry: &SegmentEntry| entry.sealed && segments.sealed(entry.id) == Some(*entry);
         let staging =
             Box::pin(Staging::begin(&self.env, &self.dir, &self.segments_dir, self.owner, encoded, own)).await?;
-        self.track_in_use(staging.data());
+        self.register_snapshot_in_use(staging.data());
         Ok(staging)
     }
 
     /// Cancels any running reception of a snapshot, and waits for the lock that allows the next one. The returned
     /// watcher signals later offers, including those that arrive during the wait.
     pub(crate) async fn begin_receiving(&self) -> (WatchReceiverOf<E, u64>, tokio::sync::MutexGuard<'_, ()>) {
-        self.offers.update(|offers| *offers += 1);
-        let offers = self.offers.subscribe();
-        (offers, self.receive_lock.lock().await)
+        self.offer_count.update(|offer_count| *offer_count += 1);
+        let offer_count = self.offer_count.subscribe();
+        (offer_count, self.receive_lock.lock().await)
     }
 
     /// Returns the path that a staged segment file will have once it is installed. The file at that path may be missing
@@ -289,17 +290,24 @@ impl<E: Env> Snapshots<E> {
                 Box::pin(Staging::begin(&self.env, &self.dir, &self.segments_dir, self.owner, encoded, none)).await?;
             Box::pin(staging.copy_from(data)).await?;
         }
-        let path = Box::pin(stage::commit(&self.env, &data.encoded, &self.dir, &self.segments_dir, self.owner)).await?;
+        let path = Box::pin(stage::commit_staged_snapshot(
+            &self.env,
+            &data.encoded,
+            &self.dir,
+            &self.segments_dir,
+            self.owner,
+        ))
+        .await?;
         let read = manifest::read(&self.env, &path, self.owner).await?;
-        let installed = installed_snapshot(read, path, &self.dir, &self.segments_dir);
+        let installed = installed_snapshot_handle(read, path, &self.dir, &self.segments_dir);
         self.kept().clear();
         self.retain_as_newest(installed.clone(), Horizon::default()).await?;
         let rows = RowPages::new(self.env.clone(), self.owner, installed.rows.clone());
         Ok((installed, rows))
     }
 
-    /// Makes `data` the newest retained snapshot, and deletes the files that are no longer needed. `horizon` is the
-    /// horizon recorded in the snapshot's rows, or the default if that is unknown.
+    /// Makes `data` the newest retained snapshot, and deletes the files that are no longer needed. `horizon` says how
+    /// many segment files had been created according to the snapshot's rows, or is the default if that is unknown.
     async fn retain_as_newest(&self, data: SnapshotData, horizon: Horizon) -> Result<(), StoreError> {
         {
             let mut kept = self.kept();
@@ -308,21 +316,21 @@ impl<E: Env> Snapshots<E> {
             let surplus = kept.len().saturating_sub(RETAINED_SNAPSHOTS);
             kept.drain(..surplus);
         }
-        // Must come first, or `release_transfers` would treat the snapshot as one that is only being sent.
-        self.track_in_use(&data);
-        let horizon = self.horizon().join(horizon).join(Horizon::of(segments_of([&data])));
+        // Must come first, or `unpin_transferred_snapshots` would treat the snapshot as one that is only being sent.
+        self.register_snapshot_in_use(&data);
+        let horizon = self.horizon().join(horizon).join(Horizon::of(listed_segment_ids([&data])));
         *self.horizon.lock() = horizon;
         self.remove_unused_files(&data).await;
         // A snapshot that was being received may be out of date now.
-        stage::discard_stale(&self.env, &self.dir, self.owner, data.index()).await
+        stage::discard_stale_staging(&self.env, &self.dir, self.owner, data.index()).await
     }
 
     /// Removes the files that no snapshot lists.
     async fn remove_unused_files(&self, newest: &SnapshotData) {
         let listed = self.snapshots_in_use();
-        let rows = files::sweep_rows(&self.env, &self.dir, &listed).await;
-        let needed = segments_of(listed.iter().chain([newest]));
-        let segments = files::sweep_segments(&self.env, &self.segments_dir, self.horizon(), &needed).await;
+        let rows = files::remove_unlisted_snapshot_files(&self.env, &self.dir, &listed).await;
+        let needed = listed_segment_ids(listed.iter().chain([newest]));
+        let segments = files::remove_unneeded_segments(&self.env, &self.segments_dir, self.horizon(), &needed).await;
         if let Err(error) = rows.and(segments) {
             // Files that stay only take space; the next snapshot tries again.
             tracing::warn!(group = %self.owner.group, %error, "cannot remove old snapshots");
@@ -337,10 +345,10 @@ impl<E: Env> Snapshots<E> {
         }
     }
 
-    fn track_in_use(&self, data: &SnapshotData) {
-        let mut known = self.known.lock();
-        known.retain(|data| data.strong_count() > 0);
-        known.push(Arc::downgrade(&data.0));
+    fn register_snapshot_in_use(&self, data: &SnapshotData) {
+        let mut in_use = self.in_use.lock();
+        in_use.retain(|data| data.strong_count() > 0);
+        in_use.push(Arc::downgrade(&data.0));
     }
 
     /// All snapshots whose files are in use.
@@ -352,8 +360,8 @@ impl<E: Env> Snapshots<E> {
 
     /// Returns the snapshots that need the log after them: those that are retained, being sent, or being received.
     fn snapshots_needing_log(&self) -> Vec<SnapshotData> {
-        let known = self.known.lock();
-        known.iter().filter_map(Weak::upgrade).map(SnapshotData).collect()
+        let in_use = self.in_use.lock();
+        in_use.iter().filter_map(Weak::upgrade).map(SnapshotData).collect()
     }
 
     fn horizon(&self) -> Horizon {
@@ -379,12 +387,12 @@ pub(crate) async fn import<E: Env>(
     let none = |_: &SegmentEntry| false;
     let staging = Box::pin(Staging::begin(env, &dir, &segments_dir, owner, from.encoded.clone(), none)).await?;
     Box::pin(staging.copy_from(from)).await?;
-    Box::pin(stage::commit(env, &from.encoded, &dir, &segments_dir, owner)).await.map(drop)
+    Box::pin(stage::commit_staged_snapshot(env, &from.encoded, &dir, &segments_dir, owner)).await.map(drop)
 }
 
 /// Reads from a snapshot's rows how many segments and rewrites the shard has had. Unlike the manifest, this also covers
 /// the newest files if they were dropped.
-async fn horizon_of(rows: &dyn RowSource) -> Result<Horizon, StoreError> {
+async fn read_horizon_from_rows(rows: &dyn RowSource) -> Result<Horizon, StoreError> {
     let first = rows.scan(None, 1).await?.pop();
     let group = first.filter(|(key, _)| key[..] == Key::Group.encode()[..]);
     let group = group.and_then(|(_, row)| GroupRow::decode(row).ok()).unwrap_or_default();
@@ -397,18 +405,18 @@ pub(crate) fn snapshots_dir(group_dir: &Path) -> PathBuf {
 }
 
 /// Returns the path of the newest snapshot manifest in `dir`, without checking it for damage.
-pub(crate) async fn newest_manifest<E: Env>(env: &E, dir: &Path) -> Option<PathBuf> {
+pub(crate) async fn newest_manifest_path<E: Env>(env: &E, dir: &Path) -> Option<PathBuf> {
     files::manifests(env, dir).await.ok()?.pop().map(|name| dir.join(name))
 }
 
 /// Returns the name of the row file with this hash.
-pub(crate) fn rows_name(hash: &[u8; 32]) -> String {
+pub(crate) fn row_file_name(hash: &[u8; 32]) -> String {
     let hex = hash.iter().map(|byte| format!("{byte:02x}"));
     hex.chain([ROWS_SUFFIX.to_owned()]).collect()
 }
 
 /// Creates the handle of an installed snapshot, whose row files are in `dir` and whose segments are in `segments_dir`.
-fn installed_snapshot(
+fn installed_snapshot_handle(
     (manifest, rows, encoded): (Manifest, Vec<RowsFile>, Bytes),
     path: PathBuf,
     dir: &Path,

@@ -21,15 +21,15 @@ use crate::watched::WatchReceiverOf;
 
 /// Interval between measurements of the free disk space.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between measurements while the free space is more than [`AMPLE_SPACE_BYTES`] above the low mark. No disk
-/// fills that much within this interval.
+/// Interval between measurements while the free space is more than [`AMPLE_SPACE_BYTES`] above the threshold at which
+/// messages are refused. No disk fills that much within this interval.
 const AMPLE_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const AMPLE_SPACE_BYTES: u64 = 8 << 30;
 /// Time for which the disk counts as full after a failed allocation, even if it reports free space. A quota or the
 /// inodes may be exhausted instead.
-const FULL_AFTER_FAILURE_DURATION: Duration = Duration::from_secs(1);
+const ASSUME_FULL_AFTER_FAILURE_FOR: Duration = Duration::from_secs(1);
 /// Number of file descriptors that must stay free for checkpoints, snapshots and new log files.
-const DESCRIPTORS_RESERVED: u64 = 64;
+const RESERVED_FILE_DESCRIPTORS: u64 = 64;
 /// Minimum interval between log messages about refused operations, which their callers retry immediately.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -56,9 +56,9 @@ pub enum SpaceLevel {
     /// There is enough space, and the node accepts everything.
     #[default]
     Enough,
-    /// Free space is below the low mark, and the node refuses new messages.
+    /// Free space is below the first threshold, `low_bytes`, and the node refuses new messages.
     Low,
-    /// Free space is below the reserve, and the node writes only what Raft itself needs.
+    /// Free space is below the second threshold, `reserve_bytes`, and the node writes only what Raft itself needs.
     Reserve,
 }
 
@@ -78,10 +78,10 @@ pub struct Space<E: Env> {
 struct State<E: Env> {
     free_bytes: u64,
     level: SpaceLevel,
-    /// True if fewer than [`DESCRIPTORS_RESERVED`] descriptors are free.
+    /// True if fewer than [`RESERVED_FILE_DESCRIPTORS`] descriptors are free.
     lacks_descriptors: bool,
     /// The time and the error text of the last failed allocation.
-    failed: Option<(InstantOf<E>, String)>,
+    last_allocation_failure: Option<(InstantOf<E>, String)>,
     /// Time of the last log message about a refusal.
     refusal_logged_at: Option<InstantOf<E>>,
 }
@@ -89,7 +89,10 @@ struct State<E: Env> {
 impl<E: Env> State<E> {
     /// Returns the error text of the last failed allocation, if it is recent.
     fn recent_failure(&self) -> Option<&String> {
-        self.failed.as_ref().filter(|(at, _)| at.elapsed() < FULL_AFTER_FAILURE_DURATION).map(|(_, why)| why)
+        self.last_allocation_failure
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < ASSUME_FULL_AFTER_FAILURE_FOR)
+            .map(|(_, why)| why)
     }
 }
 
@@ -100,7 +103,7 @@ impl<E: Env> Space<E> {
             free_bytes: u64::MAX,
             level: SpaceLevel::Enough,
             lacks_descriptors: false,
-            failed: None,
+            last_allocation_failure: None,
             refusal_logged_at: None,
         };
         let space = Self { env, dir, marks, state: Mutex::new(state) };
@@ -133,7 +136,7 @@ impl<E: Env> Space<E> {
 
     /// Measures the free disk space and file descriptors now, and updates the level.
     pub async fn look(&self) {
-        self.note_descriptors(self.env.disk().free_descriptors());
+        self.record_free_descriptors(self.env.disk().free_descriptors());
 
         // If the disk does not report its free space, only failed allocations count.
         let Ok(free) = self.env.disk().free_bytes(&self.dir).await else { return };
@@ -151,8 +154,8 @@ impl<E: Env> Space<E> {
         }
     }
 
-    fn note_descriptors(&self, free: Option<u64>) {
-        let lacks = free.is_some_and(|free| free < DESCRIPTORS_RESERVED);
+    fn record_free_descriptors(&self, free: Option<u64>) {
+        let lacks = free.is_some_and(|free| free < RESERVED_FILE_DESCRIPTORS);
         let lacked = std::mem::replace(&mut self.state().lacks_descriptors, lacks);
         if lacks && !lacked {
             tracing::warn!("{OPEN_FILES_WARNING}");
@@ -161,7 +164,7 @@ impl<E: Env> Space<E> {
 
     /// Notes a failed allocation, so that the disk counts as full before the next measurement.
     pub fn note_failure(&self, why: String) {
-        self.state().failed = Some((now::<E>(), why));
+        self.state().last_allocation_failure = Some((now::<E>(), why));
     }
 
     /// Returns the configured thresholds of free disk space.
@@ -191,7 +194,7 @@ impl<E: Env> Space<E> {
 
     /// Measures the free space, and fails if fewer than `needed` bytes are free. `what` names the purpose in the error,
     /// which is also logged at a limited rate.
-    pub(crate) async fn check(&self, what: &str, needed: u64) -> Result<(), String> {
+    pub(crate) async fn require_free_bytes(&self, what: &str, needed: u64) -> Result<(), String> {
         self.look().await;
         let free = self.free_bytes();
         if free >= needed {
@@ -208,26 +211,27 @@ impl<E: Env> Space<E> {
 
     /// Returns the reason why this node refuses new messages, or `None` if it accepts them.
     pub fn refuses_writes(&self) -> Option<String> {
-        self.refusal_from_level(SpaceLevel::Low)
+        self.refusal_if_level_reached(SpaceLevel::Low)
     }
 
     /// Returns the reason why this node refuses entries from other leaders, or `None` if it accepts them.
     pub fn refuses_entries(&self) -> Option<String> {
-        self.refusal_from_level(SpaceLevel::Reserve)
+        self.refusal_if_level_reached(SpaceLevel::Reserve)
     }
 
-    fn refusal_from_level(&self, from: SpaceLevel) -> Option<String> {
+    fn refusal_if_level_reached(&self, from: SpaceLevel) -> Option<String> {
         let level = self.level();
         if level < from {
             return None;
         }
-        let (free, failed) = {
+        let (free, last_allocation_failure) = {
             let state = self.state();
             (state.free_bytes, state.recent_failure().cloned())
         };
         // A measurement that explains the refusal says more than a failed allocation.
-        let failed = failed.filter(|_| self.marks.level(free, SpaceLevel::Enough) < level);
-        Some(match failed {
+        let last_allocation_failure =
+            last_allocation_failure.filter(|_| self.marks.level(free, SpaceLevel::Enough) < level);
+        Some(match last_allocation_failure {
             Some(why) => format!("{why}; {DISK_FULL_REMEDY}"),
             None if level == SpaceLevel::Low && self.state().lacks_descriptors => OPEN_FILES_WARNING.into(),
             None => self.describe_level(level, free),
@@ -311,7 +315,7 @@ mod tests {
                 pause::<TestEnv>(POLL_INTERVAL).await;
             }
         };
-        timeout::<TestEnv, _>(10 * FULL_AFTER_FAILURE_DURATION, over).await.expect("it counts for a while only");
+        timeout::<TestEnv, _>(10 * ASSUME_FULL_AFTER_FAILURE_FOR, over).await.expect("it counts for a while only");
         let why = space.refuses_entries().expect("there is less than is needed");
         assert!(why.contains("has 85 MiB free, 90 MiB are needed"), "{why}");
     }
@@ -321,11 +325,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let space = Space::measure(TestEnv::new(1), dir.path().into(), SpaceMarks::default()).await;
 
-        space.note_descriptors(Some(DESCRIPTORS_RESERVED - 1));
+        space.record_free_descriptors(Some(RESERVED_FILE_DESCRIPTORS - 1));
         assert_eq!(space.refuses_writes().as_deref(), Some(OPEN_FILES_WARNING));
         assert_eq!(space.refuses_entries(), None);
 
-        space.note_descriptors(Some(DESCRIPTORS_RESERVED));
+        space.record_free_descriptors(Some(RESERVED_FILE_DESCRIPTORS));
         assert_eq!(space.refuses_writes(), None);
     }
 }

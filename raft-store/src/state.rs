@@ -10,7 +10,7 @@ use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use crate::env::{Env, go_last};
 use crate::mutants;
-use crate::replica::{LogSynced, Replica, log_synced};
+use crate::replica::{LogSynced, Replica, log_sync_waiter};
 use crate::snapshot::SnapshotData;
 use crate::types::{LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::wal::GroupLog;
@@ -30,8 +30,8 @@ impl<E: Env> StateMachine<E> {
         Self { replica, log }
     }
 
-    fn builder(&self, build: bool) -> SnapshotBuilder<E> {
-        SnapshotBuilder { replica: self.replica.clone(), synced: log_synced(self.log.clone()), build }
+    fn new_snapshot_builder(&self, always_builds: bool) -> SnapshotBuilder<E> {
+        SnapshotBuilder { replica: self.replica.clone(), synced: log_sync_waiter(self.log.clone()), always_builds }
     }
 }
 
@@ -59,10 +59,10 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
             if mutants::is("follower-skips-an-entry") && responder.is_none() && entry.log_id.index % 97 == 0 {
                 continue;
             }
-            self.replica.make_space_for(&entry).await;
+            self.replica.wait_for_rewrite_space(&entry).await;
             let (answer, events) = match self.replica.apply(&entry) {
                 Ok(applied) => applied,
-                Err(error) => return Err(self.replica.root_cause(error).await),
+                Err(error) => return Err(self.replica.diagnose_apply_error(error).await),
             };
             if let Some(responder) = responder {
                 responder.send(answer);
@@ -70,7 +70,7 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
             if !events.is_empty() {
                 self.replica.send_events(entry.log_id.index, events, false).await;
             }
-            self.replica.wait_for_overlay_room().await;
+            self.replica.wait_while_overlay_full().await;
             self.replica.segments.flush().await?;
         }
         Ok(())
@@ -79,11 +79,11 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder<E>> {
         // Snapshots are built outside openraft, where a full disk is not fatal; openraft only learns of them.
         let known = self.replica.snapshots.current();
-        (force || known.is_some()).then(|| self.builder(force))
+        (force || known.is_some()).then(|| self.new_snapshot_builder(force))
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder<E> {
-        self.builder(true)
+        self.new_snapshot_builder(true)
     }
 
     async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
@@ -94,7 +94,7 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self.replica.snapshots.current().map(as_snapshot))
+        Ok(self.replica.snapshots.current().map(to_openraft_snapshot))
     }
 }
 
@@ -102,23 +102,23 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
 pub struct SnapshotBuilder<E: Env> {
     replica: Arc<Replica<E>>,
     synced: LogSynced,
-    build: bool,
+    always_builds: bool,
 }
 
 impl<E: Env> RaftSnapshotBuilder<TypeConfig<E>> for SnapshotBuilder<E> {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        if !self.build
+        if !self.always_builds
             && let Some(current) = self.replica.snapshots.current()
         {
-            return Ok(as_snapshot(current));
+            return Ok(to_openraft_snapshot(current));
         }
-        Ok(as_snapshot(self.replica.build_snapshot(&self.synced).await?))
+        Ok(to_openraft_snapshot(self.replica.build_snapshot(&self.synced).await?))
     }
 }
 
-fn as_snapshot(data: SnapshotData) -> Snapshot {
+fn to_openraft_snapshot(data: SnapshotData) -> Snapshot {
     Snapshot { meta: data.meta().clone(), snapshot: data }
 }
 

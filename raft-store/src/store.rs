@@ -15,12 +15,12 @@ use unibus_proto::peer::stream_open::Purpose;
 use crate::env::{Clock, Disk, Duplex, Env, WatchReceiver, pause, sleep, spawn, timeout};
 use crate::error::{Barred, StoreError, io_at};
 use crate::faults::Faults;
-use crate::group::{Group, Inner, Role};
+use crate::group::{Group, GroupInner, Role};
 use crate::identity::{Agreed, Identity, WAL_DIR};
 use crate::log::LogStore;
 use crate::network::{self, Network, StreamKind, Transport};
 use crate::repair::Repair;
-use crate::replica::{CheckpointLock, LogSynced, Replica, RewriteLimiter, TreeRenewer, log_synced};
+use crate::replica::{CheckpointLock, LogSynced, Replica, RewriteLimiter, TreeRenewer, log_sync_waiter};
 use crate::segment::FileOwner;
 use crate::space::Space;
 use crate::state::StateMachine;
@@ -58,7 +58,7 @@ struct Shared<E: Env> {
     stop: Arc<Watched<E, bool>>,
     /// Each stream holds a read lock while it is served, so that shutdown can wait for all streams before it stops
     /// Raft.
-    serving: RwLock<()>,
+    streams_in_service: RwLock<()>,
     /// True until `shutdown` is first called.
     running: Mutex<bool>,
 }
@@ -82,9 +82,9 @@ impl<E: Env> Store<E> {
         let witness = Witness::open(env.clone(), identity, config.dir.clone(), wal.clone(), config.groups).await;
         let witness = Arc::new(witness);
         let peers = if config.recover { &[][..] } else { &config.peers };
-        let known = Box::pin(witness.begin(peers)).await;
+        let known = Box::pin(witness.query_peers_at_startup(peers)).await;
         let faults = Faults::default();
-        let build = Arc::new(Semaphore::new(1));
+        let snapshot_build_lock = Arc::new(Semaphore::new(1));
         let stop = Arc::new(Watched::<E, bool>::new(false));
         let checkpoint = CheckpointLock::default();
         let space = Arc::new(Space::measure(env.clone(), config.dir.clone(), config.space).await);
@@ -93,13 +93,13 @@ impl<E: Env> Store<E> {
         let transport = Arc::new(Transport::new(env.clone(), identity, config.raft, config.snapshot_bytes_per_second));
         let rewrite_limiter = Arc::new(RewriteLimiter::new(config.compaction_bytes_per_second));
         let opening = GroupOpener {
-            began_ms: env.clock().now_ms(),
+            opened_at_ms: env.clock().now_ms(),
             env,
             identity,
             config,
             raft_config,
             faults,
-            build,
+            snapshot_build_lock,
             checkpoint,
             rewrite_limiter,
             space,
@@ -108,12 +108,12 @@ impl<E: Env> Store<E> {
             repair,
             stop: stop.clone(),
         };
-        spawn::<E>(watch_wal::<E>(wal.fault(), opening.faults.clone(), stop.subscribe()));
+        spawn::<E>(report_wal_failure::<E>(wal.fault(), opening.faults.clone(), stop.subscribe()));
         let patience = opening.config.disk_patience;
-        spawn::<E>(watch_disk(wal.clone(), patience, opening.faults.clone(), stop.subscribe()));
-        let groups = Box::pin(opening.groups(&wal)).await.inspect_err(|_| stop.update(|stop| *stop = true))?;
-        let (log_bytes, file_bytes) = (opening.config.trim_log_bytes(), opening.config.wal.file_bytes);
-        witness.compare(&known, &groups);
+        spawn::<E>(report_disk_hang(wal.clone(), patience, opening.faults.clone(), stop.subscribe()));
+        let groups = Box::pin(opening.open_groups(&wal)).await.inspect_err(|_| stop.update(|stop| *stop = true))?;
+        let (log_bytes, file_bytes) = (opening.config.log_bytes_between_trims(), opening.config.wal.file_bytes);
+        witness.check_acknowledged_entries(&known, &groups);
         spawn::<E>(enable_elections_unless_barred(
             groups.values().cloned().collect(),
             witness.barred(),
@@ -125,32 +125,43 @@ impl<E: Env> Store<E> {
             stop.subscribe(),
         ));
         if let Some(meta) = groups.get(&GroupId::META) {
-            spawn::<E>(witness.clone().watch(meta.clone(), stop.subscribe()));
+            spawn::<E>(witness.clone().run_length_reports(meta.clone(), stop.subscribe()));
         }
         let scrubbed = groups.values().cloned().collect();
-        spawn::<E>(scrub::run(scrubbed, opening.config.scrub_bytes_per_second, stop.subscribe()));
+        spawn::<E>(scrub::run_scrubber(scrubbed, opening.config.scrub_bytes_per_second, stop.subscribe()));
         let renewed = groups.values().cloned().collect();
         spawn::<E>(scrub::snapshot_on_peer_request(renewed, opening.repair.clone(), stop.subscribe()));
         let trimmed = groups.values().cloned().collect();
-        spawn::<E>(trim::run(wal.clone(), trimmed, log_bytes, file_bytes, stop.subscribe()));
+        spawn::<E>(trim::run_space_reclaimer(wal.clone(), trimmed, log_bytes, file_bytes, stop.subscribe()));
         let renewer = Arc::new(TreeRenewer::new(opening.space.clone()));
         for group in groups.values() {
             spawn::<E>(renewer.clone().run_renewals(group.0.replica.clone(), stop.subscribe()));
         }
         let dir = opening.config.dir.clone();
         let wiped = groups.values().cloned().collect();
-        spawn::<E>(wipe::run(opening.env.clone(), dir, wal.clone(), wiped, renewer, stop.subscribe()));
+        spawn::<E>(wipe::run_wiper(opening.env.clone(), dir, wal.clone(), wiped, renewer, stop.subscribe()));
         let GroupOpener { faults, space, waits, repair, .. } = opening;
-        let (serving, running) = (RwLock::default(), Mutex::new(true));
-        Ok(Self(Arc::new(Shared { groups, wal, faults, space, waits, repair, witness, stop, serving, running })))
+        let (streams_in_service, running) = (RwLock::default(), Mutex::new(true));
+        Ok(Self(Arc::new(Shared {
+            groups,
+            wal,
+            faults,
+            space,
+            waits,
+            repair,
+            witness,
+            stop,
+            streams_in_service,
+            running,
+        })))
     }
 
-    /// The group with this id; `None` if the id is above the number of shards.
+    /// Returns the Raft group with this id, or `None` if the id is above the number of shards.
     pub fn group(&self, id: GroupId) -> Option<Group<E>> {
         self.0.groups.get(&id).cloned()
     }
 
-    /// All groups, ascending.
+    /// Returns all Raft groups of this node, in ascending order of id.
     pub fn groups(&self) -> impl Iterator<Item = Group<E>> + '_ {
         self.0.groups.values().cloned()
     }
@@ -193,7 +204,7 @@ impl<E: Env> Store<E> {
             Purpose::Snapshot(group) => (StreamKind::Snapshot, group.group),
             Purpose::Repair(_) => return self.serve_repair(peer, duplex).await,
             Purpose::Heartbeats(_) => return self.serve_heartbeats(peer, duplex).await,
-            Purpose::Logs(_) => return self.serve_logs(peer, duplex).await,
+            Purpose::Logs(_) => return self.serve_log_queries(peer, duplex).await,
             Purpose::Node(_)
             | Purpose::Ephemeral(_)
             | Purpose::Formation(_)
@@ -204,7 +215,7 @@ impl<E: Env> Store<E> {
             return tracing::warn!(%peer, group, "peer opened a stream of a group that this node does not have");
         };
         let serve = async {
-            self.0.witness.admit(peer, &group.0, kind).await?;
+            self.0.witness.check_may_follow_peer(peer, &group.0, kind).await?;
             network::serve(&group.0, kind, peer, duplex).await.map_err(|error| error.to_string())
         };
         self.serve_until_stopped(peer, Box::pin(serve)).await;
@@ -213,7 +224,7 @@ impl<E: Env> Store<E> {
     async fn serve_heartbeats(&self, peer: NodeId, duplex: Duplex<E::Net>) {
         let admitted = |id| async move {
             let group = self.group(id).ok_or_else(|| format!("this node has no group {id}"))?;
-            self.0.witness.admit(peer, &group.0, StreamKind::Heartbeat).await?;
+            self.0.witness.check_may_follow_peer(peer, &group.0, StreamKind::Heartbeat).await?;
             Ok(group)
         };
         let serve =
@@ -223,7 +234,7 @@ impl<E: Env> Store<E> {
 
     /// Runs `serve` until it finishes, the store stops, or this node must leave the cluster.
     async fn serve_until_stopped(&self, peer: NodeId, serve: impl Future<Output = Result<(), String>>) {
-        let _serving = self.0.serving.read().await;
+        let _serving = self.0.streams_in_service.read().await;
         let (mut stop, mut barred) = (self.0.stop.subscribe(), self.0.witness.barred());
         if *stop.borrow_watched() || barred.borrow_watched().is_some() {
             return;
@@ -243,7 +254,7 @@ impl<E: Env> Store<E> {
     async fn serve_repair(&self, peer: NodeId, duplex: Duplex<E::Net>) {
         tracing::warn!(%peer, "a node is fetching intact copies of its damaged data");
         for group in self.0.groups.values() {
-            if let Err(error) = group.0.replica.segments.write_all().await {
+            if let Err(error) = group.0.replica.segments.write_all_buffered().await {
                 tracing::warn!(group = %group.id(), %error, "the newest segment bytes cannot be written for a repair");
             }
         }
@@ -251,8 +262,8 @@ impl<E: Env> Store<E> {
     }
 
     /// Answers a peer that asks what this node remembers about the peer's log.
-    async fn serve_logs(&self, peer: NodeId, duplex: Duplex<E::Net>) {
-        let _serving = self.0.serving.read().await;
+    async fn serve_log_queries(&self, peer: NodeId, duplex: Duplex<E::Net>) {
+        let _serving = self.0.streams_in_service.read().await;
         let mut stop = self.0.stop.subscribe();
         if *stop.borrow_watched() || self.barred().is_some() {
             return;
@@ -291,7 +302,7 @@ impl<E: Env> Store<E> {
             return;
         }
         self.0.stop.update(|stop| *stop = true);
-        drop(self.0.serving.write().await);
+        drop(self.0.streams_in_service.write().await);
         // Writes that wait for free space would wait for ever.
         self.0.wal.give_up_waiting();
         self.0.groups.values().for_each(|group| group.0.replica.segments.give_up_waiting());
@@ -307,13 +318,13 @@ impl<E: Env> Store<E> {
 /// The settings and shared resources with which a store opens its groups.
 struct GroupOpener<E: Env> {
     /// Wall-clock time at which the opening began.
-    began_ms: u64,
+    opened_at_ms: u64,
     env: E,
     identity: Identity,
     config: StoreConfig,
     raft_config: Arc<openraft::Config>,
     faults: Faults,
-    build: Arc<Semaphore>,
+    snapshot_build_lock: Arc<Semaphore>,
     checkpoint: CheckpointLock,
     rewrite_limiter: Arc<RewriteLimiter<E>>,
     space: Arc<Space<E>>,
@@ -326,17 +337,17 @@ struct GroupOpener<E: Env> {
 impl<E: Env> GroupOpener<E> {
     /// Opens all groups. Aborts at the first fatal error, because Raft's replay of the log might otherwise wait for a
     /// checkpoint that never comes.
-    async fn groups(&self, wal: &Wal<E>) -> Result<BTreeMap<GroupId, Group<E>>, StoreError> {
+    async fn open_groups(&self, wal: &Wal<E>) -> Result<BTreeMap<GroupId, Group<E>>, StoreError> {
         let opened = async {
             let mut groups = BTreeMap::new();
             for id in (0..self.config.groups).map(GroupId) {
-                let group = self.group(id, wal.group(id)).await?;
-                spawn::<E>(watch_faults(group.clone(), self.faults.clone(), self.stop.subscribe()));
-                spawn::<E>(build_snapshots(group.clone(), self.stop.subscribe()));
+                let group = self.open_group(id, wal.group(id)).await?;
+                spawn::<E>(report_raft_failure(group.clone(), self.faults.clone(), self.stop.subscribe()));
+                spawn::<E>(run_snapshot_builder(group.clone(), self.stop.subscribe()));
                 spawn::<E>(scrub::repair_damaged_segments(group.clone(), self.repair.clone(), self.stop.subscribe()));
                 if !id.is_meta() {
                     let segment_bytes = self.config.segment_bytes;
-                    spawn::<E>(compact::run(
+                    spawn::<E>(compact::run_compactor(
                         group.clone(),
                         self.rewrite_limiter.clone(),
                         segment_bytes,
@@ -354,7 +365,7 @@ impl<E: Env> GroupOpener<E> {
         }
     }
 
-    async fn group(&self, id: GroupId, log: GroupLog<E>) -> Result<Group<E>, StoreError> {
+    async fn open_group(&self, id: GroupId, log: GroupLog<E>) -> Result<Group<E>, StoreError> {
         let (config, node) = (&self.config, self.identity.node);
         let owner = FileOwner { cluster: self.identity.cluster, group: id };
         let purged = log.state().purged.map(|id| id.index);
@@ -364,11 +375,11 @@ impl<E: Env> GroupOpener<E> {
         let base = replica.applied_meta().last_log_id;
         log.begin_after(base).await.map_err(io_at("purge the log in", &config.dir))?;
         if config.recover {
-            let alone = recover::append_sole_member_entries(&log, &self.identity, self.began_ms);
+            let alone = recover::append_sole_member_entries(&log, &self.identity, self.opened_at_ms);
             alone.await.map_err(io_at("recover the log in", &dir))?;
         }
         replica.segments.report_to(self.faults.clone());
-        let synced = log_synced(log.clone());
+        let synced = log_sync_waiter(log.clone());
         self.spawn_replica_tasks(&replica, &synced);
         let network = Network::new(self.transport.clone(), id, replica.clone(), log.clone());
         let peers = network.peers();
@@ -377,23 +388,23 @@ impl<E: Env> GroupOpener<E> {
         let raft: Raft<E, StateMachine<E>> = Raft::new(node, self.raft_config.clone(), network, store, machine)
             .await
             .map_err(|fatal| StoreError::Raft { group: id, why: fatal.to_string() })?;
-        followers.follow::<E>(raft.server_metrics());
-        let inner = Inner {
+        followers.track_voters::<E>(raft.server_metrics());
+        let inner = GroupInner {
             id,
             node,
             raft,
             replica,
             synced,
             log,
-            build: self.build.clone(),
+            snapshot_build_lock: self.snapshot_build_lock.clone(),
             space: self.space.clone(),
             waits: self.waits.clone(),
             followers,
             peers,
-            wiped: wipe::load_wipe_number(&self.env, &dir).await.into(),
+            last_completed_wipe: wipe::load_wipe_number(&self.env, &dir).await.into(),
         };
         let group = Group(Arc::new(inner));
-        self.check_directory(&group)?;
+        self.verify_directory_id(&group)?;
         Ok(group)
     }
 
@@ -407,21 +418,21 @@ impl<E: Env> GroupOpener<E> {
         let rewrite_limiter = self.rewrite_limiter.clone();
         let repair = self.repair.clone();
         let stop = self.stop.subscribe();
-        spawn::<E>(async move { rewriter.write_rewrites(rewrite_limiter, repair, stop).await });
+        spawn::<E>(async move { rewriter.run_segment_rewrites(rewrite_limiter, repair, stop).await });
         let (watched, faults) = (replica.clone(), self.faults.clone());
         let mut stop = self.stop.subscribe();
         spawn::<E>(async move {
             tokio::select! {
                 biased;
                 _ = stop.changed() => {}
-                () = watched.watch_damage(faults) => {}
+                () = watched.report_tree_damage_when_found(faults) => {}
             }
         });
     }
 
     /// Checks that the group's membership records this data directory's id for this node. The same node id on another
     /// disk is refused.
-    fn check_directory(&self, group: &Group<E>) -> Result<(), StoreError> {
+    fn verify_directory_id(&self, group: &Group<E>) -> Result<(), StoreError> {
         let own = self.identity.directory;
         match group.members().find(|(node, _)| *node == self.identity.node) {
             Some((node, member)) if member != own => Err(StoreError::Config(format!(
@@ -442,12 +453,12 @@ pub(crate) fn group_dir(dir: &Path, group: GroupId) -> PathBuf {
 
 async fn open_wal<E: Env>(env: &E, identity: &Identity, config: &StoreConfig) -> Result<Wal<E>, StoreError> {
     let dir = config.dir.join(WAL_DIR);
-    let minting = Identity::is_minting(env, &config.dir).await?;
+    let minting = Identity::is_creation_unfinished(env, &config.dir).await?;
     if minting {
         // Its contents do not count: no other node has been told of this directory yet.
         env.disk().remove_dir_all(&dir).await.map_err(io_at("remove", &dir))?;
         Wal::create(env, &dir, identity.cluster, &config.wal).await?;
-        Identity::finish_minting(env, &config.dir).await?;
+        Identity::finish_directory_creation(env, &config.dir).await?;
     }
     Ok(Wal::open(env, &dir, identity.cluster, config.wal.clone()).await?)
 }
@@ -485,7 +496,7 @@ async fn trigger_heartbeats<E: Env>(groups: Vec<Group<E>>, interval: Duration, m
 }
 
 /// Reports a fatal error if the group's Raft instance stops for any reason other than a shutdown.
-async fn watch_faults<E: Env>(group: Group<E>, faults: Faults, mut stop: WatchReceiverOf<E, bool>) {
+async fn report_raft_failure<E: Env>(group: Group<E>, faults: Faults, mut stop: WatchReceiverOf<E, bool>) {
     let mut watch = group.watch();
     loop {
         tokio::select! {
@@ -504,7 +515,7 @@ async fn watch_faults<E: Env>(group: Group<E>, faults: Faults, mut stop: WatchRe
     }
 }
 
-async fn watch_wal<E: Env>(
+async fn report_wal_failure<E: Env>(
     fault: impl Future<Output = String> + Send,
     faults: Faults,
     mut stop: WatchReceiverOf<E, bool>,
@@ -518,7 +529,7 @@ async fn watch_wal<E: Env>(
 
 /// Reports a fatal error if a write to the log takes longer than `patience`. Heartbeats need no disk, so a leader whose
 /// disk hangs would otherwise keep leading without serving anybody.
-async fn watch_disk<E: Env>(wal: Wal<E>, patience: Duration, faults: Faults, mut stop: WatchReceiverOf<E, bool>) {
+async fn report_disk_hang<E: Env>(wal: Wal<E>, patience: Duration, faults: Faults, mut stop: WatchReceiverOf<E, bool>) {
     loop {
         tokio::select! {
             biased;
@@ -536,7 +547,7 @@ async fn watch_disk<E: Env>(wal: Wal<E>, patience: Duration, faults: Faults, mut
 }
 
 /// Builds snapshots when they are due. A failure is not fatal: the log is kept, and another attempt follows.
-async fn build_snapshots<E: Env>(group: Group<E>, mut stop: WatchReceiverOf<E, bool>) {
+async fn run_snapshot_builder<E: Env>(group: Group<E>, mut stop: WatchReceiverOf<E, bool>) {
     let mut due = group.0.replica.snapshot_due();
     let mut built = 0;
     loop {

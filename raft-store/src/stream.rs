@@ -52,7 +52,7 @@ pub struct Accepted<E: Env> {
     pub duplex: Duplex<E::Net>,
 }
 
-/// Opens a stream to `peer`.
+/// Opens a stream to `peer` for `purpose`, and waits until the peer has accepted it.
 pub async fn open_stream<E: Env>(
     env: &E,
     identity: &Identity,
@@ -60,7 +60,7 @@ pub async fn open_stream<E: Env>(
     purpose: Purpose,
     lane: Lane,
 ) -> Result<Duplex<E::Net>, StreamError> {
-    open(env, identity, (peer, None), purpose, lane).await
+    open_and_await_accept(env, identity, (peer, None), purpose, lane).await
 }
 
 /// Opens a stream to `peer`, and fails unless its data directory has the id `expected`. A node with the same id but
@@ -72,10 +72,10 @@ pub async fn open_stream_to<E: Env>(
     purpose: Purpose,
     lane: Lane,
 ) -> Result<Duplex<E::Net>, StreamError> {
-    open(env, identity, (peer, Some(expected)), purpose, lane).await
+    open_and_await_accept(env, identity, (peer, Some(expected)), purpose, lane).await
 }
 
-async fn open<E: Env>(
+async fn open_and_await_accept<E: Env>(
     env: &E,
     identity: &Identity,
     (peer, expected): (NodeId, Option<DirectoryId>),
@@ -174,7 +174,7 @@ pub async fn accept_stream<E: Env>(
 ) -> Result<Accepted<E>, StreamError> {
     let handshake = async {
         let open: peer::StreamOpen = decode(rx.recv().await?)?;
-        let checked = check_open(identity, peer, open).and_then(|(directory, purpose)| {
+        let checked = validate_stream_open(identity, peer, open).and_then(|(directory, purpose)| {
             check(directory, &purpose)?;
             Ok((directory, purpose))
         });
@@ -192,7 +192,11 @@ pub async fn accept_stream<E: Env>(
     Ok(Accepted { directory, purpose, duplex: (tx, rx) })
 }
 
-fn check_open(own: &Identity, peer: NodeId, open: peer::StreamOpen) -> Result<(DirectoryId, Purpose), String> {
+fn validate_stream_open(
+    own: &Identity,
+    peer: NodeId,
+    open: peer::StreamOpen,
+) -> Result<(DirectoryId, Purpose), String> {
     let cluster = ClusterId::from_bytes(&open.cluster_id).map_err(|e| format!("cluster: {e}"))?;
     if open.version != PEER_VERSION {
         return Err(format!("version: the peer uses protocol {}, but this node speaks {PEER_VERSION}", open.version));

@@ -46,7 +46,7 @@ pub struct RowSum {
 }
 
 impl RowSum {
-    /// Adds a row.
+    /// Adds one row's hash and size to the totals, and counts the row.
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         self.hash.add_row(key, value);
         self.rows += 1;
@@ -76,7 +76,7 @@ pub struct Tables {
     tree: CheckedRows,
     sum: RowSum,
     /// The rows changed since `sum` was computed, each with its old value, which `sum` still includes.
-    dirty: BTreeMap<Bytes, Option<Bytes>>,
+    unhashed_changes: BTreeMap<Bytes, Option<Bytes>>,
     damage: Faults,
 }
 
@@ -90,7 +90,7 @@ impl Tables {
             cache: Mutex::new(RowCache::new(cache_bytes)),
             tree,
             sum,
-            dirty: BTreeMap::new(),
+            unhashed_changes: BTreeMap::new(),
             damage,
         }
     }
@@ -103,7 +103,7 @@ impl Tables {
     /// Returns the hash, count and size of all current rows. Only the rows changed since the last call are hashed
     /// again.
     pub fn sum(&mut self) -> RowSum {
-        for (key, before) in std::mem::take(&mut self.dirty) {
+        for (key, before) in std::mem::take(&mut self.unhashed_changes) {
             if let Some(before) = before {
                 self.sum.subtract(&key, &before);
             }
@@ -133,8 +133,8 @@ impl Tables {
         sealed
     }
 
-    /// Records that a checkpoint has written the sealed overlay to the tree. Returns the overlay if it is still shared,
-    /// so that the caller can drop it without blocking readers.
+    /// Records that a checkpoint has written the frozen changed rows to the tree on disk. Returns those rows if they
+    /// are still shared, so that the caller can drop them without blocking readers.
     pub fn written(&mut self) -> Option<Arc<Overlay>> {
         let (overlay, shared) = match Arc::try_unwrap(self.sealed.take()?) {
             Ok(overlay) => (Some(overlay), None),
@@ -145,11 +145,11 @@ impl Tables {
     }
 
     /// Switches to another tree, which must contain the same rows.
-    pub(crate) fn move_to(&mut self, tree: CheckedRows) {
+    pub(crate) fn switch_tree(&mut self, tree: CheckedRows) {
         self.tree = tree;
     }
 
-    fn change(&mut self, key: Bytes, value: Option<Bytes>) {
+    fn set_row(&mut self, key: Bytes, value: Option<Bytes>) {
         let before = match self.open.get(&key) {
             Some(changed) => changed.cloned(),
             None => self.take_from_lower_layers(&key),
@@ -157,12 +157,12 @@ impl Tables {
         if before.is_none() && value.is_none() {
             return;
         }
-        self.dirty.entry(key.clone()).or_insert(before);
+        self.unhashed_changes.entry(key.clone()).or_insert(before);
         self.open.set(key, value);
     }
 
-    /// Returns the value of `key` in the layers below the open overlay, and evicts it from the cache, since the overlay
-    /// is about to hide it.
+    /// Returns the value that `key` has apart from the newest in-memory changes, and evicts it from the cache, since a
+    /// new change is about to hide it.
     fn take_from_lower_layers(&self, key: &[u8]) -> Option<Bytes> {
         let cached = self.cache().take(key);
         if let Some(changed) = self.sealed.as_ref().and_then(|sealed| sealed.get(key)) {
@@ -201,11 +201,11 @@ impl Rows for Tables {
     }
 
     fn put(&mut self, key: Vec<u8>, value: Bytes) {
-        self.change(key.into(), Some(value));
+        self.set_row(key.into(), Some(value));
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.change(Bytes::copy_from_slice(key), None);
+        self.set_row(Bytes::copy_from_slice(key), None);
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
@@ -214,6 +214,6 @@ impl Rows for Tables {
             return vec![];
         }
         let layers = [Some(&self.open), self.sealed.as_deref()];
-        scan::merge(&self.tree, layers, (from, to), limit).unwrap_or_else(|error| self.panic_on_damage(&error))
+        scan::merge_layers(&self.tree, layers, (from, to), limit).unwrap_or_else(|error| self.panic_on_damage(&error))
     }
 }

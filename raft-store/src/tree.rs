@@ -29,7 +29,7 @@ pub type TreeWrite = (Bytes, Option<Bytes>);
 
 /// Read access to a tree. Reads are synchronous and may block on the disk, but never wait for a writer.
 pub trait TreeRead: Send + Sync + 'static {
-    /// The value of a key.
+    /// Returns the value of `key`, or `None` if the tree has no such row.
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>>;
     /// The first `limit` rows with `from <= key`, and `key < to` if `to` is given, ascending.
     fn scan(&self, from: &[u8], to: Option<&[u8]>, limit: usize) -> io::Result<Vec<TreeRow>>;
@@ -48,7 +48,7 @@ pub trait Tree: TreeRead + Clone {
 
 /// A factory that opens trees, which are ordered key-value maps on disk.
 pub trait Trees: Clone + Send + Sync + 'static {
-    /// An open tree.
+    /// The type of an open tree, which is an ordered key-value map on disk.
     type Tree: Tree;
     /// Opens the tree in `dir`, which is created if missing, with about `cache_bytes` of memory for its
     /// pages.

@@ -89,7 +89,7 @@ pub type LogId = impls::LogId<LeaderId>;
 pub type Vote = impls::Vote<LeaderId>;
 /// The payload of a log entry.
 pub type Payload = impls::EntryPayload<Proposal, Membership>;
-/// A log entry.
+/// A Raft log entry: its log id and its payload.
 pub type Entry = impls::Entry<LeaderId, Payload>;
 /// Voters and learners of a group.
 pub type Membership = impls::Membership<NodeId, Member>;

@@ -36,41 +36,42 @@ const WRITE_CHUNK_BYTES: usize = 1 << 20;
 /// The decoded contents of a checkpoint file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckpointFile {
-    /// Number of the tree to which the checkpoint belongs.
+    /// Number of the tree (on-disk map of rows) to which the checkpoint belongs. It is part of the tree's directory
+    /// name.
     pub tree: u64,
-    /// BLAKE3 hash of the marker of the tree's previous checkpoint.
+    /// BLAKE3 hash that identifies the tree's previous checkpoint, to which `rows` are the changes.
     pub base: [u8; 32],
-    /// The marker of the new checkpoint.
+    /// Describes the new checkpoint: its last log entry, a summary of its rows, and its segment files.
     pub marker: Marker,
     /// The rows that changed between the previous checkpoint and the new one.
     pub rows: Vec<TreeWrite>,
 }
 
 /// The path of the checkpoint file in the directory of a group.
-pub fn path_in(dir: &Path) -> PathBuf {
+pub fn checkpoint_file_path(dir: &Path) -> PathBuf {
     dir.join("checkpoint")
 }
 
 /// Atomically and durably replaces the checkpoint file. A crash leaves either the old file or the new one.
-pub async fn write<E: Env>(
+pub async fn write_checkpoint_file<E: Env>(
     env: &E,
     dir: &Path,
     owner: FileOwner,
     (tree, base, marker): (u64, [u8; 32], &Marker),
     rows: &Overlay,
 ) -> Result<(), StoreError> {
-    let path = path_in(dir);
+    let path = checkpoint_file_path(dir);
     let tmp = path.with_extension("tmp");
     let file = env.disk().open(&tmp, OpenMode::Truncate).await.map_err(io_at("create", &tmp))?;
     let mut writer = HashingWriter {
         file,
         path: &tmp,
-        buffer: encode_head(owner, tree, base, marker),
+        buffer: encode_file_head(owner, tree, base, marker),
         offset: 0,
         hasher: Hasher::new(),
     };
     for (key, value) in rows.iter() {
-        put_row(&mut writer.buffer, key, value);
+        encode_row(&mut writer.buffer, key, value);
         if writer.buffer.len() >= WRITE_CHUNK_BYTES {
             writer.flush().await?;
         }
@@ -105,7 +106,7 @@ impl<F: DiskFile> HashingWriter<'_, F> {
     }
 }
 
-fn encode_head(owner: FileOwner, tree: u64, base: [u8; 32], marker: &Marker) -> BytesMut {
+fn encode_file_head(owner: FileOwner, tree: u64, base: [u8; 32], marker: &Marker) -> BytesMut {
     let head = peer::CheckpointHead {
         cluster_id: Bytes::copy_from_slice(&owner.cluster.0),
         group: owner.group.0,
@@ -122,7 +123,7 @@ fn encode_head(owner: FileOwner, tree: u64, base: [u8; 32], marker: &Marker) -> 
     out
 }
 
-fn put_row(out: &mut BytesMut, key: &Bytes, value: Option<&Bytes>) {
+fn encode_row(out: &mut BytesMut, key: &Bytes, value: Option<&Bytes>) {
     out.put_u32_le(key.len() as u32);
     out.put_u32_le(value.map_or(DELETED_VALUE_LENGTH, |value| value.len() as u32));
     out.put_slice(key);
@@ -130,8 +131,12 @@ fn put_row(out: &mut BytesMut, key: &Bytes, value: Option<&Bytes>) {
 }
 
 /// Reads and verifies the checkpoint file in `dir`. Returns `None` if it does not exist.
-pub async fn read<E: Env>(env: &E, dir: &Path, owner: FileOwner) -> Result<Option<CheckpointFile>, StoreError> {
-    let path = &path_in(dir);
+pub async fn read_checkpoint_file<E: Env>(
+    env: &E,
+    dir: &Path,
+    owner: FileOwner,
+) -> Result<Option<CheckpointFile>, StoreError> {
+    let path = &checkpoint_file_path(dir);
     if !env.disk().exists(path).await.map_err(io_at("look for", path))? {
         return Ok(None);
     }
@@ -139,10 +144,10 @@ pub async fn read<E: Env>(env: &E, dir: &Path, owner: FileOwner) -> Result<Optio
     let length = file.len().await.map_err(io_at("measure", path))?;
     let bytes = file.read_at(0, length as usize).await.map_err(io_at("read", path))?;
     let damaged = |found: String| Damage::new(path, 0, found, format!("a complete checkpoint of {}", owner.group));
-    parse(owner, bytes).map(Some).map_err(|found| damaged(found).into())
+    parse_checkpoint_file(owner, bytes).map(Some).map_err(|found| damaged(found).into())
 }
 
-fn parse(owner: FileOwner, mut bytes: Bytes) -> Result<CheckpointFile, String> {
+fn parse_checkpoint_file(owner: FileOwner, mut bytes: Bytes) -> Result<CheckpointFile, String> {
     let short = || "a file that is cut off".to_string();
     let body = bytes.len().checked_sub(HASH_BYTES).filter(|body| *body >= PREFIX_BYTES).ok_or_else(short)?;
     if blake3::hash(&bytes[..body]).as_bytes() != &bytes[body..] {

@@ -69,8 +69,8 @@ impl From<&Marker> for Manifest {
     }
 }
 
-/// Leaves the count and size of the rows at 0, since a manifest lacks them. They are filled in when the rows are
-/// loaded.
+/// Converts a snapshot's manifest into a checkpoint marker. The count and size of the rows stay 0, since a manifest
+/// lacks them. They are filled in when the rows are loaded.
 impl From<&Manifest> for Marker {
     fn from(manifest: &Manifest) -> Self {
         let sum = RowSum { hash: manifest.state_hash, ..RowSum::default() };

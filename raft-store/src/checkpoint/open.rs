@@ -10,75 +10,75 @@ use crate::env::{Disk, Env};
 use crate::error::{StoreError, io_at};
 use crate::tree::DAMAGED;
 
-/// The reason why there is no usable tree.
+/// The reason why a starting group has no usable tree (on-disk map of rows), and must begin with an empty one.
 enum NoUsableTree {
     /// The group has never had a tree.
-    Blank,
+    NeverCreated,
     /// The existing tree cannot be trusted, for the given reason.
-    Discard(String),
+    Untrusted(String),
 }
 
 type OpenResult<E> = Result<Current<E>, NoUsableTree>;
 
-fn discard<T>(why: impl Into<String>) -> Result<T, NoUsableTree> {
-    Err(NoUsableTree::Discard(why.into()))
+fn untrusted_tree_error<T>(why: impl Into<String>) -> Result<T, NoUsableTree> {
+    Err(NoUsableTree::Untrusted(why.into()))
 }
 
 impl<E: Env> TreeDirectory<E> {
     /// Opens and verifies the current tree. Creates an empty tree if there is no usable one.
     pub(super) async fn open(&self) -> Result<Current<E>, StoreError> {
         let opened = match self.reason_to_discard().await? {
-            Some(why) => discard(why),
+            Some(why) => untrusted_tree_error(why),
             None => {
-                self.set_flag(OPENING_FLAG_FILE).await?;
-                Box::pin(self.open_existing()).await?
+                self.create_flag_file(OPENING_FLAG_FILE).await?;
+                Box::pin(self.open_existing_tree()).await?
             }
         };
         let current = match opened {
             Ok(current) => current,
             Err(refused) => {
-                if let NoUsableTree::Discard(why) = refused {
+                if let NoUsableTree::Untrusted(why) = refused {
                     let dir = self.dir.display();
                     tracing::warn!(group = %self.owner.group, %dir, %why, "tables are discarded and rebuilt from snapshot and log");
                 }
                 self.reset_to_empty_tree().await?
             }
         };
-        self.clear_flag(DAMAGED).await?;
-        self.clear_flag(OPENING_FLAG_FILE).await?;
+        self.remove_flag_file(DAMAGED).await?;
+        self.remove_flag_file(OPENING_FLAG_FILE).await?;
         self.remove_other_trees(current.number).await?;
         Ok(current)
     }
 
     /// Returns the reason, if any, to discard the tree without opening it.
     async fn reason_to_discard(&self) -> Result<Option<String>, StoreError> {
-        if self.is_flag_set(DIVERGED_FLAG_FILE).await? {
+        if self.flag_file_exists(DIVERGED_FLAG_FILE).await? {
             return Ok(Some("its state differs from that of most nodes".into()));
         }
-        if self.is_flag_set(DAMAGED).await? {
+        if self.flag_file_exists(DAMAGED).await? {
             return Ok(Some("it returned wrong data when it was last used".into()));
         }
-        let opening = self.is_flag_set(OPENING_FLAG_FILE).await?;
+        let opening = self.flag_file_exists(OPENING_FLAG_FILE).await?;
         Ok(opening.then(|| "the previous start ended while opening it".into()))
     }
 
-    async fn open_existing(&self) -> Result<OpenResult<E>, StoreError> {
-        let file = match file::read(&self.env, &self.dir, self.owner).await {
+    async fn open_existing_tree(&self) -> Result<OpenResult<E>, StoreError> {
+        let file = match file::read_checkpoint_file(&self.env, &self.dir, self.owner).await {
             Ok(Some(file)) => file,
-            Ok(None) if self.list_tree_numbers().await?.is_empty() => return Ok(Err(NoUsableTree::Blank)),
-            Ok(None) => return Ok(discard("the checkpoint file is not there")),
+            Ok(None) if self.list_tree_numbers().await?.is_empty() => return Ok(Err(NoUsableTree::NeverCreated)),
+            Ok(None) => return Ok(untrusted_tree_error("the checkpoint file is not there")),
             Err(StoreError::Damaged(damage)) => {
-                return Ok(discard(format!("the checkpoint file is damaged: {}", damage.found)));
+                return Ok(untrusted_tree_error(format!("the checkpoint file is damaged: {}", damage.found)));
             }
             Err(error) => return Err(error),
         };
         let dir = self.tree_dir(file.tree);
         if !self.env.disk().exists(&dir).await.map_err(io_at("look for", &dir))? {
-            return Ok(discard(format!("{} is not there", dir.display())));
+            return Ok(untrusted_tree_error(format!("{} is not there", dir.display())));
         }
         match self.open_tree(file.tree).await? {
             Ok(tree) => Ok(self.verify_and_recover(tree, file).await),
-            Err(error) => Ok(discard(format!("it does not open: {error}"))),
+            Err(error) => Ok(untrusted_tree_error(format!("it does not open: {error}"))),
         }
     }
 
@@ -86,19 +86,19 @@ impl<E: Env> TreeDirectory<E> {
     async fn verify_and_recover(&self, tree: TreeOf<E>, file: CheckpointFile) -> OpenResult<E> {
         let marker = match self.rows(&tree).get(&MARKER_KEY) {
             Ok(Some(marker)) => marker,
-            Ok(None) => return discard("it has no marker"),
-            Err(error) => return discard(error.to_string()),
+            Ok(None) => return untrusted_tree_error("it has no marker"),
+            Err(error) => return untrusted_tree_error(error.to_string()),
         };
         let (found, newest) = (<[u8; 32]>::from(blake3::hash(&marker)), file.marker.name());
         if found == file.base && found != newest {
             let changed = file.rows.into_iter();
-            self.write_rows_and_marker(&tree, changed, &file.marker).await.or_else(discard)?;
+            self.write_rows_and_marker(&tree, changed, &file.marker).await.or_else(untrusted_tree_error)?;
         } else if found != newest {
-            return discard("its marker matches neither the newest checkpoint nor the previous one");
+            return untrusted_tree_error("its marker matches neither the newest checkpoint nor the previous one");
         }
         let current = Current::new(file.tree, tree, file.marker, WriteStats::UNKNOWN);
         if current.marker.sum.bytes <= self.config.check_bytes {
-            self.verify(&current.tree, &current.marker).await.or_else(discard)?;
+            self.verify_row_sum(&current.tree, &current.marker).await.or_else(untrusted_tree_error)?;
         }
         Ok(current)
     }
@@ -106,7 +106,7 @@ impl<E: Env> TreeDirectory<E> {
     /// Removes the old trees and the checkpoint file, and creates a blank tree.
     async fn reset_to_empty_tree(&self) -> Result<Current<E>, StoreError> {
         let trees = self.list_tree_numbers().await?;
-        let path = file::path_in(&self.dir);
+        let path = file::checkpoint_file_path(&self.dir);
         if self.env.disk().exists(&path).await.map_err(io_at("look for", &path))? {
             self.env.disk().remove_file(&path).await.map_err(io_at("remove", &path))?;
         }
@@ -114,8 +114,8 @@ impl<E: Env> TreeDirectory<E> {
             self.remove_tree(*number).await?;
         }
         let number = trees.last().map_or(1, |last| last + 1);
-        let blank = Box::pin(self.build(number, Marker::default(), None)).await?;
-        self.make_current(number, &blank.marker).await?;
+        let blank = Box::pin(self.build_tree(number, Marker::default(), None)).await?;
+        self.make_tree_current(number, &blank.marker).await?;
         Ok(blank)
     }
 

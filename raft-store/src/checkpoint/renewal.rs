@@ -23,11 +23,11 @@ const WRITE_BATCH_BYTES: u64 = 1 << 20;
 /// Size from which a row counts as large. sled stores a page of 128 KiB or more in a file of its own, and a page has up
 /// to 16 rows.
 const LARGE_ROW_BYTES: u64 = 8 << 10;
-/// A tree is renewed to free space only after checkpoints have written this many times the size of its rows. This
-/// limits the cost of such renewals.
+/// A tree is renewed (copied into fresh files) to free space only after checkpoints have written this many times the
+/// size of its rows. This limits the cost of such renewals.
 const BYTES_WRITTEN_PER_BYTE_COPIED: u64 = 2;
-/// Minimum bytes of large rows that must be written before they trigger a renewal, so that a small tree is not renewed
-/// constantly.
+/// Minimum bytes of large rows that must be written before the tree is copied into fresh files because of them, so that
+/// a small tree is not copied constantly.
 const LARGE_ROW_WRITES_MIN_BYTES: u64 = 16 << 20;
 /// A tree is oversized if its files exceed this multiple of the size of its rows. The usual ratio is 2.4.
 const OVERSIZE_FACTOR: u64 = 4;
@@ -36,7 +36,7 @@ const ROW_OVERHEAD_BYTES: u64 = 32;
 /// Extra disk space that a tree may use before it counts as oversized. The largest checkpoint reserves 52 MiB.
 const OVERSIZE_SLACK_BYTES: u64 = 64 << 20;
 
-/// Statistics about the writes to a tree, which decide when the tree is renewed.
+/// Statistics about the writes to a tree, which decide when the tree is renewed (copied into fresh files).
 #[derive(Default)]
 pub(super) struct WriteStats {
     /// True if the tree's files may still contain deleted or overwritten values of keys, locks or schedules.
@@ -62,7 +62,7 @@ impl WriteStats {
     }
 }
 
-/// The new tree of a running renewal. It contains the current tree's rows up to `last_key`.
+/// The new tree into which a running renewal copies the current tree's rows. It contains those up to `last_key`.
 pub(super) struct ReplacementTree<E: Env> {
     number: u64,
     tree: TreeOf<E>,
@@ -71,10 +71,10 @@ pub(super) struct ReplacementTree<E: Env> {
     write_stats: WriteStats,
     /// Bytes that checkpoints have written beyond `last_key` since the last step. The next step copies that much more,
     /// so that the renewal finishes under any load.
-    backlog_bytes: u64,
+    extra_bytes_to_copy: u64,
 }
 
-/// The limits of one step of a renewal.
+/// The limits of one step of a renewal, which copies a tree's rows into a new tree.
 #[derive(Clone, Copy)]
 pub(crate) struct RenewalStep {
     /// Bytes of rows to copy in this step.
@@ -95,7 +95,7 @@ impl<E: Env> Current<E> {
 }
 
 impl<E: Env> Checkpoints<E> {
-    /// Returns whether renewing the tree would free enough disk space to be worth the cost.
+    /// Returns whether copying the tree's rows into a new tree would free enough disk space to be worth the cost.
     pub(crate) async fn needs_renewal(&self) -> bool {
         let mut current = self.hold().await;
         let sum = current.marker.sum;
@@ -117,21 +117,25 @@ impl<E: Env> Checkpoints<E> {
 
     /// Runs one step of a renewal, starting one if necessary. Returns true once the new tree has become current. The
     /// caller must then move its readers to the new [`rows`](Self::rows), and call
-    /// [`remove_unused`](Self::remove_unused).
+    /// [`remove_unused_trees`](Self::remove_unused_trees).
     ///
     /// Any error ends the renewal and frees its space. Only [`StoreError::Tables`] means that the current tree is
     /// damaged.
-    pub(crate) async fn renew(&self, current: &mut Current<E>, step: RenewalStep) -> Result<bool, StoreError> {
-        let renewed = Box::pin(self.tree_directory.renew(current, step)).await;
+    pub(crate) async fn run_renewal_step(
+        &self,
+        current: &mut Current<E>,
+        step: RenewalStep,
+    ) -> Result<bool, StoreError> {
+        let renewed = Box::pin(self.tree_directory.run_renewal_step(current, step)).await;
         if renewed.is_err() {
-            self.remove_unused(current).await.ok();
+            self.remove_unused_trees(current).await.ok();
         }
         renewed
     }
 
-    /// Durably removes all trees but the current one, including that of an unfinished renewal.
-    pub(crate) async fn remove_unused(&self, current: &mut Current<E>) -> Result<(), StoreError> {
-        current.successor = None;
+    /// Durably removes all trees but the current one, including a partly copied replacement.
+    pub(crate) async fn remove_unused_trees(&self, current: &mut Current<E>) -> Result<(), StoreError> {
+        current.replacement = None;
         self.tree_directory.remove_other_trees(current.number).await
     }
 
@@ -139,47 +143,47 @@ impl<E: Env> Checkpoints<E> {
     /// If copying fails, the renewal starts over.
     pub(super) async fn record_checkpoint_writes(&self, current: &mut Current<E>, rows: &Overlay) {
         rows.iter().for_each(|(key, value)| current.write_stats.note_change(key, value));
-        let Some(mut successor) = current.successor.take() else { return };
-        match self.tree_directory.mirror_changes(&mut successor, rows).await {
-            Ok(()) => current.successor = Some(successor),
+        let Some(mut replacement) = current.replacement.take() else { return };
+        match self.tree_directory.copy_changes_to_replacement(&mut replacement, rows).await {
+            Ok(()) => current.replacement = Some(replacement),
             Err(error) => {
                 tracing::warn!(
                     group = %self.tree_directory.owner.group, %error, "the renewal of the tables starts over"
                 );
-                self.remove_unused(current).await.ok();
+                self.remove_unused_trees(current).await.ok();
             }
         }
     }
 }
 
 impl<E: Env> TreeDirectory<E> {
-    async fn renew(&self, current: &mut Current<E>, step: RenewalStep) -> Result<bool, StoreError> {
-        let begun = current.successor.take();
-        let copied_bytes = begun.as_ref().map_or(0, |successor| successor.sum.bytes);
+    async fn run_renewal_step(&self, current: &mut Current<E>, step: RenewalStep) -> Result<bool, StoreError> {
+        let begun = current.replacement.take();
+        let copied_bytes = begun.as_ref().map_or(0, |replacement| replacement.sum.bytes);
         self.check_renewal_space(current.marker.sum.bytes.saturating_sub(copied_bytes), step).await?;
-        let mut successor = match begun {
-            Some(successor) => successor,
-            None => self.begin_successor(current).await?,
+        let mut replacement = match begun {
+            Some(replacement) => replacement,
+            None => self.create_replacement_tree(current).await?,
         };
 
-        let target_bytes = copied_bytes + step.bytes + std::mem::take(&mut successor.backlog_bytes);
-        while successor.sum.bytes < target_bytes {
-            let batch = self.read_batch(current, &mut successor, target_bytes)?;
+        let target_bytes = copied_bytes + step.bytes + std::mem::take(&mut replacement.extra_bytes_to_copy);
+        while replacement.sum.bytes < target_bytes {
+            let batch = self.read_rows_to_copy(current, &mut replacement, target_bytes)?;
             if batch.is_empty() {
-                self.switch_to_successor(current, successor).await?;
+                self.switch_to_replacement_tree(current, replacement).await?;
                 return Ok(true);
             }
-            self.write_batch(&successor, batch).await?;
+            self.write_to_replacement_tree(&replacement, batch).await?;
         }
         // A single large sync at the end would delay the syncs of the log.
-        with_tree_timeout::<E, _>("a sync", successor.tree.sync()).await.map_err(|why| self.renewal_error(why))?;
-        current.successor = Some(successor);
+        with_tree_timeout::<E, _>("a sync", replacement.tree.sync()).await.map_err(|why| self.renewal_error(why))?;
+        current.replacement = Some(replacement);
         Ok(false)
     }
 
     async fn check_renewal_space(&self, bytes: u64, step: RenewalStep) -> Result<(), StoreError> {
         let need = step.free_bytes.max(self.free_bytes).saturating_add(DISK_BYTES_PER_ROW_BYTE * bytes);
-        let free = self.measure_space().await?;
+        let free = self.measure_free_bytes().await?;
         if free >= need {
             return Ok(());
         }
@@ -187,8 +191,8 @@ impl<E: Env> TreeDirectory<E> {
         Err(io_at("renew the tables in", &self.dir)(io::Error::new(io::ErrorKind::StorageFull, found)))
     }
 
-    async fn begin_successor(&self, current: &mut Current<E>) -> Result<ReplacementTree<E>, StoreError> {
-        let number = current.next_number();
+    async fn create_replacement_tree(&self, current: &mut Current<E>) -> Result<ReplacementTree<E>, StoreError> {
+        let number = current.allocate_tree_number();
         let dir = self.tree_dir(number);
         let trees = self.env.trees();
         let opened = with_tree_timeout::<E, _>("creating a tree", trees.open(&dir, self.config.cache_bytes)).await;
@@ -199,80 +203,90 @@ impl<E: Env> TreeDirectory<E> {
             last_key: None,
             sum: RowSum::default(),
             write_stats: WriteStats::default(),
-            backlog_bytes: 0,
+            extra_bytes_to_copy: 0,
         })
     }
 
-    /// Reads the next batch of rows that `successor` lacks, and counts them as copied.
-    fn read_batch(
+    /// Reads the next batch of rows that `replacement` lacks, and counts them as copied.
+    fn read_rows_to_copy(
         &self,
         current: &Current<E>,
-        successor: &mut ReplacementTree<E>,
+        replacement: &mut ReplacementTree<E>,
         target_bytes: u64,
     ) -> Result<Vec<TreeWrite>, StoreError> {
         let rows = self.rows(&current.tree);
-        let target_bytes = target_bytes.min(successor.sum.bytes + WRITE_BATCH_BYTES);
+        let target_bytes = target_bytes.min(replacement.sum.bytes + WRITE_BATCH_BYTES);
         let mut batch = vec![];
-        while batch.len() < PAGE_ROWS && successor.sum.bytes < target_bytes {
-            let page = rows.page(successor.last_key.as_deref(), ROWS_PER_READ);
-            let page = page.map_err(|error| self.tables_error(error.to_string()))?;
+        while batch.len() < PAGE_ROWS && replacement.sum.bytes < target_bytes {
+            let page = rows.page(replacement.last_key.as_deref(), ROWS_PER_READ);
+            let page = page.map_err(|error| self.unusable_tables_error(error.to_string()))?;
             let Some((last_key, _)) = page.last() else { break };
-            successor.last_key = Some(last_key.clone());
+            replacement.last_key = Some(last_key.clone());
             for (key, value) in page {
-                successor.sum.add(&key, &value);
-                batch.push(self.with_checksum((key, Some(value))));
+                replacement.sum.add(&key, &value);
+                batch.push(self.append_checksum_to_row((key, Some(value))));
             }
         }
         Ok(batch)
     }
 
-    async fn write_batch(&self, successor: &ReplacementTree<E>, batch: Vec<TreeWrite>) -> Result<(), StoreError> {
+    async fn write_to_replacement_tree(
+        &self,
+        replacement: &ReplacementTree<E>,
+        batch: Vec<TreeWrite>,
+    ) -> Result<(), StoreError> {
         let bytes = batch.iter().map(|(key, value)| row_bytes(key, value.as_ref())).sum();
-        self.reserve(&successor.tree, bytes).await?;
-        with_tree_timeout::<E, _>("writing rows", successor.tree.write(batch))
+        self.reserve_tree_space(&replacement.tree, bytes).await?;
+        with_tree_timeout::<E, _>("writing rows", replacement.tree.write(batch))
             .await
             .map_err(|why| self.renewal_error(why))
     }
 
-    /// Applies a checkpoint's changes to the key range that the renewal has already copied.
-    async fn mirror_changes(&self, successor: &mut ReplacementTree<E>, changes: &Overlay) -> Result<(), StoreError> {
-        let copied = self.rows(&successor.tree);
+    /// Applies a checkpoint's changes to the replacement tree, as far as they lie in the key range that is already
+    /// copied.
+    async fn copy_changes_to_replacement(
+        &self,
+        replacement: &mut ReplacementTree<E>,
+        changes: &Overlay,
+    ) -> Result<(), StoreError> {
+        let copied = self.rows(&replacement.tree);
         let mut batch = vec![];
         for (key, value) in changes.iter() {
-            if Some(key) > successor.last_key.as_ref() {
-                successor.backlog_bytes += row_bytes(key, value);
+            if Some(key) > replacement.last_key.as_ref() {
+                replacement.extra_bytes_to_copy += row_bytes(key, value);
                 continue;
             }
             if let Some(before) = copied.get(key).map_err(|error| self.renewal_error(error.to_string()))? {
-                successor.sum.subtract(key, &before);
+                replacement.sum.subtract(key, &before);
             }
             if let Some(value) = value {
-                successor.sum.add(key, value);
+                replacement.sum.add(key, value);
             }
-            successor.write_stats.note_change(key, value);
-            batch.push(self.with_checksum((key.clone(), value.cloned())));
+            replacement.write_stats.note_change(key, value);
+            batch.push(self.append_checksum_to_row((key.clone(), value.cloned())));
             if batch.len() == PAGE_ROWS {
-                self.write_batch(successor, std::mem::take(&mut batch)).await?;
+                self.write_to_replacement_tree(replacement, std::mem::take(&mut batch)).await?;
             }
         }
-        if batch.is_empty() { Ok(()) } else { self.write_batch(successor, batch).await }
+        if batch.is_empty() { Ok(()) } else { self.write_to_replacement_tree(replacement, batch).await }
     }
 
-    /// Verifies the completely copied `successor`, and makes it the current tree.
-    async fn switch_to_successor(
+    /// Verifies the completely copied `replacement`, and makes it the current tree.
+    async fn switch_to_replacement_tree(
         &self,
         current: &mut Current<E>,
-        successor: ReplacementTree<E>,
+        replacement: ReplacementTree<E>,
     ) -> Result<(), StoreError> {
-        let ReplacementTree { number, tree, sum, write_stats, .. } = successor;
+        let ReplacementTree { number, tree, sum, write_stats, .. } = replacement;
         let marker = &current.marker;
         if sum != marker.sum {
-            return Err(
-                self.tables_error(format!("its rows add up to {sum:?}, but its marker records {:?}", marker.sum))
-            );
+            return Err(self.unusable_tables_error(format!(
+                "its rows add up to {sum:?}, but its marker records {:?}",
+                marker.sum
+            )));
         }
         self.write_rows_and_marker(&tree, std::iter::empty(), marker).await.map_err(|why| self.renewal_error(why))?;
-        self.make_current(number, marker).await?;
+        self.make_tree_current(number, marker).await?;
 
         current.number = number;
         current.tree = tree;

@@ -306,7 +306,7 @@ async fn rows_that_do_not_add_up_are_discarded() {
     let checkpoints = open(&env, dir).await.expect("blank");
     save_to(&checkpoints, 2, &mut 0).await.expect("saved");
     // A valid row of this group, but an old one, so only the sum can reveal it.
-    let stale = checkpoints.tree_directory.with_checksum((row(22, 0).0, Some(row(22, 1).1)));
+    let stale = checkpoints.tree_directory.append_checksum_to_row((row(22, 0).0, Some(row(22, 1).1)));
     checkpoints.hold().await.tree.write(vec![stale]).await.expect("written");
     assert_eq!(whole(&open(&env, dir).await.expect("starts")).await, 0);
 }

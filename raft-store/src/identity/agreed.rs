@@ -9,7 +9,7 @@ use std::path::Path;
 use unibus_proto::peer;
 
 use super::text::Fields;
-use super::{IdentityError, read_fields, write};
+use super::{IdentityError, read_fields_file, write_fields_file};
 use crate::env::Env;
 use crate::store::StoreConfig;
 
@@ -68,10 +68,10 @@ impl Agreed {
     /// Loads the settings that are recorded in `dir`. Returns `None` if none are recorded.
     pub async fn load<E: Env>(env: &E, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let file = &dir.join(AGREED_FILE);
-        let Some(fields) = read_fields(env, file, AGREED_FILE_TYPE).await? else { return Ok(None) };
+        let Some(fields) = read_fields_file(env, file, AGREED_FILE_TYPE).await? else { return Ok(None) };
         Ok(Some(Self {
-            groups: fields.take(file, "groups", "a number of groups")?,
-            segment_bytes: fields.take(file, "segment-bytes", "a number of bytes")?,
+            groups: fields.parse_value(file, "groups", "a number of groups")?,
+            segment_bytes: fields.parse_value(file, "segment-bytes", "a number of bytes")?,
         }))
     }
 
@@ -79,7 +79,7 @@ impl Agreed {
         let mut fields = Fields::new(AGREED_FILE_TYPE);
         fields.push("groups", self.groups);
         fields.push("segment-bytes", self.segment_bytes);
-        write(env, dir, AGREED_FILE, fields).await
+        write_fields_file(env, dir, AGREED_FILE, fields).await
     }
 }
 

@@ -10,7 +10,7 @@ async fn made(dir: &Path) -> Identity {
     let (identity, _lock) = Identity::open(&env, dir, CLUSTER, NodeId(1)).await.expect("blank directory");
     fs::create_dir_all(dir.join(WAL_DIR)).expect("wal");
     fs::write(dir.join(WAL_DIR).join("0.wal"), b"x").expect("wal file");
-    Identity::finish_minting(&env, dir).await.expect("finishes");
+    Identity::finish_directory_creation(&env, dir).await.expect("finishes");
     identity
 }
 
@@ -27,7 +27,7 @@ async fn comes_back_as_minted() {
     let minted = made(dir.path()).await;
     let (found, _lock) = Identity::open(&TestEnv::new(2), dir.path(), CLUSTER, NodeId(1)).await.expect("opens");
     assert_eq!(found, minted);
-    assert!(!Identity::is_minting(&TestEnv::new(2), dir.path()).await.expect("reads"));
+    assert!(!Identity::is_creation_unfinished(&TestEnv::new(2), dir.path()).await.expect("reads"));
 }
 
 #[tokio::test]
@@ -40,7 +40,7 @@ async fn an_interrupted_minting_goes_on_with_the_same_ids() {
     fs::write(dir.path().join(WAL_DIR).join("half"), b"x").expect("half a wal");
     let (second, _lock) = Identity::open(&env, dir.path(), CLUSTER, NodeId(1)).await.expect("goes on");
     assert_eq!(first, second);
-    assert!(Identity::is_minting(&env, dir.path()).await.expect("reads"));
+    assert!(Identity::is_creation_unfinished(&env, dir.path()).await.expect("reads"));
 }
 
 #[tokio::test]

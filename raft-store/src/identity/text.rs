@@ -31,7 +31,7 @@ impl Fields {
     }
 
     /// The file's text, with its checksum.
-    pub fn render(self) -> String {
+    pub fn into_file_text(self) -> String {
         let crc = crc32c::crc32c(self.text.as_bytes());
         format!("{}crc {crc:08x}\n", self.text)
     }
@@ -70,13 +70,14 @@ impl Fields {
     }
 
     /// The values of all lines with this name.
-    pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub fn values_named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.text.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix(' '))
     }
 
-    /// The value of the first line with this name.
-    pub fn take<T: FromStr>(&self, file: &Path, name: &str, expected: &'static str) -> Result<T, IdentityError> {
-        let value = self.all(name).next();
+    /// Parses the value of the first line with this name. If it is missing or invalid, the error reports `file` as
+    /// damaged.
+    pub fn parse_value<T: FromStr>(&self, file: &Path, name: &str, expected: &'static str) -> Result<T, IdentityError> {
+        let value = self.values_named(name).next();
         value.and_then(|value| value.parse().ok()).ok_or_else(|| IdentityError::Damaged {
             file: file.to_path_buf(),
             found: value.map_or_else(|| format!("no {name}"), |value| format!("{name} {value:?}")),

@@ -20,13 +20,13 @@ use unibus_proto::id::NodeId;
 use unibus_proto::peer;
 use unibus_proto::peer::raft_response::Response;
 
-use super::control::response;
+use super::control::response_or_error;
 use super::delays::DelayDetector;
-use super::lazy_followers::{FollowerSlot, LAZY_FOLLOWER_DELAY, LEADER_STOPPED_SENDING};
-use super::message::{append_frame, decode_append_response};
+use super::lazy_followers::{FollowerSlot, LAZY_FOLLOWER_DELAY, LEADER_STOPPED_SENDING_ERROR};
+use super::message::{decode_append_response, encode_append_frame};
 use super::position::Position;
 use super::progress::Progress;
-use super::{REQUESTS_IN_FLIGHT_MAX, RpcResult, unreachable};
+use super::{REQUESTS_IN_FLIGHT_MAX, RpcResult, unreachable_error};
 use crate::distance::{allowance, extra_depth, round_trip};
 use crate::env::{AsyncRuntime, Env, FrameRx, FrameTx, Instant, InstantOf, Net, NetError, now};
 use crate::stream::{EagerDuplex, EagerRx, decode};
@@ -45,14 +45,14 @@ pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum unanswered bytes on an append stream. This allows 200 Mbit/s at a round-trip time of 300 ms.
 const BYTES_IN_FLIGHT_MAX: u64 = 8 << 20;
 
-type ReceivedResponse = Result<peer::RaftResponse, NetError>;
+type ResponseResult = Result<peer::RaftResponse, NetError>;
 type Request<E> = AppendEntriesRequest<TypeConfig<E>>;
-pub(super) type Item<E> = RpcResult<E, AppendResult<TypeConfig<E>>>;
+pub(super) type AppendStreamItem<E> = RpcResult<E, AppendResult<TypeConfig<E>>>;
 type Tx<E> = <<E as Env>::Net as Net>::Tx;
 /// Holds an idle append stream for reuse, because openraft ends its replication session after each probe.
 pub(super) type IdleStreamSlot<E> = Arc<Mutex<Option<AppendLink<E>>>>;
 
-/// An open append stream that has no requests in flight.
+/// An open stream for sending log entries to a follower, with no requests in flight.
 pub(super) struct AppendLink<E: Env> {
     tx: Tx<E>,
     answers: EagerRx<E>,
@@ -78,25 +78,25 @@ pub(super) struct SessionContext<E: Env> {
     pub silence_timeout: Duration,
 }
 
-/// The sending half of an append stream. It writes one frame at a time, and is busy while flow control blocks that
-/// frame.
+/// The sending half of the stream that carries log entries to a follower. It writes one frame at a time, and is busy
+/// while flow control blocks that frame.
 struct FrameWriter<E: Env> {
-    idle: Option<Tx<E>>,
-    busy: Option<BoxFuture<'static, Result<Tx<E>, NetError>>>,
+    idle_sender: Option<Tx<E>>,
+    write_in_progress: Option<BoxFuture<'static, Result<Tx<E>, NetError>>>,
 }
 
 impl<E: Env> FrameWriter<E> {
-    fn begin(&mut self, frame: Vec<Bytes>) {
-        let mut tx = self.idle.take().expect("one frame is written at a time");
-        self.busy = Some(Box::pin(async move { tx.send(frame).await.map(|()| tx) }));
+    fn start_writing_frame(&mut self, frame: Vec<Bytes>) {
+        let mut tx = self.idle_sender.take().expect("one frame is written at a time");
+        self.write_in_progress = Some(Box::pin(async move { tx.send(frame).await.map(|()| tx) }));
     }
 
     /// Waits until the current frame is completely written. Never returns if no frame is being written. Cancel safe.
     async fn wait_written(&mut self) -> Result<(), NetError> {
-        let Some(busy) = &mut self.busy else { return std::future::pending().await };
-        let written = busy.await;
-        self.busy = None;
-        self.idle = Some(written?);
+        let Some(write_in_progress) = &mut self.write_in_progress else { return std::future::pending().await };
+        let written = write_in_progress.await;
+        self.write_in_progress = None;
+        self.idle_sender = Some(written?);
         Ok(())
     }
 }
@@ -108,7 +108,7 @@ struct InFlightRequest<E: Env> {
     /// Log id of the request's last entry.
     last: Option<LogId>,
     bytes: u64,
-    at: InstantOf<E>,
+    sent_at: InstantOf<E>,
 }
 
 struct Pipeline<E: Env, S> {
@@ -117,7 +117,7 @@ struct Pipeline<E: Env, S> {
     answers: EagerRx<E>,
     position: Option<Position>,
     input: S,
-    input_ended: bool,
+    has_input_ended: bool,
     in_flight: VecDeque<InFlightRequest<E>>,
     in_flight_bytes: u64,
     /// The part of the bytes in flight that the follower has reported as received.
@@ -128,58 +128,58 @@ struct Pipeline<E: Env, S> {
     is_refused: bool,
     /// The time until which new entries are collected instead of sent, because the majority does not need this
     /// follower.
-    lingers_until: Option<InstantOf<E>>,
+    batching_until: Option<InstantOf<E>>,
     /// Moving average of the time from a request to its answer.
     average_latency: Duration,
     /// True if the answer to the oldest request in flight is overdue.
-    late: bool,
+    is_answer_overdue: bool,
     /// A request with only a commit index that is delayed to travel with the next entries, and the deadline for sending
     /// it.
     delayed_commit: Option<(Request<E>, InstantOf<E>)>,
     /// True if a reader on the follower's node is waiting for commits, or did so recently. `None` until the follower
     /// has reported this. It stays `None` for a follower of an older version, which answers every request.
-    awaited: Option<bool>,
-    awaited_until: Option<InstantOf<E>>,
+    has_waiting_reader: Option<bool>,
+    reader_waiting_until: Option<InstantOf<E>>,
 }
 
-/// An event that the loop of an append pipeline handles.
+/// An event that wakes the loop which sends log entries to one follower.
 enum PipelineEvent<E: Env> {
-    Written(Result<(), NetError>),
-    Answer(ReceivedResponse),
+    FrameWritten(Result<(), NetError>),
+    Answer(ResponseResult),
     Request(Option<Request<E>>),
     CommitIndexDue,
-    LingerEnded,
-    Late,
-    Silence,
+    BatchingEnded,
+    AnswerOverdue,
+    FollowerSilent,
 }
 
 /// Sends the requests of `input` and returns their answers, in order. Ends with the input or with an error.
-pub(super) fn stream<E: Env, S>(
+pub(super) fn run_append_pipeline<E: Env, S>(
     link: AppendLink<E>,
     input: S,
     context: SessionContext<E>,
-) -> impl Stream<Item = Item<E>> + Send
+) -> impl Stream<Item = AppendStreamItem<E>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig<E>>> + Unpin + Send + 'static,
 {
     let pipeline: Pipeline<E, S> = Pipeline {
         context,
-        writer: FrameWriter { idle: Some(link.tx), busy: None },
+        writer: FrameWriter { idle_sender: Some(link.tx), write_in_progress: None },
         answers: link.answers,
         position: link.position,
         input,
-        input_ended: false,
+        has_input_ended: false,
         in_flight: VecDeque::with_capacity(REQUESTS_IN_FLIGHT_MAX),
         in_flight_bytes: 0,
         reported_bytes: 0,
         silent_since: now::<E>(),
         is_refused: false,
-        lingers_until: None,
+        batching_until: None,
         average_latency: Duration::ZERO,
-        late: false,
+        is_answer_overdue: false,
         delayed_commit: None,
-        awaited: None,
-        awaited_until: None,
+        has_waiting_reader: None,
+        reader_waiting_until: None,
     };
     futures::stream::unfold(Some(pipeline), |pipeline| async {
         let mut pipeline = pipeline?;
@@ -199,43 +199,43 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig<E>>> + Unpin + Send + 'static,
 {
     /// Waits for the next answer, and sends requests while the window has room.
-    async fn next(&mut self) -> Option<Item<E>> {
+    async fn next(&mut self) -> Option<AppendStreamItem<E>> {
         loop {
-            if self.is_idle() && self.input_ended {
+            if self.is_idle() && self.has_input_ended {
                 return None;
             }
             match self.next_event().await {
-                PipelineEvent::Written(Ok(())) => {}
-                PipelineEvent::Written(Err(error)) => return Some(Err(unreachable(error))),
+                PipelineEvent::FrameWritten(Ok(())) => {}
+                PipelineEvent::FrameWritten(Err(error)) => return Some(Err(unreachable_error(error))),
                 PipelineEvent::Answer(answer) => {
-                    if let Some(item) = self.handle_response(answer).map_err(unreachable).transpose() {
+                    if let Some(item) = self.handle_response(answer).map_err(unreachable_error).transpose() {
                         return Some(item);
                     }
                 }
-                PipelineEvent::Silence => {
-                    return Some(Err(unreachable(format!(
+                PipelineEvent::FollowerSilent => {
+                    return Some(Err(unreachable_error(format!(
                         "no progress for {} ms",
                         self.silent_since.elapsed().as_millis()
                     ))));
                 }
                 PipelineEvent::CommitIndexDue => self.send_delayed_commit(),
-                PipelineEvent::LingerEnded if self.context.slot.is_silent() => {
-                    return Some(Err(unreachable(LEADER_STOPPED_SENDING)));
+                PipelineEvent::BatchingEnded if self.context.slot.is_silent() => {
+                    return Some(Err(unreachable_error(LEADER_STOPPED_SENDING_ERROR)));
                 }
-                PipelineEvent::LingerEnded => self.lingers_until = None,
-                PipelineEvent::Late => {
-                    self.late = true;
-                    self.context.slot.note_late();
+                PipelineEvent::BatchingEnded => self.batching_until = None,
+                PipelineEvent::AnswerOverdue => {
+                    self.is_answer_overdue = true;
+                    self.context.slot.mark_answer_overdue();
                 }
                 PipelineEvent::Request(Some(mut request)) => {
                     let position = self.position.filter(|_| self.in_flight.is_empty());
                     if let Some(known) = position.and_then(|position| position.answer::<E>(&mut request)) {
                         return Some(Ok(known));
                     }
-                    self.send_or_delay(request);
+                    self.send_or_delay_request(request);
                 }
                 PipelineEvent::Request(None) => {
-                    self.input_ended = true;
+                    self.has_input_ended = true;
                     self.send_delayed_commit();
                 }
             }
@@ -246,47 +246,47 @@ where
         let round_trip = round_trip(&self.context.env, self.context.follower);
         let has_room = self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX + extra_depth(round_trip)
             && self.in_flight_bytes < BYTES_IN_FLIGHT_MAX;
-        let may_write = self.writer.idle.is_some();
-        let may_send = may_write && has_room && !self.input_ended && self.lingers_until.is_none();
+        let may_write = self.writer.idle_sender.is_some();
+        let may_send = may_write && has_room && !self.has_input_ended && self.batching_until.is_none();
         let delayed_commit = self.delayed_commit.as_ref().map(|(_, until)| *until).filter(|_| may_write);
-        let lingers_until = self.lingers_until;
-        let late = self.in_flight.front().filter(|_| !self.late);
-        let late = late.map(|asked| asked.at + self.average_latency * LATE_ANSWER_FACTOR + LATE_ANSWER_MARGIN);
+        let batching_until = self.batching_until;
+        let late = self.in_flight.front().filter(|_| !self.is_answer_overdue);
+        let late = late.map(|asked| asked.sent_at + self.average_latency * LATE_ANSWER_FACTOR + LATE_ANSWER_MARGIN);
         let silence =
             (!self.is_idle()).then(|| self.silent_since + self.context.silence_timeout + allowance(round_trip));
         tokio::select! {
             biased;
-            written = self.writer.wait_written() => PipelineEvent::Written(written),
+            written = self.writer.wait_written() => PipelineEvent::FrameWritten(written),
             frame = self.answers.recv(), if !self.in_flight.is_empty() => PipelineEvent::Answer(frame.and_then(decode)),
-            () = self.context.slot.woken() => PipelineEvent::LingerEnded,
+            () = self.context.slot.wait_until_woken() => PipelineEvent::BatchingEnded,
             request = self.input.next(), if may_send => PipelineEvent::Request(request),
-            () = sleep_until::<E>(lingers_until), if lingers_until.is_some() => PipelineEvent::LingerEnded,
+            () = sleep_until::<E>(batching_until), if batching_until.is_some() => PipelineEvent::BatchingEnded,
             () = sleep_until::<E>(delayed_commit), if delayed_commit.is_some() => PipelineEvent::CommitIndexDue,
-            () = sleep_until::<E>(late), if late.is_some() => PipelineEvent::Late,
-            () = sleep_until::<E>(silence), if silence.is_some() => PipelineEvent::Silence,
+            () = sleep_until::<E>(late), if late.is_some() => PipelineEvent::AnswerOverdue,
+            () = sleep_until::<E>(silence), if silence.is_some() => PipelineEvent::FollowerSilent,
         }
     }
 
     fn is_idle(&self) -> bool {
-        self.in_flight.is_empty() && self.writer.idle.is_some()
+        self.in_flight.is_empty() && self.writer.idle_sender.is_some()
     }
 
     /// Stores the stream for reuse by the next replication session, unless it has failed or has requests in flight.
     fn keep_stream_for_reuse(self) {
-        if let Some(tx) = self.writer.idle.filter(|_| !self.is_refused && self.in_flight.is_empty()) {
+        if let Some(tx) = self.writer.idle_sender.filter(|_| !self.is_refused && self.in_flight.is_empty()) {
             *self.context.idle_stream.lock() = Some(AppendLink { tx, answers: self.answers, position: self.position });
         }
     }
 
     /// Sends a request. A request without entries may be delayed, so that its commit index travels with the next
     /// entries.
-    fn send_or_delay(&mut self, request: Request<E>) {
-        let awaited = match self.awaited {
+    fn send_or_delay_request(&mut self, request: Request<E>) {
+        let awaited = match self.has_waiting_reader {
             Some(awaited) if request.entries.is_empty() => awaited,
             // This includes the first request of a stream, which may be a probe.
             _ => {
                 self.delayed_commit = None;
-                return self.send_and_track(&request);
+                return self.send_tracked_request(&request);
             }
         };
         let until = self.delayed_commit.take().map_or_else(|| now::<E>() + COMMIT_INDEX_DELAY_MAX, |(_, until)| until);
@@ -296,36 +296,37 @@ where
         }
     }
 
-    fn send_and_track(&mut self, request: &Request<E>) {
-        let (previous, at) = (request.prev_log_id, now::<E>());
+    fn send_tracked_request(&mut self, request: &Request<E>) {
+        let (previous, sent_at) = (request.prev_log_id, now::<E>());
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-        let bytes = self.send(request, false);
-        self.in_flight.push_back(InFlightRequest { previous, last, bytes, at });
+        let bytes = self.start_sending_request(request, false);
+        self.in_flight.push_back(InFlightRequest { previous, last, bytes, sent_at });
         self.in_flight_bytes += bytes;
-        self.lingers_until = self.context.slot.may_delay_after(&request.entries).then(|| at + LAZY_FOLLOWER_DELAY);
+        self.batching_until =
+            self.context.slot.may_delay_request_after(&request.entries).then(|| sent_at + LAZY_FOLLOWER_DELAY);
     }
 
     /// Sends the delayed commit index, if there is one.
     fn send_delayed_commit(&mut self) {
         if let Some((request, _)) = self.delayed_commit.take() {
-            self.send(&request, true);
+            self.start_sending_request(&request, true);
         }
     }
 
     /// Begins to write a request, and returns its size in bytes.
-    fn send(&mut self, request: &Request<E>, silent: bool) -> u64 {
+    fn start_sending_request(&mut self, request: &Request<E>, silent: bool) -> u64 {
         if self.is_idle() {
             self.silent_since = now::<E>();
         }
-        let frame = append_frame::<E>(request, silent, self.context.delays.timestamp_ms());
+        let frame = encode_append_frame::<E>(request, silent, self.context.delays.timestamp_ms());
         let bytes = frame.iter().map(|part| part.len() as u64).sum();
-        self.writer.begin(frame);
+        self.writer.start_writing_frame(frame);
         bytes
     }
 
     /// Handles a frame from the follower; `None` if it only reports progress.
-    fn handle_response(&mut self, answer: ReceivedResponse) -> Result<Option<AppendResult<TypeConfig<E>>>, String> {
-        let response = response(answer.map_err(|error| error.to_string())?)?;
+    fn handle_response(&mut self, answer: ResponseResult) -> Result<Option<AppendResult<TypeConfig<E>>>, String> {
+        let response = response_or_error(answer.map_err(|error| error.to_string())?)?;
         self.silent_since = now::<E>();
         if let Response::ReceivedBytes(bytes) = response {
             self.reported_bytes = self.reported_bytes.saturating_add(bytes);
@@ -337,10 +338,10 @@ where
         let reported = self.reported_bytes.min(asked.bytes);
         self.reported_bytes -= reported;
         self.in_flight_bytes -= asked.bytes;
-        self.average_latency = (self.average_latency * 7 + asked.at.elapsed()) / 8;
-        self.late = false;
+        self.average_latency = (self.average_latency * 7 + asked.sent_at.elapsed()) / 8;
+        self.is_answer_overdue = false;
         if let Response::Append(answer) = &response {
-            self.note_awaited(answer.awaited);
+            self.record_reader_waiting(answer.awaited);
         }
 
         let result = decode_append_response::<E>(response, asked.previous, asked.last)?;
@@ -352,13 +353,13 @@ where
         Ok(Some(result))
     }
 
-    fn note_awaited(&mut self, said: Option<bool>) {
+    fn record_reader_waiting(&mut self, said: Option<bool>) {
         let now = now::<E>();
         if said == Some(true) {
-            self.awaited_until = Some(now + READER_WAIT_GRACE);
+            self.reader_waiting_until = Some(now + READER_WAIT_GRACE);
         }
-        self.awaited = said.map(|_| self.awaited_until.is_some_and(|until| now < until));
-        self.context.slot.answered(self.awaited.unwrap_or(true));
+        self.has_waiting_reader = said.map(|_| self.reader_waiting_until.is_some_and(|until| now < until));
+        self.context.slot.record_answer(self.has_waiting_reader.unwrap_or(true));
     }
 }
 

@@ -53,14 +53,14 @@ fn link(tx: PipeTx, rx: PipeRx, position: Option<Position>) -> AppendLink<PipeEn
 }
 
 fn start() -> Ends {
-    start_as(Arc::new(LazyFollowers::new(NodeId(1))).enter(NodeId(3)))
+    start_as(Arc::new(LazyFollowers::new(NodeId(1))).register_follower(NodeId(3)))
 }
 
 fn start_as(slot: FollowerSlot) -> Ends {
     let ((raft, mut input), (tx, frames), (answers, rx)) =
         (mpsc::unbounded_channel(), mpsc::unbounded_channel(), mpsc::unbounded_channel());
     let input = Box::pin(futures::stream::poll_fn(move |context| input.poll_recv(context)));
-    let stream = stream(link(PipeTx(tx), PipeRx(rx), None), input, context(slot));
+    let stream = run_append_pipeline(link(PipeTx(tx), PipeRx(rx), None), input, context(slot));
     spawn::<PipeEnv>(stream.for_each(|answer| async move {
         answer.expect("no answer is an error").expect("accepted");
     }));
@@ -167,9 +167,9 @@ async fn the_first_request_of_a_stream_is_a_question() {
 /// Nodes 1 to 3 vote, and 1 leads. No reader waits on node 2 or on node 3; the test has the stream to 3.
 async fn spared() -> (FollowerSlot, Ends) {
     let lazy_followers = Arc::new(LazyFollowers::of(NodeId(1), (1..=3).map(NodeId).collect()));
-    let needed = lazy_followers.enter(NodeId(2));
-    needed.answered(false);
-    let mut ends = start_as(lazy_followers.enter(NodeId(3)));
+    let needed = lazy_followers.register_follower(NodeId(2));
+    needed.record_answer(false);
+    let mut ends = start_as(lazy_followers.register_follower(NodeId(3)));
     ends.ask(request(4, 5, 4));
     assert_eq!(ends.sent().await, (Some(5), 4, false));
     ends.answer(5, Some(false));
@@ -219,7 +219,7 @@ async fn p11_who_was_spared_steps_in_for_one_that_is_late_or_gone() {
         if is_gone {
             drop(needed)
         } else {
-            needed.note_late()
+            needed.mark_answer_overdue()
         }
         assert_eq!(ends.sent().await, (Some(7), 5, false));
         assert_eq!(start.elapsed(), Duration::ZERO);
@@ -231,26 +231,30 @@ async fn p11_who_was_spared_steps_in_for_one_that_is_late_or_gone() {
 async fn p11_a_silent_leader_tells_a_follower_nothing_on_an_old_stream_or_a_new_one() {
     for is_open in [true, false] {
         let lazy_followers = Arc::new(LazyFollowers::new(NodeId(1)));
-        let old = is_open.then(|| lazy_followers.enter(NodeId(3)));
-        lazy_followers.keep_silent(true);
-        let slot = old.unwrap_or_else(|| lazy_followers.enter(NodeId(3)));
+        let old = is_open.then(|| lazy_followers.register_follower(NodeId(3)));
+        lazy_followers.set_sending_stopped(true);
+        let slot = old.unwrap_or_else(|| lazy_followers.register_follower(NodeId(3)));
         let ((tx, mut frames), (_answers, rx)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
         let input = futures::stream::iter([request(4, 5, 4)]).chain(futures::stream::pending());
-        let mut said = Box::pin(stream(link(PipeTx(tx), PipeRx(rx), None), input, context(slot)));
+        let mut said = Box::pin(run_append_pipeline(link(PipeTx(tx), PipeRx(rx), None), input, context(slot)));
         assert!(said.next().await.expect("an answer").is_err());
         assert!(frames.try_recv().is_err(), "it was told something");
-        assert_eq!(lazy_followers.check_may_send(), Err(LEADER_STOPPED_SENDING));
-        lazy_followers.keep_silent(false);
+        assert_eq!(lazy_followers.check_may_send(), Err(LEADER_STOPPED_SENDING_ERROR));
+        lazy_followers.set_sending_stopped(false);
         assert_eq!(lazy_followers.check_may_send(), Ok(()));
     }
 }
 
 /// Starts a session that sends `requests` to a follower at `position`.
-fn session(position: Option<Position>, requests: Vec<Request<PipeEnv>>) -> (impl Stream<Item = Item<PipeEnv>>, Ends) {
+fn session(
+    position: Option<Position>,
+    requests: Vec<Request<PipeEnv>>,
+) -> (impl Stream<Item = AppendStreamItem<PipeEnv>>, Ends) {
     let (tx, frames) = mpsc::unbounded_channel();
     let (answers, rx) = mpsc::unbounded_channel();
-    let slot = Arc::new(LazyFollowers::new(NodeId(1))).enter(NodeId(3));
-    let session = stream(link(PipeTx(tx), PipeRx(rx), position), futures::stream::iter(requests), context(slot));
+    let slot = Arc::new(LazyFollowers::new(NodeId(1))).register_follower(NodeId(3));
+    let session =
+        run_append_pipeline(link(PipeTx(tx), PipeRx(rx), position), futures::stream::iter(requests), context(slot));
     (session, Ends { raft: mpsc::unbounded_channel().0, frames, answers })
 }
 
@@ -282,7 +286,7 @@ async fn a_located_follower_gets_no_probes_and_no_entry_twice() {
     let (overlapping, mut ends) = session(position, vec![request(16, 24, 4)]);
     ends.answer(24, Some(false));
     assert_eq!(overlapping.map(Result::unwrap).collect::<Vec<_>>().await, [Ok(Some(id(24)))]);
-    assert_eq!(ends.frames.try_recv().unwrap(), append_frame::<PipeEnv>(&request(20, 24, 4), false, 0).concat());
+    assert_eq!(ends.frames.try_recv().unwrap(), encode_append_frame::<PipeEnv>(&request(20, 24, 4), false, 0).concat());
 }
 
 #[test]

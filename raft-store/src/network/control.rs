@@ -34,16 +34,20 @@ impl<E: Env> ControlLink<E> {
         let frame: Bytes = request.encode_to_vec().into();
         let idle = self.0.lock().pop();
         if let Some(idle) = idle
-            && let Ok(answer) = self.ask(idle, frame.clone()).await
+            && let Ok(answer) = self.exchange_on_stream(idle, frame.clone()).await
         {
             return Ok(answer);
         }
         // The peer may have restarted since the last request, which shows only now.
         let fresh = open().await.map_err(|e| e.to_string())?;
-        self.ask(fresh, frame).await.map_err(|e| e.to_string())
+        self.exchange_on_stream(fresh, frame).await.map_err(|e| e.to_string())
     }
 
-    async fn ask<A: Message + Default>(&self, (mut tx, mut rx): EagerDuplex<E>, frame: Bytes) -> Result<A, NetError> {
+    async fn exchange_on_stream<A: Message + Default>(
+        &self,
+        (mut tx, mut rx): EagerDuplex<E>,
+        frame: Bytes,
+    ) -> Result<A, NetError> {
         tx.send_repetitive(frame).await?;
         let answer = rx.recv().await.and_then(decode)?;
         let mut idle = self.0.lock();
@@ -55,7 +59,7 @@ impl<E: Env> ControlLink<E> {
 }
 
 /// Returns the contents of a response, or its error.
-pub fn response(answer: peer::RaftResponse) -> Result<Response, String> {
+pub fn response_or_error(answer: peer::RaftResponse) -> Result<Response, String> {
     match answer.response {
         _ if !answer.error.is_empty() => Err(answer.error),
         Some(response) => Ok(response),
@@ -91,7 +95,7 @@ mod tests {
         let link = ControlLink::<PipeEnv>::default();
         for _life in 0..3 {
             let open = || async { Ok(peer(1)) };
-            let answer = link.call(open, &VoteRequest::default()).await.and_then(response);
+            let answer = link.call(open, &VoteRequest::default()).await.and_then(response_or_error);
             assert!(matches!(answer, Ok(Response::Vote(_))), "{answer:?}");
         }
     }

@@ -24,7 +24,7 @@ pub(crate) struct DelayDetector<E: Env> {
     started_at: InstantOf<E>,
     started_ms: u64,
     /// Maximum delay beyond the usual transit time. A request that arrives later is refused.
-    delay_max: Duration,
+    tolerated_delay: Duration,
     peers: Mutex<BTreeMap<NodeId, PeerDelay<InstantOf<E>>>>,
 }
 
@@ -35,15 +35,16 @@ struct PeerDelay<I> {
     period_start: I,
     period_min_ms: i64,
     previous_period_min_ms: i64,
-    received: Meter<I>,
+    throughput: Meter<I>,
     /// Arrival time of the last request that was not late.
     last_on_time_at: I,
 }
 
 impl<E: Env> DelayDetector<E> {
-    /// Creates the detector. `now_ms` is the current wall-clock time, and `delay_max` the delay that is tolerated.
-    pub fn new(now_ms: u64, delay_max: Duration) -> Self {
-        Self { started_at: now::<E>(), started_ms: now_ms, delay_max, peers: Mutex::default() }
+    /// Creates the detector. `now_ms` is the current wall-clock time. A request counts as late if it takes
+    /// `tolerated_delay` longer than usual.
+    pub fn new(now_ms: u64, tolerated_delay: Duration) -> Self {
+        Self { started_at: now::<E>(), started_ms: now_ms, tolerated_delay, peers: Mutex::default() }
     }
 
     /// Returns the timestamp in ms for an outgoing request. It starts from the wall clock, so it continues after a
@@ -64,18 +65,18 @@ impl<E: Env> DelayDetector<E> {
         let took = (self.timestamp_ms() as i64).saturating_sub_unsigned(sent_ms?);
         // While delayed requests arrive, each is later than the one before, within one period by more than is
         // allowed.
-        let delay_max = self.delay_max + allowance;
-        let period = 2 * delay_max;
+        let tolerated_delay = self.tolerated_delay + allowance;
+        let period = 2 * tolerated_delay;
         let mut peers = self.peers.lock();
         let new = || PeerDelay {
             period_start: now::<E>(),
             period_min_ms: took,
             previous_period_min_ms: took,
-            received: Meter::default(),
+            throughput: Meter::default(),
             last_on_time_at: now::<E>(),
         };
         let usual = peers.entry(peer).or_insert_with(new);
-        usual.received.add(bytes as u64);
+        usual.throughput.add(bytes as u64);
         let age = usual.period_start.elapsed();
         if age >= period {
             let previous_period_min_ms = if age < 2 * period { usual.period_min_ms } else { took };
@@ -89,18 +90,21 @@ impl<E: Env> DelayDetector<E> {
             return None;
         }
         let late = Duration::from_millis(late.max(0) as u64);
-        if late <= delay_max {
+        if late <= tolerated_delay {
             usual.last_on_time_at = now::<E>();
             return None;
         }
-        (usual.received.rate(late) < BUSY_LINK_BYTES_PER_SECOND)
+        (usual.throughput.rate(late) < BUSY_LINK_BYTES_PER_SECOND)
             .then(|| format!("the message arrived {} ms late", late.as_millis()))
     }
 
     /// Returns whether a request from `peer` has recently arrived on time. If so, the peer's late entries have only
     /// been queued behind other entries, which heartbeats overtake.
-    pub fn was_recently_on_time(&self, peer: NodeId, allowance: Duration) -> bool {
-        self.peers.lock().get(&peer).is_some_and(|usual| usual.last_on_time_at.elapsed() <= self.delay_max + allowance)
+    pub fn peer_was_recently_on_time(&self, peer: NodeId, allowance: Duration) -> bool {
+        self.peers
+            .lock()
+            .get(&peer)
+            .is_some_and(|usual| usual.last_on_time_at.elapsed() <= self.tolerated_delay + allowance)
     }
 }
 

@@ -14,41 +14,41 @@ use crate::types::LogId;
 /// Number of recent elections whose start times are remembered.
 const ELECTION_HISTORY_LENGTH: usize = 16;
 /// The error text for a pre-vote that is suppressed because a leader or candidate was heard recently.
-pub(super) const PRE_VOTE_SUPPRESSED: &str = "a leader or candidate was heard recently";
+pub(super) const PRE_VOTE_SUPPRESSED_ERROR: &str = "a leader or candidate was heard recently";
 
-/// The elections of one group, as this node sees them.
+/// Tracks a group's recent elections, and the time until which this node suppresses pre-votes.
 pub(crate) struct Elections<E: Env> {
     pre_votes_suppressed_until: Mutex<InstantOf<E>>,
     /// Term and start time of each recent election, oldest first.
-    recent: Mutex<VecDeque<(u64, InstantOf<E>)>>,
-    announced: Mutex<Option<LogId>>,
+    recent_elections: Mutex<VecDeque<(u64, InstantOf<E>)>>,
+    announced_commit: Mutex<Option<LogId>>,
 }
 
 impl<E: Env> Elections<E> {
     pub(super) fn new() -> Self {
         Self {
             pre_votes_suppressed_until: Mutex::new(now::<E>()),
-            recent: Mutex::default(),
-            announced: Mutex::default(),
+            recent_elections: Mutex::default(),
+            announced_commit: Mutex::default(),
         }
     }
 
     /// Records the commit index that a leader has announced.
     pub(super) fn record_announced_commit(&self, committed: Option<LogId>) {
-        let mut announced = self.announced.lock();
-        *announced = (*announced).max(committed);
+        let mut announced_commit = self.announced_commit.lock();
+        *announced_commit = (*announced_commit).max(committed);
     }
 
     /// Returns the highest commit index that a leader has announced since this node started. This node may not have
     /// received that entry yet.
-    pub fn announced(&self) -> Option<LogId> {
-        *self.announced.lock()
+    pub fn highest_announced_commit(&self) -> Option<LogId> {
+        *self.announced_commit.lock()
     }
 
     /// Refuses a candidate whose log ends at `last`, before the announced commit index. Only a node that was started
     /// from an old copy could help to elect it, and openraft would then mistake its new entries for the committed ones.
-    pub(super) fn check_candidate(&self, last: Option<LogId>) -> Result<(), &'static str> {
-        if last < self.announced() { Err("the candidate lacks a committed entry") } else { Ok(()) }
+    pub(super) fn reject_outdated_candidate(&self, last: Option<LogId>) -> Result<(), &'static str> {
+        if last < self.highest_announced_commit() { Err("the candidate lacks a committed entry") } else { Ok(()) }
     }
 
     /// Suppresses pre-votes for at least `time` from now.
@@ -68,23 +68,23 @@ impl<E: Env> Elections<E> {
         if !remaining.is_zero() {
             sleep::<E>(remaining).await;
         }
-        if self.pre_vote_suppression_left().is_zero() { Ok(()) } else { Err(PRE_VOTE_SUPPRESSED) }
+        if self.pre_vote_suppression_left().is_zero() { Ok(()) } else { Err(PRE_VOTE_SUPPRESSED_ERROR) }
     }
 
     /// Records an election in `term`, unless that term or a later one is recorded already.
-    pub(super) fn count(&self, term: u64) {
-        let mut recent = self.recent.lock();
-        if recent.back().is_none_or(|(last, _)| *last < term) {
-            recent.push_back((term, now::<E>()));
+    pub(super) fn record_election(&self, term: u64) {
+        let mut recent_elections = self.recent_elections.lock();
+        if recent_elections.back().is_none_or(|(last, _)| *last < term) {
+            recent_elections.push_back((term, now::<E>()));
         }
-        if recent.len() > ELECTION_HISTORY_LENGTH {
-            recent.pop_front();
+        if recent_elections.len() > ELECTION_HISTORY_LENGTH {
+            recent_elections.pop_front();
         }
     }
 
     /// Returns the number of elections that began during the last `time`.
     pub fn count_within(&self, time: Duration) -> usize {
-        self.recent.lock().iter().filter(|(_, began)| began.elapsed() <= time).count()
+        self.recent_elections.lock().iter().filter(|(_, began)| began.elapsed() <= time).count()
     }
 }
 
@@ -104,7 +104,10 @@ mod tests {
             sleep::<TestEnv>(SECOND / 2).await;
             elections.suppress_pre_votes(SECOND);
         };
-        assert_eq!(futures::join!(elections.wait_until_pre_votes_allowed(), heartbeat).0, Err(PRE_VOTE_SUPPRESSED));
+        assert_eq!(
+            futures::join!(elections.wait_until_pre_votes_allowed(), heartbeat).0,
+            Err(PRE_VOTE_SUPPRESSED_ERROR)
+        );
         assert_eq!(elections.wait_until_pre_votes_allowed().await, Ok(()));
         assert_eq!(began.elapsed(), SECOND * 3 / 2);
     }
@@ -113,7 +116,7 @@ mod tests {
     async fn each_term_counts_once() {
         let elections = Elections::<TestEnv>::new();
         for term in [1, 2, 2, 3] {
-            elections.count(term);
+            elections.record_election(term);
             sleep::<TestEnv>(SECOND).await;
         }
         assert_eq!(elections.count_within(10 * SECOND), 3);

@@ -25,9 +25,9 @@ pub(crate) struct Followers<E: Env> {
     peers: Arc<GroupPeers<E>>,
     /// For each other voter, the callers that wait for its confirmation. They share requests, so few are in flight
     /// however many reads there are.
-    voters: Mutex<BTreeMap<NodeId, Arc<Rounds<ConfirmationWaiter>>>>,
+    waiters_by_voter: Mutex<BTreeMap<NodeId, Arc<Rounds<ConfirmationWaiter>>>>,
     /// This node's vote when it last began a leadership transfer.
-    transferred_vote: Mutex<Option<Vote>>,
+    vote_at_leadership_transfer: Mutex<Option<Vote>>,
 }
 
 /// A caller that waits for the voters to confirm this node's leadership.
@@ -48,19 +48,19 @@ impl<E: Env> Deref for Followers<E> {
 
 impl<E: Env> Followers<E> {
     pub(super) fn new(peers: Arc<GroupPeers<E>>) -> Self {
-        Self { peers, voters: Mutex::default(), transferred_vote: Mutex::default() }
+        Self { peers, waiters_by_voter: Mutex::default(), vote_at_leadership_transfer: Mutex::default() }
     }
 
     /// Records that a leadership transfer has begun, and stops confirming the leadership of `vote`. The leader then
     /// sends nothing, so another node is elected even if the transfer request is lost.
-    pub fn hand_over(&self, vote: Vote) {
-        *self.transferred_vote.lock() = Some(vote);
+    pub fn record_leadership_transfer(&self, vote: Vote) {
+        *self.vote_at_leadership_transfer.lock() = Some(vote);
     }
 
     /// Confirms that a majority of the voters followed this node under `vote` at some time after the call began. During
     /// a joint membership, this needs a majority of both sets of voters. `follower` has already confirmed, and counts
     /// without being asked. The error is the new leader, if a voter knows it.
-    pub async fn confirm(
+    pub async fn confirm_leadership(
         self: &Arc<Self>,
         vote: Vote,
         membership: &StoredMembership,
@@ -73,7 +73,7 @@ impl<E: Env> Followers<E> {
         if is_majority(sets, &following) {
             return Ok(());
         }
-        let is_handed_over = *self.transferred_vote.lock() == Some(vote);
+        let is_handed_over = *self.vote_at_leadership_transfer.lock() == Some(vote);
         if self.is_silent() || is_handed_over {
             // Even an empty append would keep them from electing another leader.
             return Err(None);
@@ -102,7 +102,7 @@ impl<E: Env> Followers<E> {
 
     /// Adds `caller` to the next round of confirmation requests to the voter `node`.
     fn request_confirmation(self: &Arc<Self>, node: NodeId, member: Member, caller: ConfirmationWaiter) {
-        let voter = self.voters.lock().entry(node).or_default().clone();
+        let voter = self.waiters_by_voter.lock().entry(node).or_default().clone();
         if !voter.join(caller) {
             return;
         }

@@ -18,32 +18,32 @@ use unibus_proto::peer::raft_response::Response;
 use unibus_proto::peer::stream_open::Purpose;
 
 use super::Transport;
-use super::control::{ControlLink, response};
+use super::control::{ControlLink, response_or_error};
 use crate::env::{Env, Instant, InstantOf, Lane, now, sleep, spawn, timeout};
 use crate::types::Member;
 
 /// Time for which the heartbeats of all groups, which are triggered together, are collected into one frame.
 const HEARTBEAT_BATCH_DELAY: Duration = Duration::from_millis(2);
 
-type Answer = Result<Response, String>;
+type HeartbeatResult = Result<Response, String>;
 
-/// The heartbeat outbox of each peer.
-pub(super) type Outboxes<E> = Mutex<BTreeMap<(NodeId, DirectoryId), Arc<Outbox<E>>>>;
+/// The heartbeats that are waiting to be sent, by the peer's node id and data directory id.
+pub(super) type Outboxes<E> = Mutex<BTreeMap<(NodeId, DirectoryId), Arc<HeartbeatOutbox<E>>>>;
 
 /// The heartbeats that are waiting to be sent to one peer in the next frame.
-pub(super) struct Outbox<E: Env> {
-    waiting: Mutex<BTreeMap<GroupId, (peer::AppendRequest, oneshot::Sender<Answer>)>>,
+pub(super) struct HeartbeatOutbox<E: Env> {
+    waiting: Mutex<BTreeMap<GroupId, (peer::AppendRequest, oneshot::Sender<HeartbeatResult>)>>,
     link: ControlLink<E>,
 }
 
 /// Sends a group's heartbeat together with those of the other groups, and waits for its answer.
-pub(super) async fn send<E: Env>(
+pub(super) async fn send_batched_heartbeat<E: Env>(
     transport: &Arc<Transport<E>>,
     (peer, member): (NodeId, Member),
     group: GroupId,
     append: peer::AppendRequest,
-) -> Answer {
-    let empty = || Arc::new(Outbox { waiting: Mutex::default(), link: ControlLink::default() });
+) -> HeartbeatResult {
+    let empty = || Arc::new(HeartbeatOutbox { waiting: Mutex::default(), link: ControlLink::default() });
     let outbox = transport.heartbeats.lock().entry((peer, member.directory)).or_insert_with(empty).clone();
     let (answer, answered) = oneshot::channel();
     {
@@ -56,7 +56,7 @@ pub(super) async fn send<E: Env>(
     answered.await.map_err(|_| "the heartbeat was not answered")?
 }
 
-impl<E: Env> Outbox<E> {
+impl<E: Env> HeartbeatOutbox<E> {
     async fn flush(self: Arc<Self>, transport: Arc<Transport<E>>, (peer, member): (NodeId, Member)) {
         sleep::<E>(HEARTBEAT_BATCH_DELAY).await;
         let waiting = std::mem::take(&mut *self.waiting.lock());
@@ -69,7 +69,7 @@ impl<E: Env> Outbox<E> {
 
         let open = || transport.open((peer, member), Purpose::Heartbeats(peer::HeartbeatStream {}), Lane::Control);
         let answers = match transport.with_request_timeout(peer, self.link.call(open, &request)).await {
-            Ok(peer::HeartbeatAnswers { answers }) => answers.into_iter().map(response).collect(),
+            Ok(peer::HeartbeatAnswers { answers }) => answers.into_iter().map(response_or_error).collect(),
             Err(why) => vec![Err(why); callers.len()],
         };
         for (caller, answer) in callers.into_iter().zip(answers) {
@@ -92,10 +92,10 @@ impl<E: Env> LatestAnswer<E> {
     /// heartbeat, if that is at most `age_max` old. `heartbeat` runs to completion in either case.
     pub async fn answer(
         self: &Arc<Self>,
-        heartbeat: impl Future<Output = Answer> + Send + 'static,
+        heartbeat: impl Future<Output = HeartbeatResult> + Send + 'static,
         wait: Duration,
         age_max: Duration,
-    ) -> Answer {
+    ) -> HeartbeatResult {
         let (caller, answered) = oneshot::channel();
         let latest = self.clone();
         spawn::<E>(async move {

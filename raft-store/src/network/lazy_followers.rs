@@ -21,10 +21,11 @@ use crate::watched::WatchReceiverOf;
 /// Time for which entries are batched for a follower that the majority does not need.
 pub(super) const LAZY_FOLLOWER_DELAY: Duration = Duration::from_millis(10);
 /// The error text when a leader has deliberately stopped sending to its followers.
-pub(super) const LEADER_STOPPED_SENDING: &str = "this leader has stopped sending so that another node gets elected";
+pub(super) const LEADER_STOPPED_SENDING_ERROR: &str =
+    "this leader has stopped sending so that another node gets elected";
 /// After a request with at least this many bytes of entries, the next request is not delayed. The batch is large
 /// already, and the follower must not fall behind.
-const LINGER_BYTES_MAX: usize = 128 << 10;
+const DELAYED_BATCH_BYTES_MAX: usize = 128 << 10;
 
 /// Tracks a leader's followers, and decides which of them the majority does not need and can be sent entries later.
 pub(crate) struct LazyFollowers {
@@ -41,16 +42,16 @@ struct FollowerTable {
     followers: BTreeMap<NodeId, Follower>,
     stream_count: u64,
     /// True while the leader has deliberately stopped sending to its followers.
-    silent: bool,
+    is_sending_stopped: bool,
 }
 
 struct Follower {
     /// Serial number of the follower's current append stream. An old stream may end after the next one has begun.
-    stream: u64,
+    stream_number: u64,
     /// True if a reader on the follower's node waits for commits, or if that is not known yet.
-    awaited: bool,
+    has_waiting_reader: bool,
     /// True if the follower's answer is overdue.
-    late: bool,
+    is_answer_overdue: bool,
     wake: mpsc::Sender<()>,
 }
 
@@ -65,12 +66,13 @@ impl Follower {
 pub(crate) struct FollowerSlot {
     lazy_followers: Arc<LazyFollowers>,
     peer: NodeId,
-    stream: u64,
+    stream_number: u64,
     woken: mpsc::Receiver<()>,
 }
 
 impl LazyFollowers {
-    /// Creates the tracker. No follower's entries are delayed until [`follow`](Self::follow) provides the voters.
+    /// Creates the tracker. No follower's entries are delayed until [`track_voters`](Self::track_voters) provides the
+    /// voters.
     pub fn new(leader: NodeId) -> Self {
         Self {
             leader,
@@ -78,13 +80,13 @@ impl LazyFollowers {
                 voters: Box::new(|| None),
                 followers: BTreeMap::new(),
                 stream_count: 0,
-                silent: false,
+                is_sending_stopped: false,
             }),
         }
     }
 
-    /// Takes the group's voters from `metrics` from now on.
-    pub fn follow<E: Env>(&self, metrics: WatchReceiverOf<E, RaftServerMetrics<TypeConfig<E>>>) {
+    /// Makes the tracker read the group's current voters from Raft's `metrics` from now on.
+    pub fn track_voters<E: Env>(&self, metrics: WatchReceiverOf<E, RaftServerMetrics<TypeConfig<E>>>) {
         self.table().voters = Box::new(move || {
             let membership = metrics.borrow_watched().membership_config.clone();
             match membership.membership().get_joint_config().as_slice() {
@@ -94,36 +96,37 @@ impl LazyFollowers {
         });
     }
 
-    /// Registers a new append stream to `peer`.
-    pub fn enter(self: &Arc<Self>, peer: NodeId) -> FollowerSlot {
+    /// Registers a new stream of log entries to the follower `peer`. The registration ends when the returned slot is
+    /// dropped.
+    pub fn register_follower(self: &Arc<Self>, peer: NodeId) -> FollowerSlot {
         let (wake, woken) = mpsc::channel(1);
         let mut table = self.table();
         table.stream_count += 1;
-        let stream = table.stream_count;
-        let follower = Follower { stream, awaited: true, late: false, wake };
-        if table.silent {
+        let stream_number = table.stream_count;
+        let follower = Follower { stream_number, has_waiting_reader: true, is_answer_overdue: false, wake };
+        if table.is_sending_stopped {
             // It was being opened when the silence began.
             follower.wake();
         }
         table.followers.insert(peer, follower);
-        FollowerSlot { lazy_followers: self.clone(), peer, stream, woken }
+        FollowerSlot { lazy_followers: self.clone(), peer, stream_number, woken }
     }
 
-    /// Stops sending to the followers if `silent` is true, and resumes otherwise.
-    pub fn keep_silent(&self, silent: bool) {
+    /// Stops sending to the followers if `is_sending_stopped` is true, and resumes otherwise.
+    pub fn set_sending_stopped(&self, is_sending_stopped: bool) {
         let mut table = self.table();
-        table.silent = silent;
-        table.followers.values().filter(|_| silent).for_each(Follower::wake);
+        table.is_sending_stopped = is_sending_stopped;
+        table.followers.values().filter(|_| is_sending_stopped).for_each(Follower::wake);
     }
 
     /// Returns an error while the leader has deliberately stopped sending to its followers.
     pub fn check_may_send(&self) -> Result<(), &'static str> {
-        if self.is_silent() { Err(LEADER_STOPPED_SENDING) } else { Ok(()) }
+        if self.is_silent() { Err(LEADER_STOPPED_SENDING_ERROR) } else { Ok(()) }
     }
 
     /// Returns whether the leader has deliberately stopped sending to its followers.
     pub fn is_silent(&self) -> bool {
-        self.table().silent
+        self.table().is_sending_stopped
     }
 
     fn table(&self) -> MutexGuard<'_, FollowerTable> {
@@ -131,48 +134,51 @@ impl LazyFollowers {
     }
 }
 
-/// Returns whether a majority can commit without `peer`, because enough responsive voters rank before it. Voters with a
-/// waiting reader rank first. The others rank by node id, counting from the leader's, so that different leaders leave
-/// out different nodes.
+/// Returns whether a majority can commit without `peer`, because enough responsive voters are preferred to it. Voters
+/// with a waiting reader are preferred. The others are ordered by node id, counting from the leader's, so that
+/// different leaders leave out different nodes.
 fn majority_can_do_without(
     followers: &BTreeMap<NodeId, Follower>,
     voters: &[NodeId],
     leader: NodeId,
     peer: NodeId,
 ) -> bool {
-    let rank = |node: NodeId, it: &Follower| (!voters.contains(&node), !it.awaited, node.0.wrapping_sub(leader.0));
-    let Some(own) = followers.get(&peer).filter(|own| !own.awaited) else { return false };
+    let rank =
+        |node: NodeId, it: &Follower| (!voters.contains(&node), !it.has_waiting_reader, node.0.wrapping_sub(leader.0));
+    let Some(own) = followers.get(&peer).filter(|own| !own.has_waiting_reader) else { return false };
     let needed = voters.len() / 2 + usize::from(!voters.contains(&leader));
-    let asked =
-        followers.iter().filter(|(node, it)| !it.late && voters.contains(node) && rank(**node, it) < rank(peer, own));
+    let asked = followers
+        .iter()
+        .filter(|(node, it)| !it.is_answer_overdue && voters.contains(node) && rank(**node, it) < rank(peer, own));
     asked.count() >= needed
 }
 
 impl FollowerSlot {
     /// Returns whether the request that follows `entries` may be delayed, because the majority does not need this
     /// follower.
-    pub fn may_delay_after(&self, entries: &[Entry]) -> bool {
+    pub fn may_delay_request_after(&self, entries: &[Entry]) -> bool {
         let bytes = |entry: &Entry| match &entry.payload {
             Payload::Normal(Proposal(bytes)) => bytes.len(),
             _ => 0,
         };
         let table = self.lazy_followers.table();
         !entries.is_empty()
-            && entries.iter().map(bytes).sum::<usize>() < LINGER_BYTES_MAX
+            && entries.iter().map(bytes).sum::<usize>() < DELAYED_BATCH_BYTES_MAX
             && (table.voters)().is_some_and(|voters| {
                 majority_can_do_without(&table.followers, &voters, self.lazy_followers.leader, self.peer)
             })
     }
 
-    /// Records that the follower has answered. `awaited` says whether a reader on its node waits for commits.
-    pub fn answered(&self, awaited: bool) {
-        self.update(|it| (it.awaited, it.late) = (awaited, false));
+    /// Records that the follower has answered. `has_waiting_reader` says whether a reader on its node waits for
+    /// commits.
+    pub fn record_answer(&self, has_waiting_reader: bool) {
+        self.update_follower(|it| (it.has_waiting_reader, it.is_answer_overdue) = (has_waiting_reader, false));
     }
 
     /// Records that the follower's answer is overdue, and wakes the other followers' streams so that they send at once.
-    pub fn note_late(&self) {
-        self.update(|it| it.late = true);
-        self.wake_others();
+    pub fn mark_answer_overdue(&self) {
+        self.update_follower(|it| it.is_answer_overdue = true);
+        self.wake_other_followers();
     }
 
     /// Returns whether the leader has deliberately stopped sending to its followers.
@@ -181,22 +187,26 @@ impl FollowerSlot {
     }
 
     /// Waits until the majority needs this follower after all, or until the leader stops sending.
-    pub async fn woken(&mut self) {
+    pub async fn wait_until_woken(&mut self) {
         // The sender lives as long as this slot, or was replaced by that of a later stream.
         if self.woken.recv().await.is_none() {
             std::future::pending().await
         }
     }
 
-    fn update(&self, change: impl FnOnce(&mut Follower)) {
-        if let Some(own) =
-            self.lazy_followers.table().followers.get_mut(&self.peer).filter(|own| own.stream == self.stream)
+    fn update_follower(&self, change: impl FnOnce(&mut Follower)) {
+        if let Some(own) = self
+            .lazy_followers
+            .table()
+            .followers
+            .get_mut(&self.peer)
+            .filter(|own| own.stream_number == self.stream_number)
         {
             change(own);
         }
     }
 
-    fn wake_others(&self) {
+    fn wake_other_followers(&self) {
         let table = self.lazy_followers.table();
         table.followers.iter().filter(|(node, _)| **node != self.peer).for_each(|(_, other)| other.wake());
     }
@@ -206,11 +216,11 @@ impl Drop for FollowerSlot {
     fn drop(&mut self) {
         {
             let mut table = self.lazy_followers.table();
-            if table.followers.get(&self.peer).is_some_and(|own| own.stream == self.stream) {
+            if table.followers.get(&self.peer).is_some_and(|own| own.stream_number == self.stream_number) {
                 table.followers.remove(&self.peer);
             }
         }
-        self.wake_others();
+        self.wake_other_followers();
     }
 }
 
@@ -231,8 +241,12 @@ mod tests {
     const NOBODY: [u64; 0] = [];
 
     fn followers(all: &[(u64, bool, bool)]) -> BTreeMap<NodeId, Follower> {
-        let follower =
-            |&(node, awaited, late)| (NodeId(node), Follower { stream: 1, awaited, late, wake: mpsc::channel(1).0 });
+        let follower = |&(node, has_waiting_reader, is_answer_overdue)| {
+            (
+                NodeId(node),
+                Follower { stream_number: 1, has_waiting_reader, is_answer_overdue, wake: mpsc::channel(1).0 },
+            )
+        };
         all.iter().map(follower).collect()
     }
 

@@ -23,77 +23,79 @@ type C<E> = TypeConfig<E>;
 /// frame is cheaper.
 const ZERO_COPY_BYTES_MIN: usize = 1024;
 /// Field numbers from `peer.proto`, for the append request, which is encoded by hand instead of by prost.
-const APPEND_IN_REQUEST: u32 = 1;
-const ENTRIES_IN_APPEND: u32 = 3;
-const LOG_ID_IN_ENTRY: u32 = 1;
-const NORMAL_IN_ENTRY: u32 = 3;
+const REQUEST_APPEND_FIELD_NUMBER: u32 = 1;
+const APPEND_ENTRIES_FIELD_NUMBER: u32 = 3;
+const ENTRY_LOG_ID_FIELD_NUMBER: u32 = 1;
+const ENTRY_PROPOSAL_FIELD_NUMBER: u32 = 3;
 
 /// Encodes an append request into the parts of one frame, with the same bytes as prost would produce. Large proposals
 /// are not copied but become separate parts.
-pub fn append_frame<E: Env>(rpc: &AppendEntriesRequest<C<E>>, silent: bool, sent_ms: u64) -> Vec<Bytes> {
+pub fn encode_append_frame<E: Env>(rpc: &AppendEntriesRequest<C<E>>, silent: bool, sent_ms: u64) -> Vec<Bytes> {
     let (vote, previous) = (Some(encode_vote(&rpc.vote)), rpc.prev_log_id.as_ref().map(encode_log_id));
     let opening = peer::AppendRequest { vote, previous, ..peer::AppendRequest::default() };
     let committed = rpc.leader_commit.as_ref().map(encode_log_id);
     let closing = peer::AppendRequest { committed, silent, sent_ms: Some(sent_ms), ..peer::AppendRequest::default() };
-    let lengths: Vec<usize> = rpc.entries.iter().map(entry_bytes).collect();
-    let entries: usize = lengths.iter().map(|length| field_bytes(ENTRIES_IN_APPEND, *length)).sum();
+    let lengths: Vec<usize> = rpc.entries.iter().map(encoded_entry_len).collect();
+    let entries: usize = lengths.iter().map(|length| encoded_field_len(APPEND_ENTRIES_FIELD_NUMBER, *length)).sum();
     let mut frame = FrameBuilder::default();
-    frame.field(APPEND_IN_REQUEST, opening.encoded_len() + entries + closing.encoded_len());
-    opening.encode_raw(&mut frame.open);
+    frame.put_field_header(REQUEST_APPEND_FIELD_NUMBER, opening.encoded_len() + entries + closing.encoded_len());
+    opening.encode_raw(&mut frame.current_part);
     for (entry, length) in rpc.entries.iter().zip(lengths) {
-        frame.field(ENTRIES_IN_APPEND, length);
-        frame.entry(entry);
+        frame.put_field_header(APPEND_ENTRIES_FIELD_NUMBER, length);
+        frame.put_entry(entry);
     }
-    closing.encode_raw(&mut frame.open);
+    closing.encode_raw(&mut frame.current_part);
     frame.finish()
 }
 
-fn entry_bytes(entry: &Entry) -> usize {
+fn encoded_entry_len(entry: &Entry) -> usize {
     match &entry.payload {
         Payload::Normal(proposal) => {
-            field_bytes(LOG_ID_IN_ENTRY, encode_log_id(&entry.log_id).encoded_len())
-                + field_bytes(NORMAL_IN_ENTRY, proposal.0.len())
+            encoded_field_len(ENTRY_LOG_ID_FIELD_NUMBER, encode_log_id(&entry.log_id).encoded_len())
+                + encoded_field_len(ENTRY_PROPOSAL_FIELD_NUMBER, proposal.0.len())
         }
         Payload::Blank | Payload::Membership(_) => encode_entry(entry).encoded_len(),
     }
 }
 
 /// Returns the encoded size of a length-delimited protobuf field, including its key and length prefix.
-fn field_bytes(number: u32, length: usize) -> usize {
+fn encoded_field_len(number: u32, length: usize) -> usize {
     key_len(number) + encoded_len_varint(length as u64) + length
 }
 
 /// Builds a frame as a list of buffers, so that large payloads need not be copied.
 #[derive(Default)]
 struct FrameBuilder {
-    closed: Vec<Bytes>,
-    open: BytesMut,
+    finished_parts: Vec<Bytes>,
+    current_part: BytesMut,
 }
 
 impl FrameBuilder {
-    fn field(&mut self, number: u32, length: usize) {
-        encode_key(number, WireType::LengthDelimited, &mut self.open);
-        encode_varint(length as u64, &mut self.open);
+    fn put_field_header(&mut self, number: u32, length: usize) {
+        encode_key(number, WireType::LengthDelimited, &mut self.current_part);
+        encode_varint(length as u64, &mut self.current_part);
     }
 
-    fn entry(&mut self, entry: &Entry) {
-        let Payload::Normal(proposal) = &entry.payload else { return encode_entry(entry).encode_raw(&mut self.open) };
+    fn put_entry(&mut self, entry: &Entry) {
+        let Payload::Normal(proposal) = &entry.payload else {
+            return encode_entry(entry).encode_raw(&mut self.current_part);
+        };
         let log_id = encode_log_id(&entry.log_id);
-        self.field(LOG_ID_IN_ENTRY, log_id.encoded_len());
-        log_id.encode_raw(&mut self.open);
-        self.field(NORMAL_IN_ENTRY, proposal.0.len());
+        self.put_field_header(ENTRY_LOG_ID_FIELD_NUMBER, log_id.encoded_len());
+        log_id.encode_raw(&mut self.current_part);
+        self.put_field_header(ENTRY_PROPOSAL_FIELD_NUMBER, proposal.0.len());
         if proposal.0.len() < ZERO_COPY_BYTES_MIN {
-            return self.open.put_slice(&proposal.0);
+            return self.current_part.put_slice(&proposal.0);
         }
-        self.closed.push(self.open.split().freeze());
-        self.closed.push(proposal.0.clone());
+        self.finished_parts.push(self.current_part.split().freeze());
+        self.finished_parts.push(proposal.0.clone());
     }
 
     fn finish(mut self) -> Vec<Bytes> {
-        if !self.open.is_empty() {
-            self.closed.push(self.open.freeze());
+        if !self.current_part.is_empty() {
+            self.finished_parts.push(self.current_part.freeze());
         }
-        self.closed
+        self.finished_parts
     }
 }
 
@@ -124,13 +126,13 @@ pub fn decode_append<E: Env>(rpc: peer::AppendRequest) -> Result<AppendEntriesRe
 /// Encodes the answer to a heartbeat. A successful answer names no log entry, so it can be reused for a later
 /// heartbeat.
 pub fn encode_append_response<E: Env>(result: &AppendResult<C<E>>) -> Response {
-    Response::Append(append_response::<E>(result))
+    Response::Append(build_append_response::<E>(result))
 }
 
 /// Encodes an answer on an append stream. A successful answer names the last entry that is on disk. `awaited` tells the
 /// leader that a reader on this node waits for commits.
 pub fn encode_stream_result<E: Env>(result: &AppendResult<C<E>>, awaited: bool) -> Response {
-    let mut answer = peer::AppendResponse { awaited: Some(awaited), ..append_response::<E>(result) };
+    let mut answer = peer::AppendResponse { awaited: Some(awaited), ..build_append_response::<E>(result) };
     if let Ok(upto) = result {
         answer.set_result(Outcome::Partial);
         answer.log_id = upto.as_ref().map(encode_log_id);
@@ -138,7 +140,7 @@ pub fn encode_stream_result<E: Env>(result: &AppendResult<C<E>>, awaited: bool) 
     Response::Append(answer)
 }
 
-fn append_response<E: Env>(result: &AppendResult<C<E>>) -> peer::AppendResponse {
+fn build_append_response<E: Env>(result: &AppendResult<C<E>>) -> peer::AppendResponse {
     let answer = |result: Outcome| peer::AppendResponse { result: result.into(), ..peer::AppendResponse::default() };
     match result {
         Ok(_) => answer(Outcome::Success),
@@ -156,7 +158,7 @@ pub fn decode_append_response<E: Env>(
     previous: Option<LogId>,
     last: Option<LogId>,
 ) -> Result<AppendResult<C<E>>, String> {
-    let Response::Append(answer) = response else { return Err(unexpected_response("an append")) };
+    let Response::Append(answer) = response else { return Err(unexpected_response_error("an append")) };
     Ok(match answer.result() {
         Outcome::Success => Ok(last),
         Outcome::Partial => Ok(answer.log_id.as_ref().map(decode_log_id)),
@@ -203,7 +205,7 @@ pub fn encode_vote_response<E: Env>(response: &VoteResponse<C<E>>) -> peer::Vote
 }
 
 pub fn decode_vote_response<E: Env>(response: Response) -> Result<VoteResponse<C<E>>, String> {
-    let Response::Vote(answer) = response else { return Err(unexpected_response("a vote")) };
+    let Response::Vote(answer) = response else { return Err(unexpected_response_error("a vote")) };
     let vote = decode_vote(answer.vote.as_ref().ok_or("a vote that is not set")?);
     Ok(VoteResponse::new(vote, answer.last.as_ref().map(decode_log_id), answer.granted))
 }
@@ -233,7 +235,7 @@ pub fn decode_transfer_response<E: Env>(
     request: &TransferLeaderRequest<C<E>>,
     response: Response,
 ) -> Result<TransferLeaderResponse<C<E>>, String> {
-    let Response::Transfer(answer) = response else { return Err(unexpected_response("a hand-over")) };
+    let Response::Transfer(answer) = response else { return Err(unexpected_response_error("a hand-over")) };
     let expected = *request.from_leader();
     Ok(match answer.vote.as_ref().map(decode_vote) {
         _ if answer.accepted => Ok(()),
@@ -242,7 +244,7 @@ pub fn decode_transfer_response<E: Env>(
     })
 }
 
-fn unexpected_response(expected: &str) -> String {
+fn unexpected_response_error(expected: &str) -> String {
     format!("a response of an unexpected type, expected a response to {expected}")
 }
 

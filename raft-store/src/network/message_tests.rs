@@ -37,7 +37,7 @@ proptest! {
         let rpc = AppendEntriesRequest::<C<TestEnv>> { vote, prev_log_id: previous, entries, leader_commit };
         let append = peer::AppendRequest { silent, sent_ms: Some(sent_ms), ..encode_append::<TestEnv>(&rpc) };
         let request = peer::RaftRequest { request: Some(Request::Append(append)) };
-        prop_assert_eq!(append_frame::<TestEnv>(&rpc, silent, sent_ms).concat(), request.encode_to_vec());
+        prop_assert_eq!(encode_append_frame::<TestEnv>(&rpc, silent, sent_ms).concat(), request.encode_to_vec());
     }
 }
 

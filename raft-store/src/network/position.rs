@@ -25,15 +25,15 @@ pub(super) struct Position {
 
 /// Summarises a leader's log for a follower. Returns the log ids of the last purged entry and of the last entry of each
 /// recent leadership, in ascending order.
-pub(super) fn run_ends<E: Env>(log: &GroupLog<E>) -> Vec<LogId> {
+pub(super) fn leadership_last_log_ids<E: Env>(log: &GroupLog<E>) -> Vec<LogId> {
     let mut ends = Vec::from_iter(log.state().purged);
     ends.extend(log.key_log_ids(0, u64::MAX));
     ends.split_off(ends.len().saturating_sub(LEADERSHIPS_SENT_MAX))
 }
 
 impl Position {
-    /// Finds how far a follower's log matches the leader's [`run_ends`]. The follower's log covers `indexes`, and
-    /// `id_at` returns its log id at an index.
+    /// Finds how far a follower's log matches the leader's. `run_ends` summarises the leader's log; see
+    /// [`leadership_last_log_ids`]. The follower's log covers `indexes`, and `id_at` returns its log id at an index.
     pub fn find(run_ends: &[LogId], indexes: std::ops::Range<u64>, id_at: impl Fn(u64) -> Option<LogId>) -> Self {
         let common = |index| {
             let run = run_ends.iter().find(|end| end.index >= index)?;

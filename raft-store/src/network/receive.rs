@@ -18,7 +18,7 @@ use crate::env::{
     Duplex, Env, FrameRx, FrameTx, Instant, InstantOf, Net, NetError, Received, WatchReceiver, now, sleep, timeout,
 };
 use crate::file_hash::FileSum;
-use crate::group::Inner;
+use crate::group::GroupInner;
 use crate::replica::Replica;
 use crate::snapshot::{SnapshotData, StagedFile, Staging};
 use crate::space::Space;
@@ -31,7 +31,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which this node tells the snapshot's sender that it is still working.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A tree that is being built is estimated to need this multiple of the size of its rows, plus `TREE_BYTES_MIN`.
+/// The disk space for a snapshot's rows, once they are loaded into the on-disk tree, is estimated as this multiple of
+/// their size, plus `TREE_BYTES_MIN`.
 const TREE_BYTES_PER_ROW_BYTE: u64 = 3;
 const TREE_BYTES_MIN: u64 = 16 << 20;
 
@@ -44,14 +45,14 @@ struct SenderStream<E: Env> {
 }
 
 /// Receives and installs one snapshot from a stream.
-pub async fn serve<E: Env>(group: &Inner<E>, (tx, mut rx): Duplex<E::Net>) -> Result<(), NetError> {
+pub async fn serve<E: Env>(group: &GroupInner<E>, (tx, mut rx): Duplex<E::Net>) -> Result<(), NetError> {
     let replica = &group.replica;
     let offer: peer::SnapshotOffer = decode(rx.recv().await?)?;
     let mut sender = SenderStream::<E> { tx, rx, last_sent_at: now::<E>() };
     let (mut offers, turn) = replica.snapshots.begin_receiving().await;
     let vote = decode_vote(required(offer.vote.as_ref(), "vote of a snapshot").map_err(malformed)?);
     let received = {
-        let receive = std::pin::pin!(stage_and_receive(group, &mut sender, offer.manifest));
+        let receive = std::pin::pin!(stage_and_receive_snapshot(group, &mut sender, offer.manifest));
         let superseded = std::pin::pin!(offers.changed());
         match futures::future::select(receive, superseded).await {
             Either::Left((received, _)) => received,
@@ -59,7 +60,7 @@ pub async fn serve<E: Env>(group: &Inner<E>, (tx, mut rx): Duplex<E::Net>) -> Re
         }
     };
     let response = match received {
-        Ok(data) => Box::pin(install(group, &mut sender, (vote, data))).await?,
+        Ok(data) => Box::pin(install_received_snapshot(group, &mut sender, (vote, data))).await?,
         Err(why) => error_response(why),
     };
     // Held until here, since staged files must not change while they are installed.
@@ -68,8 +69,8 @@ pub async fn serve<E: Env>(group: &Inner<E>, (tx, mut rx): Duplex<E::Net>) -> Re
     sender.tx.finish().await
 }
 
-async fn install<E: Env>(
-    Inner { raft, replica, .. }: &Inner<E>,
+async fn install_received_snapshot<E: Env>(
+    GroupInner { raft, replica, .. }: &GroupInner<E>,
     sender: &mut SenderStream<E>,
     (vote, data): (Vote, SnapshotData),
 ) -> Result<peer::RaftResponse, NetError> {
@@ -80,26 +81,29 @@ async fn install<E: Env>(
     Ok(answer.map_or_else(error_response, |answer| success_response(Response::Snapshot(encode_vote(&answer.vote)))))
 }
 
-async fn stage_and_receive<E: Env>(
-    Inner { replica, space, .. }: &Inner<E>,
+async fn stage_and_receive_snapshot<E: Env>(
+    GroupInner { replica, space, .. }: &GroupInner<E>,
     sender: &mut SenderStream<E>,
     manifest: Bytes,
 ) -> Result<SnapshotData, String> {
-    refuse_when_full(space)?;
+    require_space_above_reserve(space)?;
     let staging = Box::pin(sender.with_keep_alive(replica.snapshots.stage(manifest, &replica.segments))).await;
     let staging = staging.map_err(error_text)?.map_err(error_text)?;
     let (missing, tree) = (staging.missing_bytes().await.map_err(error_text)?, estimate_tree_bytes(staging.data()));
     let above = space.marks().reserve_bytes.saturating_add(tree);
-    space.check("a snapshot and its tables, in addition to the reserve", missing.saturating_add(above)).await?;
-    let data = Box::pin(receive(replica, &staging, sender, space)).await?;
+    space
+        .require_free_bytes("a snapshot and its tables, in addition to the reserve", missing.saturating_add(above))
+        .await?;
+    let data = Box::pin(receive_missing_files(replica, &staging, sender, space)).await?;
     // The rows become a tree before the snapshot counts, and Raft ends if that fails. So the space for it
     // must be there before Raft hears of the snapshot.
-    space.check("the tables of a snapshot", tree).await?;
+    space.require_free_bytes("the tables of a snapshot", tree).await?;
     Ok(data)
 }
 
-/// Fails if free disk space is below the reserve, which must not be used for data from other nodes.
-fn refuse_when_full<E: Env>(space: &Space<E>) -> Result<(), String> {
+/// Fails if free disk space is below the reserve that the node keeps for Raft's own writes. Data from other nodes must
+/// not use that reserve.
+fn require_space_above_reserve<E: Env>(space: &Space<E>) -> Result<(), String> {
     space.refuses_entries().map_or(Ok(()), |why| Err(format!("no space for a snapshot: {why}")))
 }
 
@@ -110,7 +114,7 @@ fn estimate_tree_bytes(data: &SnapshotData) -> u64 {
 }
 
 /// Receives the missing files, and verifies the whole snapshot.
-async fn receive<E: Env>(
+async fn receive_missing_files<E: Env>(
     replica: &Replica<E>,
     staging: &Staging<E>,
     sender: &mut SenderStream<E>,
@@ -118,7 +122,7 @@ async fn receive<E: Env>(
 ) -> Result<SnapshotData, String> {
     let data = staging.data().clone();
     for (number, (path, sum)) in data.files().enumerate() {
-        let has = sender.with_keep_alive(staging.has(path, sum)).await.map_err(error_text)?;
+        let has = sender.with_keep_alive(staging.has_complete_file(path, sum)).await.map_err(error_text)?;
         if !has.map_err(error_text)? {
             let file = (number, path, sum);
             Box::pin(receive_file((replica, space), staging, sender, file)).await?;
@@ -138,14 +142,14 @@ async fn receive_file<E: Env>(
     let seed = replica.snapshots.installed_segment_path(path);
     let file = sender.with_keep_alive(staging.file(path, sum, seed.as_deref())).await.map_err(error_text)?;
     let mut file: StagedFile<E> = file.map_err(error_text)?;
-    if file.is_whole() {
+    if file.is_complete_and_valid() {
         return sender.with_keep_alive(file.finish()).await.map_err(error_text)?.map_err(error_text);
     }
     let want = peer::SnapshotWant { file: number as u32, blocks: file.blocks().concat().into() };
     sender.send_request(Request::Want(want)).await.map_err(error_text)?;
     let mut begun = false;
-    while !(begun && file.is_full()) {
-        refuse_when_full(space)?;
+    while !(begun && file.has_expected_length()) {
+        require_space_above_reserve(space)?;
         let chunk = sender.receive_chunk().await.map_err(error_text)?;
         if !begun && chunk.offset <= file.length() {
             file.cut(chunk.offset)?;

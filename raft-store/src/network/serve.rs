@@ -15,7 +15,7 @@ use unibus_proto::peer;
 use unibus_proto::peer::raft_request::Request;
 use unibus_proto::peer::raft_response::Response;
 
-use super::elections::PRE_VOTE_SUPPRESSED;
+use super::elections::PRE_VOTE_SUPPRESSED_ERROR;
 use super::message::{
     decode_append, decode_transfer, decode_vote_request, encode_append_response, encode_stream_result,
     encode_transfer_response, encode_vote_response,
@@ -24,7 +24,7 @@ use super::position::Position;
 use super::{GroupPeers, StreamKind, receive};
 use crate::codec::{decode_log_id, decode_vote, encode_log_id, required};
 use crate::env::{Duplex, Env, FrameRx, FrameTx, Instant, Net, NetError, Received, now, timeout};
-use crate::group::{Group, Inner};
+use crate::group::{Group, GroupInner};
 use crate::space::Space;
 use crate::stream::{decode, malformed};
 use crate::types::{Entry, Payload, TypeConfig};
@@ -34,14 +34,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serves a peer's Raft stream of the given kind, until the stream ends.
 pub(crate) async fn serve<E: Env>(
-    group: &Inner<E>,
+    group: &GroupInner<E>,
     kind: StreamKind,
     peer: NodeId,
     duplex: Duplex<E::Net>,
 ) -> Result<(), NetError> {
     match kind {
-        StreamKind::Replication => serve_append(group, AppendAdmission::of(group, peer), duplex).await,
-        StreamKind::Heartbeat => serve_control(group, &AppendAdmission::of(group, peer), duplex).await,
+        StreamKind::Replication => serve_append_stream(group, AppendAdmission::of(group, peer), duplex).await,
+        StreamKind::Heartbeat => serve_control_stream(group, &AppendAdmission::of(group, peer), duplex).await,
         StreamKind::Snapshot => Box::pin(receive::serve(group, duplex)).await,
     }
 }
@@ -51,15 +51,15 @@ type RefusalSlot = Arc<Mutex<Option<String>>>;
 /// For each request that Raft has not answered yet, in order: true if the leader wants no answer.
 type SilentRequestFlags = Arc<Mutex<VecDeque<bool>>>;
 
-async fn serve_append<E: Env>(
-    group: &Inner<E>,
-    gate: AppendAdmission<E>,
+async fn serve_append_stream<E: Env>(
+    group: &GroupInner<E>,
+    admission: AppendAdmission<E>,
     (mut tx, rx): Duplex<E::Net>,
 ) -> Result<(), NetError> {
     let raft = &group.raft;
-    let (refused, silent) = (RefusalSlot::default(), SilentRequestFlags::default());
-    let (report, mut reports) = mpsc::channel(1);
-    let reader = AppendReader::<E> { rx, report, gate, refused: refused.clone(), silent: silent.clone() };
+    let (refusal, silent) = (RefusalSlot::default(), SilentRequestFlags::default());
+    let (progress_sender, mut reports) = mpsc::channel(1);
+    let reader = AppendReader::<E> { rx, progress_sender, admission, refusal: refusal.clone(), silent: silent.clone() };
     // A task of openraft reads the requests one by one, as it has room for them, until `answers` is dropped.
     let requests = futures::stream::unfold(reader, |mut reader| async move { Some((reader.next().await?, reader)) });
     let mut answers = Box::pin(raft.stream_append(requests));
@@ -84,14 +84,14 @@ async fn serve_append<E: Env>(
         };
         tx.send(vec![response.encode_to_vec().into()]).await?;
     }
-    let refused = refused.lock().take();
-    if let Some(why) = refused {
+    let refusal = refusal.lock().take();
+    if let Some(why) = refusal {
         tx.send(vec![error_response(why).encode_to_vec().into()]).await?;
     }
     tx.finish().await
 }
 
-/// Decides whether the appends of a peer are accepted.
+/// Decides whether a peer's append requests are passed to Raft, or refused because they are late or the disk is full.
 struct AppendAdmission<E: Env> {
     peer: NodeId,
     peers: Arc<GroupPeers<E>>,
@@ -99,23 +99,29 @@ struct AppendAdmission<E: Env> {
 }
 
 impl<E: Env> AppendAdmission<E> {
-    fn of(group: &Inner<E>, peer: NodeId) -> Self {
+    fn of(group: &GroupInner<E>, peer: NodeId) -> Self {
         Self { peer, peers: group.peers.clone(), space: group.space.clone() }
     }
 
     /// Fails with a reason if an append request has arrived too late, or if the disk has no space for its entries. A
     /// request that is admitted counts as a sign that its leader is alive.
-    fn admit(&self, kind: StreamKind, sent_ms: Option<u64>, bytes: usize, append: &Append<E>) -> Result<(), String> {
+    fn admit_append(
+        &self,
+        kind: StreamKind,
+        sent_ms: Option<u64>,
+        bytes: usize,
+        append: &AppendRequestOf<E>,
+    ) -> Result<(), String> {
         let transport = &self.peers.transport;
         let allowance = transport.allowance(self.peer);
         let was_queued =
-            || kind == StreamKind::Replication && transport.delays.was_recently_on_time(self.peer, allowance);
+            || kind == StreamKind::Replication && transport.delays.peer_was_recently_on_time(self.peer, allowance);
         let late = transport.delays.refusal_if_late(self.peer, sent_ms, bytes, allowance).filter(|_| !was_queued());
         if let Some(why) = late.or_else(|| self.refusal_if_no_space(append)) {
             return Err(why);
         }
 
-        if !self.peers.is_superseded(&append.vote) {
+        if !self.peers.is_vote_superseded(&append.vote) {
             self.peers.elections.suppress_pre_votes(transport.timing.election_max + allowance);
             self.peers.elections.record_announced_commit(append.leader_commit);
         }
@@ -129,7 +135,7 @@ impl<E: Env> AppendAdmission<E> {
     ///
     /// Unless an allocation has just failed, the disk's reserve still admits what a new leader needs: its blank first
     /// entry, which must commit before it can serve even reads, and probes that resend existing entries.
-    fn refusal_if_no_space(&self, append: &Append<E>) -> Option<String> {
+    fn refusal_if_no_space(&self, append: &AppendRequestOf<E>) -> Option<String> {
         let why = self.space.refuses_entries()?;
         let last = self.peers.log.state().last.map(|id| id.index);
         let is_news = |entry: &Entry| Some(entry.log_id.index) > last && matches!(entry.payload, Payload::Normal(_));
@@ -138,13 +144,13 @@ impl<E: Env> AppendAdmission<E> {
     }
 }
 
-type Append<E> = openraft::raft::AppendEntriesRequest<TypeConfig<E>>;
+type AppendRequestOf<E> = openraft::raft::AppendEntriesRequest<TypeConfig<E>>;
 
 /// Reads the next frame. While a frame arrives slowly, periodically sends the number of newly received bytes to
-/// `report`.
+/// `progress_sender`.
 async fn read_frame<E: Env>(
     rx: &mut <E::Net as Net>::Rx,
-    report: &mpsc::Sender<u64>,
+    progress_sender: &mpsc::Sender<u64>,
     peers: &GroupPeers<E>,
 ) -> Result<Option<Bytes>, NetError> {
     let mut reported_at = None;
@@ -155,7 +161,7 @@ async fn read_frame<E: Env>(
             Received::Progress(bytes) => unreported += bytes as u64,
         }
         let is_due = reported_at.get_or_insert_with(now::<E>).elapsed() >= PROGRESS_INTERVAL;
-        if is_due && report.try_send(unreported).is_ok() {
+        if is_due && progress_sender.try_send(unreported).is_ok() {
             peers.progress.note_received();
             reported_at = Some(now::<E>());
             unreported = 0;
@@ -166,16 +172,16 @@ async fn read_frame<E: Env>(
 /// The receiving half of an append stream.
 struct AppendReader<E: Env> {
     rx: <E::Net as Net>::Rx,
-    report: mpsc::Sender<u64>,
-    gate: AppendAdmission<E>,
-    refused: RefusalSlot,
+    progress_sender: mpsc::Sender<u64>,
+    admission: AppendAdmission<E>,
+    refusal: RefusalSlot,
     silent: SilentRequestFlags,
 }
 
 impl<E: Env> AppendReader<E> {
     /// Reads the next request; `None` if the stream has ended or the request is refused.
-    async fn next(&mut self) -> Option<Append<E>> {
-        let frame = read_frame::<E>(&mut self.rx, &self.report, &self.gate.peers).await;
+    async fn next(&mut self) -> Option<AppendRequestOf<E>> {
+        let frame = read_frame::<E>(&mut self.rx, &self.progress_sender, &self.admission.peers).await;
         let bytes = frame.iter().flatten().map(Bytes::len).sum();
         let request = frame.and_then(decode::<peer::RaftRequest>).and_then(|request| match request.request {
             Some(Request::Append(append)) => {
@@ -186,8 +192,8 @@ impl<E: Env> AppendReader<E> {
         let (is_silent, sent_ms, request) =
             request.inspect_err(|error| tracing::debug!(%error, "append stream ends")).ok()?;
 
-        if let Err(why) = self.gate.admit(StreamKind::Replication, sent_ms, bytes, &request) {
-            *self.refused.lock() = Some(why);
+        if let Err(why) = self.admission.admit_append(StreamKind::Replication, sent_ms, bytes, &request) {
+            *self.refusal.lock() = Some(why);
             return None;
         }
         self.silent.lock().push_back(is_silent);
@@ -195,16 +201,16 @@ impl<E: Env> AppendReader<E> {
     }
 }
 
-async fn serve_control<E: Env>(
-    group: &Inner<E>,
-    gate: &AppendAdmission<E>,
+async fn serve_control_stream<E: Env>(
+    group: &GroupInner<E>,
+    admission: &AppendAdmission<E>,
     (mut tx, mut rx): Duplex<E::Net>,
 ) -> Result<(), NetError> {
     while let Some(frame) = rx.recv().await? {
         let bytes = frame.len();
         let request = decode::<peer::RaftRequest>(Some(frame))?.request;
         let request = request.ok_or_else(|| malformed("an empty request"))?;
-        let response = handle_request(group, gate, request, bytes).await?;
+        let response = handle_control_request(group, admission, request, bytes).await?;
         tx.send(vec![response.encode_to_vec().into()]).await?;
     }
     tx.finish().await
@@ -235,20 +241,24 @@ pub(crate) async fn serve_heartbeats<E: Env, F: Future<Output = Result<Group<E>,
     tx.finish().await
 }
 
-async fn answer_heartbeat<E: Env>(group: &Inner<E>, peer: NodeId, append: peer::AppendRequest) -> peer::RaftResponse {
-    let gate = AppendAdmission::of(group, peer);
+async fn answer_heartbeat<E: Env>(
+    group: &GroupInner<E>,
+    peer: NodeId,
+    append: peer::AppendRequest,
+) -> peer::RaftResponse {
+    let admission = AppendAdmission::of(group, peer);
     // openraft answers a new leader only after its vote is synced, and the other groups must not wait long.
     let wait = group.peers.transport.timing.heartbeat;
-    match timeout::<E, _>(wait, handle_request(group, &gate, Request::Append(append), 0)).await {
+    match timeout::<E, _>(wait, handle_control_request(group, &admission, Request::Append(append), 0)).await {
         Some(answer) => answer.unwrap_or_else(error_response),
         None => error_response("the group is waiting for its disk"),
     }
 }
 
 /// Finds the last entry that this node's log shares with the leader's, and acknowledges it as an empty append would.
-async fn locate<E: Env>(
-    group: &Inner<E>,
-    gate: &AppendAdmission<E>,
+async fn locate_matching_entry<E: Env>(
+    group: &GroupInner<E>,
+    admission: &AppendAdmission<E>,
     request: peer::LocateRequest,
 ) -> Result<Response, String> {
     let vote = decode_vote(required(request.vote.as_ref(), "vote of a leader").map_err(|error| error.to_string())?);
@@ -261,8 +271,8 @@ async fn locate<E: Env>(
     });
     let Position { matched, missing_from } = position.await.map_err(|fatal| fatal.to_string())?;
 
-    let append = Append::<E> { vote, prev_log_id: matched, entries: Vec::new(), leader_commit: None };
-    gate.admit(StreamKind::Heartbeat, Some(request.sent_ms), 0, &append)?;
+    let append = AppendRequestOf::<E> { vote, prev_log_id: matched, entries: Vec::new(), leader_commit: None };
+    admission.admit_append(StreamKind::Heartbeat, Some(request.sent_ms), 0, &append)?;
     let answer = group.raft.append_entries(append).await.map_err(|error| error.to_string())?;
     Ok(match answer.is_ok() {
         true => Response::Located(peer::LocateResponse { matched: matched.as_ref().map(encode_log_id), missing_from }),
@@ -270,9 +280,9 @@ async fn locate<E: Env>(
     })
 }
 
-async fn handle_request<E: Env>(
-    group: &Inner<E>,
-    gate: &AppendAdmission<E>,
+async fn handle_control_request<E: Env>(
+    group: &GroupInner<E>,
+    admission: &AppendAdmission<E>,
     request: Request,
     bytes: usize,
 ) -> Result<peer::RaftResponse, NetError> {
@@ -281,29 +291,31 @@ async fn handle_request<E: Env>(
         Request::Append(append) => {
             let sent_ms = append.sent_ms;
             let append = decode_append::<E>(append).map_err(malformed)?;
-            if let Err(why) = gate.admit(StreamKind::Heartbeat, sent_ms, bytes, &append) {
+            if let Err(why) = admission.admit_append(StreamKind::Heartbeat, sent_ms, bytes, &append) {
                 return Ok(error_response(why));
             }
             let answer = raft.append_entries(append).await;
             answer.map_or_else(error_response, |answer| success_response(encode_append_response::<E>(&answer)))
         }
-        Request::Locate(request) => locate(group, gate, request).await.map_or_else(error_response, success_response),
+        Request::Locate(request) => {
+            locate_matching_entry(group, admission, request).await.map_or_else(error_response, success_response)
+        }
         Request::Vote(vote) => {
             let own = raft.with_raft_state(|state| *state.vote_ref()).await.ok();
             let request = decode_vote_request::<E>(&vote, own).map_err(malformed)?;
-            if let Err(why) = group.peers.elections.check_candidate(request.last_log_id) {
+            if let Err(why) = group.peers.elections.reject_outdated_candidate(request.last_log_id) {
                 return Ok(error_response(why));
             }
             let answer = raft.vote(request.clone()).await;
             if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
-                group.peers.note_vote(gate.peer, &request);
+                group.peers.record_vote_request(admission.peer, &request);
             }
             answer.map_or_else(error_response, |answer| {
                 success_response(Response::Vote(encode_vote_response::<E>(&answer)))
             })
         }
         Request::PreVote(_) if !group.peers.elections.pre_vote_suppression_left().is_zero() => {
-            error_response(PRE_VOTE_SUPPRESSED)
+            error_response(PRE_VOTE_SUPPRESSED_ERROR)
         }
         Request::PreVote(vote) => {
             let request = decode_vote_request::<E>(&vote, None).map_err(malformed)?;

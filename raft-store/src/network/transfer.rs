@@ -8,7 +8,7 @@ use unibus_proto::peer;
 use unibus_proto::peer::raft_response::Response;
 use unibus_proto::peer::snapshot_request::Request;
 
-use super::control::response;
+use super::control::response_or_error;
 use crate::codec::{decode_vote, encode_vote};
 use crate::env::{Disk, DiskFile, Duplex, Env, FrameRx, FrameTx, Net, OpenMode, timeout};
 use crate::file_hash::{BLOCK_BYTES, FileHasher};
@@ -25,7 +25,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends a snapshot and returns the receiver's vote. If a file turns out to be damaged, the transfer fails and the file
 /// is reported for repair.
-pub async fn send<E: Env>(
+pub async fn send_snapshot<E: Env>(
     env: &E,
     replica: &Replica<E>,
     rate_limiter: &RateLimiter<E>,
@@ -39,7 +39,7 @@ pub async fn send<E: Env>(
         match next_request::<E>(&mut duplex.1).await? {
             Some(Request::Want(want)) => send_file::<E>(env, replica, rate_limiter, &mut duplex, data, want).await?,
             Some(Request::Busy(_)) => {}
-            Some(Request::Answer(answer)) => match response(answer)? {
+            Some(Request::Answer(answer)) => match response_or_error(answer)? {
                 Response::Snapshot(vote) => return Ok(decode_vote(&vote)),
                 _ => return Err("a response of an unexpected type, expected a response to a snapshot".into()),
             },
@@ -59,7 +59,7 @@ async fn send_file<E: Env>(
     let (path, sum) =
         data.files().nth(want.file as usize).ok_or_else(|| format!("file {} is not in the snapshot", want.file))?;
     let failed = |error: std::io::Error| {
-        replica.suspect(data, path);
+        replica.report_damaged_snapshot_file(data, path);
         format!("read {}: {error}", path.display())
     };
     let source = env.disk().open(path, OpenMode::Read).await.map_err(failed)?;
@@ -87,7 +87,7 @@ async fn send_file<E: Env>(
     if hasher.sum() == sum {
         return Ok(());
     }
-    replica.suspect(data, path);
+    replica.report_damaged_snapshot_file(data, path);
     Err(format!("{} is damaged on this node", path.display()))
 }
 

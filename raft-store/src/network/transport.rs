@@ -30,7 +30,8 @@ pub(crate) struct Transport<E: Env> {
 }
 
 impl<E: Env> Transport<E> {
-    /// Creates the transport. No stream is opened yet.
+    /// Creates the network state that a node's groups share. `snapshot_bytes_per_second` limits all outgoing snapshots
+    /// together. No stream is opened yet.
     pub fn new(env: E, identity: Identity, timing: RaftTiming, snapshot_bytes_per_second: u64) -> Self {
         // After two heartbeats, a follower may stand for election.
         let delays = Arc::new(DelayDetector::new(env.clock().now_ms(), 2 * timing.heartbeat));

@@ -34,7 +34,7 @@ impl<E: Env> Repair<E> {
             let (peers, all) = self.connect_to_peers().await;
             for mut peer in peers {
                 let want = Want::Manifest(GroupStream { group: owner.group.0 });
-                let Ok(Some(manifest)) = peer.ask(want).await else { continue };
+                let Ok(Some(manifest)) = peer.fetch_piece(want).await else { continue };
                 if self.fetch_snapshot(owner, (snapshots, segments), purged, manifest, &mut peer).await? {
                     tracing::info!(group = %owner.group, peer = %peer.node, "the state was fetched");
                     return Ok(true);
@@ -68,7 +68,9 @@ impl<E: Env> Repair<E> {
             return Ok(false);
         }
         for (path, sum) in data.files() {
-            if !staging.has(path, sum).await? && !self.fetch_row_file(owner, &staging, (path, sum), peer).await? {
+            if !staging.has_complete_file(path, sum).await?
+                && !self.fetch_row_file(owner, &staging, (path, sum), peer).await?
+            {
                 return Ok(false);
             }
         }
@@ -89,10 +91,10 @@ impl<E: Env> Repair<E> {
         let mut file = staging.file(path, sum, None).await?;
         // It is unknown which bytes of an earlier attempt are right.
         file.cut(0).expect("the beginning is the end of no block");
-        while !file.is_full() {
+        while !file.has_expected_length() {
             let (offset, length) = (file.length(), BLOCK_BYTES.min(sum.length - file.length()));
             let want = RowsWant { group: owner.group.0, hash: sum.hash.to_vec().into(), offset, length };
-            match peer.ask(Want::Rows(want)).await {
+            match peer.fetch_piece(Want::Rows(want)).await {
                 Ok(Some(bytes)) if bytes.len() as u64 == length => file.write(bytes).await?,
                 _ => return Ok(false),
             }

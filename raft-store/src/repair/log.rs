@@ -36,7 +36,7 @@ impl<E: Env> Repair<E> {
             match self.local.wal.lost().first() {
                 None => return Ok(()),
                 Some(lost) if all => {
-                    self.purge_through(lost).await.map_err(io_at("purge the log in", &self.local.dir))?
+                    self.purge_log_through_lost_entry(lost).await.map_err(io_at("purge the log in", &self.local.dir))?
                 }
                 Some(lost) => self.wait(round, &format!("entry {} of group {}", lost.log_id, lost.group)).await,
             }
@@ -51,7 +51,7 @@ impl<E: Env> Repair<E> {
         for lost in wal.lost() {
             let log_id = Some(encode_log_id(&lost.log_id));
             let want = EntryWant { group: lost.group.0, log_id, crc: lost.place.crc };
-            match peer.ask(Want::Entry(want)).await {
+            match peer.fetch_piece(Want::Entry(want)).await {
                 Ok(Some(payload)) if crc32c::crc32c(&payload) == lost.place.crc => {
                     wal.mend(&lost, &payload).await.map_err(io_at("mend the log in", &self.local.dir))?;
                 }
@@ -67,7 +67,7 @@ impl<E: Env> Repair<E> {
 
     /// Purges the log up to a damaged entry that no peer has. If the group's state does not reach that entry, the group
     /// later fetches a peer's state or fails to open.
-    async fn purge_through(&self, lost: &Lost) -> io::Result<()> {
+    async fn purge_log_through_lost_entry(&self, lost: &Lost) -> io::Result<()> {
         let Lost { group, log_id, .. } = lost;
         tracing::warn!(%group, entry = %log_id, "no other node has this damaged entry; the log now begins after it");
         let log = self.local.wal.group(*group);

@@ -25,7 +25,7 @@ pub(super) struct Peer<E: Env> {
 }
 
 impl<E: Env> Peer<E> {
-    /// Opens a stream to `node`.
+    /// Opens a stream to `node`, on which this node can request intact copies of damaged data.
     pub async fn connect(env: &E, identity: &Identity, node: NodeId) -> Result<Self, StreamError> {
         let purpose = Purpose::Repair(RepairStream {});
         let (tx, rx) = open_stream(env, identity, node, purpose, Lane::Bulk).await?;
@@ -33,12 +33,12 @@ impl<E: Env> Peer<E> {
     }
 
     /// Asks the peer for one piece of data. Returns `None` if the peer does not have it.
-    pub async fn ask(&mut self, want: Want) -> Result<Option<Bytes>, NetError> {
-        Ok(self.ask_all(vec![want]).await?.pop().flatten())
+    pub async fn fetch_piece(&mut self, want: Want) -> Result<Option<Bytes>, NetError> {
+        Ok(self.fetch_pieces(vec![want]).await?.pop().flatten())
     }
 
     /// Asks for several pieces in one round trip, and returns the answers in the same order.
-    pub async fn ask_all(&mut self, wants: Vec<Want>) -> Result<Vec<Option<Bytes>>, NetError> {
+    pub async fn fetch_pieces(&mut self, wants: Vec<Want>) -> Result<Vec<Option<Bytes>>, NetError> {
         let node = self.node;
         let silent = || NetError::Unreachable(format!("node {node} did not answer in time"));
         let count = wants.len();

@@ -26,7 +26,7 @@ const CONCURRENT_SEGMENT_REPAIRS: usize = 8;
 /// Number of blocks requested in one batch, so that a distant peer's round-trip time does not limit the rate.
 const BLOCKS_PER_REQUEST_BATCH: usize = 16;
 
-/// The hash of a block.
+/// The BLAKE3 hash of one 64 KiB block of a segment file.
 pub(super) type Hash = [u8; 32];
 
 impl<E: Env> Repair<E> {
@@ -47,7 +47,7 @@ impl<E: Env> Repair<E> {
         Ok(are_whole)
     }
 
-    /// Repairs a segment. Returns false if no node has the missing data.
+    /// Repairs a segment file by fetching its damaged blocks from peers. Returns false if no node has the missing data.
     pub async fn segment(&self, group: GroupId, entry: &SegmentEntry) -> Result<bool, StoreError> {
         let what = format!("segment {} of group {group}", entry.id);
         let mut round = 0;
@@ -121,20 +121,20 @@ impl<E: Env> Repair<E> {
         let mut said = vec![own.to_vec()];
         for peer in peers {
             let want = SegmentWant { group: group.0, segment: entry.id, offset: 0, length: entry.length };
-            let Ok(Some(hashes)) = peer.ask(Want::Hashes(want)).await else { continue };
+            let Ok(Some(hashes)) = peer.fetch_piece(Want::Hashes(want)).await else { continue };
             let hashes: Vec<Hash> = hashes.chunks_exact(32).map(|hash| hash.try_into().expect("32 bytes")).collect();
             if hashes.len() == count && is_right(&hashes) {
                 return Ok(hashes);
             }
             said.push(hashes);
         }
-        let most = (0..count).map(|at| most_frequent(&said, at).map(|(hash, _)| hash));
+        let most = (0..count).map(|at| most_frequent_block_hash(&said, at).map(|(hash, _)| hash));
         most.collect::<Option<Vec<Hash>>>().filter(is_right).ok_or(said)
     }
 }
 
 /// Returns the hash that most nodes reported for the block `at`, and the number of those nodes.
-fn most_frequent(said: &[Vec<Hash>], at: usize) -> Option<(Hash, usize)> {
+fn most_frequent_block_hash(said: &[Vec<Hash>], at: usize) -> Option<(Hash, usize)> {
     let mut counts = BTreeMap::new();
     said.iter().filter_map(|hashes| hashes.get(at)).for_each(|hash| *counts.entry(*hash).or_insert(0) += 1);
     counts.into_iter().max_by_key(|(_, count)| *count)
@@ -151,7 +151,7 @@ async fn reconstruct_blocks<E: Env>(
 ) -> Option<(Vec<Hash>, BTreeMap<usize, Bytes>)> {
     let (mut hashes, mut unknown) = (Vec::new(), Vec::new());
     for at in 0..entry.length.div_ceil(BLOCK_BYTES) as usize {
-        let (hash, count) = most_frequent(said, at)?;
+        let (hash, count) = most_frequent_block_hash(said, at)?;
         hashes.push(hash);
         if count > 1 {
             continue;
@@ -159,10 +159,10 @@ async fn reconstruct_blocks<E: Env>(
         if unknown.len() == RECONSTRUCTED_BLOCKS_MAX {
             return None;
         }
-        let want = block_request(group, entry, at);
+        let want = build_block_request(group, entry, at);
         let mut copies: Vec<Bytes> = own.read_at(want.offset, want.length as usize).await.into_iter().collect();
         for peer in &mut *peers {
-            copies.extend(peer.ask(Want::Part(want)).await.ok().flatten());
+            copies.extend(peer.fetch_piece(Want::Part(want)).await.ok().flatten());
         }
         copies.retain(|copy| copy.len() as u64 == want.length);
         if copies.is_empty() {
@@ -186,8 +186,8 @@ async fn fetch_blocks<E: Env>(
 ) -> BTreeMap<usize, Bytes> {
     let mut found = BTreeMap::new();
     for peer in peers {
-        let wants = missing.iter().map(|at| Want::Part(block_request(group, entry, *at))).collect();
-        let answers = peer.ask_all(wants).await.unwrap_or_default();
+        let wants = missing.iter().map(|at| Want::Part(build_block_request(group, entry, *at))).collect();
+        let answers = peer.fetch_pieces(wants).await.unwrap_or_default();
         let blocks = missing.iter().zip(answers).filter_map(|(at, block)| Some((*at, block?)));
         found.extend(blocks.filter(|(at, block)| blake3::hash(block).as_bytes() == &right[*at]));
         missing.retain(|at| !found.contains_key(at));
@@ -195,7 +195,7 @@ async fn fetch_blocks<E: Env>(
     found
 }
 
-fn block_request(group: GroupId, entry: &SegmentEntry, at: usize) -> SegmentWant {
+fn build_block_request(group: GroupId, entry: &SegmentEntry, at: usize) -> SegmentWant {
     let offset = at as u64 * BLOCK_BYTES;
     SegmentWant { group: group.0, segment: entry.id, offset, length: BLOCK_BYTES.min(entry.length - offset) }
 }

@@ -14,7 +14,7 @@ use crate::codec::decode_log_id;
 use crate::env::{Disk, DiskFile, Duplex, Env, FrameRx, FrameTx, NetError, OpenMode};
 use crate::file_hash::{self, BLOCK_BYTES, FileHasher};
 use crate::segment::{segment_path, segments_dir};
-use crate::snapshot::{ROWS_SUFFIX, newest_manifest, rows_name, snapshots_dir};
+use crate::snapshot::{ROWS_SUFFIX, newest_manifest_path, row_file_name, snapshots_dir};
 use crate::store::group_dir;
 use crate::stream::decode;
 use crate::wal::Wal;
@@ -41,7 +41,7 @@ impl<E: Env> RepairSource<E> {
         while let Some(frame) = rx.recv().await? {
             let request: RepairRequest = decode(Some(frame))?;
             let data = match request.want {
-                Some(Want::Entry(want)) => self.read_payload(&want).await,
+                Some(Want::Entry(want)) => self.read_entry_payload(&want).await,
                 Some(Want::Hashes(want)) => self.read_block_hashes(&want).await,
                 Some(Want::Part(want)) => self.read_segment_part(&want).await,
                 Some(Want::Manifest(of)) => self.offer_newest_snapshot(GroupId(of.group), &mut offered).await,
@@ -54,7 +54,7 @@ impl<E: Env> RepairSource<E> {
         tx.finish().await
     }
 
-    async fn read_payload(&self, want: &EntryWant) -> Option<Bytes> {
+    async fn read_entry_payload(&self, want: &EntryWant) -> Option<Bytes> {
         let (group, id) = (GroupId(want.group), decode_log_id(want.log_id.as_ref()?));
         if !self.wal.groups().contains(&group) {
             return None;
@@ -81,7 +81,7 @@ impl<E: Env> RepairSource<E> {
     async fn offer_newest_snapshot(&self, group: GroupId, offered: &mut OfferedRowFiles<E>) -> Option<Bytes> {
         self.asked.update(|asked| *asked = Some(group));
         let dir = snapshots_dir(&group_dir(&self.dir, group));
-        let file = self.env.disk().open(&newest_manifest(&self.env, &dir).await?, OpenMode::Read).await.ok()?;
+        let file = self.env.disk().open(&newest_manifest_path(&self.env, &dir).await?, OpenMode::Read).await.ok()?;
         offered.clear();
         for name in self.env.disk().list(&dir).await.ok()?.into_iter().filter(|name| name.ends_with(ROWS_SUFFIX)) {
             let path = dir.join(name);
@@ -93,7 +93,7 @@ impl<E: Env> RepairSource<E> {
     }
 
     async fn read_row_file_part(&self, want: &RowsWant, offered: &OfferedRowFiles<E>) -> Option<Bytes> {
-        let name = rows_name(&want.hash[..].try_into().ok()?);
+        let name = row_file_name(&want.hash[..].try_into().ok()?);
         let path = snapshots_dir(&group_dir(&self.dir, GroupId(want.group))).join(name);
         let length = usize::try_from(want.length.min(BLOCK_BYTES)).ok()?;
         offered.get(&path)?.read_at(want.offset, length).await.ok()

@@ -32,7 +32,7 @@ const STUCK_REWRITE_POLL_INTERVAL: std::time::Duration = std::time::Duration::fr
 /// A snapshot divides its rows into about this many files, until the files reach their maximum size.
 const TARGET_ROW_FILE_COUNT: u64 = 8;
 
-/// The changed rows and the marker of a checkpoint that has begun but is not in the tree yet.
+/// The changed rows and the description of a checkpoint that has begun but is not written to disk yet.
 #[derive(Clone)]
 pub(super) struct PendingCheckpoint {
     marker: Marker,
@@ -42,8 +42,8 @@ pub(super) struct PendingCheckpoint {
 /// The error when a checkpoint cannot begin because an applied segment rewrite has not been written yet.
 struct RewritePending;
 
-/// Creates the tables on top of the current tree, which the caller has locked.
-pub(super) fn tables<E: Env>(
+/// Creates the state machine's row storage on top of the current on-disk tree, which the caller has locked.
+pub(super) fn build_tables<E: Env>(
     checkpoints: &Checkpoints<E>,
     current: &Current<E>,
     config: &ReplicaConfig,
@@ -59,7 +59,7 @@ impl<E: Env> Replica<E> {
             // The tree is not held meanwhile, since a snapshot from another node may be what ends the wait.
             self.wait_for_rewrites().await?;
             let current = self.checkpoints.hold().await;
-            if let Ok(sealed) = self.seal(&current) {
+            if let Ok(sealed) = self.begin_checkpoint(&current) {
                 break (current, sealed);
             }
         };
@@ -71,33 +71,33 @@ impl<E: Env> Replica<E> {
         let _turn = self.checkpoint_lock.lock().await;
         self.segments.sync().await.map_err(io_at("sync segments in", self.segments.dir()))?;
         let saved = Box::pin(self.checkpoints.save(&mut current, marker, &overlay)).await;
-        saved.inspect_err(|error| self.note_damage(error))?;
+        saved.inspect_err(|error| self.report_if_tree_damaged(error))?;
         drop(overlay);
-        *self.sealed() = None;
+        *self.pending_checkpoint() = None;
         let left = self.write().machine.rows_mut().written();
         drop(left);
-        self.checkpointed.update(|index| *index = current.marker().index().unwrap_or(0));
+        self.last_checkpoint_index.update(|index| *index = current.marker().index().unwrap_or(0));
         Ok(current)
     }
 
     /// Stops the node if `error` says that the tree cannot be trusted.
-    pub(super) fn note_damage(&self, error: &StoreError) {
+    pub(super) fn report_if_tree_damaged(&self, error: &StoreError) {
         if matches!(error, StoreError::Tables { .. }) {
             self.damage.report(error.to_string());
         }
     }
 
-    /// Begins a checkpoint by sealing the overlay, or returns the one that is still unfinished. Returns `None` if
-    /// nothing was applied since the last checkpoint.
-    fn seal(&self, current: &Current<E>) -> Result<Option<PendingCheckpoint>, RewritePending> {
-        let mut sealed = self.sealed();
+    /// Begins a checkpoint by freezing the rows changed in memory, or returns the checkpoint that is still unfinished.
+    /// Returns `None` if nothing was applied since the last checkpoint.
+    fn begin_checkpoint(&self, current: &Current<E>) -> Result<Option<PendingCheckpoint>, RewritePending> {
+        let mut sealed = self.pending_checkpoint();
         if sealed.is_none() {
             let mut state = self.write();
             if !self.segments.pending().is_empty() {
                 return Err(RewritePending);
             }
             // This answers the request, even if an install left nothing to write.
-            self.unwritten_log_bytes.store(0, Ordering::Relaxed);
+            self.log_bytes_since_checkpoint.store(0, Ordering::Relaxed);
             self.is_checkpoint_requested.store(false, Ordering::Relaxed);
             let meta = state.applied_meta();
             if meta == current.marker().meta {
@@ -113,22 +113,22 @@ impl<E: Env> Replica<E> {
 
     /// Adds `log_bytes` to the log applied since the last checkpoint, and requests a checkpoint if one is due.
     pub(super) fn count_toward_checkpoint(&self, state: &State, log_bytes: u64) {
-        let bytes = self.unwritten_log_bytes.fetch_add(log_bytes, Ordering::Relaxed) + log_bytes;
+        let bytes = self.log_bytes_since_checkpoint.fetch_add(log_bytes, Ordering::Relaxed) + log_bytes;
         let is_due =
             bytes >= self.config.checkpoint_log_bytes || state.machine.rows().open_bytes() >= self.config.overlay_bytes;
         if is_due && !self.is_checkpoint_requested.swap(true, Ordering::Relaxed) {
-            self.checkpoint_due.update(|asked| *asked += 1);
+            self.checkpoint_request_count.update(|asked| *asked += 1);
         }
     }
 
-    /// Waits for a checkpoint while the overlay of changed rows is at its size limit.
-    pub(crate) async fn wait_for_overlay_room(&self) {
+    /// Waits for a checkpoint while the changed rows in memory are at their size limit.
+    pub(crate) async fn wait_while_overlay_full(&self) {
         let is_full = || self.view(|machine| machine.rows().open_bytes()) >= 2 * self.config.overlay_bytes;
         // No checkpoint comes while a rewrite is stuck, and a later entry may replace it with one that can be fetched.
         while is_full() && !self.is_rewrite_stuck.load(Ordering::Relaxed) {
-            let mut checkpointed = self.checkpointed.subscribe();
+            let mut last_checkpoint_index = self.last_checkpoint_index.subscribe();
             if is_full()
-                && timeout::<E, _>(STUCK_REWRITE_POLL_INTERVAL, checkpointed.changed())
+                && timeout::<E, _>(STUCK_REWRITE_POLL_INTERVAL, last_checkpoint_index.changed())
                     .await
                     .is_some_and(|it| it.is_err())
             {
@@ -139,7 +139,7 @@ impl<E: Env> Replica<E> {
 
     /// The index of the newest checkpoint.
     pub(crate) fn checkpoint_index(&self) -> u64 {
-        *self.checkpointed.subscribe().borrow_watched()
+        *self.last_checkpoint_index.subscribe().borrow_watched()
     }
 
     /// Writes a checkpoint and builds a snapshot from the tree, while `apply` continues. If nothing was applied since
@@ -164,22 +164,22 @@ impl<E: Env> Replica<E> {
             source.expected = source.sum_of_rows_kept_by_mutant()?;
         }
         let manifest = Manifest { meta, state_hash: source.expected.hash, segments };
-        self.snapshots.save_changes(manifest, &source, &mut current.unchanged).await
+        self.snapshots.save_reusing_unchanged_files(manifest, &source, &mut current.unchanged_row_files).await
     }
 
     /// Waits until damage is found in the tree. Then marks the tree to be discarded at the next start, and reports the
     /// damage to `faults`.
-    pub(crate) async fn watch_damage(&self, faults: Faults) {
+    pub(crate) async fn report_tree_damage_when_found(&self, faults: Faults) {
         let why = self.damage.wait().await;
-        self.condemn().await;
+        self.mark_tree_damaged().await;
         faults.report(format!("group {}: {why}", self.owner.group));
     }
 
     /// Returns the root cause of an `error` from `apply`. If the cause is damage in the tree, first marks the tree to
     /// be discarded, since the process may exit at any moment after the error is returned.
-    pub(crate) async fn root_cause(&self, error: io::Error) -> io::Error {
+    pub(crate) async fn diagnose_apply_error(&self, error: io::Error) -> io::Error {
         let Some(why) = self.damage.first() else { return error };
-        self.condemn().await;
+        self.mark_tree_damaged().await;
         io::Error::other(why)
     }
 
@@ -192,7 +192,7 @@ impl<E: Env> Replica<E> {
         self.damage.report(why);
     }
 
-    async fn condemn(&self) {
+    async fn mark_tree_damaged(&self) {
         if let Err(error) = self.checkpoints.condemn().await {
             tracing::error!(group = %self.owner.group, %error, "could not mark the damaged tables for rebuilding");
         }
@@ -203,7 +203,7 @@ impl<E: Env> Replica<E> {
     pub(crate) async fn run_checkpoints(&self, synced: LogSynced, mut stop: WatchReceiverOf<E, bool>) {
         let work = async {
             self.verify_large_tree().await;
-            let mut due = self.checkpoint_due.subscribe();
+            let mut due = self.checkpoint_request_count.subscribe();
             let mut done = 0;
             // `wait_until` and not `changed`, since a checkpoint may have been requested already.
             while let Ok(asked) = due.wait_until(|asked| *asked > done).await {
@@ -255,7 +255,8 @@ impl TreeRowSource {
         error
     }
 
-    /// Sums the rows that remain when the planted bug omits the producers' rows from a snapshot.
+    /// Computes the hash, count and size of the rows other than the producers'. Only a deliberately planted bug uses
+    /// this, which omits the producers' rows from a snapshot.
     fn sum_of_rows_kept_by_mutant(&self) -> Result<RowSum, StoreError> {
         let mut sum = RowSum::default();
         let all = self.page(None, usize::MAX)?;

@@ -10,10 +10,10 @@ use crate::error::StoreError;
 use crate::space::{Space, SpaceLevel};
 use crate::watched::WatchReceiverOf;
 
-/// Maximum bytes of rows that one step of a renewal copies. This is half of a large checkpoint, which may have to wait
-/// for the step.
-const STEP_BYTES_MAX: u64 = 4 << 20;
-/// Delay before a failed renewal is retried. The usual cause is a full disk.
+/// Maximum bytes of rows that are copied to a new tree in one step. This is half of a large checkpoint, which may have
+/// to wait for the step.
+const RENEWAL_STEP_BYTES_MAX: u64 = 4 << 20;
+/// Delay before a failed attempt to copy a tree into fresh files is retried. The usual cause is a full disk.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Renews the trees of a node by copying their rows. It renews one tree at a time, so that only one copy takes disk
@@ -35,21 +35,21 @@ impl<E: Env> TreeRenewer<E> {
         let mut current = replica.checkpoints.hold().await;
         if !current.has_old_values() {
             // An earlier renewal may have failed to remove the old tree.
-            return replica.checkpoints.remove_unused(&mut current).await;
+            return replica.checkpoints.remove_unused_trees(&mut current).await;
         }
         drop(current);
         replica.renew_tree(self.space.marks().reserve_bytes).await
     }
 
-    /// Renews a replica's tree whenever that would free enough disk space, until the store stops.
+    /// Copies a replica's tree into fresh files whenever that would free enough disk space, until the store stops.
     pub async fn run_renewals(self: Arc<Self>, replica: Arc<Replica<E>>, mut stop: WatchReceiverOf<E, bool>) {
         let work = async {
-            let mut checkpointed = replica.checkpointed.subscribe();
+            let mut last_checkpoint_index = replica.last_checkpoint_index.subscribe();
             loop {
                 if let Err(error) = Box::pin(self.renew_if_needed(&replica)).await {
                     tracing::warn!(group = %replica.owner.group, %error, "cannot shrink the tables; it will be tried again");
                     sleep::<E>(RENEWAL_RETRY_DELAY).await;
-                } else if checkpointed.changed().await.is_err() {
+                } else if last_checkpoint_index.changed().await.is_err() {
                     return;
                 }
             }
@@ -81,14 +81,19 @@ impl<E: Env> Replica<E> {
     /// Replaces the tree with a fresh copy, while `apply` continues. Fails if less than `free_bytes` of the disk would
     /// remain free.
     async fn renew_tree(&self, free_bytes: u64) -> Result<(), StoreError> {
-        let step = RenewalStep { bytes: self.config.checkpoint_log_bytes.clamp(1, STEP_BYTES_MAX), free_bytes };
+        let step = RenewalStep { bytes: self.config.checkpoint_log_bytes.clamp(1, RENEWAL_STEP_BYTES_MAX), free_bytes };
         loop {
             let mut current = self.checkpoints.hold().await;
             let began = now::<E>();
-            if self.checkpoints.renew(&mut current, step).await.inspect_err(|error| self.note_damage(error))? {
-                self.write().machine.rows_mut().move_to(self.checkpoints.rows(&current));
+            if self
+                .checkpoints
+                .run_renewal_step(&mut current, step)
+                .await
+                .inspect_err(|error| self.report_if_tree_damaged(error))?
+            {
+                self.write().machine.rows_mut().switch_tree(self.checkpoints.rows(&current));
                 tracing::debug!(group = %self.owner.group, bytes = current.marker().sum.bytes, "the tables are renewed");
-                return self.checkpoints.remove_unused(&mut current).await;
+                return self.checkpoints.remove_unused_trees(&mut current).await;
             }
             drop(current);
             // A renewal works at most half of the time.

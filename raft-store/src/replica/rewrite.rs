@@ -43,7 +43,7 @@ impl<E: Env> RewriteLimiter<E> {
 /// A view of a proposal that decodes only its `SegmentRewrite` command, which must be known before the entry is
 /// applied.
 #[derive(Message)]
-struct ProposalRewriteField {
+struct RewriteOnlyProposal {
     #[prost(message, optional, tag = "45")]
     rewrite: Option<SegmentRewrite>,
 }
@@ -57,10 +57,9 @@ impl<E: Env> Replica<E> {
     /// If `entry` is a segment rewrite whose file would not fit on the disk, waits for a snapshot to free the files
     /// that earlier rewrites have replaced. This must come before the entry is applied, because no snapshot can be
     /// built from then until its file is written.
-    pub(crate) async fn make_space_for(&self, entry: &Entry) {
+    pub(crate) async fn wait_for_rewrite_space(&self, entry: &Entry) {
         let Payload::Normal(proposal) = &entry.payload else { return };
-        let Ok(ProposalRewriteField { rewrite: Some(rewrite) }) = ProposalRewriteField::decode(proposal.0.clone())
-        else {
+        let Ok(RewriteOnlyProposal { rewrite: Some(rewrite) }) = RewriteOnlyProposal::decode(proposal.0.clone()) else {
             return;
         };
         let began = now::<E>();
@@ -77,7 +76,7 @@ impl<E: Env> Replica<E> {
 
     /// Writes the files of applied segment rewrites, until the store stops. If the source files stay damaged, fetches
     /// the rewritten file from peers.
-    pub(crate) async fn write_rewrites(
+    pub(crate) async fn run_segment_rewrites(
         &self,
         rewrite_limiter: Arc<RewriteLimiter<E>>,
         repair: Arc<Repair<E>>,
@@ -89,7 +88,7 @@ impl<E: Env> Replica<E> {
             // `wait_until` and not `changed`, since the replay of the log may have begun already.
             while let Ok(count) = planned.wait_until(|count| *count > seen).await {
                 seen = count;
-                while !Box::pin(self.write_pending(&rewrite_limiter, &repair)).await {
+                while !Box::pin(self.write_pending_rewrites(&rewrite_limiter, &repair)).await {
                     sleep::<E>(REWRITE_RETRY_DELAY).await;
                 }
             }
@@ -102,7 +101,7 @@ impl<E: Env> Replica<E> {
     }
 
     /// Tries once to write the file of each pending rewrite. Returns true if all were written.
-    async fn write_pending(&self, rewrite_limiter: &RewriteLimiter<E>, repair: &Repair<E>) -> bool {
+    async fn write_pending_rewrites(&self, rewrite_limiter: &RewriteLimiter<E>, repair: &Repair<E>) -> bool {
         let was_stuck = self.is_rewrite_stuck.load(Ordering::Relaxed);
         let mut is_stuck = false;
         for rewrite in self.segments.pending() {
@@ -128,7 +127,7 @@ impl<E: Env> Replica<E> {
     async fn fetch_rewritten_file(&self, rewrite: &Rewrite, repair: &Repair<E>) -> bool {
         let entry = SegmentEntry::of(rewrite);
         let fetched = timeout::<E, _>(FETCH_TIMEOUT, Box::pin(repair.segment(self.owner.group, &entry))).await;
-        matches!(fetched, Some(Ok(true))) && self.segments.adopt_rewrite(rewrite).await.is_ok()
+        matches!(fetched, Some(Ok(true))) && self.segments.adopt_fetched_rewrite(rewrite).await.is_ok()
     }
 }
 
@@ -142,6 +141,6 @@ mod tests {
     fn a_rewrite_is_found_in_its_proposal() {
         let rewrite = SegmentRewrite { length: 7, ..SegmentRewrite::default() };
         let proposal = Proposal { at_ms: 1, command: Some(Command::SegmentRewrite(rewrite.clone())) };
-        assert_eq!(ProposalRewriteField::decode(&proposal.encode_to_vec()[..]).unwrap().rewrite, Some(rewrite));
+        assert_eq!(RewriteOnlyProposal::decode(&proposal.encode_to_vec()[..]).unwrap().rewrite, Some(rewrite));
     }
 }

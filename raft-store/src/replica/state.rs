@@ -21,13 +21,13 @@ pub(super) struct State {
     pub(super) last_applied: Option<LogId>,
     pub(super) membership: StoredMembership,
     pub(super) hash: (u64, StateHash),
-    /// Recent state hashes with their indexes, recorded at regular intervals and at each tick. To compare replicas, a
-    /// caller proposes a tick.
-    pub(super) hashes: VecDeque<(u64, StateHash)>,
+    /// Recent hashes of all rows with their log indexes, recorded at regular intervals and at each tick (an entry that
+    /// only advances time). To compare replicas, a caller proposes a tick.
+    pub(super) recent_hashes: VecDeque<(u64, StateHash)>,
 }
 
 impl State {
-    /// Restores the state from a tree or a snapshot.
+    /// Restores the applied state from the rows in `tables`, which were saved at the log position in `meta`.
     pub(super) fn restore(
         owner: FileOwner,
         segment_bytes: u64,
@@ -39,11 +39,17 @@ impl State {
         let hash = (index, tables.state_hash());
         let machine =
             Machine::new(owner.group, owner.cluster, tables).with_segment_bytes(segment_bytes).with_limits(limits);
-        Self { machine, last_applied: meta.last_log_id, membership: meta.last_membership, hash, hashes: [hash].into() }
+        Self {
+            machine,
+            last_applied: meta.last_log_id,
+            membership: meta.last_membership,
+            hash,
+            recent_hashes: [hash].into(),
+        }
     }
 
-    /// Records the state hash if `index` is a multiple of the hash interval or the entry is a tick, as every replica
-    /// does.
+    /// Records the hash of all rows if `index` is a multiple of the hash interval or the entry is a tick (a command
+    /// that only advances time). Every replica does so at the same entries.
     pub(super) fn record_hash_if_due(&mut self, index: u64, is_tick: bool) {
         let is_interval = index.is_multiple_of(HASH_INTERVAL);
         if !is_interval && !is_tick {
@@ -53,10 +59,10 @@ impl State {
         if is_interval {
             self.hash = hash;
         }
-        if self.hashes.len() == HASHES_KEPT {
-            self.hashes.pop_front();
+        if self.recent_hashes.len() == HASHES_KEPT {
+            self.recent_hashes.pop_front();
         }
-        self.hashes.push_back(hash);
+        self.recent_hashes.push_back(hash);
     }
 
     /// Returns the log id of the last applied entry, and the membership at that entry.
@@ -64,7 +70,8 @@ impl State {
         SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() }
     }
 
-    /// Applies a proposal to the machine.
+    /// Applies a committed proposal to the state machine, and returns its reply and events. Fails if the state machine
+    /// panics.
     pub(super) fn apply_proposal(
         &mut self,
         group: GroupId,

@@ -39,7 +39,7 @@ async fn a_checkpoint_is_asked_for_again_when_an_install_answered_the_last_reque
     let (leader, follower) = (replica(&dir.path().join("1")).await, replica(&dir.path().join("2")).await);
     apply_blanks(&leader, 1..=20);
     let snapshot = leader.build_snapshot(&synced()).await.expect("built");
-    let asked = || *follower.checkpoint_due.subscribe().borrow_watched();
+    let asked = || *follower.checkpoint_request_count.subscribe().borrow_watched();
     apply_blanks(&follower, 1..=DUE_ENTRIES);
     assert_eq!(asked(), 1);
     follower.install(&snapshot).await.expect("installed");
@@ -92,13 +92,13 @@ async fn a_snapshot_waits_for_space_before_it_is_installed() {
 async fn a_segment_that_is_not_what_the_log_sealed_is_told_with_what_to_do() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let sealed = Event::SegmentSealed { segment: 3, length: 4, hash: [5; 32] };
-    let told = replica(dir.path()).await.update_segments(&sealed).expect_err("it has no such segment");
+    let told = replica(dir.path()).await.apply_event_to_segments(&sealed).expect_err("it has no such segment");
     assert!(told.contains("segment 3") && told.contains("`unibusctl verify`"), "{told}");
 }
 
 async fn reaches_checkpoint(replica: &Replica<TestEnv>, index: u64) {
-    let mut checkpointed = replica.checkpointed.subscribe();
-    let reached = checkpointed.wait_until(|at| *at >= index);
+    let mut last_checkpoint_index = replica.last_checkpoint_index.subscribe();
+    let reached = last_checkpoint_index.wait_until(|at| *at >= index);
     let reached = timeout::<TestEnv, _>(PATIENCE, reached).await;
     reached.unwrap_or_else(|| panic!("checkpoint {index} is not written")).expect("the replica is there");
 }

@@ -32,9 +32,9 @@ pub(crate) enum CopyError {
     /// An old file cannot be read.
     #[error(transparent)]
     Read(#[from] TimelineError),
-    /// The old files do not give the expected result.
+    /// The old files cannot be decoded, or their records do not produce the file that the log entry describes.
     #[error("{0}")]
-    Differs(String),
+    UnexpectedContent(String),
     /// The new file cannot be written.
     #[error("write the new file: {0}")]
     Write(#[from] io::Error),
@@ -44,7 +44,8 @@ pub(crate) enum CopyError {
 pub(crate) struct RewrittenFile {
     /// The new file's id, length and hash.
     pub entry: SegmentEntry,
-    /// Log time at which the first message in the file that still has content expires, or 0 if none does.
+    /// Time in ms, by the log's timestamps, at which the first message in the file that still has content expires, or 0
+    /// if none does.
     pub expires_ms: u64,
     pub(super) summary: Summary,
 }
@@ -68,23 +69,23 @@ impl KeptRun {
 impl<E: Env> Segments<E> {
     /// Builds the segment file `id` from the records of `sources`, without `omissions`. Writes it to `file` if one is
     /// given, and otherwise only computes its length and hash.
-    pub(super) async fn copy(
+    pub(super) async fn copy_surviving_records(
         &self,
         sources: &[Sealed],
         (id, omissions): (u64, &Omissions),
         file: Option<&<E::Disk as Disk>::File>,
         rate_limiter: &RateLimiter<E>,
     ) -> Result<RewrittenFile, CopyError> {
-        let mut new = NewFile::new(self.owner, id, file);
+        let mut new = RewriteFileBuilder::new(self.owner, id, file);
         let mut unpaid = 0;
         for source in sources {
-            let kept = self.kept_runs(source, omissions).await?;
+            let kept = self.find_kept_runs(source, omissions).await?;
             let mut rest = &kept[..];
             while !rest.is_empty() {
                 let (piece, later) = rest.split_at(count_runs_in_one_read(rest));
                 rest = later;
                 let begin = piece[0].run.offset;
-                let bytes = self.bytes(source.entry.id, begin..piece[piece.len() - 1].end()).await?;
+                let bytes = self.read_file_range(source.entry.id, begin..piece[piece.len() - 1].end()).await?;
                 for kept in piece {
                     let own = bytes.slice((kept.run.offset - begin) as usize..(kept.end() - begin) as usize);
                     for delivery in self.decode_run(kept.room, (kept.first, kept.run), kept.from, own)? {
@@ -101,8 +102,8 @@ impl<E: Env> Segments<E> {
         new.finish().await
     }
 
-    /// Returns the runs of `source` that have records at or above their room's floor, in file order.
-    async fn kept_runs(&self, source: &Sealed, omissions: &Omissions) -> Result<Vec<KeptRun>, TimelineError> {
+    /// Returns the runs (consecutive records of one room) in `source` that still have undeleted records, in file order.
+    async fn find_kept_runs(&self, source: &Sealed, omissions: &Omissions) -> Result<Vec<KeptRun>, TimelineError> {
         let mut kept = Vec::new();
         for (room, runs) in self.read_file_index(source).await? {
             let floor = omissions.floors.get(&room).copied().unwrap_or(0);
@@ -124,7 +125,7 @@ fn count_runs_in_one_read(runs: &[KeptRun]) -> usize {
 }
 
 /// A rewritten segment file that is being built.
-struct NewFile<'a, F> {
+struct RewriteFileBuilder<'a, F> {
     owner: FileOwner,
     id: u64,
     file: Option<&'a F>,
@@ -134,7 +135,7 @@ struct NewFile<'a, F> {
     expires_ms: Option<u64>,
 }
 
-impl<'a, F: DiskFile> NewFile<'a, F> {
+impl<'a, F: DiskFile> RewriteFileBuilder<'a, F> {
     fn new(owner: FileOwner, id: u64, file: Option<&'a F>) -> Self {
         let buffer = BytesMut::from(owner.encode_header(id));
         Self { owner, id, file, open: OpenSegment::new(id), buffer, expires_ms: None }
@@ -143,15 +144,17 @@ impl<'a, F: DiskFile> NewFile<'a, F> {
     fn push(&mut self, room: RoomId, mut delivery: StoredDelivery, omissions: &Omissions) -> Result<(), CopyError> {
         match expires_ms(&delivery.bytes) {
             _ if omissions.erased.contains(&(room, delivery.sequence.0)) => {
-                delivery.bytes = without_content(&delivery, 0)?
+                delivery.bytes = encode_without_content(&delivery, 0)?
             }
             0 => {}
-            at_ms if at_ms <= omissions.expired_ms => delivery.bytes = without_content(&delivery, at_ms)?,
+            at_ms if at_ms <= omissions.expired_ms => delivery.bytes = encode_without_content(&delivery, at_ms)?,
             at_ms => self.expires_ms = Some(self.expires_ms.map_or(at_ms, |first_ms| first_ms.min(at_ms))),
         }
         let at = self.open.length() + self.buffer.len() as u64;
         self.owner.encode_record(self.id, at, room, &delivery, &mut self.buffer);
-        self.open.index(room, delivery.sequence, at, record_bytes(&delivery) as u32).map_err(CopyError::Differs)
+        self.open
+            .index_record(room, delivery.sequence, at, record_bytes(&delivery) as u32)
+            .map_err(CopyError::UnexpectedContent)
     }
 
     async fn flush(&mut self) -> io::Result<()> {
@@ -177,8 +180,9 @@ impl<'a, F: DiskFile> NewFile<'a, F> {
 }
 
 /// Encodes `delivery` without its content. The result records `expires_ms` as its expiry time, unless that is 0.
-fn without_content(delivery: &StoredDelivery, expires_ms: u64) -> Result<Bytes, CopyError> {
-    let undecodable = |error| CopyError::Differs(format!("sequence {} does not decode: {error}", delivery.sequence));
+fn encode_without_content(delivery: &StoredDelivery, expires_ms: u64) -> Result<Bytes, CopyError> {
+    let undecodable =
+        |error| CopyError::UnexpectedContent(format!("sequence {} does not decode: {error}", delivery.sequence));
     let mut bytes = BytesMut::from(expired(&delivery.bytes).map_err(undecodable)?);
     put_expires_ms(expires_ms, &mut bytes);
     Ok(bytes.freeze())

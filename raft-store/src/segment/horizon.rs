@@ -2,8 +2,8 @@
 
 use super::format::{last_segment, rewrite_number};
 
-/// Records which segment files a shard had created at some point. If the horizon covers a file that the state at that
-/// point does not list, the file had been dropped or replaced.
+/// Records how many segment files a shard had created at some point in its log. If such a file is not listed in the
+/// state at that point, it had been dropped or replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Horizon {
     /// Number of segments that the shard had begun.
@@ -13,18 +13,19 @@ pub struct Horizon {
 }
 
 impl Horizon {
-    /// Returns the smallest horizon that covers the segment files with these ids.
+    /// Returns the earliest point in a shard's history at which all segment files with these ids had been created.
     pub fn of(ids: impl IntoIterator<Item = u64>) -> Self {
         let of = |id| Self { segments: last_segment(id) + 1, rewrites: rewrite_number(id) };
         ids.into_iter().map(of).fold(Self::default(), Self::join)
     }
 
-    /// Returns the smallest horizon that covers the files of both `self` and `other`.
+    /// Returns the earliest point in a shard's history at which the segment files of both `self` and `other` had been
+    /// created.
     pub fn join(self, other: Self) -> Self {
         Self { segments: self.segments.max(other.segments), rewrites: self.rewrites.max(other.rewrites) }
     }
 
-    /// Returns whether the segment file with this id had been created at the horizon.
+    /// Returns whether the segment file with this id had already been created at this point in the shard's history.
     pub fn covers(self, id: u64) -> bool {
         match rewrite_number(id) {
             0 => id < self.segments,

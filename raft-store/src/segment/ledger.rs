@@ -34,20 +34,20 @@ pub struct SegmentCatalog {
     sealed: BTreeMap<u64, Sealed>,
     /// The applied rewrites whose files are not written yet, keyed by the number of their last segment. The files that
     /// they replace stay in `sealed` until then.
-    pending: BTreeMap<u64, Arc<Rewrite>>,
+    pending_rewrites: BTreeMap<u64, Arc<Rewrite>>,
     /// Number of rewrites whose files have been put into use.
-    replacements: u64,
+    completed_rewrites: u64,
     /// Lengths of the files that were dropped, by id, until [`dropped_bytes`](Self::dropped_bytes) forgets them.
-    dropped: BTreeMap<u64, u64>,
+    dropped_lengths: BTreeMap<u64, u64>,
     open: Option<OpenSegment>,
     /// Appended bytes by (segment, offset): all that are not written yet, and the newest written ones.
-    tail: BTreeMap<(u64, u64), Bytes>,
-    /// Approximate memory use of the tail, in bytes.
-    tail_bytes: u64,
+    buffered_chunks: BTreeMap<(u64, u64), Bytes>,
+    /// Approximate memory use in bytes of the appended data that is kept in memory.
+    buffered_bytes: u64,
     /// The unused rest of the buffer that small appends share.
     shared_buffer: BytesMut,
     /// The segment and offset up to which all appended bytes are written to their files.
-    written: (u64, u64),
+    written_up_to: (u64, u64),
     unwritten_bytes: u64,
 }
 
@@ -73,7 +73,7 @@ pub struct OpenSegment {
     hasher: FileHasher,
     rooms: BTreeMap<RoomId, RoomRuns>,
     /// The room of the last record.
-    last: Option<RoomId>,
+    last_room: Option<RoomId>,
 }
 
 /// Appended bytes that are not written to their segment file yet.
@@ -89,7 +89,7 @@ pub struct UnwrittenBytes {
 impl OpenSegment {
     /// Creates the index of an empty segment file.
     pub fn new(id: u64) -> Self {
-        Self { id, hasher: FileHasher::default(), rooms: BTreeMap::new(), last: None }
+        Self { id, hasher: FileHasher::default(), rooms: BTreeMap::new(), last_room: None }
     }
 
     /// Returns the file's current length in bytes.
@@ -97,13 +97,13 @@ impl OpenSegment {
         self.hasher.length()
     }
 
-    /// The manifest entry for the file as it is now.
+    /// Returns the file's id with its current length and hash, as a snapshot's manifest lists it.
     pub fn entry(&self, sealed: bool) -> SegmentEntry {
         let sum = self.hasher.sum();
         SegmentEntry { id: self.id, length: sum.length, hash: sum.hash, sealed }
     }
 
-    /// Encodes the footer for the records so far.
+    /// Encodes the file's footer, which indexes the records so far. Returns its in-memory summary and its bytes.
     pub fn footer(&self, owner: FileOwner) -> (Summary, Bytes) {
         footer::encode(owner, self.id, self.length(), &self.rooms, &self.hasher.blocks())
     }
@@ -114,7 +114,7 @@ impl OpenSegment {
     }
 
     /// Adds a record to the file's index. Fails if `sequence` does not follow the room's previous record.
-    pub fn index(&mut self, room: RoomId, sequence: Sequence, offset: u64, bytes: u32) -> Result<(), String> {
+    pub fn index_record(&mut self, room: RoomId, sequence: Sequence, offset: u64, bytes: u32) -> Result<(), String> {
         let offset = u32::try_from(offset).map_err(|_| format!("a record at byte {offset}, expected below 4 GiB"))?;
         let index = self.rooms.entry(room).or_insert_with(|| RoomRuns {
             first: sequence,
@@ -126,7 +126,7 @@ impl OpenSegment {
             return Err(format!("room {room}: sequence {sequence}, expected {expected}, which follows"));
         }
         index.count += 1;
-        let follows = self.last.replace(room) == Some(room);
+        let follows = self.last_room.replace(room) == Some(room);
         match index.runs.last_mut().filter(|run| follows && run.bytes < RUN_BYTES_MAX) {
             Some(run) => {
                 run.bytes += bytes;
@@ -144,48 +144,49 @@ impl SegmentCatalog {
         Self {
             owner,
             sealed: BTreeMap::new(),
-            pending: BTreeMap::new(),
-            replacements: 0,
-            dropped: BTreeMap::new(),
+            pending_rewrites: BTreeMap::new(),
+            completed_rewrites: 0,
+            dropped_lengths: BTreeMap::new(),
             open: None,
-            tail: BTreeMap::new(),
-            tail_bytes: 0,
+            buffered_chunks: BTreeMap::new(),
+            buffered_bytes: 0,
             shared_buffer: BytesMut::new(),
-            written: (0, 0),
+            written_up_to: (0, 0),
             unwritten_bytes: 0,
         }
     }
 
-    /// Adds a sealed file that was found on disk.
-    pub fn adopt_sealed(&mut self, entry: SegmentEntry, summary: Summary) {
+    /// Adds a sealed (completed) file that was found on disk at startup or after a snapshot was installed.
+    pub fn add_sealed_file(&mut self, entry: SegmentEntry, summary: Summary) {
         let last = last_segment(entry.id);
         self.sealed.insert(last, Sealed { entry, summary: Arc::new(summary) });
-        self.written = self.written.max((last + 1, 0));
+        self.written_up_to = self.written_up_to.max((last + 1, 0));
     }
 
     /// Adds the open file that was found on disk, with its records indexed.
-    pub fn adopt_open(&mut self, open: OpenSegment) {
-        self.written = (open.id, open.length());
+    pub fn set_open_file(&mut self, open: OpenSegment) {
+        self.written_up_to = (open.id, open.length());
         self.open = Some(open);
     }
 
     /// Appends records in memory. `segment` must be the open segment or, if none is open, a new one.
     pub fn append(&mut self, segment: u64, room: RoomId, deliveries: &[StoredDelivery]) -> Result<(), String> {
-        self.open_segment(segment)?;
+        self.ensure_segment_open(segment)?;
         let mut out = self.allocate_buffer(deliveries.iter().map(record_bytes).sum::<u64>() as usize);
         let mut open = self.open.take().expect("opened above");
         let begin = open.length();
         for delivery in deliveries {
             let at = begin + out.len() as u64;
             self.owner.encode_record(segment, at, room, delivery, &mut out);
-            open.index(room, delivery.sequence, at, record_bytes(delivery) as u32)?;
+            open.index_record(room, delivery.sequence, at, record_bytes(delivery) as u32)?;
         }
         self.push(&mut open, out.freeze());
         self.open = Some(open);
         Ok(())
     }
 
-    /// Seals the open file.
+    /// Completes the open segment file by appending its footer, and returns its length and hash. Fails if `segment` is
+    /// not the open one.
     pub fn cut(&mut self, segment: u64) -> Result<SegmentEntry, String> {
         let mut open = match self.open.take() {
             Some(open) if open.id == segment => open,
@@ -206,40 +207,41 @@ impl SegmentCatalog {
     /// Drops the sealed or pending file whose last segment is `last`. Returns the ids of the files on disk that held
     /// its records.
     pub fn drop_sealed(&mut self, last: u64) -> Vec<u64> {
-        let first = self.pending.remove(&last).map_or(last, |rewrite| rewrite.first);
-        self.drop_range(first, last)
+        let first = self.pending_rewrites.remove(&last).map_or(last, |rewrite| rewrite.first);
+        self.drop_sealed_range(first, last)
     }
 
-    fn drop_range(&mut self, first: u64, last: u64) -> Vec<u64> {
+    fn drop_sealed_range(&mut self, first: u64, last: u64) -> Vec<u64> {
         let dropped: Vec<_> = self.sealed.extract_if(first..=last, |_, _| true).map(|(_, file)| file.entry).collect();
-        self.dropped.extend(dropped.iter().map(|entry| (entry.id, entry.length)));
+        self.dropped_lengths.extend(dropped.iter().map(|entry| (entry.id, entry.length)));
         dropped.iter().map(|entry| entry.id).collect()
     }
 
-    /// Returns the total size of the dropped files that `horizon` does not cover, and forgets those that it covers.
+    /// Returns the total size of the dropped files that were created after `horizon`, a point in the shard's history.
+    /// Forgets those that were created before it.
     pub fn dropped_bytes(&mut self, horizon: Horizon) -> u64 {
-        self.dropped.retain(|id, _| !horizon.covers(*id));
-        self.dropped.values().sum()
+        self.dropped_lengths.retain(|id, _| !horizon.covers(*id));
+        self.dropped_lengths.values().sum()
     }
 
     /// Records a rewrite whose file must be written. Pending rewrites that it supersedes are merged into it, and their
     /// files are never written.
     pub fn plan(&mut self, mut rewrite: Rewrite) {
         let last = last_segment(rewrite.id);
-        for (_, earlier) in self.pending.extract_if(rewrite.first..=last, |_, _| true) {
+        for (_, earlier) in self.pending_rewrites.extract_if(rewrite.first..=last, |_, _| true) {
             rewrite.omissions.extend(&earlier.omissions);
         }
-        self.pending.insert(last, Arc::new(rewrite));
+        self.pending_rewrites.insert(last, Arc::new(rewrite));
     }
 
     /// Returns the rewrites whose files are not written yet, in segment order.
     pub fn pending(&self) -> impl Iterator<Item = &Arc<Rewrite>> {
-        self.pending.values()
+        self.pending_rewrites.values()
     }
 
     /// Returns whether `id` is the file of a rewrite that is not written yet.
     pub fn is_pending(&self, id: u64) -> bool {
-        self.pending.get(&last_segment(id)).is_some_and(|rewrite| rewrite.id == id)
+        self.pending_rewrites.get(&last_segment(id)).is_some_and(|rewrite| rewrite.id == id)
     }
 
     /// Replaces the source files of a rewrite with its newly written file, and returns their ids. Does nothing if the
@@ -251,16 +253,16 @@ impl SegmentCatalog {
         let last = last_segment(entry.id);
         let replaced = self.drop_sealed(last);
         self.sealed.insert(last, Sealed { entry, summary: Arc::new(summary) });
-        self.replacements += 1;
+        self.completed_rewrites += 1;
         replaced
     }
 
     /// Returns a counter that increases whenever a rewrite moves records to another file.
-    pub fn replacements(&self) -> u64 {
-        self.replacements
+    pub fn completed_rewrites(&self) -> u64 {
+        self.completed_rewrites
     }
 
-    fn open_segment(&mut self, segment: u64) -> Result<(), String> {
+    fn ensure_segment_open(&mut self, segment: u64) -> Result<(), String> {
         match &self.open {
             Some(open) if open.id == segment => Ok(()),
             Some(open) => Err(format!("cannot append to segment {segment}: the open segment is {}", open.id)),
@@ -289,25 +291,25 @@ impl SegmentCatalog {
     }
 
     fn push(&mut self, open: &mut OpenSegment, bytes: Bytes) {
-        self.tail_bytes += bytes.len() as u64 + CHUNK_OVERHEAD_BYTES;
+        self.buffered_bytes += bytes.len() as u64 + CHUNK_OVERHEAD_BYTES;
         self.unwritten_bytes += bytes.len() as u64;
         let at = (open.id, open.length());
         open.extend(&bytes);
-        self.tail.insert(at, bytes);
+        self.buffered_chunks.insert(at, bytes);
     }
 
-    /// The sealed files, ascending.
-    pub fn all_sealed(&self) -> impl DoubleEndedIterator<Item = &Sealed> {
+    /// Returns the sealed (completed) segment files, oldest first.
+    pub fn sealed_files(&self) -> impl DoubleEndedIterator<Item = &Sealed> {
         self.sealed.values()
     }
 
-    /// The sealed file with this id.
+    /// Returns the sealed (completed) segment file with this id, if the shard still has it.
     pub fn sealed(&self, id: u64) -> Option<&Sealed> {
         self.sealed.get(&last_segment(id)).filter(|sealed| sealed.entry.id == id)
     }
 
-    /// The sealed files whose last segment is in a range, ascending.
-    pub fn sealed_in(&self, segments: impl RangeBounds<u64>) -> impl DoubleEndedIterator<Item = &Sealed> {
+    /// Returns the sealed (completed) files whose last segment number lies in `segments`, oldest first.
+    pub fn sealed_files_in(&self, segments: impl RangeBounds<u64>) -> impl DoubleEndedIterator<Item = &Sealed> {
         self.sealed.range(segments).map(|(_, sealed)| sealed)
     }
 
@@ -317,7 +319,7 @@ impl SegmentCatalog {
     }
 
     /// Returns the id of the open segment and the index of `room`'s records in it, or `None` if it has no such records.
-    pub fn open_runs(&self, room: RoomId) -> Option<(u64, &RoomRuns)> {
+    pub fn open_file_runs(&self, room: RoomId) -> Option<(u64, &RoomRuns)> {
         self.open.as_ref().and_then(|open| Some((open.id, open.rooms.get(&room)?)))
     }
 
@@ -330,7 +332,7 @@ impl SegmentCatalog {
 
     /// Returns whether the sealed file `id` is completely written to disk, though not necessarily synced.
     pub fn is_written(&self, id: u64) -> bool {
-        self.sealed(id).is_some_and(|sealed| rewrite_number(id) > 0 || self.written >= (id, sealed.entry.length))
+        self.sealed(id).is_some_and(|sealed| rewrite_number(id) > 0 || self.written_up_to >= (id, sealed.entry.length))
     }
 
     /// Number of bytes that are not written yet.
@@ -339,9 +341,9 @@ impl SegmentCatalog {
     }
 
     /// Returns the appended bytes that are not written yet, grouped by segment file.
-    pub fn unwritten(&self) -> Vec<UnwrittenBytes> {
+    pub fn unwritten_chunks(&self) -> Vec<UnwrittenBytes> {
         let mut out: Vec<UnwrittenBytes> = vec![];
-        for ((segment, offset), bytes) in self.tail.range(self.written..) {
+        for ((segment, offset), bytes) in self.buffered_chunks.range(self.written_up_to..) {
             match out.last_mut().filter(|last| last.segment == *segment) {
                 Some(last) => last.parts.push(bytes.clone()),
                 None => out.push(UnwrittenBytes { segment: *segment, offset: *offset, parts: vec![bytes.clone()] }),
@@ -352,21 +354,22 @@ impl SegmentCatalog {
 
     /// Records that all bytes before `upto`, a segment and an offset, are written. Then evicts the oldest written bytes
     /// from memory until at most `tail_bytes_max` remain.
-    pub fn written(&mut self, upto: (u64, u64), tail_bytes_max: u64) {
-        self.unwritten_bytes -= self.tail.range(self.written..upto).map(|(_, bytes)| bytes.len() as u64).sum::<u64>();
-        self.written = upto;
-        while self.tail_bytes > tail_bytes_max {
-            let Some(first) = self.tail.first_entry().filter(|first| *first.key() < upto) else { break };
-            self.tail_bytes -= first.remove().len() as u64 + CHUNK_OVERHEAD_BYTES;
+    pub fn mark_written_up_to(&mut self, upto: (u64, u64), tail_bytes_max: u64) {
+        self.unwritten_bytes -=
+            self.buffered_chunks.range(self.written_up_to..upto).map(|(_, bytes)| bytes.len() as u64).sum::<u64>();
+        self.written_up_to = upto;
+        while self.buffered_bytes > tail_bytes_max {
+            let Some(first) = self.buffered_chunks.first_entry().filter(|first| *first.key() < upto) else { break };
+            self.buffered_bytes -= first.remove().len() as u64 + CHUNK_OVERHEAD_BYTES;
         }
     }
 
     /// Returns the suffix of a segment's byte `range` that is in memory, and the offset at which that suffix begins.
-    pub fn in_memory(&self, segment: u64, range: Range<u64>) -> (u64, Bytes) {
+    pub fn buffered_suffix(&self, segment: u64, range: Range<u64>) -> (u64, Bytes) {
         let end = range.end;
         let mut begin = end;
         let mut parts = vec![];
-        for ((_, offset), bytes) in self.tail.range((segment, 0)..(segment, end)).rev() {
+        for ((_, offset), bytes) in self.buffered_chunks.range((segment, 0)..(segment, end)).rev() {
             let chunk_end = offset + bytes.len() as u64;
             if chunk_end <= range.start || chunk_end < begin {
                 break;

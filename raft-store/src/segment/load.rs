@@ -36,13 +36,13 @@ pub async fn load<E: Env>(
         // Not a closure, since the compiler could not prove that its future is `Send`.
         let mut loads = Vec::with_capacity(some.len());
         for entry in some {
-            loads.push(load_sealed(env, dir, owner, entry));
+            loads.push(load_sealed_file(env, dir, owner, entry));
         }
         let summaries = try_join_all(loads).await?;
-        some.iter().zip(summaries).for_each(|(entry, summary)| catalog.adopt_sealed(*entry, summary));
+        some.iter().zip(summaries).for_each(|(entry, summary)| catalog.add_sealed_file(*entry, summary));
     }
     for entry in &open {
-        load_open(env, dir, owner, entry, &mut catalog).await?;
+        load_open_file(env, dir, owner, entry, &mut catalog).await?;
     }
     remove_unlisted_data(env, dir, manifest, keep).await?;
     Ok(catalog)
@@ -50,7 +50,7 @@ pub async fn load<E: Env>(
 
 /// Loads the footer of a sealed file, after checking its header and length. The records are verified when
 /// they are read.
-pub(super) async fn load_sealed<E: Env>(
+pub(super) async fn load_sealed_file<E: Env>(
     env: &E,
     dir: &Path,
     owner: FileOwner,
@@ -73,7 +73,7 @@ pub(super) async fn load_sealed<E: Env>(
 }
 
 /// Loads the open file up to its length in the manifest, and verifies every record and the hash.
-async fn load_open<E: Env>(
+async fn load_open_file<E: Env>(
     env: &E,
     dir: &Path,
     owner: FileOwner,
@@ -91,7 +91,7 @@ async fn load_open<E: Env>(
         match owner.decode_record(entry.id, at, &rest).map_err(|found| Damage::new(path, at, found, "a record"))? {
             Some(record) => {
                 let size = record.size as u32;
-                open.index(record.room, record.delivery.sequence, at, size)
+                open.index_record(record.room, record.delivery.sequence, at, size)
                     .map_err(|found| Damage::new(path, at, found, "consecutive records of each room"))?;
                 open.extend(&rest.split_to(record.size as usize));
             }
@@ -101,7 +101,7 @@ async fn load_open<E: Env>(
     if open.entry(false) != *entry {
         return Err(Damage::new(path, 0, "content with a different hash", "the hash in the snapshot's manifest").into());
     }
-    catalog.adopt_open(open);
+    catalog.set_open_file(open);
     Ok(())
 }
 

@@ -25,11 +25,11 @@ const CACHED_FILE_HINTS_MAX: usize = 4 << 10;
 /// Maximum number of runs that one lookup in the open file returns.
 const OPEN_FILE_RUNS_PER_LOOKUP: usize = 64;
 
-/// A cache of recently used parts of footers.
+/// A cache of the recently used parts of the indexes that sealed segment files store in their footers.
 pub(super) struct IndexCache {
     pages: Lru<(u64, usize), Arc<Vec<RoomEntry>>>,
     runs: Lru<(u64, RoomId), Arc<RoomRuns>>,
-    hints: Lru<RoomId, u64>,
+    last_file_by_room: Lru<RoomId, u64>,
 }
 
 impl IndexCache {
@@ -37,14 +37,14 @@ impl IndexCache {
         Self {
             pages: Lru::new(CACHED_ROOM_ENTRIES_MAX),
             runs: Lru::new(CACHED_RUNS_MAX),
-            hints: Lru::new(CACHED_FILE_HINTS_MAX),
+            last_file_by_room: Lru::new(CACHED_FILE_HINTS_MAX),
         }
     }
 
     pub(super) fn clear(&mut self) {
         self.pages.clear();
         self.runs.clear();
-        self.hints.clear();
+        self.last_file_by_room.clear();
     }
 }
 
@@ -59,22 +59,22 @@ pub(super) enum RecordLocation {
 }
 
 impl<E: Env> Segments<E> {
-    /// Finds the runs that contain `from` and the following sequences in the same file.
-    pub(super) async fn locate(&self, room: RoomId, from: Sequence) -> Result<RecordLocation, TimelineError> {
+    /// Finds the file and the byte ranges that hold the room's record `from` and its following records in that file.
+    pub(super) async fn locate_records(&self, room: RoomId, from: Sequence) -> Result<RecordLocation, TimelineError> {
         loop {
-            let before = self.catalog().replacements();
-            let found = self.locate_once(room, from).await;
+            let before = self.catalog().completed_rewrites();
+            let found = self.try_locate_records(room, from).await;
             // A search misses records that move to a file which it has already passed.
-            if self.catalog().replacements() == before {
+            if self.catalog().completed_rewrites() == before {
                 return found;
             }
         }
     }
 
-    async fn locate_once(&self, room: RoomId, from: Sequence) -> Result<RecordLocation, TimelineError> {
+    async fn try_locate_records(&self, room: RoomId, from: Sequence) -> Result<RecordLocation, TimelineError> {
         let open = {
             let catalog = self.catalog();
-            let open = catalog.open_runs(room);
+            let open = catalog.open_file_runs(room);
             if let Some((segment, runs)) = open.filter(|(_, runs)| from >= runs.first && from < runs.end()) {
                 return Ok(RecordLocation::Open(runs.from(segment, from).take(OPEN_FILE_RUNS_PER_LOOKUP).collect()));
             }
@@ -84,8 +84,8 @@ impl<E: Env> Segments<E> {
             return Ok(RecordLocation::EndOfTimeline);
         }
         let outside = open.is_some_and(|(_, end)| from > end);
-        if let Some((sealed, entry)) = if outside { None } else { self.search(room, from).await? } {
-            return Ok(RecordLocation::Sealed(sealed.entry.id, self.runs(&sealed, &entry).await?));
+        if let Some((sealed, entry)) = if outside { None } else { self.find_sealed_file(room, from).await? } {
+            return Ok(RecordLocation::Sealed(sealed.entry.id, self.load_room_runs(&sealed, &entry).await?));
         }
         let (floor, end) = self.sequence_range(room, open).await?.ok_or(TimelineError::NotFound)?;
         if from == end {
@@ -94,16 +94,20 @@ impl<E: Env> Segments<E> {
         Err(TimelineError::OutOfRange { floor, head: Sequence(end.0 - 1) })
     }
 
-    /// Finds the sealed file that contains `from` of the room.
-    async fn search(&self, room: RoomId, from: Sequence) -> Result<Option<(Sealed, RoomEntry)>, TimelineError> {
-        let hint = self.index().hints.get(&room);
+    /// Finds the sealed (completed) segment file that contains the room's record with the sequence `from`.
+    async fn find_sealed_file(
+        &self,
+        room: RoomId,
+        from: Sequence,
+    ) -> Result<Option<(Sealed, RoomEntry)>, TimelineError> {
+        let hint = self.index_cache().last_file_by_room.get(&room);
         let hinted = hint.and_then(|id| self.catalog().sealed(id).cloned());
         let mut below = u64::MAX;
         if let Some(sealed) = hinted
-            && let Some(entry) = self.entry(&sealed, room).await?
+            && let Some(entry) = self.find_room_entry(&sealed, room).await?
         {
             if from >= entry.end() {
-                return self.search_forward(room, from, sealed.last_segment()).await;
+                return self.search_later_files(room, from, sealed.last_segment()).await;
             }
             if from >= entry.first {
                 return Ok(Some((sealed, entry)));
@@ -112,7 +116,7 @@ impl<E: Env> Segments<E> {
         }
         while let Some(sealed) = self.sealed_file_before(below) {
             below = sealed.last_segment();
-            if let Some(entry) = self.entry(&sealed, room).await?
+            if let Some(entry) = self.find_room_entry(&sealed, room).await?
                 && from >= entry.first
             {
                 return Ok((from < entry.end()).then(|| self.cache_file_hint(room, sealed, entry)));
@@ -121,15 +125,15 @@ impl<E: Env> Segments<E> {
         Ok(None)
     }
 
-    async fn search_forward(
+    async fn search_later_files(
         &self,
         room: RoomId,
         from: Sequence,
         after: u64,
     ) -> Result<Option<(Sealed, RoomEntry)>, TimelineError> {
-        let later: Vec<_> = self.catalog().sealed_in(after + 1..).cloned().collect();
+        let later: Vec<_> = self.catalog().sealed_files_in(after + 1..).cloned().collect();
         for sealed in later {
-            if let Some(entry) = self.entry(&sealed, room).await?
+            if let Some(entry) = self.find_room_entry(&sealed, room).await?
                 && from < entry.end()
             {
                 return Ok((from >= entry.first).then(|| self.cache_file_hint(room, sealed, entry)));
@@ -145,17 +149,17 @@ impl<E: Env> Segments<E> {
         room: RoomId,
         open: Option<(Sequence, Sequence)>,
     ) -> Result<Option<(Sequence, Sequence)>, TimelineError> {
-        let all: Vec<_> = self.catalog().all_sealed().cloned().collect();
+        let all: Vec<_> = self.catalog().sealed_files().cloned().collect();
         let mut end = open.map(|(_, end)| end);
         for sealed in all.iter().rev() {
             if end.is_some() {
                 break;
             }
-            end = self.entry(sealed, room).await?.map(|entry| entry.end());
+            end = self.find_room_entry(sealed, room).await?.map(|entry| entry.end());
         }
         let Some(end) = end else { return Ok(None) };
         for sealed in &all {
-            if let Some(entry) = self.entry(sealed, room).await? {
+            if let Some(entry) = self.find_room_entry(sealed, room).await? {
                 return Ok(Some((entry.first, end)));
             }
         }
@@ -163,24 +167,24 @@ impl<E: Env> Segments<E> {
     }
 
     fn sealed_file_before(&self, segment: u64) -> Option<Sealed> {
-        self.catalog().sealed_in(..segment).next_back().cloned()
+        self.catalog().sealed_files_in(..segment).next_back().cloned()
     }
 
     fn cache_file_hint(&self, room: RoomId, sealed: Sealed, entry: RoomEntry) -> (Sealed, RoomEntry) {
-        self.index().hints.put(room, 1, sealed.entry.id);
+        self.index_cache().last_file_by_room.put(room, 1, sealed.entry.id);
         (sealed, entry)
     }
 
-    /// The room's entry in the footer of a sealed file.
-    async fn entry(&self, sealed: &Sealed, room: RoomId) -> Result<Option<RoomEntry>, TimelineError> {
+    /// Looks up `room` in the index in a sealed file's footer. Returns `None` if the file has no records of the room.
+    async fn find_room_entry(&self, sealed: &Sealed, room: RoomId) -> Result<Option<RoomEntry>, TimelineError> {
         let Some(page) = sealed.summary.page_of(room) else { return Ok(None) };
         let segment = sealed.entry.id;
-        let known = self.index().pages.get(&(segment, page));
+        let known = self.index_cache().pages.get(&(segment, page));
         let entries = match known {
             Some(entries) => entries,
             None => {
-                let entries = Arc::new(self.page(sealed, page).await?);
-                self.index().pages.put((segment, page), entries.len(), entries.clone());
+                let entries = Arc::new(self.read_footer_page(sealed, page).await?);
+                self.index_cache().pages.put((segment, page), entries.len(), entries.clone());
                 entries
             }
         };
@@ -194,10 +198,10 @@ impl<E: Env> Segments<E> {
         let Sealed { entry: SegmentEntry { id, .. }, summary } = sealed;
         let mut rooms = Vec::new();
         for page in 0..summary.pages() {
-            let entries = self.page(sealed, page).await?;
+            let entries = self.read_footer_page(sealed, page).await?;
             let (Some(first), Some(last)) = (entries.first(), entries.last()) else { continue };
             let begin = summary.runs_of(first).start;
-            let bytes = self.bytes(*id, begin..summary.runs_of(last).end).await?;
+            let bytes = self.read_file_range(*id, begin..summary.runs_of(last).end).await?;
             for entry in &entries {
                 let Range { start, end } = summary.runs_of(entry);
                 let own = &bytes[(start - begin) as usize..(end - begin) as usize];
@@ -208,27 +212,27 @@ impl<E: Env> Segments<E> {
         Ok(rooms)
     }
 
-    /// Reads a page of a footer.
-    pub(super) async fn page(&self, sealed: &Sealed, page: usize) -> Result<Vec<RoomEntry>, TimelineError> {
+    /// Reads and verifies one page of the room index in a sealed file's footer.
+    pub(super) async fn read_footer_page(&self, sealed: &Sealed, page: usize) -> Result<Vec<RoomEntry>, TimelineError> {
         let id = sealed.entry.id;
         let range = sealed.summary.page(page);
         let at = range.start;
-        let bytes = self.bytes(id, range).await?;
+        let bytes = self.read_file_range(id, range).await?;
         Summary::decode_page(self.owner, id, at, &bytes).map_err(|found| self.report_corruption(id, at, &found))
     }
 
-    async fn runs(&self, sealed: &Sealed, entry: &RoomEntry) -> Result<Arc<RoomRuns>, TimelineError> {
+    async fn load_room_runs(&self, sealed: &Sealed, entry: &RoomEntry) -> Result<Arc<RoomRuns>, TimelineError> {
         let segment = sealed.entry.id;
-        let known = self.index().runs.get(&(segment, entry.room));
+        let known = self.index_cache().runs.get(&(segment, entry.room));
         if let Some(runs) = known {
             return Ok(runs);
         }
         let range = sealed.summary.runs_of(entry);
         let at = range.start;
-        let bytes = self.bytes(segment, range).await?;
+        let bytes = self.read_file_range(segment, range).await?;
         let runs = entry.decode_runs(self.owner, segment, at, &bytes);
         let runs = Arc::new(runs.map_err(|found| self.report_corruption(segment, at, &found))?);
-        self.index().runs.put((segment, entry.room), runs.runs.len(), runs.clone());
+        self.index_cache().runs.put((segment, entry.room), runs.runs.len(), runs.clone());
         Ok(runs)
     }
 }

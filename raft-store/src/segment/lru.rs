@@ -27,7 +27,8 @@ impl<K: Ord + Clone, V: Clone> Lru<K, V> {
         Some(value.clone())
     }
 
-    /// Adds a value, in place of an earlier one.
+    /// Inserts a value, replacing any earlier one for `key`. Then evicts the least recently used values until the total
+    /// weight is within the limit.
     pub fn put(&mut self, key: K, weight: usize, value: V) {
         self.use_counter += 1;
         if let Some((used, before, _)) = self.values.insert(key.clone(), (self.use_counter, weight, value)) {

@@ -56,7 +56,7 @@ pub struct SegmentEntry {
     pub sealed: bool,
 }
 
-/// The reason why a timeline cannot be read.
+/// The reason why a room's stored messages cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimelineError {
     /// The requested sequence is outside the range that the room has stored.
@@ -156,12 +156,13 @@ impl<E: Env> Segments<E> {
         self.catalog().append(segment, room, deliveries)
     }
 
-    /// Seals the open file.
+    /// Completes the open segment file, which then never changes, and returns its length and hash. Fails if `segment`
+    /// is not the open one.
     pub fn cut(&self, segment: u64) -> Result<SegmentEntry, String> {
         self.catalog().cut(segment)
     }
 
-    /// The manifest entry of a sealed file.
+    /// Returns the length and hash of the sealed (completed) segment file `id`, or `None` if there is no such file.
     pub fn sealed(&self, id: u64) -> Option<SegmentEntry> {
         self.catalog().sealed(id).map(|sealed| sealed.entry)
     }
@@ -175,19 +176,20 @@ impl<E: Env> Segments<E> {
     /// once none of the file's records is in use. The file itself is deleted when no snapshot lists it either.
     pub fn drop_sealed(&self, last: u64) -> bool {
         let dropped = self.catalog().drop_sealed(last);
-        self.close(&dropped);
+        self.close_files(&dropped);
         !dropped.is_empty()
     }
 
     /// Clears the index cache and closes the files `ids`, because a deleted file keeps its disk space while it is open.
-    fn close(&self, ids: &[u64]) {
-        self.index().clear();
+    fn close_files(&self, ids: &[u64]) {
+        self.index_cache().clear();
         let mut files = self.files();
         files.by_segment.retain(|id, _| !ids.contains(id));
         files.epoch += 1;
     }
 
-    /// Returns the total size of the files that were dropped since the node started and that `horizon` does not cover.
+    /// Returns the total size of the files that were dropped since the node started and created after `horizon`, a
+    /// point in the shard's history.
     pub(crate) fn dropped_bytes(&self, horizon: Horizon) -> u64 {
         self.catalog().dropped_bytes(horizon)
     }
@@ -198,12 +200,12 @@ impl<E: Env> Segments<E> {
         self.catalog().unwritten_bytes()
     }
 
-    /// The manifest entries of all files as they are now.
+    /// Returns the id, current length and hash of every segment file, as a snapshot's manifest lists them.
     pub fn manifest(&self) -> Vec<SegmentEntry> {
         self.catalog().manifest()
     }
 
-    async fn file(&self, segment: u64, mode: OpenMode) -> io::Result<<E::Disk as Disk>::File> {
+    async fn open_file_handle(&self, segment: u64, mode: OpenMode) -> io::Result<<E::Disk as Disk>::File> {
         let (known, epoch) = {
             let files = self.files();
             (files.by_segment.get(&segment).cloned(), files.epoch)
@@ -229,7 +231,7 @@ impl<E: Env> Segments<E> {
         self.catalog.lock()
     }
 
-    fn index(&self) -> MutexGuard<'_, IndexCache> {
+    fn index_cache(&self) -> MutexGuard<'_, IndexCache> {
         self.index.lock()
     }
 

@@ -50,10 +50,10 @@ impl<E: Env> Segments<E> {
         bytes_max: usize,
         count_max: usize,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
-        let mut batch = Batch::new(bytes_max, count_max);
+        let mut batch = DeliveryBatch::new(bytes_max, count_max);
         let mut next = from;
         while !batch.is_full() {
-            next = match self.locate(room, next).await? {
+            next = match self.locate_records(room, next).await? {
                 RecordLocation::Open(runs) => self.read_runs(room, runs.into_iter(), next, &mut batch).await?,
                 RecordLocation::Sealed(segment, runs) => {
                     self.read_runs(room, runs.from(segment, next), next, &mut batch).await?
@@ -69,19 +69,19 @@ impl<E: Env> Segments<E> {
         room: RoomId,
         runs: impl Iterator<Item = (Sequence, Run)> + Send,
         mut next: Sequence,
-        batch: &mut Batch,
+        batch: &mut DeliveryBatch,
     ) -> Result<Sequence, TimelineError> {
         let mut runs = runs.peekable();
         while let Some((first, mut run)) = runs.next() {
             // Adjacent runs are read together, since each read is a trip to the I/O threads and back.
-            while batch.wants_more_than(&run, first, next)
+            while batch.has_room_after_run(&run, first, next)
                 && let Some((_, adjacent)) = runs.next_if(|(_, other)| run.is_before(other))
             {
                 run.bytes += adjacent.bytes;
                 run.count += adjacent.count;
             }
             next = self.read_run(room, (first, run), next, batch).await?;
-            batch.end_of_run();
+            batch.close_if_nearly_full();
             if batch.is_full() {
                 break;
             }
@@ -94,9 +94,9 @@ impl<E: Env> Segments<E> {
         room: RoomId,
         (first, run): (Sequence, Run),
         from: Sequence,
-        batch: &mut Batch,
+        batch: &mut DeliveryBatch,
     ) -> Result<Sequence, TimelineError> {
-        let bytes = self.bytes(run.segment, run.offset..run.offset + u64::from(run.bytes)).await?;
+        let bytes = self.read_file_range(run.segment, run.offset..run.offset + u64::from(run.bytes)).await?;
         self.decode_run_into(room, first, from, &run, bytes, batch)
     }
 
@@ -108,7 +108,7 @@ impl<E: Env> Segments<E> {
         from: Sequence,
         bytes: Bytes,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
-        let mut all = Batch::new(usize::MAX, usize::MAX);
+        let mut all = DeliveryBatch::new(usize::MAX, usize::MAX);
         self.decode_run_into(room, first, from, &run, bytes, &mut all)?;
         Ok(all.deliveries)
     }
@@ -122,7 +122,7 @@ impl<E: Env> Segments<E> {
         from: Sequence,
         run: &Run,
         mut bytes: Bytes,
-        batch: &mut Batch,
+        batch: &mut DeliveryBatch,
     ) -> Result<Sequence, TimelineError> {
         let mut offset = run.offset;
         let mut expected = first;
@@ -151,14 +151,14 @@ impl<E: Env> Segments<E> {
     }
 
     /// Reads a byte range of a segment file. The part that is still in memory is not read from disk.
-    pub(super) async fn bytes(&self, segment: u64, range: Range<u64>) -> Result<Bytes, TimelineError> {
-        let (begin, newest) = self.catalog().in_memory(segment, range.clone());
+    pub(super) async fn read_file_range(&self, segment: u64, range: Range<u64>) -> Result<Bytes, TimelineError> {
+        let (begin, newest) = self.catalog().buffered_suffix(segment, range.clone());
         let missing = (begin - range.start) as usize;
         if missing == 0 {
             return Ok(newest);
         }
         let read = async {
-            let file = self.file(segment, OpenMode::Read).await?;
+            let file = self.open_file_handle(segment, OpenMode::Read).await?;
             file.read_at(range.start, missing).await
         };
         let older = read.await.map_err(|e| self.report_corruption(segment, range.start, &e.to_string()))?;
@@ -172,7 +172,7 @@ impl<E: Env> Segments<E> {
     }
 
     pub(super) fn report_corruption(&self, segment: u64, offset: u64, found: &str) -> TimelineError {
-        self.suspect(segment);
+        self.mark_damaged(segment);
         let path = segment_path(self.dir(), segment);
         TimelineError::Corrupt(format!(
             "{} is damaged at byte {offset}: found {found}; the damaged data is not served, so read from another node",
@@ -181,8 +181,8 @@ impl<E: Env> Segments<E> {
     }
 }
 
-/// The deliveries that a read has collected.
-struct Batch {
+/// The messages that one read has collected, with the limits on their number and size.
+struct DeliveryBatch {
     deliveries: Vec<StoredDelivery>,
     bytes: usize,
     bytes_max: usize,
@@ -190,7 +190,7 @@ struct Batch {
     is_closed_early: bool,
 }
 
-impl Batch {
+impl DeliveryBatch {
     fn new(bytes_max: usize, count_max: usize) -> Self {
         Self { deliveries: vec![], bytes: 0, bytes_max, count_max: count_max.max(1), is_closed_early: false }
     }
@@ -201,17 +201,18 @@ impl Batch {
             || (!self.deliveries.is_empty() && self.bytes >= self.bytes_max)
     }
 
-    /// Returns whether the batch will still have room after `run`, which begins at the sequence `first` and is read
-    /// from `from` on.
-    fn wants_more_than(&self, run: &Run, first: Sequence, from: Sequence) -> bool {
+    /// Returns whether the batch will still have room after the consecutive records `run`, which begin at the sequence
+    /// `first` and are read from `from` on.
+    fn has_room_after_run(&self, run: &Run, first: Sequence, from: Sequence) -> bool {
         let before = from.0.saturating_sub(first.0) as usize;
         let count = self.deliveries.len() + (run.count as usize).saturating_sub(before);
         count < self.count_max && self.bytes + (run.bytes as usize) < self.bytes_max
     }
 
-    /// Called at the end of a run: ends the batch if it is at least three quarters full. Otherwise the batch might end
-    /// within the next run, whose first part the next read would have to read and verify again.
-    fn end_of_run(&mut self) {
+    /// Closes the batch if it is at least three quarters full. Call it after each run (consecutive records of one
+    /// room). Otherwise the batch might end within the next run, whose first part the next read would have to read and
+    /// verify again.
+    fn close_if_nearly_full(&mut self) {
         self.is_closed_early |= self.bytes >= self.bytes_max / 4 * 3 && !self.deliveries.is_empty();
     }
 

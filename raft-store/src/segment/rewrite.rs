@@ -39,23 +39,28 @@ impl SegmentEntry {
 
 impl<E: Env> Segments<E> {
     /// Returns the number of records in a sealed file, and their total size in bytes.
-    pub(crate) async fn size_of(&self, id: u64) -> Result<(u64, u64), TimelineError> {
+    pub(crate) async fn count_records_and_bytes(&self, id: u64) -> Result<(u64, u64), TimelineError> {
         let sealed = self.sealed_file(id)?;
         let mut records = 0;
         for page in 0..sealed.summary.pages() {
-            records += self.page(&sealed, page).await?.iter().map(|entry| u64::from(entry.count)).sum::<u64>();
+            records +=
+                self.read_footer_page(&sealed, page).await?.iter().map(|entry| u64::from(entry.count)).sum::<u64>();
         }
         Ok((records, sealed.summary.data_bytes - super::format::HEADER_BYTES))
     }
 
     /// Returns each room that has records in a sealed file, with the locations of those records.
-    pub(crate) async fn rooms_of(&self, id: u64) -> Result<Vec<(RoomId, RoomRuns)>, TimelineError> {
+    pub(crate) async fn read_rooms_in_file(&self, id: u64) -> Result<Vec<(RoomId, RoomRuns)>, TimelineError> {
         self.read_file_index(&self.sealed_file(id)?).await
     }
 
     /// Returns the id of the sealed file that contains a room's record `sequence`, or `None` if no sealed file does.
-    pub(crate) async fn file_of(&self, room: RoomId, sequence: Sequence) -> Result<Option<u64>, TimelineError> {
-        match self.locate(room, sequence).await {
+    pub(crate) async fn find_file_of_record(
+        &self,
+        room: RoomId,
+        sequence: Sequence,
+    ) -> Result<Option<u64>, TimelineError> {
+        match self.locate_records(room, sequence).await {
             Ok(RecordLocation::Sealed(id, _)) => Ok(Some(id)),
             Err(damage @ TimelineError::Corrupt(_)) => Err(damage),
             _ => Ok(None),
@@ -70,7 +75,7 @@ impl<E: Env> Segments<E> {
         rate_limiter: &RateLimiter<E>,
     ) -> Result<RewrittenFile, CopyError> {
         let sources: Vec<_> = sources.iter().map(|id| self.sealed_file(*id)).collect::<Result<_, _>>()?;
-        self.copy(&sources, (id, omissions), None, rate_limiter).await
+        self.copy_surviving_records(&sources, (id, omissions), None, rate_limiter).await
     }
 
     fn sealed_file(&self, id: u64) -> Result<Sealed, TimelineError> {
@@ -131,9 +136,9 @@ impl<E: Env> Segments<E> {
             if !catalog.is_pending(rewrite.id) {
                 return Ok(());
             }
-            catalog.sealed_in(rewrite.first..=last_segment(rewrite.id)).cloned().collect()
+            catalog.sealed_files_in(rewrite.first..=last_segment(rewrite.id)).cloned().collect()
         };
-        match self.write_file(&sources, rewrite, rate_limiter).await {
+        match self.write_rewritten_file(&sources, rewrite, rate_limiter).await {
             Ok(summary) => self.switch_to_rewritten_file(rewrite, summary),
             Err(error) => {
                 // The file takes space that may be missing. After a failed sync, its contents are unknown too.
@@ -146,7 +151,7 @@ impl<E: Env> Segments<E> {
         Ok(())
     }
 
-    async fn write_file(
+    async fn write_rewritten_file(
         &self,
         sources: &[Sealed],
         rewrite: &Rewrite,
@@ -154,10 +159,13 @@ impl<E: Env> Segments<E> {
     ) -> Result<Summary, CopyError> {
         let disk = self.env.disk();
         let file = disk.open(&self.rewrite_temp_path(), OpenMode::Truncate).await?;
-        let copied = self.copy(sources, (rewrite.id, &rewrite.omissions), Some(&file), rate_limiter).await?;
+        let copied =
+            self.copy_surviving_records(sources, (rewrite.id, &rewrite.omissions), Some(&file), rate_limiter).await?;
         if copied.entry != SegmentEntry::of(rewrite) {
             let found = copied.entry.length;
-            return Err(CopyError::Differs(format!("its {found} bytes do not have the hash that the log records")));
+            return Err(CopyError::UnexpectedContent(format!(
+                "its {found} bytes do not have the hash that the log records"
+            )));
         }
         file.sync_data().await?;
         disk.rename(&self.rewrite_temp_path(), &segment_path(&self.dir, rewrite.id)).await?;
@@ -166,15 +174,15 @@ impl<E: Env> Segments<E> {
     }
 
     /// Switches readers to the file of a pending rewrite, after that file was fetched from peers.
-    pub(crate) async fn adopt_rewrite(&self, rewrite: &Rewrite) -> Result<(), StoreError> {
-        let summary = load::load_sealed(&self.env, &self.dir, self.owner, &SegmentEntry::of(rewrite)).await?;
+    pub(crate) async fn adopt_fetched_rewrite(&self, rewrite: &Rewrite) -> Result<(), StoreError> {
+        let summary = load::load_sealed_file(&self.env, &self.dir, self.owner, &SegmentEntry::of(rewrite)).await?;
         self.switch_to_rewritten_file(rewrite, summary);
         Ok(())
     }
 
     fn switch_to_rewritten_file(&self, rewrite: &Rewrite, summary: Summary) {
         let replaced = self.catalog().replace(SegmentEntry::of(rewrite), summary);
-        self.close(&replaced);
+        self.close_files(&replaced);
     }
 
     fn rewrite_temp_path(&self) -> PathBuf {

@@ -19,7 +19,7 @@ impl<E: Env> Segments<E> {
     pub fn scrubbable(&self) -> Vec<u64> {
         let catalog = self.catalog();
         let written = |sealed: &&Sealed| catalog.is_written(sealed.entry.id);
-        catalog.all_sealed().filter(written).map(|sealed| sealed.entry.id).collect()
+        catalog.sealed_files().filter(written).map(|sealed| sealed.entry.id).collect()
     }
 
     /// Returns the ids of the sealed files that were found damaged and are still in use.
@@ -35,7 +35,7 @@ impl<E: Env> Segments<E> {
 
     /// Marks a sealed file as damaged, which triggers its repair, unless it is marked already. If the repair fails, the
     /// next scrub of the file triggers another attempt.
-    pub(crate) fn suspect(&self, id: u64) {
+    pub(crate) fn mark_damaged(&self, id: u64) {
         if self.sealed(id).is_some() && !self.damaged().contains(&id) {
             self.damaged.update(|damaged| _ = damaged.insert(id));
         }
@@ -43,7 +43,7 @@ impl<E: Env> Segments<E> {
 
     /// Marks a file as repaired. Its handle is closed, since the repair may have created a new file of the same name.
     pub(crate) fn mark_repaired(&self, id: u64) {
-        self.close(&[id]);
+        self.close_files(&[id]);
         self.damaged.update(|damaged| _ = damaged.remove(&id));
     }
 
@@ -51,7 +51,8 @@ impl<E: Env> Segments<E> {
     /// description of the damage, or `None` if the file is intact or no longer exists.
     pub async fn scrub<F: Future<Output = ()>>(&self, id: u64, pause: impl Fn(u64) -> F) -> Option<String> {
         let sealed = self.catalog().sealed(id).cloned()?;
-        let found = self.verify(&sealed, pause).await.unwrap_or_else(|error| Some(format!("read: {error}")));
+        let found =
+            self.verify_sealed_file(&sealed, pause).await.unwrap_or_else(|error| Some(format!("read: {error}")));
         // The result means nothing if the file was dropped or replaced meanwhile.
         let found = found.filter(|_| self.sealed(id) == Some(sealed.entry))?;
         let path = segment_path(self.dir(), id);
@@ -60,13 +61,13 @@ impl<E: Env> Segments<E> {
         Some(found)
     }
 
-    async fn verify<F: Future<Output = ()>>(
+    async fn verify_sealed_file<F: Future<Output = ()>>(
         &self,
         sealed: &Sealed,
         pause: impl Fn(u64) -> F,
     ) -> io::Result<Option<String>> {
         let SegmentEntry { id, length, hash, .. } = sealed.entry;
-        let file = self.file(id, OpenMode::Read).await?;
+        let file = self.open_file_handle(id, OpenMode::Read).await?;
         let mut hasher = FileHasher::default();
         while hasher.length() < length {
             let piece = READ_CHUNK_BYTES.min(length - hasher.length());
@@ -79,13 +80,13 @@ impl<E: Env> Segments<E> {
         let range = sealed.summary.blocks_range();
         let bytes = file.read_at(range.start, (range.end - range.start) as usize).await?;
         Ok(Some(match sealed.summary.decode_blocks(self.owner, id, &bytes) {
-            Ok(blocks) => first_difference(&blocks, &hasher.blocks(), sealed.summary.data_bytes),
+            Ok(blocks) => describe_first_damaged_block(&blocks, &hasher.blocks(), sealed.summary.data_bytes),
             Err(found) => found,
         }))
     }
 }
 
-fn first_difference(expected: &[[u8; 32]], found: &[[u8; 32]], data_bytes: u64) -> String {
+fn describe_first_damaged_block(expected: &[[u8; 32]], found: &[[u8; 32]], data_bytes: u64) -> String {
     // In the file, the footer continues in the last block of the records.
     let whole = (data_bytes / BLOCK_BYTES) as usize;
     match expected.iter().zip(found).take(whole).position(|(expected, found)| expected != found) {

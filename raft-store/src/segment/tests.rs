@@ -82,8 +82,8 @@ fn the_tail_of_small_messages_is_counted_with_what_it_takes() {
         catalog.append(0, ROOM, &[delivery(sequence, 20)]).expect("appends");
     }
     let [entry] = catalog.manifest()[..] else { panic!("one file") };
-    catalog.written((0, entry.length), 30_000);
-    let (begin, newest) = catalog.in_memory(0, 0..entry.length);
+    catalog.mark_written_up_to((0, entry.length), 30_000);
+    let (begin, newest) = catalog.buffered_suffix(0, 0..entry.length);
     assert_eq!(begin + newest.len() as u64, entry.length);
     assert!((10_000..15_000).contains(&newest.len()), "{} bytes of messages in 30,000 of memory", newest.len());
 }
@@ -188,7 +188,7 @@ async fn a_dropped_file_does_not_stay_open() {
     assert!(is_open(), "since it was written");
     segments.drop_sealed(0);
     assert!(!is_open());
-    drop(segments.file(0, OpenMode::Read).await.expect("it has its name still"));
+    drop(segments.open_file_handle(0, OpenMode::Read).await.expect("it has its name still"));
     assert!(!is_open(), "a late reader does not keep it");
 }
 

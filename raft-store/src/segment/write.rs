@@ -35,7 +35,7 @@ pub(super) struct Writer {
 #[derive(Default)]
 struct SyncState {
     /// Files with unsynced bytes, and their lengths when last written.
-    unsynced: BTreeMap<u64, u64>,
+    unsynced_lengths: BTreeMap<u64, u64>,
     /// Number of segment files created so far.
     files_created: u64,
     /// Number of created segment files whose directory entries are synced.
@@ -45,7 +45,7 @@ struct SyncState {
     /// Receives sync failures, which are fatal: the kernel may have dropped the pages, and no later sync would report
     /// that.
     faults: Option<Faults>,
-    failed: Option<String>,
+    sync_failure: Option<String>,
     /// True if the last write failed because the disk was full.
     is_full: bool,
     /// True once the store is stopping, after which writes no longer wait for disk space.
@@ -53,30 +53,30 @@ struct SyncState {
 }
 
 impl SyncState {
-    fn check(&self) -> io::Result<()> {
-        self.failed.as_ref().map_or(Ok(()), |failed| Err(io::Error::other(failed.clone())))
+    fn require_no_sync_failure(&self) -> io::Result<()> {
+        self.sync_failure.as_ref().map_or(Ok(()), |sync_failure| Err(io::Error::other(sync_failure.clone())))
     }
 
-    fn fail(&mut self, segment: u64, error: &io::Error) {
-        let failed = format!(
+    fn record_sync_failure(&mut self, segment: u64, error: &io::Error) {
+        let sync_failure = format!(
             "sync of segment {segment} failed: {error}; a failed sync cannot be retried safely, so the node must stop"
         );
         if let Some(faults) = &self.faults {
-            faults.report(failed.clone());
+            faults.report(sync_failure.clone());
         }
-        self.failed.get_or_insert(failed);
+        self.sync_failure.get_or_insert(sync_failure);
     }
 
-    fn note_full(&mut self, error: &io::Error) -> io::Result<()> {
+    fn record_disk_full(&mut self, error: &io::Error) -> io::Result<()> {
         if !std::mem::replace(&mut self.is_full, true) {
             tracing::warn!(%error, "cannot write segments; they are kept in memory and will be tried again");
         }
         if self.is_stopping { Err(io::Error::other("the store stops while the disk is full")) } else { Ok(()) }
     }
 
-    fn synced(&mut self, segment: u64, end: u64) {
-        if self.unsynced.get(&segment) == Some(&end) {
-            self.unsynced.remove(&segment);
+    fn mark_synced(&mut self, segment: u64, end: u64) {
+        if self.unsynced_lengths.get(&segment) == Some(&end) {
+            self.unsynced_lengths.remove(&segment);
         }
     }
 }
@@ -97,11 +97,11 @@ impl<E: Env> Segments<E> {
         let _turn = self.writer.write_lock.lock().await;
         let catalog = Box::pin(load::load(&self.env, &self.dir, self.owner, manifest, keep)).await?;
         *self.catalog() = catalog;
-        self.index().clear();
+        self.index_cache().clear();
         let mut files = self.files();
         files.by_segment.clear();
         files.epoch += 1;
-        lock(&self.writer.state).unsynced.clear();
+        lock(&self.writer.state).unsynced_lengths.clear();
         Ok(())
     }
 
@@ -114,9 +114,9 @@ impl<E: Env> Segments<E> {
             if self.catalog().unwritten_bytes() < WRITE_BYTES_MIN.min(self.tail_bytes_max) {
                 return Ok(());
             }
-            match self.write_all().await {
+            match self.write_all_buffered().await {
                 Err(error) if is_full(&error) => {
-                    lock(&self.writer.state).note_full(&error)?;
+                    lock(&self.writer.state).record_disk_full(&error)?;
                     if self.catalog().unwritten_bytes() <= UNWRITTEN_BYTES_MAX {
                         return Ok(());
                     }
@@ -131,9 +131,9 @@ impl<E: Env> Segments<E> {
     }
 
     /// Writes out all appended bytes, however few, without syncing them.
-    pub(crate) async fn write_all(&self) -> io::Result<()> {
+    pub(crate) async fn write_all_buffered(&self) -> io::Result<()> {
         let _turn = self.writer.write_lock.lock().await;
-        self.write_out().await
+        self.write_buffered_bytes().await
     }
 
     /// Makes writes fail instead of waiting for disk space. Called when the store stops.
@@ -150,20 +150,20 @@ impl<E: Env> Segments<E> {
     pub async fn sync(&self) -> io::Result<()> {
         let (todo, files_created) = {
             let _turn = self.writer.write_lock.lock().await;
-            self.write_out().await?;
+            self.write_buffered_bytes().await?;
             // Taken within the turn, since bytes that are only being written must not count as synced.
             let state = lock(&self.writer.state);
-            state.check()?;
-            (state.unsynced.clone(), state.files_created)
+            state.require_no_sync_failure()?;
+            (state.unsynced_lengths.clone(), state.files_created)
         };
         for (segment, end) in todo {
-            let synced = self.file(segment, OpenMode::Write).await?.sync_data().await;
+            let synced = self.open_file_handle(segment, OpenMode::Write).await?.sync_data().await;
             let mut state = lock(&self.writer.state);
             match synced {
-                Ok(()) => state.synced(segment, end),
-                Err(error) => state.fail(segment, &error),
+                Ok(()) => state.mark_synced(segment, end),
+                Err(error) => state.record_sync_failure(segment, &error),
             }
-            state.check()?;
+            state.require_no_sync_failure()?;
         }
         if lock(&self.writer.state).files_with_durable_name < files_created {
             self.env.disk().sync_dir(&self.dir).await?;
@@ -173,16 +173,16 @@ impl<E: Env> Segments<E> {
         Ok(())
     }
 
-    async fn write_out(&self) -> io::Result<()> {
-        let todo = self.catalog().unwritten();
+    async fn write_buffered_bytes(&self) -> io::Result<()> {
+        let todo = self.catalog().unwritten_chunks();
         for write in todo {
             let (segment, begin) = (write.segment, write.offset);
             let end = begin + write.parts.iter().map(|part| part.len() as u64).sum::<u64>();
-            lock(&self.writer.state).unsynced.insert(segment, end);
-            let file = self.file(segment, OpenMode::Create).await?;
+            lock(&self.writer.state).unsynced_lengths.insert(segment, end);
+            let file = self.open_file_handle(segment, OpenMode::Create).await?;
             lock(&self.writer.state).files_created += u64::from(begin == 0);
             file.write_at(begin, write.parts).await?;
-            self.catalog().written((segment, end), self.tail_bytes_max);
+            self.catalog().mark_written_up_to((segment, end), self.tail_bytes_max);
             self.start_writeback_or_sync(segment, end, file);
         }
         Ok(())
@@ -196,8 +196,8 @@ impl<E: Env> Segments<E> {
             spawn::<E>(async move {
                 let synced = file.sync_data().await;
                 match synced {
-                    Ok(()) => lock(&state).synced(segment, end),
-                    Err(error) => lock(&state).fail(segment, &error),
+                    Ok(()) => lock(&state).mark_synced(segment, end),
+                    Err(error) => lock(&state).record_sync_failure(segment, &error),
                 }
             });
             return;

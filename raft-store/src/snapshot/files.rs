@@ -37,7 +37,11 @@ pub async fn manifests<E: Env>(env: &E, dir: &Path) -> Result<Vec<String>, Store
 
 /// Removes the manifests, row files and temporary files that no snapshot in `listed` needs. A failed removal is only
 /// logged, and is retried after the next snapshot.
-pub async fn sweep_rows<E: Env>(env: &E, dir: &Path, listed: &[SnapshotData]) -> Result<(), StoreError> {
+pub async fn remove_unlisted_snapshot_files<E: Env>(
+    env: &E,
+    dir: &Path,
+    listed: &[SnapshotData],
+) -> Result<(), StoreError> {
     let needed: BTreeSet<&Path> = listed
         .iter()
         .flat_map(|data| data.rows.iter().map(|(_, path)| path.as_path()).chain([data.path.as_path()]))
@@ -46,15 +50,15 @@ pub async fn sweep_rows<E: Env>(env: &E, dir: &Path, listed: &[SnapshotData]) ->
         let path = dir.join(&name);
         let is_ours = [MANIFEST_SUFFIX, ROWS_SUFFIX, TMP_SUFFIX].iter().any(|suffix| name.ends_with(suffix));
         if is_ours && !needed.contains(path.as_path()) {
-            remove(env, &path).await;
+            remove_file_or_warn(env, &path).await;
         }
     }
     Ok(())
 }
 
-/// Removes the segment files that `horizon` covers and that are not `needed`. Files beyond the horizon are newer than
-/// the newest snapshot, and are left alone.
-pub async fn sweep_segments<E: Env>(
+/// Removes the segment files that are not `needed` and were created before `horizon`, the point of the newest snapshot.
+/// Newer files are left alone.
+pub async fn remove_unneeded_segments<E: Env>(
     env: &E,
     dir: &Path,
     horizon: Horizon,
@@ -71,29 +75,29 @@ pub async fn sweep_segments<E: Env>(
         }
     }
     if !gone.is_empty() {
-        spawn::<E>(remove_large(env.clone(), gone));
+        spawn::<E>(remove_files_in_steps(env.clone(), gone));
     }
     Ok(())
 }
 
-async fn remove_large<E: Env>(env: E, paths: Vec<PathBuf>) {
+async fn remove_files_in_steps<E: Env>(env: E, paths: Vec<PathBuf>) {
     for path in paths {
         log_failed_removal(&path, remove_in_steps::<E>(env.disk(), &path, || true).await);
     }
 }
 
 /// The ids of the segments that snapshots list.
-pub fn segments_of<'a>(listed: impl IntoIterator<Item = &'a SnapshotData>) -> BTreeSet<u64> {
+pub fn listed_segment_ids<'a>(listed: impl IntoIterator<Item = &'a SnapshotData>) -> BTreeSet<u64> {
     listed.into_iter().flat_map(|data| data.manifest.segments.iter().map(|entry| entry.id)).collect()
 }
 
 /// Returns the ids of the segment files in `dir`, including those that are being deleted.
-pub async fn segments_in<E: Env>(env: &E, dir: &Path) -> Result<BTreeSet<u64>, StoreError> {
+pub async fn segment_ids_in_dir<E: Env>(env: &E, dir: &Path) -> Result<BTreeSet<u64>, StoreError> {
     let names = env.disk().list(dir).await.map_err(io_at("list", dir))?;
     Ok(names.iter().filter_map(|name| segment_id(name.strip_suffix(DELETING_SUFFIX).unwrap_or(name))).collect())
 }
 
-async fn remove<E: Env>(env: &E, path: &Path) {
+async fn remove_file_or_warn<E: Env>(env: &E, path: &Path) {
     log_failed_removal(path, env.disk().remove_file(path).await);
 }
 

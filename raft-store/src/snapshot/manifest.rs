@@ -50,7 +50,7 @@ pub struct RowsFile {
 impl RowsFile {
     /// The file's name, which is its hash, so that equal files are stored once.
     pub fn name(&self) -> String {
-        super::rows_name(&self.sum.hash)
+        super::row_file_name(&self.sum.hash)
     }
 }
 
@@ -88,7 +88,7 @@ pub async fn read<E: Env>(
     Ok((manifest, rows, bytes))
 }
 
-/// Decodes a manifest file.
+/// Verifies and decodes a snapshot's manifest file. Returns the snapshot's description and its list of row files.
 pub fn decode(owner: FileOwner, bytes: &Bytes) -> Result<(Manifest, Vec<RowsFile>), String> {
     let message = stored::manifest::decode(owner, bytes)?;
     from_message(message).map_err(|error| error.to_string())

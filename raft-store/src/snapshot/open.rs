@@ -6,7 +6,9 @@ use std::path::Path;
 
 use super::manifest::{self, Manifest};
 use super::rows::RowPages;
-use super::{SnapshotData, Snapshots, files, installed_snapshot, segments_of, snapshots_dir, stage, verify_rows};
+use super::{
+    SnapshotData, Snapshots, files, installed_snapshot_handle, listed_segment_ids, snapshots_dir, stage, verify_rows,
+};
 use crate::env::{Disk, Env, create_dir_durable};
 use crate::error::{Damage, StoreError, io_at};
 use crate::file_hash::open_whole;
@@ -48,9 +50,10 @@ impl<E: Env> Snapshots<E> {
         let (dir, segments_dir) = (snapshots_dir(group_dir), segments_dir(group_dir));
         create_dir_durable(env.disk(), &dir).await.map_err(io_at("create", &dir))?;
         create_dir_durable(env.disk(), &segments_dir).await.map_err(io_at("create", &segments_dir))?;
-        Box::pin(stage::resume(env, &dir, &segments_dir, owner)).await?;
-        let opening = BaseSelector { env, owner, dir: &dir, segments_dir: &segments_dir, tail: tail_bytes_max, repair };
-        let mut based = Box::pin(opening.base(purged, tree)).await;
+        Box::pin(stage::resume_staged_install(env, &dir, &segments_dir, owner)).await?;
+        let opening =
+            BaseSelector { env, owner, dir: &dir, segments_dir: &segments_dir, tail_bytes_max: tail_bytes_max, repair };
+        let mut based = Box::pin(opening.select_base(purged, tree)).await;
         let mut lacking = Vec::new();
         for round in 0.. {
             let (Err(StoreError::Damaged(damage)), Some(repair)) = (&based, repair) else { break };
@@ -67,7 +70,7 @@ impl<E: Env> Snapshots<E> {
             if !repair.early(repair.base(owner, &dir, &segments_dir, purged)).await? {
                 break;
             }
-            based = Box::pin(opening.base(purged, tree)).await;
+            based = Box::pin(opening.select_base(purged, tree)).await;
         }
         based
     }
@@ -89,14 +92,14 @@ struct BaseSelector<'a, E: Env> {
     owner: FileOwner,
     dir: &'a Path,
     segments_dir: &'a Path,
-    tail: u64,
+    tail_bytes_max: u64,
     repair: Option<&'a Repair<E>>,
 }
 
 impl<E: Env> BaseSelector<'_, E> {
     /// Finds the newest usable saved state on this node.
-    async fn base(&self, purged: Option<u64>, tree: Option<&Manifest>) -> Result<Base<E>, StoreError> {
-        let (found, mut damage) = self.manifests().await?;
+    async fn select_base(&self, purged: Option<u64>, tree: Option<&Manifest>) -> Result<Base<E>, StoreError> {
+        let (found, mut damage) = self.read_valid_manifests().await?;
         // A tree below the log's beginning is no base, and opening it would cut the segments.
         let mut based = self.try_tree_as_base(tree.filter(|tree| tree.index() >= purged), &found).await?;
         let is_tree = based.is_some();
@@ -112,7 +115,7 @@ impl<E: Env> BaseSelector<'_, E> {
                     tracing::info!(group = %self.owner.group, path = %data.path.display(), "an older snapshot is incomplete, and is not needed");
                 }
                 Err(StoreError::Damaged(found)) => {
-                    self.discard(data, &found).await?;
+                    self.quarantine_snapshot(data, &found).await?;
                     damage = Some(found);
                 }
                 Err(error) => return Err(error),
@@ -128,7 +131,7 @@ impl<E: Env> BaseSelector<'_, E> {
             // The log does not continue from it. Raft builds a new one at its start if there is none.
             kept.clear();
         }
-        stage::discard_stale(self.env, self.dir, self.owner, index).await?;
+        stage::discard_stale_staging(self.env, self.dir, self.owner, index).await?;
         let (manifest, segments) = match based {
             Some((manifest, segments)) => (Some(manifest), segments),
             None => (None, self.load_segments(&[], &[]).await?),
@@ -137,20 +140,20 @@ impl<E: Env> BaseSelector<'_, E> {
         let pages = newest.map(|data| RowPages::new(self.env.clone(), self.owner, data.rows.clone()));
         let rows = manifest.filter(|_| !is_tree).zip(pages);
         let snapshots = Snapshots::new(self.env.clone(), self.owner, self.dir.into(), self.segments_dir.into(), kept);
-        files::sweep_rows(self.env, &snapshots.dir, &snapshots.snapshots_in_use()).await?;
+        files::remove_unlisted_snapshot_files(self.env, &snapshots.dir, &snapshots.snapshots_in_use()).await?;
         Ok(Base { snapshots, rows, is_tree, segments })
     }
 
     /// Reads all snapshot manifests, and renames the damaged ones. Returns the valid snapshots, oldest first, and the
     /// last damage found.
-    async fn manifests(&self) -> Result<(Vec<SnapshotData>, Option<Damage>), StoreError> {
+    async fn read_valid_manifests(&self) -> Result<(Vec<SnapshotData>, Option<Damage>), StoreError> {
         let (mut found, mut damage) = (vec![], None);
         for name in files::manifests(self.env, self.dir).await? {
             let path = self.dir.join(name);
             match manifest::read(self.env, &path, self.owner).await {
-                Ok(read) => found.push(installed_snapshot(read, path, self.dir, self.segments_dir)),
+                Ok(read) => found.push(installed_snapshot_handle(read, path, self.dir, self.segments_dir)),
                 Err(StoreError::Damaged(error)) => {
-                    self.set_aside(&path, &error).await?;
+                    self.quarantine_damaged_file(&path, &error).await?;
                     damage = Some(error);
                 }
                 Err(error) => return Err(error),
@@ -201,18 +204,18 @@ impl<E: Env> BaseSelector<'_, E> {
         manifest: &[SegmentEntry],
         found: &[SnapshotData],
     ) -> Result<Segments<E>, StoreError> {
-        let keep = segments_of(found);
+        let keep = listed_segment_ids(found);
         let mut mended = BTreeSet::new();
         loop {
             let dir = self.segments_dir.to_path_buf();
-            let loaded = Segments::load(self.env.clone(), dir, self.owner, self.tail, manifest, &keep).await;
+            let loaded = Segments::load(self.env.clone(), dir, self.owner, self.tail_bytes_max, manifest, &keep).await;
             let Err(StoreError::Damaged(damage)) = &loaded else { return loaded };
             let damaged = manifest.iter().find(|entry| segment_path(self.segments_dir, entry.id) == damage.path);
             // The same segment again means that the repair did not help.
             let damaged = damaged.filter(|entry| mended.insert(entry.id));
             let Some((repair, entry)) = self.repair.zip(damaged) else { return loaded };
             tracing::warn!(group = %self.owner.group, damage = %damage.finding(), "a segment is fetched from the other nodes");
-            let mut wanted = self.incomplete_segments(manifest).await?;
+            let mut wanted = self.find_incomplete_segments(manifest).await?;
             wanted.retain(|other| mended.insert(other.id));
             wanted.insert(0, *entry);
             if !repair.early(Box::pin(repair.segments(self.owner.group, &wanted))).await? {
@@ -222,7 +225,7 @@ impl<E: Env> BaseSelector<'_, E> {
     }
 
     /// The segments whose files are missing or too short, oldest first.
-    async fn incomplete_segments(&self, manifest: &[SegmentEntry]) -> Result<Vec<SegmentEntry>, StoreError> {
+    async fn find_incomplete_segments(&self, manifest: &[SegmentEntry]) -> Result<Vec<SegmentEntry>, StoreError> {
         let mut incomplete = Vec::new();
         for entry in manifest {
             match open_whole(self.env, &segment_path(self.segments_dir, entry.id), entry.length).await {
@@ -234,11 +237,11 @@ impl<E: Env> BaseSelector<'_, E> {
         Ok(incomplete)
     }
 
-    async fn discard(&self, data: &SnapshotData, damage: &Damage) -> Result<(), StoreError> {
+    async fn quarantine_snapshot(&self, data: &SnapshotData, damage: &Damage) -> Result<(), StoreError> {
         if data.rows.iter().any(|(_, path)| *path == damage.path) && self.exists(&damage.path).await? {
-            self.set_aside(&damage.path, damage).await?;
+            self.quarantine_damaged_file(&damage.path, damage).await?;
         }
-        self.set_aside(&data.path, damage).await
+        self.quarantine_damaged_file(&data.path, damage).await
     }
 
     async fn exists(&self, path: &Path) -> Result<bool, StoreError> {
@@ -246,7 +249,7 @@ impl<E: Env> BaseSelector<'_, E> {
     }
 
     /// Renames a damaged file, so that it is kept for analysis but not used.
-    async fn set_aside(&self, path: &Path, error: &Damage) -> Result<(), StoreError> {
+    async fn quarantine_damaged_file(&self, path: &Path, error: &Damage) -> Result<(), StoreError> {
         tracing::error!(group = %self.owner.group, error = %error.finding(), "cannot use this snapshot, trying an older one");
         let to = path.with_extension("damaged");
         self.env.disk().rename(path, &to).await.map_err(io_at("rename", path))?;

@@ -46,8 +46,15 @@ pub(super) async fn write<E: Env>(
     unchanged: &mut UnchangedFiles,
 ) -> Result<Vec<RowsFile>, StoreError> {
     let end_distance = rows.end_distance();
-    let mut writer =
-        RowsWriter { env, dir, owner, end_distance, done: vec![], open: None, block: BlockBuilder::default() };
+    let mut writer = RowsWriter {
+        env,
+        dir,
+        owner,
+        end_distance,
+        finished_files: vec![],
+        open: None,
+        block: BlockBuilder::default(),
+    };
     loop {
         // Between two files, the next row tells whether an unchanged file follows.
         let limit = if writer.open.is_some() { PAGE_ROWS } else { 1 };
@@ -57,25 +64,25 @@ pub(super) async fn write<E: Env>(
         }
         for (key, value) in &page {
             if writer.open.is_none()
-                && let Some(written) = unchanged.starting_at(key, end_distance)
-                && is_intact(env, dir, &written.file).await
+                && let Some(written) = unchanged.file_starting_at(key, end_distance)
+                && is_row_file_intact(env, dir, &written.file).await
             {
-                writer.done.push(written.clone());
+                writer.finished_files.push(written.clone());
                 break;
             }
             writer.push(key, value).await?;
         }
     }
     // A file that ends only because the rows do is left out, since it would take later rows.
-    let ended = UnchangedFiles::of(&writer.done, end_distance);
+    let ended = UnchangedFiles::of(&writer.finished_files, end_distance);
     writer.end_file().await?;
-    rows.check(writer.done.iter().fold(RowSum::default(), |sum, written| sum.plus(written.sum)))?;
+    rows.check(writer.finished_files.iter().fold(RowSum::default(), |sum, written| sum.plus(written.sum)))?;
     *unchanged = ended;
-    Ok(writer.done.into_iter().map(|written| written.file).collect())
+    Ok(writer.finished_files.into_iter().map(|written| written.file).collect())
 }
 
 /// Returns whether a row file is readable and has the expected hash. If not, it must be written again.
-async fn is_intact<E: Env>(env: &E, dir: &Path, expected: &RowsFile) -> bool {
+async fn is_row_file_intact<E: Env>(env: &E, dir: &Path, expected: &RowsFile) -> bool {
     let length = expected.sum.length;
     let Ok(file) = open_whole(env, &dir.join(expected.name()), length).await else { return false };
     let mut hasher = FileHasher::default();
@@ -87,7 +94,7 @@ struct RowsWriter<'a, E: Env> {
     dir: &'a Path,
     owner: FileOwner,
     end_distance: u64,
-    done: Vec<WrittenFile>,
+    finished_files: Vec<WrittenFile>,
     open: Option<OpenRowFile<<E::Disk as Disk>::File>>,
     block: BlockBuilder,
 }
@@ -121,7 +128,7 @@ impl<F: DiskFile> OpenRowFile<F> {
 impl<E: Env> RowsWriter<'_, E> {
     fn last_key(&self) -> Option<&[u8]> {
         let open = self.open.as_ref().map(|open| &open.last_key[..]);
-        open.or_else(|| self.done.last().map(|written| &written.last_key[..]))
+        open.or_else(|| self.finished_files.last().map(|written| &written.last_key[..]))
     }
 
     async fn push(&mut self, key: &Bytes, value: &Bytes) -> Result<(), StoreError> {
@@ -141,7 +148,7 @@ impl<E: Env> RowsWriter<'_, E> {
     }
 
     async fn begin_file(&self, key: &Bytes) -> Result<OpenRowFile<<E::Disk as Disk>::File>, StoreError> {
-        let path = self.dir.join(format!("rows-{}.tmp", self.done.len()));
+        let path = self.dir.join(format!("rows-{}.tmp", self.finished_files.len()));
         let file = self.env.disk().open(&path, OpenMode::Truncate).await.map_err(io_at("create", &path))?;
         let first_key = key.clone();
         let last_key = key.clone();
@@ -162,7 +169,7 @@ impl<E: Env> RowsWriter<'_, E> {
         let file = RowsFile { first_key, rows: sum.rows, sum: hasher.sum() };
         let to = self.dir.join(file.name());
         self.env.disk().rename(&path, &to).await.map_err(io_at("rename", &to))?;
-        self.done.push(WrittenFile { file, last_key, sum });
+        self.finished_files.push(WrittenFile { file, last_key, sum });
         Ok(())
     }
 }
@@ -173,7 +180,7 @@ pub struct RowPages<E: Env> {
     env: E,
     owner: FileOwner,
     files: VecDeque<(RowsFile, PathBuf)>,
-    reading: Option<RowFileReader<<E::Disk as Disk>::File>>,
+    current_file: Option<RowFileReader<<E::Disk as Disk>::File>>,
     #[cfg(test)]
     memory: Option<RowPage>,
 }
@@ -185,9 +192,9 @@ struct RowFileReader<F> {
     expected: RowsFile,
     hasher: FileHasher,
     rows: u64,
-    /// Bytes that were read but not returned yet; they begin at offset `at`.
-    rest: Bytes,
-    at: u64,
+    /// Bytes that were read but not returned yet; they begin at `undecoded_offset` in the file.
+    undecoded_bytes: Bytes,
+    undecoded_offset: u64,
 }
 
 impl<E: Env> RowPages<E> {
@@ -196,13 +203,13 @@ impl<E: Env> RowPages<E> {
             env,
             owner,
             files: files.into_iter().collect(),
-            reading: None,
+            current_file: None,
             #[cfg(test)]
             memory: None,
         }
     }
 
-    /// Creates pages from rows in memory.
+    /// Creates a reader that returns `rows` from memory as a single page, for tests.
     #[cfg(test)]
     pub(crate) fn of(env: E, owner: FileOwner, rows: RowPage) -> Self {
         Self { memory: Some(rows), ..Self::new(env, owner, []) }
@@ -215,14 +222,14 @@ impl<E: Env> RowPages<E> {
             return Ok(Some(rows));
         }
         loop {
-            let Some(reading) = &mut self.reading else {
+            let Some(current_file) = &mut self.current_file else {
                 let Some((expected, path)) = self.files.pop_front() else { return Ok(None) };
-                self.reading = Some(RowFileReader::open(&self.env, self.owner, expected, path).await?);
+                self.current_file = Some(RowFileReader::open(&self.env, self.owner, expected, path).await?);
                 continue;
             };
-            match reading.page(self.owner).await? {
+            match current_file.read_next_page(self.owner).await? {
                 Some(page) => return Ok(Some(page)),
-                None => self.reading = None,
+                None => self.current_file = None,
             }
         }
     }
@@ -234,31 +241,32 @@ impl<F: DiskFile> RowFileReader<F> {
         E::Disk: Disk<File = F>,
     {
         let file = open_whole(env, &path, expected.sum.length).await?;
-        let (rest, hasher) = (Bytes::new(), FileHasher::default());
-        let mut reading = Self { file, path, expected, hasher, rows: 0, rest, at: 0 };
-        reading.read_next_chunk().await?;
-        let header = reading.rest.split_to(HEADER_BYTES.min(reading.rest.len()));
-        block::check_header(owner, &header).map_err(|found| reading.damaged(found, "a file of rows of this group"))?;
-        reading.at = HEADER_BYTES as u64;
-        Ok(reading)
+        let (undecoded_bytes, hasher) = (Bytes::new(), FileHasher::default());
+        let mut current_file = Self { file, path, expected, hasher, rows: 0, undecoded_bytes, undecoded_offset: 0 };
+        current_file.read_next_chunk().await?;
+        let header = current_file.undecoded_bytes.split_to(HEADER_BYTES.min(current_file.undecoded_bytes.len()));
+        block::check_header(owner, &header)
+            .map_err(|found| current_file.damage_error(found, "a file of rows of this group"))?;
+        current_file.undecoded_offset = HEADER_BYTES as u64;
+        Ok(current_file)
     }
 
-    async fn page(&mut self, owner: FileOwner) -> Result<Option<RowPage>, StoreError> {
+    async fn read_next_page(&mut self, owner: FileOwner) -> Result<Option<RowPage>, StoreError> {
         loop {
-            let decoded = block::decode(owner, self.at, &self.rest);
-            if let Some((page, size)) = decoded.map_err(|found| self.damaged(found, "a block of rows"))? {
-                self.rest.advance(size);
-                self.at += size as u64;
+            let decoded = block::decode(owner, self.undecoded_offset, &self.undecoded_bytes);
+            if let Some((page, size)) = decoded.map_err(|found| self.damage_error(found, "a block of rows"))? {
+                self.undecoded_bytes.advance(size);
+                self.undecoded_offset += size as u64;
                 self.rows += page.len() as u64;
                 return Ok(Some(page));
             }
             if self.hasher.length() == self.expected.sum.length {
-                let whole = self.rest.is_empty() && self.rows == self.expected.rows;
+                let whole = self.undecoded_bytes.is_empty() && self.rows == self.expected.rows;
                 return match whole && self.hasher.sum() == self.expected.sum {
                     true => Ok(None),
-                    false => {
-                        Err(self.damaged("rows with a different hash".into(), "the rows listed in the manifest").into())
-                    }
+                    false => Err(self
+                        .damage_error("rows with a different hash".into(), "the rows listed in the manifest")
+                        .into()),
                 };
             }
             self.read_next_chunk().await?;
@@ -270,18 +278,18 @@ impl<F: DiskFile> RowFileReader<F> {
         let piece = READ_CHUNK_BYTES.min(self.expected.sum.length - from) as usize;
         let piece = self.file.read_at(from, piece).await.map_err(io_at("read", &self.path))?;
         self.hasher.update(&piece);
-        if self.rest.is_empty() {
-            self.rest = piece;
+        if self.undecoded_bytes.is_empty() {
+            self.undecoded_bytes = piece;
             return Ok(());
         }
-        let mut joined = BytesMut::with_capacity(self.rest.len() + piece.len());
-        joined.extend_from_slice(&self.rest);
+        let mut joined = BytesMut::with_capacity(self.undecoded_bytes.len() + piece.len());
+        joined.extend_from_slice(&self.undecoded_bytes);
         joined.extend_from_slice(&piece);
-        self.rest = joined.freeze();
+        self.undecoded_bytes = joined.freeze();
         Ok(())
     }
 
-    fn damaged(&self, found: String, expected: &str) -> Damage {
-        Damage::new(&self.path, self.at, found, expected)
+    fn damage_error(&self, found: String, expected: &str) -> Damage {
+        Damage::new(&self.path, self.undecoded_offset, found, expected)
     }
 }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use super::{RETAINED_SNAPSHOTS, SnapshotData, Snapshots, files, manifest, segments_of, stage, verify_rows};
+use super::{RETAINED_SNAPSHOTS, SnapshotData, Snapshots, files, listed_segment_ids, manifest, stage, verify_rows};
 use crate::env::{Disk, Env};
 use crate::error::{StoreError, io_at};
 use crate::segment::Segments;
@@ -39,9 +39,9 @@ impl<E: Env> Snapshots<E> {
         if self.is_damaged.swap(false, Ordering::Relaxed) {
             return Ok(false);
         }
-        let needed = segments_of([newest]);
-        if self.older().is_some_and(|older| !segments_of([&older]).is_subset(&needed)) {
-            return self.retire_older().await;
+        let needed = listed_segment_ids([newest]);
+        if self.older_snapshot().is_some_and(|older| !listed_segment_ids([&older]).is_subset(&needed)) {
+            return self.delete_older_if_newest_valid().await;
         }
         // A snapshot that was being sent may have kept files until now.
         self.remove_unused_files(newest).await;
@@ -50,7 +50,7 @@ impl<E: Env> Snapshots<E> {
 
     /// Records that a row file is damaged, so that the snapshot is written again even if nothing was applied. Returns
     /// false if the newest snapshot does not list the file, which may then have been deleted on purpose.
-    pub(crate) fn suspect_rows(&self, path: &Path) -> bool {
+    pub(crate) fn mark_row_file_damaged(&self, path: &Path) -> bool {
         let is_listed = self.current().is_some_and(|newest| newest.rows.iter().any(|(_, listed)| listed == path));
         self.is_damaged.fetch_or(is_listed, Ordering::Relaxed);
         is_listed
@@ -60,8 +60,8 @@ impl<E: Env> Snapshots<E> {
     /// must reach `index`. If it is damaged, deletes nothing and returns false, and the caller must build it again.
     pub(crate) async fn delete_snapshot_before(&self, index: u64) -> Result<bool, StoreError> {
         let _changing = self.files_lock.lock().await;
-        if self.older().is_some_and(|older| older.index() < Some(index)) {
-            let is_valid = self.retire_older().await?;
+        if self.older_snapshot().is_some_and(|older| older.index() < Some(index)) {
+            let is_valid = self.delete_older_if_newest_valid().await?;
             self.is_damaged.store(!is_valid, Ordering::Relaxed);
             return Ok(is_valid);
         }
@@ -73,7 +73,7 @@ impl<E: Env> Snapshots<E> {
 
     /// Returns whether a snapshot that is retained or being sent ends before `index`, and so still needs that log
     /// entry.
-    pub(crate) fn needs_log(&self, index: u64) -> bool {
+    pub(crate) fn needs_log_entry(&self, index: u64) -> bool {
         self.snapshots_needing_log().iter().any(|data| data.index() < Some(index))
     }
 
@@ -81,8 +81,8 @@ impl<E: Env> Snapshots<E> {
     /// snapshot. Also syncs the directory, so that deleted files cannot reappear after a power cut.
     pub(crate) async fn obsolete_segments(&self) -> Result<BTreeSet<u64>, StoreError> {
         let _changing = self.files_lock.lock().await;
-        let current = segments_of(&self.current());
-        let mut found = files::segments_in(&self.env, &self.segments_dir).await?;
+        let current = listed_segment_ids(&self.current());
+        let mut found = files::segment_ids_in_dir(&self.env, &self.segments_dir).await?;
         self.env.disk().sync_dir(&self.segments_dir).await.map_err(io_at("sync", &self.segments_dir))?;
         found.retain(|id| self.horizon().covers(*id) && !current.contains(id));
         Ok(found)
@@ -90,7 +90,7 @@ impl<E: Env> Snapshots<E> {
 
     /// Returns whether row files exist that no snapshot at or after `index` lists. Also syncs the directory, so that
     /// deleted files cannot reappear after a power cut.
-    pub(crate) async fn has_rows_before(&self, index: u64) -> Result<bool, StoreError> {
+    pub(crate) async fn has_row_files_before(&self, index: u64) -> Result<bool, StoreError> {
         let _changing = self.files_lock.lock().await;
         let names = self.env.disk().list(&self.dir).await.map_err(io_at("list", &self.dir))?;
         self.env.disk().sync_dir(&self.dir).await.map_err(io_at("sync", &self.dir))?;
@@ -102,28 +102,28 @@ impl<E: Env> Snapshots<E> {
 
     /// Deletes the older retained snapshot because the disk has no space for a new one. The log still reaches back far
     /// enough for the newer one. The caller must hold the lock on snapshot files.
-    pub(super) async fn make_space(&self) {
-        if let Err(error) = self.retire_older().await {
+    pub(super) async fn delete_older_to_free_space(&self) {
+        if let Err(error) = self.delete_older_if_newest_valid().await {
             tracing::warn!(group = %self.owner.group, %error, "cannot remove the older snapshot");
         }
     }
 
     /// Stops protecting the files of snapshots that are only being sent or backed up. A transfer that needs a deleted
     /// file fails. The next transfer sends a newer snapshot, and reuses what the receiver already has.
-    pub(crate) fn release_transfers(&self) {
-        let mut known = self.known.lock();
+    pub(crate) fn unpin_transferred_snapshots(&self) {
+        let mut in_use = self.in_use.lock();
         let kept: Vec<_> = self.kept().iter().map(|data| data.path.clone()).collect();
-        known.retain(|data| {
+        in_use.retain(|data| {
             let data = data.upgrade().map(SnapshotData);
             data.is_some_and(|data| kept.contains(&data.path) || stage::is_staged(&self.dir, &data))
         });
-        drop(known);
+        drop(in_use);
         self.exported.lock().clear();
     }
 
     /// Verifies the newest snapshot, and deletes the older one if it is valid. Returns false if the newest is damaged.
-    async fn retire_older(&self) -> Result<bool, StoreError> {
-        let Some((older, newest)) = self.older().zip(self.current()) else { return Ok(true) };
+    async fn delete_older_if_newest_valid(&self) -> Result<bool, StoreError> {
+        let Some((older, newest)) = self.older_snapshot().zip(self.current()) else { return Ok(true) };
         match self.verify_on_disk(&newest).await {
             Ok(()) => {}
             Err(StoreError::Damaged(error)) => {
@@ -140,8 +140,8 @@ impl<E: Env> Snapshots<E> {
         Ok(true)
     }
 
-    /// The older of two kept snapshots.
-    fn older(&self) -> Option<SnapshotData> {
+    /// Returns the older of the two retained snapshots, or `None` if there are fewer than two.
+    fn older_snapshot(&self) -> Option<SnapshotData> {
         let kept = self.kept();
         kept.len().checked_sub(RETAINED_SNAPSHOTS).map(|older| kept[older].clone())
     }

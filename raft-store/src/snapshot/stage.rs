@@ -130,7 +130,7 @@ impl<E: Env> Staging<E> {
 
     /// Returns whether the file needs no transfer, because this node already has it or an earlier transfer has
     /// completed it.
-    pub async fn has(&self, path: &Path, expected: FileSum) -> Result<bool, StoreError> {
+    pub async fn has_complete_file(&self, path: &Path, expected: FileSum) -> Result<bool, StoreError> {
         if path.parent() != Some(&self.dir) {
             return Ok(true);
         }
@@ -171,14 +171,14 @@ impl<E: Env> Staging<E> {
     /// Installs the collected snapshot as the newest one of a group that is not open.
     pub async fn adopt(self, snapshots: &Path, segments_dir: &Path) -> Result<(), StoreError> {
         let data = Box::pin(self.complete()).await?;
-        commit(&self.env, &data.encoded, snapshots, segments_dir, self.owner).await.map(drop)
+        commit_staged_snapshot(&self.env, &data.encoded, snapshots, segments_dir, self.owner).await.map(drop)
     }
 
     /// Collects the files by copying them from `from`, the same snapshot elsewhere on this machine.
     pub(super) async fn copy_from(&self, from: &SnapshotData) -> Result<SnapshotData, StoreError> {
         let sources: Vec<_> = from.files().map(|(path, _)| path.to_path_buf()).collect();
         for ((path, expected), source) in self.data.files().zip(sources) {
-            if !self.has(path, expected).await? {
+            if !self.has_complete_file(path, expected).await? {
                 let mut file = self.file(path, expected, None).await?;
                 // It is unknown which bytes from before a crash are right.
                 file.cut(0).expect("the beginning is the end of no block");
@@ -234,16 +234,16 @@ impl<E: Env> StagedFile<E> {
     }
 
     /// True if the file is complete and matches its hash.
-    pub fn is_whole(&self) -> bool {
-        self.is_full() && self.hasher.sum() == self.expected
+    pub fn is_complete_and_valid(&self) -> bool {
+        self.has_expected_length() && self.hasher.sum() == self.expected
     }
 
     /// Returns whether the file has its expected length. The hash is not checked.
-    pub fn is_full(&self) -> bool {
+    pub fn has_expected_length(&self) -> bool {
         self.length() == self.expected.length
     }
 
-    /// Appends bytes.
+    /// Appends received bytes to the file. Fails if the file would exceed its expected length.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), StoreError> {
         let (at, length) = (self.hasher.length(), bytes.len() as u64);
         if at + length > self.expected.length {
@@ -280,8 +280,9 @@ async fn hash_file_prefix<E: Env>(env: &E, path: &Path, length: u64) -> Result<O
     Ok(Some(hasher.sum()))
 }
 
-/// Commits a complete staging directory and moves its files. Returns the path of the manifest.
-pub(super) async fn commit<E: Env>(
+/// Installs a completely received snapshot with one rename, and moves its files from the staging directory to their
+/// final places. Returns the path of the manifest.
+pub(super) async fn commit_staged_snapshot<E: Env>(
     env: &E,
     encoded: &Bytes,
     snapshots: &Path,
@@ -296,10 +297,10 @@ pub(super) async fn commit<E: Env>(
     }
     env.disk().rename(&staged.join(STAGED_MANIFEST_FILE), &decided).await.map_err(io_at("rename", &decided))?;
     env.disk().sync_dir(&staged).await.map_err(io_at("sync", &staged))?;
-    move_files(env, snapshots, segments_dir, owner).await
+    move_staged_files(env, snapshots, segments_dir, owner).await
 }
 
-async fn move_files<E: Env>(
+async fn move_staged_files<E: Env>(
     env: &E,
     snapshots: &Path,
     segments_dir: &Path,
@@ -327,7 +328,7 @@ async fn move_files<E: Env>(
 
 /// Finishes installing a snapshot that was committed before a crash. An uncommitted snapshot is kept for resuming if
 /// its manifest is readable, and removed otherwise.
-pub(super) async fn resume<E: Env>(
+pub(super) async fn resume_staged_install<E: Env>(
     env: &E,
     snapshots: &Path,
     segments_dir: &Path,
@@ -336,16 +337,20 @@ pub(super) async fn resume<E: Env>(
     let staged = staging_dir(snapshots);
     let decided = staged.join(COMMITTED_MANIFEST_FILE);
     if env.disk().exists(&decided).await.map_err(io_at("look for", &decided))? {
-        return move_files(env, snapshots, segments_dir, owner).await.map(drop);
+        return move_staged_files(env, snapshots, segments_dir, owner).await.map(drop);
     }
-    if staged_manifest(env, snapshots, owner).await?.is_none() {
+    if read_staged_manifest(env, snapshots, owner).await?.is_none() {
         env.disk().remove_dir_all(&staged).await.map_err(io_at("remove", &staged))?;
     }
     Ok(())
 }
 
 /// The manifest of the snapshot that is being collected; `None` if there is none or it is damaged.
-async fn staged_manifest<E: Env>(env: &E, snapshots: &Path, owner: FileOwner) -> Result<Option<Manifest>, StoreError> {
+async fn read_staged_manifest<E: Env>(
+    env: &E,
+    snapshots: &Path,
+    owner: FileOwner,
+) -> Result<Option<Manifest>, StoreError> {
     let path = staging_dir(snapshots).join(STAGED_MANIFEST_FILE);
     if !env.disk().exists(&path).await.map_err(io_at("look for", &path))? {
         return Ok(None);
@@ -358,14 +363,14 @@ async fn staged_manifest<E: Env>(env: &E, snapshots: &Path, owner: FileOwner) ->
 }
 
 /// Removes the staged snapshot if it is not newer than `index`.
-pub(super) async fn discard_stale<E: Env>(
+pub(super) async fn discard_stale_staging<E: Env>(
     env: &E,
     snapshots: &Path,
     owner: FileOwner,
     index: Option<u64>,
 ) -> Result<(), StoreError> {
     let staged = staging_dir(snapshots);
-    if staged_manifest(env, snapshots, owner).await?.is_some_and(|manifest| manifest.index() <= index) {
+    if read_staged_manifest(env, snapshots, owner).await?.is_some_and(|manifest| manifest.index() <= index) {
         env.disk().remove_dir_all(&staged).await.map_err(io_at("remove", &staged))?;
     }
     Ok(())

@@ -287,11 +287,11 @@ async fn an_offer_ends_the_earlier_ones_that_still_wait() {
     let mut second = Box::pin(base.snapshots.begin_receiving());
     assert!(futures::poll!(second.as_mut()).is_pending());
     drop(turn);
-    let (mut offers, turn) = first.await;
-    assert!(offers.changed().now_or_never().is_some(), "the second one came later");
+    let (mut offer_count, turn) = first.await;
+    assert!(offer_count.changed().now_or_never().is_some(), "the second one came later");
     drop(turn);
-    let (mut offers, _turn) = second.await;
-    assert!(offers.changed().now_or_never().is_none(), "nothing is newer");
+    let (mut offer_count, _turn) = second.await;
+    assert!(offer_count.changed().now_or_never().is_none(), "nothing is newer");
 }
 
 #[tokio::test]

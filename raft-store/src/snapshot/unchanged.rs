@@ -9,7 +9,8 @@ use bytes::Bytes;
 use super::manifest::RowsFile;
 use crate::tables::RowSum;
 
-/// A row file that a snapshot has written, with the last key and the row sum, which the manifest does not record.
+/// A row file that a snapshot has written, with what the manifest does not record: its last key, and the hash, count
+/// and size of its rows.
 #[derive(Clone)]
 pub(super) struct WrittenFile {
     pub file: RowsFile,
@@ -42,7 +43,7 @@ impl UnchangedFiles {
     }
 
     /// Returns the reusable file that starts with the row `key`, if it was written with the same `end_distance`.
-    pub(super) fn starting_at(&self, key: &[u8], end_distance: u64) -> Option<&WrittenFile> {
+    pub(super) fn file_starting_at(&self, key: &[u8], end_distance: u64) -> Option<&WrittenFile> {
         self.by_first_key.get(key).filter(|_| end_distance == self.end_distance)
     }
 }

@@ -85,7 +85,7 @@ async fn a_damaged_row_is_named_and_the_tree_condemned_before_apply_answers() {
     let ada = Person::new("ada");
     let before = &mut machine(dir.path(), config).await;
     before.apply(futures::stream::iter([Ok((entry(1, ada.create(ROOM)), None))])).await.expect("applied");
-    drop(before.replica.checkpoint(&before.builder(true).synced).await.expect("written"));
+    drop(before.replica.checkpoint(&before.new_snapshot_builder(true).synced).await.expect("written"));
     let group = dir.path().join("group");
     let tree = TestEnv::new(1).trees().open(&group.join("tree-1"), 0).await.expect("opened");
     let flipped = tree.scan(&[1], None, usize::MAX).expect("read").into_iter().map(|(key, value)| {

@@ -66,9 +66,9 @@ pub struct StoreConfig {
     /// Bytes of changed rows in memory that trigger a group's checkpoint. At twice this amount, the group waits for the
     /// checkpoint.
     pub overlay_bytes: usize,
-    /// Memory for rows that were read from the trees, in bytes, shared by all groups.
+    /// Memory in bytes for caching rows that were read from disk, shared by all groups.
     pub row_cache_bytes: usize,
-    /// Memory for pages of the trees, in bytes, shared by all groups.
+    /// Memory in bytes for the page caches of the trees (the on-disk maps of rows), shared by all groups.
     pub tree_cache_bytes: u64,
     /// Maximum size of a tree, in bytes of rows, that is verified before the node starts. Larger trees are verified in
     /// the background.
@@ -128,7 +128,7 @@ impl Default for StoreConfig {
 impl StoreConfig {
     /// Returns by how many bytes the shared write-ahead log may grow before every group is asked for a snapshot. Busy
     /// groups have usually built their own by then.
-    pub(super) fn trim_log_bytes(&self) -> u64 {
+    pub(super) fn log_bytes_between_trims(&self) -> u64 {
         self.snapshot_log_bytes.saturating_mul(4)
     }
 
@@ -149,7 +149,7 @@ impl StoreConfig {
         }
     }
 
-    /// The settings for openraft.
+    /// Builds and validates openraft's configuration from these settings.
     pub(super) fn raft_config(&self, identity: &Identity) -> Result<Config, StoreError> {
         if self.groups == 0 {
             return Err(StoreError::Config("0 groups, expected at least the meta group".into()));

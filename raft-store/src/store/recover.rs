@@ -13,7 +13,7 @@ use unibus_proto::log::{self, Recovery, proposal::Command};
 
 use crate::env::Env;
 use crate::identity::Identity;
-use crate::log::to_wal;
+use crate::log::to_wal_entry;
 use crate::types::{Entry, Member, Membership, Payload, Proposal, Vote, log_id};
 use crate::wal::GroupLog;
 
@@ -35,7 +35,7 @@ pub(super) async fn append_sole_member_entries<E: Env>(
     let recovery = log::Proposal { at_ms, command: Some(Command::Recovery(recovery)) };
     let payloads = [Payload::Membership(alone), Payload::Normal(Proposal(recovery.encode_to_vec().into()))];
     let entries = (last.index + 1..).zip(payloads);
-    let entries = entries.map(|(index, payload)| to_wal(Entry { log_id: log_id(term, node, index), payload }));
+    let entries = entries.map(|(index, payload)| to_wal_entry(Entry { log_id: log_id(term, node, index), payload }));
     log.save_vote(Vote::new_committed(term, node)).await?;
     log.append(entries.collect(), Box::new(|_| ())).await?;
     log.barrier().await

@@ -17,7 +17,7 @@ use super::{StoreConfig, group_dir, open_wal};
 use crate::env::Env;
 use crate::error::{StoreError, io_at};
 use crate::identity::{Agreed, Identity};
-use crate::log::to_wal;
+use crate::log::to_wal_entry;
 use crate::segment::FileOwner;
 use crate::snapshot::{self, RowPages, SnapshotData};
 use crate::types::{Entry, Member, Membership, Payload, Proposal, Vote, log_id};
@@ -60,7 +60,7 @@ pub struct Restored {
     pub members: BTreeMap<NodeId, DirectoryId>,
     /// The command that is appended to each group's log after the new membership.
     pub recovery: Recovery,
-    /// The log time of the `recovery` entry, in milliseconds since the Unix epoch.
+    /// The timestamp of the `recovery` log entry, in milliseconds since the Unix epoch.
     pub at_ms: u64,
 }
 
@@ -75,13 +75,15 @@ impl Restored {
         let wal = open_wal(env, identity, &config).await?;
         Agreed::of(&config).check_and_save(env, &config.dir, true).await?;
         for SavedSnapshot { owner, data } in &self.snapshots {
-            self.begin_log(&wal.group(owner.group), data).await.map_err(io_at("write the log in", &config.dir))?;
+            self.write_initial_log(&wal.group(owner.group), data)
+                .await
+                .map_err(io_at("write the log in", &config.dir))?;
         }
         wal.shutdown().await;
         Ok(())
     }
 
-    async fn begin_log<E: Env>(&self, log: &GroupLog<E>, data: &SnapshotData) -> std::io::Result<()> {
+    async fn write_initial_log<E: Env>(&self, log: &GroupLog<E>, data: &SnapshotData) -> std::io::Result<()> {
         let missing = || std::io::Error::other("a snapshot without entries, expected that of a formed cluster");
         let last = data.meta().last_log_id.ok_or_else(missing)?;
         let (term, leader) = (last.leader_id.term + 1, NodeId(self.recovery.node_id));
@@ -93,7 +95,8 @@ impl Restored {
         let recovery = log::Proposal { at_ms: self.at_ms, command }.encode_to_vec();
         let payloads = [Payload::Membership(membership), Payload::Normal(Proposal(recovery.into()))];
         let entries = (last.index + 1..).zip(payloads);
-        let entries = entries.map(|(index, payload)| to_wal(Entry { log_id: log_id(term, leader, index), payload }));
+        let entries =
+            entries.map(|(index, payload)| to_wal_entry(Entry { log_id: log_id(term, leader, index), payload }));
         let vote = Vote::new_committed(term, leader);
         log.begin_after(Some(last)).await?;
         log.save_vote(vote).await?;

@@ -17,7 +17,11 @@ const PASS_SECONDS_MIN: u64 = 3600;
 
 /// Verifies sealed segments continuously until the store stops, at no more than `bytes_per_second`. A rate of 0
 /// disables this.
-pub(super) async fn run<E: Env>(groups: Vec<Group<E>>, bytes_per_second: u64, mut stop: WatchReceiverOf<E, bool>) {
+pub(super) async fn run_scrubber<E: Env>(
+    groups: Vec<Group<E>>,
+    bytes_per_second: u64,
+    mut stop: WatchReceiverOf<E, bool>,
+) {
     if bytes_per_second == 0 {
         return;
     }

@@ -48,7 +48,7 @@ const DISK_FULL_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Requests snapshots that free old log files and dropped segments, until the store stops. `log_bytes` is the growth of
 /// the shared log between two rounds of snapshots, and `file_bytes` is the size of one log file.
-pub(super) async fn run<E: Env>(
+pub(super) async fn run_space_reclaimer<E: Env>(
     wal: Wal<E>,
     groups: Vec<Group<E>>,
     log_bytes: u64,
@@ -89,7 +89,7 @@ fn reclaim_dropped_segments<E: Env>(group: &Group<E>, is_full: bool, since: &mut
     }
     *since = now::<E>();
     if is_full {
-        replica.snapshots.release_transfers();
+        replica.snapshots.unpin_transferred_snapshots();
     }
     tracing::debug!(group = %group.id(), bytes, "a snapshot is due: older ones still hold dropped segments");
     replica.request_snapshot();
@@ -163,8 +163,8 @@ impl<E: Env> LogTrimmer<E> {
     }
 }
 
-/// Returns a proposal that changes nothing. A tick is not suitable, because it expires messages by log time even while
-/// that time is uncertain.
+/// Returns a proposal that changes nothing. A tick (a command that advances time) is not suitable, because it expires
+/// messages by the log's timestamps even while those are uncertain.
 fn empty_proposal() -> Proposal {
     Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch::default())) }
 }

@@ -27,9 +27,9 @@ use crate::watched::WatchReceiverOf;
 
 /// Name of the file that records the number of the newest completed wipe: 8 bytes and their CRC-32C, both
 /// little-endian.
-const WIPED_FILE: &str = "wiped";
-const WIPED_FILE_BYTES: usize = 12;
-/// Interval between checks for a new wipe.
+const LAST_WIPE_FILE: &str = "wiped";
+const LAST_WIPE_FILE_BYTES: usize = 12;
+/// Interval between checks for a new wipe, which is a request to remove deleted data from the node's files.
 const NEW_WIPE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a running wipe checks whether the step that it waits for is done.
 const STEP_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -48,7 +48,7 @@ const PAUSE_AFTER_WIPE_MAX: Duration = Duration::from_secs(30);
 /// Reads the number of the newest completed wipe from a group's directory. Returns 0 if the file is missing or damaged.
 pub(super) async fn load_wipe_number<E: Env>(env: &E, group_dir: &Path) -> u64 {
     let read = async {
-        env.disk().open(&group_dir.join(WIPED_FILE), OpenMode::Read).await?.read_at(0, WIPED_FILE_BYTES).await
+        env.disk().open(&group_dir.join(LAST_WIPE_FILE), OpenMode::Read).await?.read_at(0, LAST_WIPE_FILE_BYTES).await
     };
     let Ok(mut bytes) = read.await else { return 0 };
     let number = bytes.get_u64_le();
@@ -56,14 +56,16 @@ pub(super) async fn load_wipe_number<E: Env>(env: &E, group_dir: &Path) -> u64 {
 }
 
 async fn save_wipe_number<E: Env>(env: &E, group_dir: &Path, number: u64) -> Result<(), StoreError> {
-    let mut bytes = BytesMut::with_capacity(WIPED_FILE_BYTES);
+    let mut bytes = BytesMut::with_capacity(LAST_WIPE_FILE_BYTES);
     bytes.put_u64_le(number);
     bytes.put_u32_le(crc32c::crc32c(&number.to_le_bytes()));
-    write_whole(env.disk(), group_dir, WIPED_FILE, bytes.freeze()).await.map_err(io_at("record a wipe in", group_dir))
+    write_whole(env.disk(), group_dir, LAST_WIPE_FILE, bytes.freeze())
+        .await
+        .map_err(io_at("record a wipe in", group_dir))
 }
 
 /// Carries out the local part of each wipe, until the store stops. `dir` is the node's data directory.
-pub(super) async fn run<E: Env>(
+pub(super) async fn run_wiper<E: Env>(
     env: E,
     dir: PathBuf,
     wal: Wal<E>,
@@ -71,21 +73,21 @@ pub(super) async fn run<E: Env>(
     renewer: Arc<TreeRenewer<E>>,
     mut stop: WatchReceiverOf<E, bool>,
 ) {
-    let mut wiper = Wiper { env, dir, wal, groups, renewer, unfinished: BTreeMap::new() };
+    let mut wiper = Wiper { env, dir, wal, groups, renewer, unfinished_wipes: BTreeMap::new() };
     let work = async {
         loop {
             pause::<E>(NEW_WIPE_POLL_INTERVAL).await;
-            let due = wiper.due_wipes();
-            if due.is_empty() && wiper.unfinished.is_empty() {
+            let due = wiper.shards_due_for_wipe();
+            if due.is_empty() && wiper.unfinished_wipes.is_empty() {
                 continue;
             }
             let began = now::<E>();
             if !due.is_empty()
-                && let Err(error) = Box::pin(wiper.remove_messages(&due)).await
+                && let Err(error) = Box::pin(wiper.remove_deleted_messages(&due)).await
             {
                 tracing::warn!(%error, "cannot remove the files that hold deleted messages; it will be tried again");
             }
-            Box::pin(wiper.finish_all()).await;
+            Box::pin(wiper.try_finish_wipes()).await;
             sleep::<E>(began.elapsed().min(PAUSE_AFTER_WIPE_MAX)).await;
         }
     };
@@ -102,7 +104,7 @@ struct Wiper<E: Env> {
     wal: Wal<E>,
     groups: Vec<Group<E>>,
     renewer: Arc<TreeRenewer<E>>,
-    unfinished: BTreeMap<GroupId, UnfinishedWipe<E>>,
+    unfinished_wipes: BTreeMap<GroupId, UnfinishedWipe<E>>,
 }
 
 /// A wipe that has removed a shard's deleted messages, but not yet its deleted values of keys, locks and schedules. It
@@ -117,13 +119,14 @@ struct UnfinishedWipe<E: Env> {
 impl<E: Env> Wiper<E> {
     /// Returns the shards, each with its wipe's number, whose segments have been rewritten but whose deleted messages
     /// are still in this node's files.
-    fn due_wipes(&self) -> Vec<(Group<E>, u64)> {
+    fn shards_due_for_wipe(&self) -> Vec<(Group<E>, u64)> {
         let done = self.groups.iter().map(|group| (group.clone(), group.view(|machine| machine.wipes().done)));
-        let reached = |group: &Group<E>| self.unfinished.get(&group.id()).map_or(group.wiped(), |wipe| wipe.number);
+        let reached =
+            |group: &Group<E>| self.unfinished_wipes.get(&group.id()).map_or(group.wiped(), |wipe| wipe.number);
         done.filter(|(group, done)| *done > reached(group)).collect()
     }
 
-    async fn remove_messages(&mut self, due: &[(Group<E>, u64)]) -> Result<(), StoreError> {
+    async fn remove_deleted_messages(&mut self, due: &[(Group<E>, u64)]) -> Result<(), StoreError> {
         let generation = self.retire_log_files().await?;
         let ends: Vec<_> = self.groups.iter().map(|group| (group, last_index(group))).collect();
         sleep::<E>(FOLLOWER_CATCH_UP_TIME).await;
@@ -137,18 +140,18 @@ impl<E: Env> Wiper<E> {
         for (group, end) in ends {
             let Some((_, number)) = due.iter().find(|(due, _)| due.id() == group.id()) else { continue };
             let index = end.unwrap_or(0).min(group.applied_index());
-            Box::pin(remove_segments(group, index)).await?;
-            self.unfinished.insert(group.id(), UnfinishedWipe { number: *number, index, failed_at: None });
+            Box::pin(wait_for_segment_removal(group, index)).await?;
+            self.unfinished_wipes.insert(group.id(), UnfinishedWipe { number: *number, index, failed_at: None });
         }
         Ok(())
     }
 
     /// Tries once to complete each unfinished wipe.
-    async fn finish_all(&mut self) {
+    async fn try_finish_wipes(&mut self) {
         for group in &self.groups {
-            let Some(mut wipe) = self.unfinished.remove(&group.id()) else { continue };
+            let Some(mut wipe) = self.unfinished_wipes.remove(&group.id()) else { continue };
             if wipe.failed_at.is_none_or(|at| at.elapsed() >= VALUE_WIPE_RETRY_DELAY) {
-                match self.finish(group, &wipe).await {
+                match self.wipe_values_and_record(group, &wipe).await {
                     Ok(true) => continue,
                     Ok(false) => {}
                     Err(error) => {
@@ -157,29 +160,29 @@ impl<E: Env> Wiper<E> {
                     }
                 }
             }
-            self.unfinished.insert(group.id(), wipe);
+            self.unfinished_wipes.insert(group.id(), wipe);
         }
     }
 
     /// Removes the deleted values of keys, locks and schedules from disk, and records the wipe as complete. Returns
     /// false if a running backup still keeps some of those values.
-    async fn finish(&self, group: &Group<E>, wipe: &UnfinishedWipe<E>) -> Result<bool, StoreError> {
+    async fn wipe_values_and_record(&self, group: &Group<E>, wipe: &UnfinishedWipe<E>) -> Result<bool, StoreError> {
         let replica = &group.0.replica;
         if group.view(|machine| machine.has_had_values()) {
             advance_snapshots_to(group, wipe.index).await?;
-            if replica.snapshots.has_rows_before(wipe.index).await? {
+            if replica.snapshots.has_row_files_before(wipe.index).await? {
                 return Ok(false);
             }
             self.renewer.wipe(replica).await?;
         }
         save_wipe_number(&self.env, &group_dir(&self.dir, group.id()), wipe.number).await?;
-        group.0.wiped.store(wipe.number, Ordering::Relaxed);
+        group.0.last_completed_wipe.store(wipe.number, Ordering::Relaxed);
         tracing::info!(group = %group.id(), wipe = wipe.number, "deleted messages are gone from this node's files");
         Ok(true)
     }
 
-    /// Switches the write-ahead log to a fresh file, waiting for disk space if necessary. Returns the new file's
-    /// generation.
+    /// Switches the write-ahead log to a fresh file, waiting for disk space if necessary. Returns the new file's serial
+    /// number (its generation).
     async fn retire_log_files(&self) -> Result<u64, StoreError> {
         if mutants::is("wipe-leaves-log") {
             return Ok(0);
@@ -216,7 +219,7 @@ async fn purge_log<E: Env>(group: &Group<E>, end: Option<u64>) -> Result<(), Sto
         let Some(end) = end.min(last_index(group)).filter(|end| purged < Some(*end)) else { return Ok(()) };
         if group.applied_index() >= end {
             advance_snapshots_to(group, end).await?;
-            if !group.0.replica.snapshots.needs_log(end) {
+            if !group.0.replica.snapshots.needs_log_entry(end) {
                 requests += 1;
                 if requests > PURGE_REQUESTS_MAX && !group.is_leader() {
                     // A leader postpones a purge while it sends the entries. If it is deposed meanwhile, Raft ignores
@@ -248,7 +251,7 @@ async fn advance_snapshots_to<E: Env>(group: &Group<E>, index: u64) -> Result<()
 
 /// Waits until the segment files that were dropped or replaced before `index` are deleted. A running backup delays
 /// this.
-async fn remove_segments<E: Env>(group: &Group<E>, mut index: u64) -> Result<(), StoreError> {
+async fn wait_for_segment_removal<E: Env>(group: &Group<E>, mut index: u64) -> Result<(), StoreError> {
     let snapshots = &group.0.replica.snapshots;
     let mut left: Option<BTreeSet<u64>> = None;
     loop {

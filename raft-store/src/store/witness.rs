@@ -3,12 +3,12 @@
 //!
 //! - Each second, a node tells its peers how many frames its write-ahead log has on disk, and they store that number.
 //!   At startup, a node asks its peers before it takes part in Raft, and stays out of the cluster if one of them
-//!   remembers more frames ([`Witness::begin`]).
+//!   remembers more frames ([`Witness::query_peers_at_startup`]).
 //!
 //! - If no peer answers, the node takes part. A majority that includes it may then commit entries at indexes where the
 //!   absent nodes have committed other entries. Before a node accepts entries or a snapshot from a leader, it therefore
-//!   compares which leaders wrote the two logs ([`Witness::admit`]). It never overwrites committed entries, but stays
-//!   out of the cluster and reports the conflict.
+//!   compares which leaders wrote the two logs ([`Witness::check_may_follow_peer`]). It never overwrites committed
+//!   entries, but stays out of the cluster and reports the conflict.
 //!
 //! If all directories are reset to the same moment together, nothing is left to compare with, and the reset goes
 //! unnoticed.
@@ -31,7 +31,7 @@ use crate::codec::{decode_log_id, decode_vote, encode_log_id, encode_vote};
 use crate::distance::peer_timeout;
 use crate::env::{Duplex, Env, FrameRx, FrameTx, Lane, Net, NetError, Rng, WatchReceiver, pause, sleep, spawn};
 use crate::error::Barred;
-use crate::group::{Group, Inner};
+use crate::group::{Group, GroupInner};
 use crate::identity::Identity;
 use crate::mutants;
 use crate::network::StreamKind;
@@ -66,7 +66,7 @@ pub(crate) struct Witness<E: Env> {
     frames_at_startup: u64,
     /// True if no group had an entry or a vote when this process started.
     was_blank: bool,
-    memory: Mutex<KnownLogStore>,
+    known_logs: Mutex<KnownLogStore>,
     barred: Watched<E, Option<Barred>>,
 }
 
@@ -82,17 +82,17 @@ pub(crate) struct FollowerProgress {
 impl<E: Env> Witness<E> {
     /// Loads what this node remembers about its peers' logs. Call it right after the write-ahead log is opened.
     pub async fn open(env: E, identity: Identity, dir: PathBuf, wal: Wal<E>, groups: u32) -> Self {
-        let memory = Mutex::new(KnownLogStore::load(&env, &dir).await);
+        let known_logs = Mutex::new(KnownLogStore::load(&env, &dir).await);
         let is_blank = |id| {
             let state = wal.group(GroupId(id)).state();
             state.last.is_none() && state.vote.is_none()
         };
         let (frames_at_startup, was_blank) = (wal.frames(), (0..groups).all(is_blank));
-        Self { env, identity, dir, wal, groups, frames_at_startup, was_blank, memory, barred: Watched::new(None) }
+        Self { env, identity, dir, wal, groups, frames_at_startup, was_blank, known_logs, barred: Watched::new(None) }
     }
 
-    fn memory(&self) -> MutexGuard<'_, KnownLogStore> {
-        self.memory.lock()
+    fn known_logs(&self) -> MutexGuard<'_, KnownLogStore> {
+        self.known_logs.lock()
     }
 
     /// Returns a watcher for the reason, if any, why this node must stay out of the cluster.
@@ -100,7 +100,7 @@ impl<E: Env> Witness<E> {
         self.barred.subscribe()
     }
 
-    fn bar(&self, why: Barred) {
+    fn bar_from_cluster(&self, why: Barred) {
         self.barred.update(|barred| {
             if barred.is_none() {
                 tracing::error!(%why, "this node stays out of the cluster");
@@ -110,8 +110,8 @@ impl<E: Env> Witness<E> {
     }
 
     /// Asks the peers what they remember about this node's log. Call it before the node votes or acknowledges anything,
-    /// and pass the answers to [`compare`](Self::compare).
-    pub async fn begin(self: &Arc<Self>, nodes: &[NodeId]) -> Vec<(NodeId, LogsResponse)> {
+    /// and pass the answers to [`check_acknowledged_entries`](Self::check_acknowledged_entries).
+    pub async fn query_peers_at_startup(self: &Arc<Self>, nodes: &[NodeId]) -> Vec<(NodeId, LogsResponse)> {
         let others: Vec<NodeId> = nodes.iter().copied().filter(|node| *node != self.identity.node).collect();
         if self.was_blank || others.is_empty() || mutants::is("old-copy-votes") {
             return Vec::new();
@@ -127,21 +127,21 @@ impl<E: Env> Witness<E> {
         };
         let answers: Vec<_> = answers.into_iter().flatten().collect();
         for (peer, answer) in &answers {
-            self.check_remembered_frames(*peer, answer, true);
+            self.check_for_old_copy(*peer, answer, true);
         }
         if 2 * answers.len() <= others.len() {
-            self.skip_terms(&answers).await;
+            self.raise_terms_randomly(&answers).await;
         }
         answers
     }
 
     /// Bars this node from the cluster if a leader's answer shows that the node has acknowledged entries which it no
     /// longer has. Call it once the groups are open.
-    pub fn compare(&self, answers: &[(NodeId, LogsResponse)], groups: &BTreeMap<GroupId, Group<E>>) {
+    pub fn check_acknowledged_entries(&self, answers: &[(NodeId, LogsResponse)], groups: &BTreeMap<GroupId, Group<E>>) {
         let logs = answers.iter().flat_map(|(peer, answer)| answer.logs.iter().map(move |log| (*peer, log)));
         for (peer, log) in logs {
             if let Some(group) = groups.get(&GroupId(log.group)) {
-                self.has_forgotten(peer, &group.0, log);
+                self.bar_if_entries_forgotten(peer, &group.0, log);
             }
         }
     }
@@ -161,7 +161,7 @@ impl<E: Env> Witness<E> {
     /// Raises each group's term by a random number. A node started from an old copy could otherwise lead a term again,
     /// and write different entries under log ids that it has forgotten. Call it only if few peers answered, so that the
     /// higher term disturbs no leader. Groups for which a peer claims to be the leader are skipped.
-    async fn skip_terms(&self, answers: &[(NodeId, LogsResponse)]) {
+    async fn raise_terms_randomly(&self, answers: &[(NodeId, LogsResponse)]) {
         let is_led =
             |group: u32| answers.iter().flat_map(|(_, answer)| &answer.logs).any(|log| log.group == group && log.leads);
         let logs = (0..self.groups).filter(|group| !is_led(*group)).map(|group| self.wal.group(GroupId(group)));
@@ -196,14 +196,14 @@ impl<E: Env> Witness<E> {
     /// Handles a peer's first answer. If the peer remembers a longer log than this node started with, bars this node,
     /// or only warns if the cluster may already rely on it. `is_early` says that this node has not taken part in Raft
     /// since it started.
-    fn check_remembered_frames(&self, peer: NodeId, answer: &LogsResponse, is_early: bool) {
-        let is_new = self.memory().answered_peers.insert(peer);
+    fn check_for_old_copy(&self, peer: NodeId, answer: &LogsResponse, is_early: bool) {
+        let is_new = self.known_logs().answered_peers.insert(peer);
         if !is_new || answer.frames <= self.frames_at_startup || mutants::is("old-copy-votes") {
             return;
         }
         let why = Barred::OlderCopy { by: peer, known: answer.frames, found: self.frames_at_startup };
         if is_early || self.was_blank {
-            self.bar(why);
+            self.bar_from_cluster(why);
         } else {
             // Other nodes rely on this one by now: if it stopped, the rest might have no majority.
             tracing::warn!(%why, "this problem was detected only after this node had rejoined the cluster; compare \
@@ -212,16 +212,21 @@ impl<E: Env> Witness<E> {
     }
 
     /// Checks that this node may follow `peer` or vote for it, by comparing the two nodes' logs.
-    pub async fn admit(&self, peer: NodeId, group: &Inner<E>, kind: StreamKind) -> Result<(), String> {
-        let has_met = self.memory().answered_peers.contains(&peer);
+    pub async fn check_may_follow_peer(
+        &self,
+        peer: NodeId,
+        group: &GroupInner<E>,
+        kind: StreamKind,
+    ) -> Result<(), String> {
+        let has_met = self.known_logs().answered_peers.contains(&peer);
         if kind == StreamKind::Heartbeat && has_met {
             return Ok(());
         }
         let Some(committed) = last_committed(group).filter(|_| !mutants::is("old-copy-votes")) else { return Ok(()) };
         let answer = self.query_peer(peer, 0, vec![group.id.0]).await?;
-        self.check_remembered_frames(peer, &answer, false);
+        self.check_for_old_copy(peer, &answer, false);
         let Some(theirs) = answer.logs.first().filter(|log| log.group == group.id.0) else { return Ok(()) };
-        if !has_met && self.has_forgotten(peer, group, theirs) {
+        if !has_met && self.bar_if_entries_forgotten(peer, group, theirs) {
             return Err("this node was started from an older copy of its directory".into());
         }
         // Raft refuses entries under any vote but the newest.
@@ -233,25 +238,30 @@ impl<E: Env> Witness<E> {
         }
         if let Some(from) = self.first_conflicting_index(peer, group.id, committed, theirs) {
             let last = group.log.state().last.map_or(from, |last| last.index);
-            self.bar(self.conflict(peer, (group.id, (from, last))).await);
+            self.bar_from_cluster(self.build_conflict_error(peer, (group.id, (from, last))).await);
             return Err("its log contradicts the entries committed on this node".into());
         }
         if kind == StreamKind::Snapshot {
             // The entries between the two logs will never reach this node.
-            self.memory().adopt(group.id, lineage_of(theirs).up_to(theirs.committed));
+            self.known_logs().adopt_lineage(group.id, lineage_from_report(theirs).up_to(theirs.committed));
         }
         Ok(())
     }
 
     /// Returns whether this node has acknowledged entries to the leader `peer` that it no longer has. If so, also bars
     /// this node from the cluster.
-    fn has_forgotten(&self, peer: NodeId, group: &Inner<E>, theirs: &GroupLog) -> bool {
+    fn bar_if_entries_forgotten(&self, peer: NodeId, group: &GroupInner<E>, theirs: &GroupLog) -> bool {
         let log = group.log.state().last.map_or(0, |last| last.index);
         let last = log.max(group.replica.applied_meta().last_log_id.map_or(0, |last| last.index));
         let has_forgotten =
             theirs.leads && theirs.confirmed > last && self.is_elected_in_current_term(peer, group.id, theirs);
         if has_forgotten {
-            self.bar(Barred::Forgotten { by: peer, group: group.id, known: theirs.confirmed, found: last });
+            self.bar_from_cluster(Barred::Forgotten {
+                by: peer,
+                group: group.id,
+                known: theirs.confirmed,
+                found: last,
+            });
         }
         has_forgotten
     }
@@ -276,13 +286,13 @@ impl<E: Env> Witness<E> {
     ) -> Option<u64> {
         let is_led = theirs.leads && self.is_elected_in_current_term(peer, group, theirs);
         let until = if is_led { committed.index } else { committed.index.min(theirs.committed) };
-        let parts = self.lineage(group).up_to(until).parts_from(&lineage_of(theirs));
+        let parts = self.lineage(group).up_to(until).parts_from(&lineage_from_report(theirs));
         parts.or_else(|| (is_led && theirs.last < committed.index).then_some(theirs.last + 1))
     }
 
     /// Builds the error for a conflict with `peer`. `found` is the first conflict, and all other groups are checked
     /// too.
-    async fn conflict(&self, peer: NodeId, found: (GroupId, (u64, u64))) -> Barred {
+    async fn build_conflict_error(&self, peer: NodeId, found: (GroupId, (u64, u64))) -> Barred {
         let answer = self.query_peer(peer, 0, (0..self.groups).collect()).await.unwrap_or_default();
         let parts = |theirs: &GroupLog| {
             let group = GroupId(theirs.group);
@@ -296,7 +306,7 @@ impl<E: Env> Witness<E> {
 
     /// Returns which leaders wrote which parts of a group's log, as far back as this node knows.
     fn lineage(&self, group: GroupId) -> Lineage {
-        let mut lineage = self.memory().lineage(group);
+        let mut lineage = self.known_logs().lineage(group);
         lineage.extend(self.wal.group(group).lineage());
         lineage
     }
@@ -339,7 +349,7 @@ impl<E: Env> Witness<E> {
         while let Some(frame) = rx.recv().await? {
             let request: LogsRequest = decode(Some(frame))?;
             let Ok(directory) = DirectoryId::from_bytes(&request.directory_id) else { break };
-            let frames = self.memory().record_frames(peer, directory, request.frames);
+            let frames = self.known_logs().record_frame_count(peer, directory, request.frames);
             let groups = request.groups.into_iter().filter(|group| *group < self.groups).map(GroupId);
             let logs = groups.map(|group| self.describe_log(group, followed(group))).collect();
             tx.send(vec![LogsResponse { frames, logs }.encode_to_vec().into()]).await?;
@@ -362,7 +372,7 @@ impl<E: Env> Witness<E> {
     }
 
     /// Periodically reports the length of this node's log to its peers and saves their reports, until the store stops.
-    pub async fn watch(self: Arc<Self>, meta: Group<E>, mut stop: WatchReceiverOf<E, bool>) {
+    pub async fn run_length_reports(self: Arc<Self>, meta: Group<E>, mut stop: WatchReceiverOf<E, bool>) {
         let mut told = BTreeMap::new();
         loop {
             tokio::select! {
@@ -373,7 +383,7 @@ impl<E: Env> Witness<E> {
             for group in (0..self.groups).map(GroupId) {
                 let log = self.wal.group(group);
                 if let Some(committed) = log.state().committed {
-                    self.memory().extend(group, log.lineage().up_to(committed.index));
+                    self.known_logs().extend(group, log.lineage().up_to(committed.index));
                 }
             }
             if self.barred().borrow_watched().is_some() {
@@ -384,18 +394,18 @@ impl<E: Env> Witness<E> {
             let others =
                 meta.members().map(|(node, _)| node).filter(|node| *node != own && told.get(node) != Some(&frames));
             let this = &self;
-            let tell = |peer| async move { this.report_frames(peer, frames).await.then_some(peer) };
+            let tell = |peer| async move { this.report_frame_count(peer, frames).await.then_some(peer) };
             let heard = tokio::select! {
                 biased;
                 _ = stop.changed() => return,
                 heard = futures::future::join_all(others.map(tell)) => heard,
             };
             told.extend(heard.into_iter().flatten().map(|peer| (peer, frames)));
-            let file = self.memory().next_file();
+            let file = self.known_logs().take_unsaved_file();
             if let Some(file) = file
-                && let Err(error) = memory::write(&self.env, &self.dir, file).await
+                && let Err(error) = memory::write_known_logs_file(&self.env, &self.dir, file).await
             {
-                self.memory().mark_unsaved();
+                self.known_logs().mark_unsaved();
                 tracing::warn!(%error, "cannot write the known lengths of the other nodes' logs; it will be tried again");
             }
         }
@@ -403,11 +413,11 @@ impl<E: Env> Witness<E> {
 
     /// Reports this node's number of `frames` to `peer`, and returns whether that succeeded. If it has not yet done so,
     /// first asks for the number that the peer remembers, since the report overwrites it.
-    async fn report_frames(&self, peer: NodeId, frames: u64) -> bool {
-        let has_met = self.memory().answered_peers.contains(&peer);
+    async fn report_frame_count(&self, peer: NodeId, frames: u64) -> bool {
+        let has_met = self.known_logs().answered_peers.contains(&peer);
         if !has_met {
             match self.query_peer(peer, 0, vec![]).await {
-                Ok(answer) => self.check_remembered_frames(peer, &answer, false),
+                Ok(answer) => self.check_for_old_copy(peer, &answer, false),
                 Err(_) => return false,
             }
         }
@@ -416,11 +426,11 @@ impl<E: Env> Witness<E> {
 }
 
 /// The last entry that this node knows to be committed.
-fn last_committed<E: Env>(group: &Inner<E>) -> Option<LogId> {
+fn last_committed<E: Env>(group: &GroupInner<E>) -> Option<LogId> {
     let applied = group.replica.applied_meta().last_log_id;
     [group.log.state().committed, applied].into_iter().flatten().max_by_key(|id| id.index)
 }
 
-fn lineage_of(log: &GroupLog) -> Lineage {
+fn lineage_from_report(log: &GroupLog) -> Lineage {
     Lineage::new(log.leaders.iter().map(decode_log_id).collect(), log.last)
 }

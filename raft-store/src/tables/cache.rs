@@ -47,8 +47,8 @@ impl RowCache {
         self.young.remove(key).or(old)
     }
 
-    /// Replaces the old generation with `overlay`, the rows that were just written to the tree. If the overlay is
-    /// missing or too large, empties the old generation, since its values may be outdated.
+    /// Replaces the older half of the cache with `overlay`, the rows that were just written to the tree. If `overlay`
+    /// is missing or too large, empties that half, since its values may be outdated.
     pub fn adopt(&mut self, overlay: Option<Overlay>) {
         let small = overlay.filter(|overlay| overlay.bytes() <= self.bytes_max / 2);
         self.old = small.map(Overlay::into_rows).unwrap_or_default();

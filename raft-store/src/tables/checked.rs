@@ -70,7 +70,7 @@ impl CheckedRows {
         Self { tree, seal }
     }
 
-    /// The value of a key.
+    /// Returns the value of `key` after verifying its checksum, or `None` if the tree has no such row.
     pub fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         self.tree.get(key)?.map(|stored| self.seal.open(key, &stored)).transpose()
     }

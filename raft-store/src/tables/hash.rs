@@ -17,7 +17,7 @@ impl StateHash {
         sum
     }
 
-    /// Adds a row.
+    /// Adds the hash of one row to the sum.
     pub fn add_row(&mut self, key: &[u8], value: &[u8]) {
         self.add(Self(row_hash(key, value)));
     }
@@ -32,7 +32,7 @@ impl StateHash {
         }
     }
 
-    /// Subtracts a row.
+    /// Subtracts the hash of one row from the sum, which undoes `add_row`.
     pub fn subtract_row(&mut self, key: &[u8], value: &[u8]) {
         let mut borrow = 0i16;
         for (digit, sub) in self.0.iter_mut().zip(row_hash(key, value)) {

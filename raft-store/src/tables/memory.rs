@@ -14,7 +14,7 @@ pub struct MemoryTables {
     rows: FrozenRows,
     hash: StateHash,
     /// The rows changed since `hash` was computed, each with its old value, which `hash` still includes.
-    dirty: BTreeMap<Bytes, Option<Bytes>>,
+    unhashed_changes: BTreeMap<Bytes, Option<Bytes>>,
 }
 
 impl Rows for MemoryTables {
@@ -25,12 +25,12 @@ impl Rows for MemoryTables {
     fn put(&mut self, key: Vec<u8>, value: Bytes) {
         let key = Bytes::from(key);
         let before = self.rows.insert(key.clone(), value);
-        self.dirty.entry(key).or_insert(before);
+        self.unhashed_changes.entry(key).or_insert(before);
     }
 
     fn delete(&mut self, key: &[u8]) {
         if let Some((key, before)) = self.rows.remove_entry(key) {
-            self.dirty.entry(key).or_insert(Some(before));
+            self.unhashed_changes.entry(key).or_insert(Some(before));
         }
     }
 
@@ -46,7 +46,7 @@ impl Rows for MemoryTables {
 impl MemoryTables {
     /// Returns the hash of all current rows. Only the rows changed since the last call are hashed again.
     pub fn state_hash(&mut self) -> StateHash {
-        for (key, before) in std::mem::take(&mut self.dirty) {
+        for (key, before) in std::mem::take(&mut self.unhashed_changes) {
             if let Some(before) = before {
                 self.hash.subtract_row(&key, &before);
             }
@@ -65,7 +65,7 @@ impl MemoryTables {
     /// Replaces all rows.
     pub fn restore(&mut self, rows: FrozenRows) {
         self.hash = StateHash::of(&rows);
-        self.dirty.clear();
+        self.unhashed_changes.clear();
         self.rows = rows;
     }
 }

@@ -26,7 +26,7 @@ impl Overlay {
         self.rows.get(key).map(Option::as_ref)
     }
 
-    /// Sets or deletes a row.
+    /// Records a row's new value, or its deletion if `value` is `None`.
     pub fn set(&mut self, key: Bytes, value: Option<Bytes>) {
         self.bytes += row_bytes(&key, value.as_ref());
         let size = row_bytes(&key, None);
@@ -35,7 +35,7 @@ impl Overlay {
         }
     }
 
-    /// Changed rows of a range, ascending.
+    /// Returns the changed rows with `from <= key < to`, in ascending order. A deleted row has the value `None`.
     pub fn range<'a>(&'a self, from: &[u8], to: &[u8]) -> impl Iterator<Item = (&'a Bytes, Option<&'a Bytes>)> {
         let bounds = (Bound::Included(from), Bound::Excluded(to));
         self.rows.range::<[u8], _>(bounds).map(|(key, value)| (key, value.as_ref()))
@@ -46,7 +46,7 @@ impl Overlay {
         self.rows.iter().map(|(key, value)| (key, value.as_ref()))
     }
 
-    /// Returns the rows.
+    /// Consumes the set of changes, and returns it as a map from key to new value, with `None` for a deleted row.
     pub fn into_rows(self) -> BTreeMap<Bytes, Option<Bytes>> {
         self.rows
     }

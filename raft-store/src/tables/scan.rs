@@ -11,7 +11,7 @@ use crate::tree::TreeRow;
 
 /// Minimum and maximum number of rows per read of the tree. The first read asks for the caller's limit, clamped to this
 /// range.
-const PAGE_ROWS: (usize, usize) = (4, 512);
+const PAGE_ROWS_MIN_MAX: (usize, usize) = (4, 512);
 
 /// The rows of the tree in a range, page by page.
 struct TreeRange<'a> {
@@ -20,34 +20,35 @@ struct TreeRange<'a> {
     to: &'a [u8],
     page: std::vec::IntoIter<TreeRow>,
     page_rows: usize,
-    more: bool,
+    has_more_pages: bool,
 }
 
 impl TreeRange<'_> {
     fn next(&mut self) -> io::Result<Option<TreeRow>> {
-        if self.page.len() == 0 && self.more {
+        if self.page.len() == 0 && self.has_more_pages {
             let page = self.tree.scan(&self.from, Some(self.to), self.page_rows)?;
-            self.more = page.len() == self.page_rows;
+            self.has_more_pages = page.len() == self.page_rows;
             if let Some((last, _)) = page.last() {
                 self.from = [last, &[0][..]].concat();
             }
-            self.page_rows = PAGE_ROWS.1;
+            self.page_rows = PAGE_ROWS_MIN_MAX.1;
             self.page = page.into_iter();
         }
         Ok(self.page.next())
     }
 }
 
-/// Returns the first `limit` rows of a non-empty key range, merging the overlays in `layers`, newest first, over
-/// `tree`.
-pub(super) fn merge(
+/// Returns the first `limit` rows of a non-empty key range. The in-memory changes in `layers`, newest first, override
+/// the rows in `tree`.
+pub(super) fn merge_layers(
     tree: &CheckedRows,
     layers: [Option<&Overlay>; 2],
     (from, to): (&[u8], &[u8]),
     limit: usize,
 ) -> io::Result<Vec<TreeRow>> {
-    let page_rows = limit.clamp(PAGE_ROWS.0, PAGE_ROWS.1);
-    let mut range = TreeRange { tree, from: from.to_vec(), to, page: vec![].into_iter(), page_rows, more: true };
+    let page_rows = limit.clamp(PAGE_ROWS_MIN_MAX.0, PAGE_ROWS_MIN_MAX.1);
+    let mut range =
+        TreeRange { tree, from: from.to_vec(), to, page: vec![].into_iter(), page_rows, has_more_pages: true };
     let [mut newest, mut older] =
         layers.map(|layer| layer.into_iter().flat_map(|layer| layer.range(from, to)).peekable());
     let mut stored = range.next()?;
@@ -62,7 +63,7 @@ pub(super) fn merge(
             }
             None => None,
         };
-        let (in_older, in_newest) = (take(&mut older, &key), take(&mut newest, &key));
+        let (in_older, in_newest) = (take_change_for_key(&mut older, &key), take_change_for_key(&mut newest, &key));
         if let Some(value) = in_newest.or(in_older).unwrap_or(in_tree) {
             rows.push((key, value));
         }
@@ -70,8 +71,9 @@ pub(super) fn merge(
     Ok(rows)
 }
 
-/// Consumes and returns the overlay's next change if it is for `key`.
-fn take<'a>(
+/// Consumes and returns the next in-memory change of `layer` if it is for `key`. `Some(None)` means that the row was
+/// deleted.
+fn take_change_for_key<'a>(
     layer: &mut Peekable<impl Iterator<Item = (&'a Bytes, Option<&'a Bytes>)>>,
     key: &Bytes,
 ) -> Option<Option<Bytes>> {

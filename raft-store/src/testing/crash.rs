@@ -81,7 +81,7 @@ impl CrashDisk {
     /// Simulates a full disk for new files whose path contains `path`. An empty string makes every write fail, and
     /// `None` ends the simulation.
     pub fn set_full(&self, path: Option<&str>) {
-        self.state().full = path.map(str::to_owned);
+        self.state().full_path_pattern = path.map(str::to_owned);
     }
 
     /// Delays syncs of directories until the guard is dropped. A sync covers the names that existed when it
@@ -99,18 +99,18 @@ impl CrashDisk {
     pub fn fill(&self) {
         let mut state = self.state();
         state.capacity = Some(u64::MAX);
-        state.capacity = Some(u64::MAX - state.free());
+        state.capacity = Some(u64::MAX - state.free_bytes_left());
     }
 
     /// Makes one operation fail with `kind`, after this many more have succeeded. Later operations succeed again, but
     /// data that a failed sync should have saved is never written.
     pub fn fail_once_after(&self, operations: u64, kind: io::ErrorKind) {
-        self.state().fault = Some((operations, kind));
+        self.state().scheduled_failure = Some((operations, kind));
     }
 
     /// Returns whether the failure scheduled by `fail_once_after` has not happened yet.
     pub fn is_to_fail(&self) -> bool {
-        self.state().fault.is_some()
+        self.state().scheduled_failure.is_some()
     }
 
     /// The names of all files.
@@ -147,7 +147,7 @@ impl CrashDisk {
         state.operations_until_power_cut = None;
     }
 
-    /// The bytes of a file.
+    /// Returns the current contents of the file at `path`, synced or not, or `None` if it does not exist.
     pub fn bytes(&self, path: &Path) -> Option<Vec<u8>> {
         let state = self.state();
         let id = state.names.get(path)?;
@@ -246,7 +246,7 @@ impl Disk for CrashDisk {
     }
 
     async fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
-        Ok(self.state().free())
+        Ok(self.state().free_bytes_left())
     }
 }
 
@@ -309,7 +309,7 @@ impl DiskFile for CrashFile {
         match &done {
             Ok(()) => state.content(self.id).sync(),
             // After a failed sync the kernel treats the pages as clean, so no later sync writes them.
-            Err(_) if state.operations_until_power_cut != Some(0) => state.content(self.id).dirty.clear(),
+            Err(_) if state.operations_until_power_cut != Some(0) => state.content(self.id).unsynced_sectors.clear(),
             Err(_) => {}
         }
         done

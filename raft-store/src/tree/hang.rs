@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Interval between checks of all trees.
+/// Interval at which the watchdog checks all open trees for reads that hang.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A tree is considered hung after this many consecutive checks at which a read was running and none had finished since
 /// the previous check.
@@ -21,8 +21,8 @@ const STUCK_CHECKS_MAX: u32 = 6;
 /// Counts the reads of a tree that have begun and that have ended.
 #[derive(Default)]
 pub(super) struct ReadCounters {
-    begun: AtomicU64,
-    ended: AtomicU64,
+    reads_begun: AtomicU64,
+    reads_ended: AtomicU64,
 }
 
 /// A guard for a running read of a tree. Dropping it counts the read as ended.
@@ -31,71 +31,77 @@ pub(super) struct ReadGuard<'a>(&'a ReadCounters);
 impl ReadCounters {
     /// Counts a new read. It ends when the returned guard is dropped.
     pub fn begin(&self) -> ReadGuard<'_> {
-        self.begun.fetch_add(1, Ordering::Relaxed);
+        self.reads_begun.fetch_add(1, Ordering::Relaxed);
         ReadGuard(self)
     }
 }
 
 impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
-        self.0.ended.fetch_add(1, Ordering::Relaxed);
+        self.0.reads_ended.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 /// Detects that a tree's reads hang, by comparing the number of finished reads between periodic checks.
 #[derive(Default)]
 struct HangDetector {
-    ended: u64,
+    reads_ended: u64,
     stuck_checks: u32,
 }
 
 impl HangDetector {
     /// Runs one periodic check. Returns true if the tree's reads hang.
-    fn check(&mut self, reads: &ReadCounters) -> bool {
-        let ended = reads.ended.load(Ordering::Relaxed);
-        let is_stuck = reads.begun.load(Ordering::Relaxed) > ended && ended == self.ended;
+    fn detect_hang(&mut self, reads: &ReadCounters) -> bool {
+        let reads_ended = reads.reads_ended.load(Ordering::Relaxed);
+        let is_stuck = reads.reads_begun.load(Ordering::Relaxed) > reads_ended && reads_ended == self.reads_ended;
         self.stuck_checks = if is_stuck { self.stuck_checks + 1 } else { 0 };
-        self.ended = ended;
+        self.reads_ended = reads_ended;
         self.stuck_checks >= STUCK_CHECKS_MAX
     }
 }
 
 struct WatchedTree {
     reads: Weak<ReadCounters>,
-    checks: HangDetector,
-    marker: PathBuf,
+    hang_detector: HangDetector,
+    damage_flag_path: PathBuf,
 }
 
 static WATCHED_TREES: Mutex<Vec<WatchedTree>> = Mutex::new(Vec::new());
 static WATCHDOG_STARTED: Once = Once::new();
 
-/// Watches the reads of a tree as long as it is open. When they hang, creates the file `marker` and ends the
+/// Watches the reads of a tree as long as it is open. When they hang, creates the file `damage_flag_path` and ends the
 /// process.
-pub(super) fn watch(reads: &Arc<ReadCounters>, marker: &Path) {
-    let watched = WatchedTree { reads: Arc::downgrade(reads), checks: HangDetector::default(), marker: marker.into() };
+pub(super) fn watch(reads: &Arc<ReadCounters>, damage_flag_path: &Path) {
+    let watched = WatchedTree {
+        reads: Arc::downgrade(reads),
+        hang_detector: HangDetector::default(),
+        damage_flag_path: damage_flag_path.into(),
+    };
     WATCHED_TREES.lock().push(watched);
     WATCHDOG_STARTED.call_once(|| {
-        if let Err(error) = thread::Builder::new().name("unibus-tree-watch".into()).spawn(check_for_ever) {
+        if let Err(error) = thread::Builder::new().name("unibus-tree-watch".into()).spawn(run_watchdog) {
             tracing::warn!(%error, "cannot watch the trees for reads that hang");
         }
     });
 }
 
-fn check_for_ever() {
+fn run_watchdog() {
     loop {
         thread::sleep(CHECK_INTERVAL);
         let mut watched = WATCHED_TREES.lock();
         watched.retain(|tree| tree.reads.strong_count() > 0);
-        let hangs = |tree: &mut WatchedTree| tree.reads.upgrade().is_some_and(|reads| tree.checks.check(&reads));
-        if let Some(tree) = watched.iter_mut().find_map(|tree| hangs(tree).then_some(&tree.marker)) {
-            mark_and_exit(tree);
+        let hangs =
+            |tree: &mut WatchedTree| tree.reads.upgrade().is_some_and(|reads| tree.hang_detector.detect_hang(&reads));
+        if let Some(tree) = watched.iter_mut().find_map(|tree| hangs(tree).then_some(&tree.damage_flag_path)) {
+            mark_damaged_and_exit(tree);
         }
     }
 }
 
-fn mark_and_exit(marker: &Path) -> ! {
-    let marked = File::create(marker).and_then(|_| File::open(marker.parent().unwrap_or(marker))?.sync_all());
-    let tree = marker.display();
+fn mark_damaged_and_exit(damage_flag_path: &Path) -> ! {
+    let marked = File::create(damage_flag_path)
+        .and_then(|_| File::open(damage_flag_path.parent().unwrap_or(damage_flag_path))?.sync_all());
+    let tree = damage_flag_path.display();
     tracing::error!(%tree, ?marked, "fatal: a read of the tables hangs; start the node again, which rebuilds them");
     std::process::exit(1);
 }
@@ -106,17 +112,17 @@ mod tests {
 
     #[test]
     fn only_a_read_that_does_not_come_back_is_a_hang() {
-        let (reads, mut checks) = (ReadCounters::default(), HangDetector::default());
-        assert!((0..20).all(|_| !checks.check(&reads)), "nobody reads");
+        let (reads, mut hang_detector) = (ReadCounters::default(), HangDetector::default());
+        assert!((0..20).all(|_| !hang_detector.detect_hang(&reads)), "nobody reads");
         for _ in 0..20 {
             let reading = reads.begin();
-            assert!(!checks.check(&reads), "they come back");
+            assert!(!hang_detector.detect_hang(&reads), "they come back");
             drop(reading);
         }
         let stuck = reads.begin();
-        assert!((0..STUCK_CHECKS_MAX).all(|_| !checks.check(&reads)), "it may only be slow");
-        assert!(checks.check(&reads), "it hangs");
+        assert!((0..STUCK_CHECKS_MAX).all(|_| !hang_detector.detect_hang(&reads)), "it may only be slow");
+        assert!(hang_detector.detect_hang(&reads), "it hangs");
         drop(stuck);
-        assert!(!checks.check(&reads));
+        assert!(!hang_detector.detect_hang(&reads));
     }
 }

@@ -50,7 +50,7 @@ impl<D: Disk> Trees for LogTrees<D> {
         let mut end = 0;
         while let Some(payload) = first_frame_payload(&bytes[end..]) {
             end += FRAME_HEADER_BYTES + payload.len();
-            decode(payload).into_iter().for_each(|write| apply(&mut rows, write));
+            decode_frame_payload(payload).into_iter().for_each(|write| apply_write(&mut rows, write));
         }
         file.set_len(end as u64).await?;
         let shared = Shared {
@@ -94,12 +94,12 @@ impl<D: Disk> Tree for LogTree<D> {
 
     async fn write(&self, rows: Vec<TreeWrite>) -> io::Result<()> {
         let mut end = self.0.end.lock().await;
-        let frame = encode(&rows);
+        let frame = encode_frame(&rows);
         let length = frame.len() as u64;
         self.0.file.write_at(*end, vec![frame]).await?;
         *end += length;
         let mut all = self.0.rows.write();
-        rows.into_iter().for_each(|write| apply(&mut all, write));
+        rows.into_iter().for_each(|write| apply_write(&mut all, write));
         Ok(())
     }
 
@@ -110,14 +110,14 @@ impl<D: Disk> Tree for LogTree<D> {
     }
 }
 
-fn apply(rows: &mut BTreeMap<Bytes, Bytes>, (key, value): TreeWrite) {
+fn apply_write(rows: &mut BTreeMap<Bytes, Bytes>, (key, value): TreeWrite) {
     match value {
         Some(value) => drop(rows.insert(key, value)),
         None => drop(rows.remove(&key)),
     }
 }
 
-fn encode(rows: &[TreeWrite]) -> Bytes {
+fn encode_frame(rows: &[TreeWrite]) -> Bytes {
     let mut payload = BytesMut::new();
     for (key, value) in rows {
         payload.put_u32_le(key.len() as u32);
@@ -140,7 +140,7 @@ fn first_frame_payload(mut bytes: &[u8]) -> Option<&[u8]> {
     (crc32c::crc32c(payload) == crc).then_some(payload)
 }
 
-fn decode(mut payload: &[u8]) -> Vec<TreeWrite> {
+fn decode_frame_payload(mut payload: &[u8]) -> Vec<TreeWrite> {
     let mut rows = vec![];
     while payload.len() >= FRAME_HEADER_BYTES {
         let (key, value) = (payload.get_u32_le() as usize, payload.get_u32_le());

@@ -63,11 +63,11 @@ impl Trees for SledTrees {
 
     async fn open(&self, dir: &Path, cache_bytes: u64) -> io::Result<SledTree> {
         let dir = dir.to_owned();
-        on_thread("unibus-tree-open", move || {
+        run_on_new_thread("unibus-tree-open", move || {
             DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-            sync_parents(&dir)?;
+            sync_parent_dir(&dir)?;
             let db = open_db(&dir, cache_bytes)?;
-            let open = Mutex::new(descriptors(&dir, BTreeMap::new())?);
+            let open = Mutex::new(open_descriptors(&dir, BTreeMap::new())?);
             let reads = Arc::<ReadCounters>::default();
             hang::watch(&reads, &dir.with_file_name(DAMAGED));
             Ok(SledTree(Arc::new(Shared { db: Some(db), dir, reads, open, synced_blobs: Mutex::default() })))
@@ -77,7 +77,7 @@ impl Trees for SledTrees {
 }
 
 /// Syncs the parent of the new directory `dir`. That parent is the group's directory, which exists already.
-fn sync_parents(dir: &Path) -> io::Result<()> {
+fn sync_parent_dir(dir: &Path) -> io::Result<()> {
     dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
@@ -142,7 +142,7 @@ impl TreeRead for SledTree {
 impl Tree for SledTree {
     async fn reserve(&self, bytes: u64) -> io::Result<()> {
         let file = self.0.dir.join(DB_FILE);
-        on_thread("unibus-tree-reserve", move || {
+        run_on_new_thread("unibus-tree-reserve", move || {
             let file = OpenOptions::new().write(true).open(file)?;
             let (end, bytes) = (file.metadata()?.len(), RESERVED_BYTES_PER_ROW_BYTE * bytes + RESERVED_BYTES_MIN);
             // Allocates beyond the end, where sled writes next. The file keeps its length, since sled reads
@@ -154,7 +154,7 @@ impl Tree for SledTree {
 
     async fn write(&self, rows: Vec<TreeWrite>) -> io::Result<()> {
         let tree = self.clone();
-        on_thread("unibus-tree-write", move || {
+        run_on_new_thread("unibus-tree-write", move || {
             for (key, value) in rows {
                 match value {
                     Some(value) => tree.db().insert(&key, &value[..]).map(drop),
@@ -169,10 +169,10 @@ impl Tree for SledTree {
 
     async fn sync(&self) -> io::Result<()> {
         let tree = self.clone();
-        on_thread("unibus-tree-sync", move || {
+        run_on_new_thread("unibus-tree-sync", move || {
             tree.db().flush().map_err(to_io_error)?;
             let mut open = tree.0.open.lock();
-            *open = descriptors(&tree.0.dir, std::mem::take(&mut *open))?;
+            *open = open_descriptors(&tree.0.dir, std::mem::take(&mut *open))?;
             // Files are synced before the directories that name them.
             sync_blobs(&tree.0.dir.join(BLOBS_DIR), &mut tree.0.synced_blobs.lock())?;
             let (dirs, files): (Vec<_>, Vec<_>) = open.values().partition(|file| is_dir(file));
@@ -209,7 +209,7 @@ fn is_dir(file: &File) -> bool {
 }
 
 /// Opens `dir` and everything in it except blob files, reusing the descriptors in `known`.
-fn descriptors(dir: &Path, mut known: BTreeMap<PathBuf, File>) -> io::Result<BTreeMap<PathBuf, File>> {
+fn open_descriptors(dir: &Path, mut known: BTreeMap<PathBuf, File>) -> io::Result<BTreeMap<PathBuf, File>> {
     let mut found = BTreeMap::new();
     let mut todo = vec![dir.to_owned()];
     while let Some(path) = todo.pop() {
@@ -235,7 +235,7 @@ fn to_io_error(error: sled::Error) -> io::Error {
     }
 }
 
-async fn on_thread<T: Send + 'static>(
+async fn run_on_new_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

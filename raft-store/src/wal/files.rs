@@ -41,34 +41,35 @@ pub(super) fn padding(bytes: u64, align: u64) -> Bytes {
 pub(super) struct Spares {
     ready: VecDeque<String>,
     /// The ready spare files that contain only zeros.
-    blank: BTreeSet<String>,
-    /// Files that a wipe has retired, and that await deletion.
+    zeroed: BTreeSet<String>,
+    /// Files that may hold deleted data, and that await deletion instead of reuse.
     retired: Vec<String>,
-    /// Files with a lower generation than this are deleted instead of reused, because a wipe has retired them.
+    /// Files with a lower generation (serial number) than this are deleted instead of reused, because they may hold
+    /// deleted data.
     retired_before: u64,
-    /// All files with a lower generation than this have been recycled.
+    /// All files with a lower generation (serial number) than this have been taken out of use.
     recycled_before: u64,
-    named: u64,
+    last_spare_number: u64,
     /// True while a background task is deleting surplus spare files.
     is_removing_surplus: bool,
 }
 
 impl Spares {
-    pub fn found(names: Vec<String>) -> Self {
+    pub fn from_names(names: Vec<String>) -> Self {
         let number = |name: &String| name.strip_prefix("spare-").and_then(|number| number.parse().ok());
-        let named = names.iter().filter_map(number).max().unwrap_or(0);
-        Self { ready: names.into(), named, ..Self::default() }
+        let last_spare_number = names.iter().filter_map(number).max().unwrap_or(0);
+        Self { ready: names.into(), last_spare_number, ..Self::default() }
     }
 
-    fn add_blank(&mut self, name: String) {
-        self.blank.retain(|blank| self.ready.contains(blank));
-        self.blank.insert(name.clone());
+    fn add_zeroed_spare(&mut self, name: String) {
+        self.zeroed.retain(|zeroed| self.ready.contains(zeroed));
+        self.zeroed.insert(name.clone());
         self.ready.push_back(name);
     }
 
-    fn new_name(&mut self) -> String {
-        self.named += 1;
-        format!("spare-{}", self.named)
+    fn next_spare_name(&mut self) -> String {
+        self.last_spare_number += 1;
+        format!("spare-{}", self.last_spare_number)
     }
 }
 
@@ -116,24 +117,24 @@ impl<E: Env> FileSet<E> {
         Ok((file, End { tag, file_bytes, number: header.number, crc, last_frame: (0, bytes), covered: true }))
     }
 
-    /// Retires the spare files that contain old data, and the files in use before `generation`. They will be deleted
-    /// instead of reused.
+    /// Marks the spare files that contain old data, and the files in use whose serial number is below `generation`, to
+    /// be deleted instead of reused.
     pub fn retire_files(&self, generation: u64) {
         let spares = &mut *lock(&self.spares);
-        let (blank, used): (Vec<_>, Vec<_>) = spares.ready.drain(..).partition(|name| spares.blank.contains(name));
-        spares.ready = blank.into();
+        let (zeroed, used): (Vec<_>, Vec<_>) = spares.ready.drain(..).partition(|name| spares.zeroed.contains(name));
+        spares.ready = zeroed.into();
         spares.retired.extend(used);
         spares.retired_before = generation;
         let _ = self.pool.send(());
     }
 
     /// Creates a zero-filled spare file to become the WAL's first file, unless spare files are disabled.
-    pub async fn prepare(&self) -> io::Result<()> {
+    pub async fn prepare_first_file(&self) -> io::Result<()> {
         let (env, config) = (&self.shared.env, &self.shared.config);
         if config.spare_files > 0 {
-            let name = lock(&self.spares).new_name();
+            let name = lock(&self.spares).next_spare_name();
             create_zeroed_file(env, (&self.shared.dir, &name), config.file_bytes, None).await?;
-            lock(&self.spares).add_blank(name);
+            lock(&self.spares).add_zeroed_spare(name);
         }
         Ok(())
     }
@@ -159,7 +160,7 @@ impl<E: Env> FileSet<E> {
             let what = format!("a frame needs a WAL file of {bytes} bytes, expected at most {FILE_BYTES_MAX}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }
-        let name = lock(&self.spares).new_name();
+        let name = lock(&self.spares).next_spare_name();
         let path = self.path(&name);
         let file = disk.open(&path, OpenMode::Truncate).await?;
         if let Err(error) = file.allocate(bytes).await {
@@ -172,7 +173,7 @@ impl<E: Env> FileSet<E> {
 
     /// Recycles the oldest files before the generation `active`, stopping at the first one that still holds needed
     /// entries.
-    pub async fn recycle(&self, ledger: &mut Ledger, active: u64) -> io::Result<()> {
+    pub async fn recycle_purged_files(&self, ledger: &mut Ledger, active: u64) -> io::Result<()> {
         loop {
             let oldest =
                 lock(&self.shared.files).first_key_value().map(|(generation, file)| (*generation, file.clone()));
@@ -183,18 +184,18 @@ impl<E: Env> FileSet<E> {
             let normal = file.len().await? == self.shared.config.file_bytes;
             lock(&self.shared.files).remove(&generation);
             ledger.forget_file(generation);
-            self.reuse_or_remove(generation, normal).await?;
-            self.shared.file_recycled();
+            self.reuse_or_remove_file(generation, normal).await?;
+            self.shared.count_recycled_file();
         }
     }
 
-    async fn reuse_or_remove(&self, generation: u64, normal: bool) -> io::Result<()> {
+    async fn reuse_or_remove_file(&self, generation: u64, normal: bool) -> io::Result<()> {
         let (disk, config) = (self.shared.env.disk(), &self.shared.config);
         let path = self.path(&file_name(generation));
         let name = {
             let mut spares = lock(&self.spares);
             let wanted = normal && (spares.ready.len() < config.kept_files || config.file_bytes > CUT_BYTES);
-            wanted.then(|| spares.new_name())
+            wanted.then(|| spares.next_spare_name())
         };
         match &name {
             Some(name) => disk.rename(&path, &self.path(name)).await?,
@@ -217,8 +218,9 @@ impl<E: Env> FileSet<E> {
     }
 }
 
-/// Deletes the files that a wipe has retired so far. Returns true if no file from before `generation` exists any more.
-pub(super) async fn remove_retired<E: Env>(
+/// Deletes the files that were marked for deletion because they may hold deleted data. Returns true if no file with a
+/// serial number below `generation` exists any more.
+pub(super) async fn remove_retired_files<E: Env>(
     shared: &Shared<E>,
     spares: &Mutex<Spares>,
     generation: u64,
@@ -267,7 +269,7 @@ async fn remove_surplus_spares<E: Env>(shared: Weak<Shared<E>>, spares: Arc<Mute
 }
 
 /// Starts the task that prepares spare files while the WAL is idle. It ends with the writer.
-pub(super) fn start_pool<E: Env>(
+pub(super) fn spawn_spare_file_task<E: Env>(
     shared: &Arc<Shared<E>>,
     spares: Arc<Mutex<Spares>>,
     mut taken: mpsc::UnboundedReceiver<()>,
@@ -275,7 +277,7 @@ pub(super) fn start_pool<E: Env>(
     let shared = Arc::downgrade(shared);
     spawn::<E>(async move {
         loop {
-            if let Err(error) = fill_pool(&shared, &spares, &taken).await {
+            if let Err(error) = prepare_spare_files(&shared, &spares, &taken).await {
                 tracing::warn!(
                     "prepare a spare WAL file: {error}; the next file will be allocated without being zero-filled"
                 );
@@ -287,7 +289,7 @@ pub(super) fn start_pool<E: Env>(
     });
 }
 
-async fn fill_pool<E: Env>(
+async fn prepare_spare_files<E: Env>(
     shared: &Weak<Shared<E>>,
     spares: &Mutex<Spares>,
     taken: &mpsc::UnboundedReceiver<()>,
@@ -300,7 +302,7 @@ async fn fill_pool<E: Env>(
             if spares.ready.len() >= wal.config.spare_files {
                 return Ok(());
             }
-            spares.new_name()
+            spares.next_spare_name()
         };
         drop(wal);
         match create_zeroed_file(&env, (&dir, &name), bytes, Some((shared, taken))).await {
@@ -312,7 +314,7 @@ async fn fill_pool<E: Env>(
                 return Err(error);
             }
         }
-        lock(spares).add_blank(name);
+        lock(spares).add_zeroed_spare(name);
     }
 }
 
@@ -332,7 +334,7 @@ async fn create_zeroed_file<E: Env>(
     let file = env.disk().open(&unfinished, OpenMode::Truncate).await?;
     for offset in (0..bytes).step_by(FILL_CHUNK_BYTES) {
         if let Some((shared, taken)) = wait
-            && !wait_idle(shared, taken).await
+            && !wait_until_wal_idle(shared, taken).await
         {
             return Ok(false);
         }
@@ -346,9 +348,9 @@ async fn create_zeroed_file<E: Env>(
 }
 
 /// Waits until the WAL is idle. Returns false if it has been closed.
-async fn wait_idle<E: Env>(shared: &Weak<Shared<E>>, taken: &mpsc::UnboundedReceiver<()>) -> bool {
+async fn wait_until_wal_idle<E: Env>(shared: &Weak<Shared<E>>, taken: &mpsc::UnboundedReceiver<()>) -> bool {
     loop {
-        let Some(idle) = shared.upgrade().map(|shared| shared.idle_for()) else { return false };
+        let Some(idle) = shared.upgrade().map(|shared| shared.time_since_last_write()) else { return false };
         if taken.is_closed() {
             return false;
         }

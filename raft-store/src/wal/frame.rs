@@ -106,9 +106,9 @@ pub enum Record {
 /// One row of a frame's table: a record with its group and the length and checksum of its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The group of the record.
+    /// The Raft group to which the record belongs.
     pub group: GroupId,
-    /// The record.
+    /// The log entry or other change of Raft state that this row describes.
     pub record: Record,
     /// Length of the record's payload, in bytes.
     pub length: u32,
@@ -117,13 +117,14 @@ pub struct Row {
 }
 
 impl Row {
-    /// A row without payload.
+    /// Creates the row for a record that has no payload, such as a vote or a purge.
     pub fn bare(group: GroupId, record: Record) -> Self {
         Self { group, record, length: 0, crc: 0 }
     }
 }
 
-/// Size of a frame, padding included.
+/// Returns the size in bytes of a frame with `rows` records and `payload_bytes` of payloads, including header and
+/// padding.
 pub fn frame_bytes(rows: usize, payload_bytes: u64) -> u64 {
     align_up((HEADER_BYTES + rows * ROW_BYTES) as u64 + payload_bytes)
 }
@@ -149,7 +150,7 @@ pub fn encode_head(header: &Header, rows: &[Row]) -> (Bytes, u32) {
     out.put_u32_le(rows.len() as u32);
     out.put_u32_le(header.previous_crc);
     out.put_u32_le(0);
-    rows.iter().for_each(|row| put_row(&mut out, row));
+    rows.iter().for_each(|row| encode_row(&mut out, row));
     let crc = head_crc(&out);
     out[CRC_OFFSET..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     (out.freeze(), crc)
@@ -160,7 +161,7 @@ fn head_crc(head: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, &head[HEADER_BYTES..])
 }
 
-fn put_row(out: &mut BytesMut, row: &Row) {
+fn encode_row(out: &mut BytesMut, row: &Row) {
     let none = log_id(0, NodeId(0), 0);
     let (kind, form, id) = match row.record {
         Record::Entry(id, form) => (1, form as u8, id),
@@ -328,7 +329,7 @@ fn decode_row(bytes: &[u8]) -> Result<Row, NoFrame> {
     };
     let row = Row { group, record, length, crc };
     let mut again = BytesMut::with_capacity(ROW_BYTES);
-    put_row(&mut again, &row);
+    encode_row(&mut again, &row);
     match again == bytes {
         true => Ok(row),
         false => Err(NoFrame::Malformed(format!("record of kind {kind} has a payload, although this kind takes none"))),

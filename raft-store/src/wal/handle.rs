@@ -62,7 +62,7 @@ impl<E: Env> GroupLog<E> {
         LogState { vote: index.vote, committed: index.committed, purged: index.purged(), last: index.last() }
     }
 
-    /// The leaders who wrote the log, as far back as its entries reach.
+    /// Returns which leader wrote which entries of the log, as far back as its entries reach.
     pub fn lineage(&self) -> Lineage {
         lock(&self.group.index).lineage()
     }
@@ -80,7 +80,7 @@ impl<E: Env> GroupLog<E> {
     /// Adds entries. They can be read once this returns, and are on disk once `done` is called. Waits while
     /// too many bytes are queued for the disk. After an error, nothing was added and `done` is not called.
     pub async fn append(&self, entries: Vec<LogEntry>, done: Done) -> io::Result<()> {
-        self.shared.check()?;
+        self.shared.check_not_failed()?;
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
         if bytes > APPEND_BYTES_MAX {
             let what = format!("append of {bytes} bytes, expected at most {APPEND_BYTES_MAX}");
@@ -88,9 +88,9 @@ impl<E: Env> GroupLog<E> {
         }
         let share = bytes.min(self.shared.config.queue_bytes) as u32;
         let room = self.shared.queue_permits.clone().acquire_many_owned(share).await;
-        let permit = room.map_err(|_| self.shared.closed())?;
+        let permit = room.map_err(|_| self.shared.closed_error())?;
         let mut index = lock(&self.group.index);
-        check_order(index.next(), &entries)?;
+        check_consecutive_indexes(index.next(), &entries)?;
         let ticket = index.append(&entries);
         // Sent under the lock, since the queue must have the order of the log.
         self.send(Request::Append(Append { group: self.group.clone(), ticket, entries, done, permit }))
@@ -98,8 +98,8 @@ impl<E: Env> GroupLog<E> {
 
     /// Saves the vote; durable when this returns.
     pub async fn save_vote(&self, vote: Vote) -> io::Result<()> {
-        self.shared.check()?;
-        let (done, saved) = completion();
+        self.shared.check_not_failed()?;
+        let (done, saved) = completion_channel();
         {
             let mut index = lock(&self.group.index);
             index.vote = Some(vote);
@@ -110,19 +110,19 @@ impl<E: Env> GroupLog<E> {
 
     /// Saves the commit index lazily: it is written with the next frame, or once the WAL is idle.
     pub fn save_committed(&self, committed: LogId) -> io::Result<()> {
-        self.shared.check()?;
+        self.shared.check_not_failed()?;
         {
             let mut index = lock(&self.group.index);
             index.committed = Some(committed);
             index.committed_is_news = true;
         }
-        if self.shared.note_committed() { self.send(Request::Wake) } else { Ok(()) }
+        if self.shared.mark_commit_index_unsaved() { self.send(Request::Wake) } else { Ok(()) }
     }
 
     /// Removes the entries after `after`, or all entries if it is `None`. The change is queued, and is durable before
     /// any later request completes.
     pub fn truncate_after(&self, after: Option<LogId>) -> io::Result<()> {
-        self.shared.check()?;
+        self.shared.check_not_failed()?;
         let mut index = lock(&self.group.index);
         index.truncate_after(after.map(|id| id.index));
         self.send(Request::Record(Row::bare(self.group.id, Record::Truncate(after)), None))
@@ -131,7 +131,7 @@ impl<E: Env> GroupLog<E> {
     /// Removes the entries up to and including `id`, which may lie beyond the last entry. The change is queued, and is
     /// durable before any later request completes.
     pub fn purge(&self, id: LogId) -> io::Result<()> {
-        self.shared.check()?;
+        self.shared.check_not_failed()?;
         let mut index = lock(&self.group.index);
         if index.has_purged(id) {
             return Ok(());
@@ -157,7 +157,7 @@ impl<E: Env> GroupLog<E> {
 
     /// Returns once all requests so far are on disk.
     pub async fn barrier(&self) -> io::Result<()> {
-        let (done, reached) = completion();
+        let (done, reached) = completion_channel();
         self.send(Request::Barrier(done))?;
         self.wait_for_completion(reached).await
     }
@@ -170,7 +170,7 @@ impl<E: Env> GroupLog<E> {
                 let index = lock(&self.group.index);
                 (index.find(range.clone(), bytes_max), index.epoch())
             };
-            let read = reader::fetch(&self.shared, self.group.id, found).await;
+            let read = reader::load_payloads(&self.shared, self.group.id, found).await;
             // A purge may have recycled the file meanwhile, which makes the places stale.
             if read.is_ok() || lock(&self.group.index).epoch() == epoch {
                 return read;
@@ -190,20 +190,20 @@ impl<E: Env> GroupLog<E> {
     }
 
     fn send(&self, request: Request) -> io::Result<()> {
-        self.queue.send(request).map_err(|_| self.shared.closed())
+        self.queue.send(request).map_err(|_| self.shared.closed_error())
     }
 
     async fn wait_for_completion(&self, receiver: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
-        receiver.await.unwrap_or_else(|_| Err(self.shared.closed()))
+        receiver.await.unwrap_or_else(|_| Err(self.shared.closed_error()))
     }
 }
 
-fn completion() -> (Done, oneshot::Receiver<io::Result<()>>) {
+fn completion_channel() -> (Done, oneshot::Receiver<io::Result<()>>) {
     let (sender, receiver) = oneshot::channel();
     (Box::new(move |result| drop(sender.send(result))), receiver)
 }
 
-fn check_order(next: Option<u64>, entries: &[LogEntry]) -> io::Result<()> {
+fn check_consecutive_indexes(next: Option<u64>, entries: &[LogEntry]) -> io::Result<()> {
     let mut expected = next;
     for entry in entries {
         let index = entry.log_id.index;

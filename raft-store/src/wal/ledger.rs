@@ -46,17 +46,18 @@ impl HardState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ledger {
     groups: BTreeMap<GroupId, HardState>,
-    /// For each file generation and each group, the highest index in that file that has not been truncated.
+    /// For each WAL file's serial number and each group, the highest log index in that file that has not been
+    /// truncated.
     files: BTreeMap<u64, BTreeMap<GroupId, u64>>,
 }
 
 impl Ledger {
-    /// A group's state.
+    /// Returns a group's vote, commit index and log bounds, which are empty if the group has no records.
     pub fn group(&self, group: GroupId) -> HardState {
         self.groups.get(&group).copied().unwrap_or_default()
     }
 
-    /// The state of all groups.
+    /// Returns the vote, commit index and log bounds of every group that has records.
     pub fn groups(&self) -> impl Iterator<Item = (GroupId, HardState)> + '_ {
         self.groups.iter().map(|(group, state)| (*group, *state))
     }

@@ -19,8 +19,8 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// Creates the lineage of a range that ends at the index `until`. `leaders` holds the log id of each leader's first
-    /// entry. If their indexes do not ascend, the lineage is empty.
+    /// Creates the record of which leaders wrote a range of a log that ends at the index `until`. `leaders` holds the
+    /// log id of each leader's first entry. If their indexes do not ascend, the result is empty.
     pub fn new(leaders: Vec<LogId>, until: u64) -> Self {
         let ascend = leaders.windows(2).all(|pair| pair[0].index < pair[1].index);
         if ascend { Self { leaders, until } } else { Self::default() }
@@ -73,7 +73,7 @@ impl Lineage {
         self.leaders.drain(..surplus);
     }
 
-    /// Returns the first index that both lineages cover and at which their leaders differ.
+    /// Returns the first log index at which the two logs diverge: both records cover it, but name different leaders.
     pub fn parts_from(&self, other: &Self) -> Option<u64> {
         let (from, until) = (self.first()?.max(other.first()?), self.until.min(other.until));
         let changes = self.leaders.iter().chain(&other.leaders).map(|first| first.index.max(from));

@@ -34,14 +34,14 @@ impl<E: Env> Wal<E> {
         let file = lock(&self.shared.files).get(&place.generation).cloned();
         let gone = || io::Error::new(io::ErrorKind::NotFound, format!("{} is not in use", file_name(place.generation)));
         let file = file.ok_or_else(gone)?;
-        overwrite(&file, place.offset.into(), payload).await?;
+        overwrite_and_sync(&file, place.offset.into(), payload).await?;
         lock(&self.shared.lost).retain(|other| other != lost);
         Ok(())
     }
 }
 
 /// Overwrites the bytes at `offset` with `right`, and syncs the file. The affected sectors are read and written whole.
-pub(super) async fn overwrite<F: DiskFile>(file: &F, offset: u64, right: &[u8]) -> io::Result<()> {
+pub(super) async fn overwrite_and_sync<F: DiskFile>(file: &F, offset: u64, right: &[u8]) -> io::Result<()> {
     let (first, end) = (offset / ALIGN * ALIGN, offset + right.len() as u64);
     let mut sectors = BytesMut::from(&file.read_at(first, (align_up(end) - first) as usize).await?[..]);
     sectors[(offset - first) as usize..(end - first) as usize].copy_from_slice(right);

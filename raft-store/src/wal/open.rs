@@ -1,4 +1,4 @@
-//! Creation and opening of a WAL.
+//! Creates and opens a write-ahead log (WAL), and defines the handle to it.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -12,11 +12,11 @@ use tokio::sync::{mpsc, oneshot};
 use unibus_proto::id::{ClusterId, GroupId};
 
 use super::error::WalError;
-use super::files::{FILE_BYTES_MAX, FileSet, Spares, remove_retired, start_pool};
+use super::files::{FILE_BYTES_MAX, FileSet, Spares, remove_retired_files, spawn_spare_file_task};
 use super::frame::{ALIGN, align_up};
 use super::handle::GroupLog;
 use super::ledger::Ledger;
-use super::mend::overwrite;
+use super::mend::overwrite_and_sync;
 use super::recover::{Corrected, Recovered, Replay, file_name};
 use super::shared::{FileOf, Request, Shared, WalStats, lock};
 use super::writer::Writer;
@@ -57,7 +57,7 @@ impl<E: Env> Wal<E> {
         if !env.disk().exists(dir).await.map_err(WalError::io("look for WAL", dir))? {
             return Ok(false);
         }
-        Ok(!list(env, dir).await?.generations.is_empty())
+        Ok(!list_wal_directory(env, dir).await?.generations.is_empty())
     }
 
     /// Creates an empty WAL in `dir`; durable when this returns. A crash before that leaves no WAL.
@@ -67,12 +67,12 @@ impl<E: Env> Wal<E> {
         if let Some(parent) = dir.parent() {
             disk.sync_dir(parent).await.map_err(WalError::io("sync directory", parent))?;
         }
-        if !list(env, dir).await?.generations.is_empty() {
+        if !list_wal_directory(env, dir).await?.generations.is_empty() {
             return Err(WalError::Exists { dir: dir.into() });
         }
         let shared = Arc::new(Shared::new(env.clone(), dir.into(), normalized_config(config), BTreeMap::new()));
         let files = FileSet { shared, cluster, spares: Arc::default(), pool: mpsc::unbounded_channel().0 };
-        files.prepare().await.map_err(WalError::io("create WAL", dir))?;
+        files.prepare_first_file().await.map_err(WalError::io("create WAL", dir))?;
         files.start_next_file(None, &Ledger::default(), 0).await.map_err(WalError::io("create WAL", dir))?;
         Ok(())
     }
@@ -82,10 +82,10 @@ impl<E: Env> Wal<E> {
     pub async fn open(env: &E, dir: &Path, cluster: ClusterId, config: WalConfig) -> Result<Self, WalError> {
         let config = normalized_config(&config);
         let found = match env.disk().exists(dir).await.map_err(WalError::io("open WAL", dir))? {
-            true => list(env, dir).await?,
+            true => list_wal_directory(env, dir).await?,
             false => return Err(WalError::Missing { dir: dir.into() }),
         };
-        let (recovered, files) = recover(env, dir, cluster, &found.generations).await?;
+        let (recovered, files) = recover_from_files(env, dir, cluster, &found.generations).await?;
         let spares =
             remove_leftover_files(env, dir, found, &config).await.map_err(WalError::io("tidy WAL directory", dir))?;
         let Recovered { ledger, indexes, end, torn_tail, lost, .. } = recovered;
@@ -113,7 +113,7 @@ impl<E: Env> Wal<E> {
         shared.frames.store(end.number, Ordering::Relaxed);
         let spares = Arc::new(Mutex::new(spares));
         let (pool, taken) = mpsc::unbounded_channel();
-        start_pool(&shared, spares.clone(), taken);
+        spawn_spare_file_task(&shared, spares.clone(), taken);
         let files = FileSet { shared: shared.clone(), cluster, spares: spares.clone(), pool };
         let (queue, requests) = mpsc::unbounded_channel();
         let writer = Writer { shared: shared.clone(), queue: requests, files, file, ledger, end, padded_until: 0 };
@@ -121,12 +121,12 @@ impl<E: Env> Wal<E> {
         Self { shared, queue, spares }
     }
 
-    /// The handle of a group. A group that was never written to is empty.
+    /// Returns the handle through which `group` reads and writes its log. The log of a group that never wrote is empty.
     pub fn group(&self, group: GroupId) -> GroupLog<E> {
         GroupLog { shared: self.shared.clone(), group: self.shared.group(group), queue: self.queue.clone() }
     }
 
-    /// The groups that the WAL knows.
+    /// Returns the ids of the groups that have records in the WAL or for which a handle was requested.
     pub fn groups(&self) -> Vec<GroupId> {
         self.shared.all_groups().iter().map(|group| group.id).collect()
     }
@@ -136,14 +136,14 @@ impl<E: Env> Wal<E> {
     /// `None` if the disk has no space for it.
     pub async fn leave_files(&self) -> io::Result<Option<u64>> {
         let (reply, left) = oneshot::channel();
-        self.queue.send(Request::RetireFiles(reply)).map_err(|_| self.shared.closed())?;
-        left.await.map_err(|_| self.shared.closed())
+        self.queue.send(Request::RetireFiles(reply)).map_err(|_| self.shared.closed_error())?;
+        left.await.map_err(|_| self.shared.closed_error())
     }
 
-    /// Deletes the files that [`leave_files`](Self::leave_files) has retired and that are no longer needed. Returns
-    /// true if no file from before `generation` exists any more.
+    /// Deletes the old files that [`leave_files`](Self::leave_files) has marked for deletion and that are no longer
+    /// needed. Returns true if no file with a serial number below `generation` exists any more.
     pub async fn remove_left_files(&self, generation: u64) -> io::Result<bool> {
-        remove_retired(&self.shared, &self.spares, generation).await
+        remove_retired_files(&self.shared, &self.spares, generation).await
     }
 
     /// The statistics since the WAL was opened.
@@ -190,7 +190,7 @@ fn normalized_config(config: &WalConfig) -> WalConfig {
     WalConfig { file_bytes: align_up(config.file_bytes).clamp(8 * ALIGN, FILE_BYTES_MAX), ..config.clone() }
 }
 
-async fn list<E: Env>(env: &E, dir: &Path) -> Result<DirectoryListing, WalError> {
+async fn list_wal_directory<E: Env>(env: &E, dir: &Path) -> Result<DirectoryListing, WalError> {
     let names = env.disk().list(dir).await.map_err(WalError::io("list WAL directory", dir))?;
     let mut found = DirectoryListing { generations: vec![], spares: vec![], unfinished: vec![] };
     for name in names {
@@ -207,7 +207,7 @@ async fn list<E: Env>(env: &E, dir: &Path) -> Result<DirectoryListing, WalError>
 
 /// Replays the WAL's files, and writes the last frame again. A crashed process may have left that frame only in the
 /// page cache, and after a failed sync the kernel may even consider it clean.
-async fn recover<E: Env>(
+async fn recover_from_files<E: Env>(
     env: &E,
     dir: &Path,
     cluster: ClusterId,
@@ -238,7 +238,7 @@ async fn recover<E: Env>(
             file_name(*generation)
         );
         let path = dir.join(file_name(*generation));
-        overwrite(&files[generation], *offset, head).await.map_err(WalError::io("correct WAL", &path))?;
+        overwrite_and_sync(&files[generation], *offset, head).await.map_err(WalError::io("correct WAL", &path))?;
     }
     env.disk().sync_dir(dir).await.map_err(WalError::io("sync WAL directory", dir))?;
     Ok((recovered, files))
@@ -265,5 +265,5 @@ async fn remove_leftover_files<E: Env>(
             disk.remove_file(&path).await?;
         }
     }
-    Ok(Spares::found(kept))
+    Ok(Spares::from_names(kept))
 }

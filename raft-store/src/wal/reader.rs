@@ -19,37 +19,41 @@ const READ_BYTES_MAX: u32 = 1 << 20;
 const GAP_BYTES_MAX: u32 = 64 << 10;
 
 /// Returns the entries in `found` with their payloads, reading from disk those that are not cached.
-pub(super) async fn fetch<E: Env>(shared: &Shared<E>, group: GroupId, found: Vec<Found>) -> io::Result<Vec<LogEntry>> {
+pub(super) async fn load_payloads<E: Env>(
+    shared: &Shared<E>,
+    group: GroupId,
+    found: Vec<Found>,
+) -> io::Result<Vec<LogEntry>> {
     let mut entries = Vec::with_capacity(found.len());
     let mut found = found.into_iter().peekable();
     while let Some(first) = found.next() {
         if let Some(payload) = first.payload {
-            entries.push(entry(first.log_id, first.place, payload));
+            entries.push(build_log_entry(first.log_id, first.place, payload));
             continue;
         }
         let (mut run, mut last) = (vec![(first.log_id, first.place)], first.place);
-        while let Some(next) = found.next_if(|next| is_neighbour(&first.place, &last, next)) {
+        while let Some(next) = found.next_if(|next| fits_in_same_read(&first.place, &last, next)) {
             last = next.place;
             run.push((next.log_id, last));
         }
         let start = first.place.offset;
-        let block = read(shared, &first.place, (last.offset - start + last.length) as usize).await?;
+        let block = read_from_wal_file(shared, &first.place, (last.offset - start + last.length) as usize).await?;
         for (log_id, place) in run {
             let at = (place.offset - start) as usize;
             let payload = block.slice(at..at + place.length as usize);
-            check(group, log_id.index, &place, &payload)?;
-            entries.push(entry(log_id, place, payload));
+            verify_payload_checksum(group, log_id.index, &place, &payload)?;
+            entries.push(build_log_entry(log_id, place, payload));
         }
     }
     Ok(entries)
 }
 
-fn entry(log_id: LogId, place: WalOffset, payload: Bytes) -> LogEntry {
+fn build_log_entry(log_id: LogId, place: WalOffset, payload: Bytes) -> LogEntry {
     LogEntry { log_id, form: place.form, payload, crc: place.crc }
 }
 
 /// Returns whether `next` is close enough behind `last` to join the read that begins at `first`.
-fn is_neighbour(first: &WalOffset, last: &WalOffset, next: &Found) -> bool {
+fn fits_in_same_read(first: &WalOffset, last: &WalOffset, next: &Found) -> bool {
     let place = &next.place;
     let gap = place.offset.checked_sub(last.offset + last.length);
     next.payload.is_none()
@@ -58,7 +62,7 @@ fn is_neighbour(first: &WalOffset, last: &WalOffset, next: &Found) -> bool {
         && place.offset - first.offset + place.length <= READ_BYTES_MAX
 }
 
-async fn read<E: Env>(shared: &Shared<E>, place: &WalOffset, length: usize) -> io::Result<Bytes> {
+async fn read_from_wal_file<E: Env>(shared: &Shared<E>, place: &WalOffset, length: usize) -> io::Result<Bytes> {
     let file = lock(&shared.files).get(&place.generation).cloned();
     let Some(file) = file else {
         let what = format!("read WAL: {} is not in use", file_name(place.generation));
@@ -67,7 +71,7 @@ async fn read<E: Env>(shared: &Shared<E>, place: &WalOffset, length: usize) -> i
     file.read_at(place.offset.into(), length).await
 }
 
-fn check(group: GroupId, index: u64, place: &WalOffset, payload: &[u8]) -> io::Result<()> {
+fn verify_payload_checksum(group: GroupId, index: u64, place: &WalOffset, payload: &[u8]) -> io::Result<()> {
     let computed = crc32c::crc32c(payload);
     if computed == place.crc {
         return Ok(());

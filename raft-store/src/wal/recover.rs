@@ -44,7 +44,7 @@ pub struct Lost {
     pub place: WalOffset,
 }
 
-/// The name of the file with this generation.
+/// Returns the name of the WAL file with the serial number `generation`.
 pub fn file_name(generation: u64) -> String {
     format!("{generation:016}.wal")
 }
@@ -52,7 +52,7 @@ pub fn file_name(generation: u64) -> String {
 /// The current end of the WAL: its last file and last frame, after which the next frame is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct End {
-    /// The cluster id, salt and generation of the last file.
+    /// The values that identify the last file: its cluster id, random salt and serial number.
     pub tag: FileTag,
     /// Size of the last file, in bytes.
     pub file_bytes: u64,
@@ -86,7 +86,7 @@ pub struct Recovered {
 /// The header and table of a frame after a flipped bit was corrected, with the place to write them back to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corrected {
-    /// Generation of the WAL file that contains the frame.
+    /// Serial number of the WAL file that contains the frame.
     pub generation: u64,
     /// Offset of the frame in its file.
     pub offset: u64,
@@ -107,7 +107,7 @@ pub struct Replay {
     lost: Vec<Lost>,
     corrected: Vec<Corrected>,
     end: Option<End>,
-    stop: EndOfFrames,
+    end_of_frames: EndOfFrames,
 }
 
 /// A frame whose header and table were decoded. Its payloads may be damaged.
@@ -133,11 +133,11 @@ struct EndOfFrames {
     next_valid_frame: Option<u64>,
     /// A damaged frame whose header and table could be decoded. It counts as an interrupted write unless the next file
     /// continues from it.
-    unproved_frame: Option<Frame>,
+    possibly_torn_frame: Option<Frame>,
 }
 
 impl Replay {
-    /// Starts the recovery of a cluster's WAL.
+    /// Creates an empty replay, to which the WAL's files are then added in order. They must belong to `cluster`.
     pub fn new(cluster: ClusterId) -> Self {
         Self {
             cluster,
@@ -148,7 +148,7 @@ impl Replay {
             lost: vec![],
             corrected: vec![],
             end: None,
-            stop: EndOfFrames::default(),
+            end_of_frames: EndOfFrames::default(),
         }
     }
 
@@ -187,8 +187,10 @@ impl Replay {
     /// Checks that a file's first frame directly follows the previous file's last frame, and that the `restated` state
     /// equals the replayed one. For the first file, adopts that state.
     fn check_file_continues(&mut self, head: &Head, restated: Ledger) -> Result<(), Damage> {
-        if let Some((end, frame)) = self.end.zip(self.stop.unproved_frame.take_if(|frame| frame.head.precedes(head))) {
-            self.end = Some(self.apply_frame(end, self.stop.offset, &frame)?);
+        if let Some((end, frame)) =
+            self.end.zip(self.end_of_frames.possibly_torn_frame.take_if(|frame| frame.head.precedes(head)))
+        {
+            self.end = Some(self.apply_frame(end, self.end_of_frames.offset, &frame)?);
         }
         let Some(end) = &self.end else {
             for (group, state) in restated.groups() {
@@ -205,13 +207,13 @@ impl Replay {
         let header = &head.header;
         if header.number != end.number + 1 || header.previous_crc != end.crc {
             let (expected, found) = (end.number + 1, header.number);
-            let why = &self.stop.why;
+            let why = &self.end_of_frames.why;
             let what = format!("frame {expected} is damaged or missing ({why}), but the next file starts with {found}");
-            return Err(Damage { file, offset: self.stop.offset, what });
+            return Err(Damage { file, offset: self.end_of_frames.offset, what });
         }
         if !restated.same_groups(&self.ledger) {
             let what = "the next file begins with a vote or log end that contradicts the records before it";
-            return Err(Damage { file, offset: self.stop.offset, what: what.into() });
+            return Err(Damage { file, offset: self.end_of_frames.offset, what: what.into() });
         }
         Ok(())
     }
@@ -220,7 +222,7 @@ impl Replay {
         let mut end = self.apply_frame(end, 0, first)?;
         loop {
             let offset = end.last_frame.1;
-            let (why, unproved_frame) = match read_frame(bytes, offset, &end) {
+            let (why, possibly_torn_frame) = match read_frame(bytes, offset, &end) {
                 Ok(frame) if frame.why.is_empty() || next_frame_follows(bytes, offset, &frame.head) => {
                     end = self.apply_frame(end, offset, &frame)?;
                     continue;
@@ -228,16 +230,18 @@ impl Replay {
                 Ok(frame) => (NoFrame::Malformed(frame.why.clone()), Some(frame)),
                 Err(why) => (why, None),
             };
-            let next_valid_frame = frame_after(bytes, offset, &end);
+            let next_valid_frame = find_later_frame(bytes, offset, &end);
             self.watermark = next_valid_frame.as_ref().map_or(0, |(_, header)| header.watermark).max(self.watermark);
             let (torn, next_valid_frame) = (why != NoFrame::Absent, next_valid_frame.map(|(at, _)| at));
-            self.stop = EndOfFrames { offset, why: why.to_string(), torn, next_valid_frame, unproved_frame };
+            self.end_of_frames =
+                EndOfFrames { offset, why: why.to_string(), torn, next_valid_frame, possibly_torn_frame };
             self.end = Some(end);
             return Ok(());
         }
     }
 
-    /// Applies the frame at `offset`, which follows `end`.
+    /// Applies the records of the frame at `offset`, which follows `end`, to the recovered state. Returns the WAL's new
+    /// end.
     fn apply_frame(&mut self, end: End, offset: u64, frame: &Frame) -> Result<End, Damage> {
         let Frame { head, damaged, is_corrected, .. } = frame;
         let Header { number, watermark, start, .. } = head.header;
@@ -294,12 +298,12 @@ impl Replay {
         }
     }
 
-    /// Ends the replay, and decides whether an invalid end of the last file is a torn tail or damage. Returns `None` if
-    /// no file was added.
+    /// Ends the replay, and decides whether an invalid end of the last file is an interrupted write or damage. Returns
+    /// `None` if no file was added.
     pub fn finish(self) -> Result<Option<Recovered>, Damage> {
         let Some(end) = self.end else { return Ok(None) };
         let file = file_name(end.tag.generation);
-        let EndOfFrames { offset, why, torn, next_valid_frame, .. } = self.stop;
+        let EndOfFrames { offset, why, torn, next_valid_frame, .. } = self.end_of_frames;
         let expected = end.number + 1;
         if let Some(next_valid_frame) = next_valid_frame {
             let what =
@@ -381,7 +385,7 @@ fn next_frame_follows(bytes: &[u8], offset: u64, head: &Head) -> bool {
 
 /// Searches from `offset` on for a valid frame header of this file, which proves that writing continued past `end`. The
 /// expected next frame, at `offset` itself, does not count. Returns the header with its offset.
-fn frame_after(bytes: &[u8], offset: u64, end: &End) -> Option<(u64, Header)> {
+fn find_later_frame(bytes: &[u8], offset: u64, end: &End) -> Option<(u64, Header)> {
     let first = align_up(offset);
     (first..bytes.len() as u64).step_by(ALIGN as usize).find_map(|at| {
         let header = decode_head(&bytes[at as usize..]).ok()?.header;

@@ -36,7 +36,7 @@ pub(super) struct Group {
 
 /// A request to the writer.
 pub(super) enum Request {
-    /// Appends entries.
+    /// Appends log entries to one group's log.
     Append(Append),
     /// Writes a vote, truncation or purge.
     Record(Row, Option<Done>),
@@ -44,8 +44,8 @@ pub(super) enum Request {
     Barrier(Done),
     /// Wakes the writer so that it writes a new commit index soon.
     Wake,
-    /// Retires all used files and switches to a fresh one. The reply is its generation, or `None` if the disk has no
-    /// space.
+    /// Switches to a fresh file, and marks all used files to be deleted instead of reused. The reply is the new file's
+    /// serial number, or `None` if the disk has no space.
     RetireFiles(oneshot::Sender<Option<u64>>),
     /// Stops the writer.
     Shutdown(oneshot::Sender<()>),
@@ -88,12 +88,12 @@ pub struct WalStats {
 #[derive(Debug)]
 pub(super) struct WriteMeter<E: Env> {
     stats: WalStats,
-    round_started: Option<InstantOf<E>>,
-    last_round: InstantOf<E>,
+    write_started_at: Option<InstantOf<E>>,
+    last_write_at: InstantOf<E>,
 }
 
 #[derive(Debug, Default)]
-struct Fault {
+struct FaultState {
     message: Option<String>,
     waiters: Vec<oneshot::Sender<String>>,
 }
@@ -104,7 +104,7 @@ pub(super) struct Shared<E: Env> {
     pub dir: PathBuf,
     pub config: WalConfig,
     pub groups: Mutex<BTreeMap<GroupId, Arc<Group>>>,
-    /// Open files by generation.
+    /// The open WAL files, by serial number (generation).
     pub files: Mutex<BTreeMap<u64, FileOf<E>>>,
     /// Entries whose payload is damaged.
     pub lost: Mutex<Vec<Lost>>,
@@ -114,7 +114,7 @@ pub(super) struct Shared<E: Env> {
     pub queue_permits: Arc<Semaphore>,
     /// True if the writer must write a frame even without a request, to save a commit index or to prove that the last
     /// frame was complete.
-    pub is_round_due: AtomicBool,
+    pub is_frame_due: AtomicBool,
     /// True if the writer must fail instead of waiting for space.
     pub fails_when_full: AtomicBool,
     /// The error text while the writer is waiting for disk space.
@@ -122,13 +122,13 @@ pub(super) struct Shared<E: Env> {
     meter: Mutex<WriteMeter<E>>,
     /// A histogram of how long each write took, including its sync.
     pub syncs: Durations,
-    fault: Mutex<Fault>,
+    fault: Mutex<FaultState>,
 }
 
 impl<E: Env> Shared<E> {
     pub fn new(env: E, dir: PathBuf, config: WalConfig, indexes: BTreeMap<GroupId, Index>) -> Self {
         let group = |(id, index)| (id, Arc::new(Group { id, index: Mutex::new(index) }));
-        let meter = WriteMeter { stats: WalStats::default(), round_started: None, last_round: now::<E>() };
+        let meter = WriteMeter { stats: WalStats::default(), write_started_at: None, last_write_at: now::<E>() };
         Self {
             env,
             dir,
@@ -137,7 +137,7 @@ impl<E: Env> Shared<E> {
             lost: Mutex::default(),
             frames: AtomicU64::new(0),
             queue_permits: Arc::new(Semaphore::new(config.queue_bytes)),
-            is_round_due: AtomicBool::new(false),
+            is_frame_due: AtomicBool::new(false),
             fails_when_full: AtomicBool::new(false),
             stalled: Mutex::default(),
             meter: Mutex::new(meter),
@@ -147,20 +147,20 @@ impl<E: Env> Shared<E> {
         }
     }
 
-    /// The group's log, created if it is new.
+    /// Returns the in-memory index of a group's log, and creates an empty one if the group is new.
     pub fn group(&self, id: GroupId) -> Arc<Group> {
         let mut groups = lock(&self.groups);
         groups.entry(id).or_insert_with(|| Arc::new(Group { id, index: Mutex::default() })).clone()
     }
 
-    /// All groups.
+    /// Returns the in-memory log index of every group.
     pub fn all_groups(&self) -> Vec<Arc<Group>> {
         lock(&self.groups).values().cloned().collect()
     }
 
     /// Records that a commit index must be written. Returns true if the caller must wake the writer.
-    pub fn note_committed(&self) -> bool {
-        !self.is_round_due.swap(true, Ordering::AcqRel)
+    pub fn mark_commit_index_unsaved(&self) -> bool {
+        !self.is_frame_due.swap(true, Ordering::AcqRel)
     }
 
     /// Stops the WAL permanently with the error `message`, and notifies everybody who waits for a fault.
@@ -175,7 +175,7 @@ impl<E: Env> Shared<E> {
     }
 
     /// Returns the error that stopped the WAL, if any.
-    pub fn check(&self) -> io::Result<()> {
+    pub fn check_not_failed(&self) -> io::Result<()> {
         match &lock(&self.fault).message {
             Some(message) => Err(io::Error::other(message.clone())),
             None => Ok(()),
@@ -183,8 +183,8 @@ impl<E: Env> Shared<E> {
     }
 
     /// The error for a request that found the queue closed.
-    pub fn closed(&self) -> io::Error {
-        self.check().err().unwrap_or_else(|| io::Error::other("the WAL is shut down"))
+    pub fn closed_error(&self) -> io::Error {
+        self.check_not_failed().err().unwrap_or_else(|| io::Error::other("the WAL is shut down"))
     }
 
     /// Resolves when an error stops the WAL.
@@ -209,9 +209,9 @@ impl<E: Env> Shared<E> {
     }
 
     /// Records that the writer is waiting for disk space because of `why`, or with `None` that it has stopped waiting.
-    pub fn stall(&self, why: Option<String>) {
+    pub fn set_stall_reason(&self, why: Option<String>) {
         // A full disk does not count as hanging.
-        lock(&self.meter).round_started = why.is_none().then(now::<E>);
+        lock(&self.meter).write_started_at = why.is_none().then(now::<E>);
         *lock(&self.stalled) = why;
     }
 
@@ -220,15 +220,16 @@ impl<E: Env> Shared<E> {
         self.fails_when_full.store(true, Ordering::Release);
     }
 
-    pub fn round_starts(&self) {
-        lock(&self.meter).round_started = Some(now::<E>());
+    pub fn record_write_start(&self) {
+        lock(&self.meter).write_started_at = Some(now::<E>());
     }
 
-    pub fn round_ends(&self, bytes: u64, entries: usize) {
+    pub fn record_write_end(&self, bytes: u64, entries: usize) {
         let mut meter = lock(&self.meter);
         let now = now::<E>();
-        let took = meter.round_started.take().map_or(Duration::ZERO, |started| now.saturating_duration_since(started));
-        meter.last_round = now;
+        let took =
+            meter.write_started_at.take().map_or(Duration::ZERO, |started| now.saturating_duration_since(started));
+        meter.last_write_at = now;
         let stats = &mut meter.stats;
         stats.rounds += 1;
         stats.bytes += bytes;
@@ -239,20 +240,20 @@ impl<E: Env> Shared<E> {
         self.syncs.observe(took);
     }
 
-    pub fn file_recycled(&self) {
+    pub fn count_recycled_file(&self) {
         lock(&self.meter).stats.recycled += 1;
     }
 
     /// The time since the last write.
-    pub fn idle_for(&self) -> Duration {
+    pub fn time_since_last_write(&self) -> Duration {
         let meter = lock(&self.meter);
-        if meter.round_started.is_some() { Duration::ZERO } else { meter.last_round.elapsed() }
+        if meter.write_started_at.is_some() { Duration::ZERO } else { meter.last_write_at.elapsed() }
     }
 
     pub fn stats(&self) -> WalStats {
         let meter = lock(&self.meter);
         let queued_bytes = self.config.queue_bytes.saturating_sub(self.queue_permits.available_permits());
-        let in_flight = meter.round_started.map(|started| started.elapsed());
+        let in_flight = meter.write_started_at.map(|started| started.elapsed());
         WalStats { queued_bytes, in_flight, files: lock(&self.files).len(), ..meter.stats.clone() }
     }
 

@@ -40,7 +40,7 @@ pub(super) struct Writer<E: Env> {
 
 /// A batch of requests that is written as one frame with one sync.
 #[derive(Default)]
-struct Round {
+struct WriteBatch {
     rows: Vec<Row>,
     payload: Vec<Bytes>,
     payload_bytes: u64,
@@ -48,14 +48,14 @@ struct Round {
     appends: Vec<(Append, u64)>,
     callbacks: Vec<Done>,
     shutdown: Option<oneshot::Sender<()>>,
-    leave: Option<oneshot::Sender<Option<u64>>>,
+    retire_files_reply: Option<oneshot::Sender<Option<u64>>>,
     has_purge_or_truncation: bool,
 }
 
-impl Round {
-    fn take(&mut self, request: Request) {
+impl WriteBatch {
+    fn add_request(&mut self, request: Request) {
         match request {
-            Request::Append(append) => self.take_append(append),
+            Request::Append(append) => self.add_append(append),
             Request::Record(row, done) => {
                 self.has_purge_or_truncation |= matches!(row.record, Record::Purge(_) | Record::Truncate(_));
                 self.rows.push(row);
@@ -63,12 +63,12 @@ impl Round {
             }
             Request::Barrier(done) => self.callbacks.push(done),
             Request::Wake => {}
-            Request::RetireFiles(reply) => self.leave = Some(reply),
+            Request::RetireFiles(reply) => self.retire_files_reply = Some(reply),
             Request::Shutdown(reply) => self.shutdown = Some(reply),
         }
     }
 
-    fn take_append(&mut self, append: Append) {
+    fn add_append(&mut self, append: Append) {
         let start = self.payload_bytes;
         for LogEntry { log_id, form, payload, crc } in &append.entries {
             let (record, length) = (Record::Entry(*log_id, *form), payload.len() as u32);
@@ -82,7 +82,7 @@ impl Round {
     }
 
     /// Pads the frame, which begins at `offset`, to the end of a disk block.
-    fn pad(&mut self, offset: u64) {
+    fn pad_to_block_end(&mut self, offset: u64) {
         let end = offset + payload_offset(self.rows.len() + 1) + self.payload_bytes;
         let zeros = padding(end, BLOCK);
         let (length, crc) = (zeros.len() as u32, crc32c::crc32c(&zeros));
@@ -93,12 +93,13 @@ impl Round {
 
     /// Returns whether the batch holds no request yet, so that nobody waits for it.
     fn is_empty(&self) -> bool {
-        let is_asked = self.shutdown.is_some() || self.leave.is_some();
+        let is_asked = self.shutdown.is_some() || self.retire_files_reply.is_some();
         self.rows.is_empty() && self.callbacks.is_empty() && self.appends.is_empty() && !is_asked
     }
 
-    /// Acknowledges the requests before they are on disk. This is only a planted bug.
-    fn complete_early(&mut self) {
+    /// Acknowledges the requests before they are on disk. Only a deliberately planted bug uses this, to prove that
+    /// tests catch it.
+    fn acknowledge_before_sync(&mut self) {
         for (append, _) in &mut self.appends {
             std::mem::replace(&mut append.done, Box::new(drop))(Ok(()));
         }
@@ -121,13 +122,13 @@ impl Round {
 impl<E: Env> Writer<E> {
     /// Writes until the WAL is shut down, every handle is gone, or the disk fails.
     pub async fn run(mut self) {
-        while let Some(mut round) = self.next_round().await {
-            let written = self.write(&mut round).await;
+        while let Some(mut round) = self.collect_next_batch().await {
+            let written = self.write_batch(&mut round).await;
             if let Err(error) = written {
-                return self.stop(round, error).await;
+                return self.fail_all_requests(round, error).await;
             }
             if let Some(reply) = round.shutdown.take() {
-                if !self.end.covered && self.write(&mut Round::default()).await.is_err() {
+                if !self.end.covered && self.write_batch(&mut WriteBatch::default()).await.is_err() {
                     tracing::warn!("the last WAL frame was written but not covered by a watermark");
                 }
                 let _ = reply.send(());
@@ -138,66 +139,66 @@ impl<E: Env> Writer<E> {
 
     /// Waits for requests and collects them into a batch. The batch is empty if a frame is due only to save a commit
     /// index or to prove that the last frame was complete.
-    async fn next_round(&mut self) -> Option<Round> {
+    async fn collect_next_batch(&mut self) -> Option<WriteBatch> {
         if !self.end.covered {
             // The round for the watermark takes commit indexes along, so they need not wake this task.
-            self.shared.is_round_due.store(true, Ordering::Release);
+            self.shared.is_frame_due.store(true, Ordering::Release);
         }
-        let mut round = Round::default();
+        let mut round = WriteBatch::default();
         while round.is_empty() {
-            let first = match self.shared.is_round_due.load(Ordering::Acquire) {
+            let first = match self.shared.is_frame_due.load(Ordering::Acquire) {
                 true => timeout::<E, _>(self.shared.config.cover_after, self.queue.recv()).await,
                 false => Some(self.queue.recv().await),
             };
             match first {
-                Some(Some(request)) => round.take(request),
+                Some(Some(request)) => round.add_request(request),
                 Some(None) => return None,
                 None => return Some(round),
             }
         }
         while round.payload_bytes < self.shared.config.round_bytes && round.shutdown.is_none() {
             let Ok(request) = self.queue.try_recv() else { break };
-            round.take(request);
+            round.add_request(request);
         }
         Some(round)
     }
 
-    async fn write(&mut self, round: &mut Round) -> io::Result<()> {
-        self.shared.round_starts();
+    async fn write_batch(&mut self, round: &mut WriteBatch) -> io::Result<()> {
+        self.shared.record_write_start();
         let groups = self.shared.all_groups();
         let pads = self.should_pad(round);
         let padding = if pads { BLOCK } else { 0 };
         let frame = frame_bytes(round.rows.len() + groups.len() + 1, round.payload_bytes) + padding;
         if self.end.last_frame.1 + frame > self.end.file_bytes {
-            (self.file, self.end) = self.next_file(frame).await?;
+            (self.file, self.end) = self.start_next_file_when_space(frame).await?;
         }
         let generation = self.end.tag.generation;
         round.rows.iter().for_each(|row| self.ledger.record(generation, row));
         let covers = round.rows.is_empty();
-        self.add_committed(round, &groups);
+        self.add_commit_indexes(round, &groups);
         if pads {
-            round.pad(self.end.last_frame.1);
+            round.pad_to_block_end(self.end.last_frame.1);
         }
         if mutants::is("ack-before-fsync") {
-            round.complete_early();
+            round.acknowledge_before_sync();
         }
         let (offset, bytes) = self.write_frame(round).await?;
         self.end.covered = covers;
         self.record_entry_locations(round, offset);
-        self.shared.round_ends(bytes, round.appends.iter().map(|(append, _)| append.entries.len()).sum());
+        self.shared.record_write_end(bytes, round.appends.iter().map(|(append, _)| append.entries.len()).sum());
         round.complete(&Ok(()));
         self.shared.evict(&groups);
         if round.has_purge_or_truncation {
-            self.files.recycle(&mut self.ledger, generation).await?;
+            self.files.recycle_purged_files(&mut self.ledger, generation).await?;
         }
-        if let Some(reply) = round.leave.take() {
+        if let Some(reply) = round.retire_files_reply.take() {
             let _ = reply.send(self.retire_files().await?);
         }
         Ok(())
     }
 
-    /// Retires all used files and switches to a fresh one. Returns its generation, or `None` if the disk has no space
-    /// for it.
+    /// Switches to a fresh file, and marks all used files to be deleted instead of reused. Returns the new file's
+    /// serial number, or `None` if the disk has no space for it.
     async fn retire_files(&mut self) -> io::Result<Option<u64>> {
         let generation = self.end.tag.generation + 1;
         self.files.retire_files(generation);
@@ -208,12 +209,12 @@ impl<E: Env> Writer<E> {
         self.file = file;
         self.end = end;
         self.shared.frames.store(self.end.number, Ordering::Relaxed);
-        self.files.recycle(&mut self.ledger, generation).await?;
+        self.files.recycle_purged_files(&mut self.ledger, generation).await?;
         Ok(Some(generation))
     }
 
     /// Decides whether the next frame, which holds `round`, is padded to the end of a disk block.
-    fn should_pad(&mut self, round: &Round) -> bool {
+    fn should_pad(&mut self, round: &WriteBatch) -> bool {
         let number = self.end.number + 1;
         if round.payload_bytes >= self.shared.config.padded_from {
             self.padded_until = number + PADDED_FRAMES_AFTER_LARGE;
@@ -223,7 +224,7 @@ impl<E: Env> Writer<E> {
 
     /// Starts the next file, with room for a frame of `frame` bytes. Waits while the disk has no space for it.
     /// Meanwhile no request completes, not even a vote, since requests are processed in order.
-    async fn next_file(&self, frame: u64) -> io::Result<(FileOf<E>, End)> {
+    async fn start_next_file_when_space(&self, frame: u64) -> io::Result<(FileOf<E>, End)> {
         loop {
             match self.files.start_next_file(Some(&self.end), &self.ledger, frame).await {
                 Err(error) if is_full(&error) && !self.shared.fails_when_full.load(Ordering::Acquire) => {
@@ -231,12 +232,12 @@ impl<E: Env> Writer<E> {
                     if self.shared.stalled().is_none() {
                         tracing::warn!("{why}; trying again, and nothing is acknowledged until the write succeeds");
                     }
-                    self.shared.stall(Some(why));
+                    self.shared.set_stall_reason(Some(why));
                     sleep::<E>(DISK_FULL_RETRY_DELAY).await;
                 }
                 advanced => {
                     if self.shared.stalled().is_some() {
-                        self.shared.stall(None);
+                        self.shared.set_stall_reason(None);
                     }
                     return advanced;
                 }
@@ -245,8 +246,8 @@ impl<E: Env> Writer<E> {
     }
 
     /// Adds each group's unwritten commit index to `round`, provided that the committed entry is written by then.
-    fn add_committed(&mut self, round: &mut Round, groups: &[Arc<Group>]) {
-        self.shared.is_round_due.store(false, Ordering::Release);
+    fn add_commit_indexes(&mut self, round: &mut WriteBatch, groups: &[Arc<Group>]) {
+        self.shared.is_frame_due.store(false, Ordering::Release);
         for group in groups {
             let mut index = lock(&group.index);
             let news = index.committed.filter(|_| index.committed_is_news);
@@ -265,7 +266,7 @@ impl<E: Env> Writer<E> {
     }
 
     /// Writes and syncs the frame. Returns its offset and size.
-    async fn write_frame(&mut self, round: &mut Round) -> io::Result<(u64, u64)> {
+    async fn write_frame(&mut self, round: &mut WriteBatch) -> io::Result<(u64, u64)> {
         let End { tag, number, crc, last_frame, .. } = self.end;
         let header = Header { tag, start: false, number: number + 1, watermark: number, previous_crc: crc };
         let (head, crc) = encode_head(&header, &round.rows);
@@ -285,7 +286,7 @@ impl<E: Env> Writer<E> {
     }
 
     /// Records in each group's index where the entries of `round` were written. `offset` is the start of the frame.
-    fn record_entry_locations(&self, round: &Round, offset: u64) {
+    fn record_entry_locations(&self, round: &WriteBatch, offset: u64) {
         let generation = self.end.tag.generation;
         let payload = offset + payload_offset(round.rows.len());
         for (append, start) in &round.appends {
@@ -295,7 +296,7 @@ impl<E: Env> Writer<E> {
 
     /// Fails all current and future requests. A failed sync is never retried: the kernel may have dropped the
     /// pages and would report success.
-    async fn stop(mut self, mut round: Round, error: io::Error) {
+    async fn fail_all_requests(mut self, mut round: WriteBatch, error: io::Error) {
         let file = self.shared.dir.join(super::recover::file_name(self.end.tag.generation));
         let message = format!(
             "write WAL: {}: {error}; the write is not retried and the process must stop: check the disk \
@@ -306,8 +307,8 @@ impl<E: Env> Writer<E> {
         self.queue.close();
         round.complete(&Err(io::Error::new(error.kind(), message.clone())));
         while let Some(request) = self.queue.recv().await {
-            let mut round = Round::default();
-            round.take(request);
+            let mut round = WriteBatch::default();
+            round.add_request(request);
             round.complete(&Err(io::Error::other(message.clone())));
         }
     }

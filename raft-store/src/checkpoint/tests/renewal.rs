@@ -5,10 +5,10 @@ const STEP: RenewalStep = RenewalStep { bytes: 1, free_bytes: 0 };
 
 /// Renews the tree, with a checkpoint after each step. `saved` gets the newest one that was acknowledged.
 async fn renew_under_load<E: Env>(checkpoints: &Checkpoints<E>, saved: &mut u64) -> Result<(), StoreError> {
-    while !checkpoints.renew(&mut *checkpoints.hold().await, STEP).await? {
+    while !checkpoints.run_renewal_step(&mut *checkpoints.hold().await, STEP).await? {
         save_to(checkpoints, *saved + 1, saved).await?;
     }
-    checkpoints.remove_unused(&mut *checkpoints.hold().await).await
+    checkpoints.remove_unused_trees(&mut *checkpoints.hold().await).await
 }
 
 async fn trees<E: Env>(env: &E, dir: &Path) -> Vec<String> {
@@ -51,7 +51,8 @@ async fn a_renewal_that_runs_out_of_space_frees_its_copy_and_checkpoints_go_on()
         save_to(&checkpoints, 3, &mut saved).await.expect("saved");
 
         env.disk.set_full(Some(full));
-        let refused = checkpoints.renew(&mut *checkpoints.hold().await, RenewalStep { bytes: 1 << 20, ..STEP }).await;
+        let refused =
+            checkpoints.run_renewal_step(&mut *checkpoints.hold().await, RenewalStep { bytes: 1 << 20, ..STEP }).await;
         assert!(matches!(refused, Err(StoreError::Io { .. })), "{refused:?}");
         assert_eq!(trees(&env, dir).await, ["tree-1"]);
 
@@ -67,7 +68,7 @@ async fn a_snapshot_from_a_peer_replaces_both_trees_of_a_renewal() {
     let env = SpyEnv::new(1, false);
     let checkpoints = open(&env, dir).await.expect("blank");
     save_to(&checkpoints, 1, &mut 0).await.expect("saved");
-    assert!(!checkpoints.renew(&mut *checkpoints.hold().await, STEP).await.expect("begun"));
+    assert!(!checkpoints.run_renewal_step(&mut *checkpoints.hold().await, STEP).await.expect("begun"));
 
     let rows = RowPages::of(env.clone(), OWNER, rows_at(5).into_iter().collect());
     checkpoints.rebuild(&mut *checkpoints.hold().await, marker(5), Some(rows)).await.expect("installed");

@@ -108,9 +108,9 @@ async fn a_snapshot_that_takes_over_an_outdated_file_is_not_finished() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = replica(dir.path()).await;
     let first = snapshot_after(&replica, 1, &many_rows()).await;
-    let outdated = std::mem::take(&mut replica.checkpoints.hold().await.unchanged);
+    let outdated = std::mem::take(&mut replica.checkpoints.hold().await.unchanged_row_files);
     change(&replica, 2, &[(number(&first.rows[1].0.first_key), Some(1))]);
-    replica.checkpoint(&synced()).await.expect("written").unchanged = outdated;
+    replica.checkpoint(&synced()).await.expect("written").unchanged_row_files = outdated;
 
     let refusal = replica.build_snapshot(&synced()).await.map(drop).expect_err("the rows differ from the checkpoint's");
     assert!(refusal.to_string().contains("its rows add up to"), "{refusal}");

@@ -55,7 +55,7 @@ async fn a_snapshot_that_is_sent_can_be_made_to_hold_nothing() {
     let sent = base.snapshots.kept()[0].clone();
     assert!(base.snapshots.delete_older_files(&newest).await.expect("sheds"));
     assert!(segment_0(dir.path()).exists(), "the receiver needs it");
-    base.snapshots.release_transfers();
+    base.snapshots.unpin_transferred_snapshots();
     assert!(base.snapshots.delete_older_files(&newest).await.expect("sheds"));
     assert!(!segment_0(dir.path()).exists() && !sent.path.exists());
     assert!(newest.files().all(|(path, _)| path.exists()) && newest.path.exists());

@@ -23,7 +23,8 @@ pub(super) struct FileUsage {
     pub live_bytes: u64,
     /// Number of rooms that have deleted records in the file.
     pub rooms_with_deletions: usize,
-    /// Log time at which the first message in the file that still has content expires, or 0 if none does.
+    /// Time in ms, by the log's timestamps, at which the first message in the file that still has content expires, or 0
+    /// if none does.
     pub expires_ms: u64,
     /// Time since a record in the file was last deleted.
     pub unchanged_for: Duration,
@@ -37,7 +38,7 @@ impl FileUsage {
         self.rooms_with_deletions > 0 && 3 * self.live_bytes <= 2 * self.bytes
     }
 
-    fn is_due(&self) -> bool {
+    fn is_rewrite_due(&self) -> bool {
         let is_cheap = 16 * self.live_bytes <= self.bytes;
         self.is_sparse()
             && (is_cheap || self.unchanged_for >= DELETION_QUIET_PERIOD || self.sparse_for >= SPARSE_REWRITE_DELAY_MAX)
@@ -46,26 +47,30 @@ impl FileUsage {
 
 /// Chooses the next range of `files` to rewrite in order to save space: one sparse file or two small ones, together
 /// with their small neighbours.
-pub(super) fn next(files: &[FileUsage], segment_bytes: u64) -> Option<Range<usize>> {
-    let sparse = files.iter().position(FileUsage::is_due).map(|at| at..at + 1);
+pub(super) fn choose_files_to_rewrite(files: &[FileUsage], segment_bytes: u64) -> Option<Range<usize>> {
+    let sparse = files.iter().position(FileUsage::is_rewrite_due).map(|at| at..at + 1);
     let belong_together = |pair: &[FileUsage]| {
         pair[0].bytes <= 2 * pair[1].bytes
             && pair[0].bytes + pair[1].bytes <= merged_file_bytes_max(segment_bytes)
             && pair[0].rooms_with_deletions + pair[1].rooms_with_deletions <= FLOORS_MAX
     };
     let chosen = sparse.or_else(|| files.windows(2).position(belong_together).map(|at| at..at + 2))?;
-    Some(add_neighbours(files, chosen, segment_bytes))
+    Some(extend_with_neighbours(files, chosen, segment_bytes))
 }
 
 /// Extends `chosen` by neighbouring files that are due for a rewrite themselves, or at most twice as large as the data
 /// already chosen. A record is therefore copied only a few times before it reaches a large file, and few small files
 /// remain.
-pub(super) fn add_neighbours(files: &[FileUsage], mut chosen: Range<usize>, segment_bytes: u64) -> Range<usize> {
+pub(super) fn extend_with_neighbours(
+    files: &[FileUsage],
+    mut chosen: Range<usize>,
+    segment_bytes: u64,
+) -> Range<usize> {
     while chosen.len() < MERGED_FILES_MAX {
         let bytes: u64 = files[chosen.clone()].iter().map(|file| file.live_bytes).sum();
         let rooms: usize = files[chosen.clone()].iter().map(|file| file.rooms_with_deletions).sum();
         let fits = |file: &FileUsage| {
-            (file.is_due() || file.live_bytes <= 2 * bytes)
+            (file.is_rewrite_due() || file.live_bytes <= 2 * bytes)
                 && bytes + file.live_bytes <= merged_file_bytes_max(segment_bytes)
                 && rooms + file.rooms_with_deletions <= FLOORS_MAX
         };
@@ -98,11 +103,20 @@ mod tests {
     #[test]
     fn a_file_through_which_retention_moves_waits_until_it_has_settled_or_a_minute_is_over() {
         let half = file(SEGMENT, SEGMENT / 2);
-        assert_eq!(next(&[half], SEGMENT), None);
-        assert_eq!(next(&[FileUsage { unchanged_for: DELETION_QUIET_PERIOD, ..half }], SEGMENT), Some(0..1));
-        assert_eq!(next(&[FileUsage { sparse_for: SPARSE_REWRITE_DELAY_MAX, ..half }], SEGMENT), Some(0..1));
+        assert_eq!(choose_files_to_rewrite(&[half], SEGMENT), None);
         assert_eq!(
-            next(&[FileUsage { unchanged_for: DELETION_QUIET_PERIOD, ..file(SEGMENT, SEGMENT * 3 / 4) }], SEGMENT),
+            choose_files_to_rewrite(&[FileUsage { unchanged_for: DELETION_QUIET_PERIOD, ..half }], SEGMENT),
+            Some(0..1)
+        );
+        assert_eq!(
+            choose_files_to_rewrite(&[FileUsage { sparse_for: SPARSE_REWRITE_DELAY_MAX, ..half }], SEGMENT),
+            Some(0..1)
+        );
+        assert_eq!(
+            choose_files_to_rewrite(
+                &[FileUsage { unchanged_for: DELETION_QUIET_PERIOD, ..file(SEGMENT, SEGMENT * 3 / 4) }],
+                SEGMENT
+            ),
             None
         );
     }
@@ -111,7 +125,7 @@ mod tests {
     fn nearly_empty_files_are_joined_and_full_ones_are_left_alone() {
         let full = file(SEGMENT, SEGMENT);
         let files = [full, file(30, 30), file(SEGMENT, 20), file(SEGMENT, 900), full, file(SEGMENT, 5)];
-        assert_eq!(next(&files, SEGMENT), Some(1..4));
+        assert_eq!(choose_files_to_rewrite(&files, SEGMENT), Some(1..4));
     }
 
     #[test]
@@ -120,7 +134,7 @@ mod tests {
         let mut copied = 0;
         for _ in 0..1_000 {
             files.push(file(10, 10));
-            while let Some(chosen) = next(&files, SEGMENT) {
+            while let Some(chosen) = choose_files_to_rewrite(&files, SEGMENT) {
                 let bytes = files[chosen.clone()].iter().map(|file| file.live_bytes).sum();
                 copied += bytes;
                 files.splice(chosen, [file(bytes, bytes)]);

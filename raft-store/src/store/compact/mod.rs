@@ -29,11 +29,12 @@ use crate::watched::WatchReceiverOf;
 use choice::FileUsage;
 use survey::Survey;
 
-/// Interval at which the leader checks whether a wipe has begun.
+/// Interval at which the leader checks whether a wipe (removal of deleted data from the files) has begun.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum interval at which the leader looks for sparse files.
+/// Minimum interval at which the leader looks for segment files of which at least a third is deleted.
 const SURVEY_PERIOD: Duration = Duration::from_secs(2);
-/// Time that each segment file adds to the interval between surveys, so that a large shard is not surveyed constantly.
+/// Time that each segment file adds to the interval between searches for files to compact, so that a large shard is not
+/// examined constantly.
 const SURVEY_PERIOD_PER_FILE: Duration = Duration::from_millis(2);
 /// Timeout for committing a proposal. After a timeout, the next round of compaction plans again.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,13 +59,13 @@ struct Compactor<E: Env> {
     survey: Survey<E>,
     /// The earliest time at which the files are next examined for compaction.
     next_survey_at: InstantOf<E>,
-    /// The applied index when the files were last examined, if none was sparse. They are not examined again until that
-    /// index changes.
+    /// The applied index when the files were last examined, if none of them had a third or more deleted. They are not
+    /// examined again until that index changes.
     last_clean_index: Option<u64>,
 }
 
 /// Compacts a shard whenever this node leads it, until the store stops.
-pub(super) async fn run<E: Env>(
+pub(super) async fn run_compactor<E: Env>(
     group: Group<E>,
     rewrite_limiter: Arc<RewriteLimiter<E>>,
     segment_bytes: u64,
@@ -77,7 +78,7 @@ pub(super) async fn run<E: Env>(
         loop {
             pause::<E>(POLL_INTERVAL).await;
             if compactor.group.is_leader()
-                && let Err(error) = Box::pin(compactor.round()).await
+                && let Err(error) = Box::pin(compactor.run_compaction_round()).await
             {
                 tracing::debug!(group = %compactor.group.id(), %error, "compaction is put off");
             }
@@ -91,38 +92,39 @@ pub(super) async fn run<E: Env>(
 }
 
 impl<E: Env> Compactor<E> {
-    async fn round(&mut self) -> Result<(), CompactionError> {
+    async fn run_compaction_round(&mut self) -> Result<(), CompactionError> {
         let row = self.group.view(|machine| machine.group_row());
         let wipes = row.wipes.unwrap_or_default();
         // On a full disk a wipe may have to wait for the space that this frees.
-        let wiped = if wipes.asked > wipes.done { Box::pin(self.wipe(wipes)).await } else { Ok(()) };
+        let wiped = if wipes.asked > wipes.done { Box::pin(self.rewrite_files_for_wipe(wipes)).await } else { Ok(()) };
         let is_due = now::<E>() >= self.next_survey_at && self.last_clean_index != Some(self.group.applied_index());
         if row.feature_level >= WIPES_LEVEL && is_due {
-            Box::pin(self.free_space()).await?;
+            Box::pin(self.compact_sparse_and_small_files()).await?;
         }
         wiped
     }
 
-    /// Rewrites the files that are currently sparse or small. Stops early if a wipe begins.
-    async fn free_space(&mut self) -> Result<(), CompactionError> {
+    /// Rewrites the segment files that are small, or of which at least a third is deleted. Stops early if a wipe
+    /// (removal of all deleted data from the files) begins.
+    async fn compact_sparse_and_small_files(&mut self) -> Result<(), CompactionError> {
         let asked = self.group.view(|machine| machine.wipes()).asked;
         while self.group.view(|machine| machine.wipes()).asked == asked {
             let index = self.group.applied_index();
-            let files = self.files().await?;
+            let files = self.measure_files().await?;
             self.next_survey_at = now::<E>() + SURVEY_PERIOD + SURVEY_PERIOD_PER_FILE * files.len() as u32;
-            let Some(chosen) = choice::next(&files, self.segment_bytes) else {
+            let Some(chosen) = choice::choose_files_to_rewrite(&files, self.segment_bytes) else {
                 self.last_clean_index = Some(index).filter(|_| !files.iter().any(FileUsage::is_sparse));
                 break;
             };
-            self.rewrite(&files[chosen]).await?;
+            self.propose_rewrite(&files[chosen]).await?;
         }
         Ok(())
     }
 
     /// Rewrites each file that contains bytes which the current wipe must remove, and then proposes `WipeDone`.
-    async fn wipe(&mut self, wipes: Wipes) -> Result<(), CompactionError> {
+    async fn rewrite_files_for_wipe(&mut self, wipes: Wipes) -> Result<(), CompactionError> {
         let mut rewrites = self.group.view(|machine| machine.group_row().rewrites);
-        let mut files = self.files().await?;
+        let mut files = self.measure_files().await?;
         let surveyed = files.last().map_or(0, |file| last_segment(file.id) + 1);
         let unsealed = self.group.view(|machine| machine.segment_files(surveyed, 1));
         if unsealed.first().is_some_and(|(segment, _)| *segment < wipes.below_segment) {
@@ -134,13 +136,13 @@ impl<E: Env> Compactor<E> {
             |file: &&FileUsage| file.rooms_with_deletions > 0 || (1..=wipes.expired_ms).contains(&file.expires_ms);
         let mut todo: BTreeSet<u64> = files.iter().filter(is_dirty).map(|file| file.id).collect();
         for (room, sequence) in self.group.view(|machine| machine.erasing(None)) {
-            todo.extend(self.group.0.replica.segments.file_of(room, Sequence(sequence)).await?);
+            todo.extend(self.group.0.replica.segments.find_file_of_record(room, Sequence(sequence)).await?);
         }
         while let Some(at) = files.iter().position(|file| todo.contains(&file.id)) {
-            let chosen = choice::add_neighbours(&files, at..at + 1, self.segment_bytes);
-            todo.extend(self.rewrite(&files[chosen]).await?);
+            let chosen = choice::extend_with_neighbours(&files, at..at + 1, self.segment_bytes);
+            todo.extend(self.propose_rewrite(&files[chosen]).await?);
             rewrites += 1;
-            files = self.files().await?;
+            files = self.measure_files().await?;
         }
         // A rewrite that was proposed before the wipe, and committed late, may have carried deleted bytes to a new
         // file.
@@ -150,25 +152,25 @@ impl<E: Env> Compactor<E> {
         self.propose(Command::WipeDone(WipeDone { number: wipes.asked })).await
     }
 
-    async fn files(&mut self) -> Result<Vec<FileUsage>, CompactionError> {
+    async fn measure_files(&mut self) -> Result<Vec<FileUsage>, CompactionError> {
         self.group.0.replica.wait_for_rewrites().await?;
-        Ok(self.survey.files(&self.group).await?)
+        Ok(self.survey.measure_files(&self.group).await?)
     }
 
     /// Proposes a rewrite of adjacent files. Returns the new file's id if it needs another rewrite, because more rooms
     /// have deleted records than one rewrite can name.
-    async fn rewrite(&self, files: &[FileUsage]) -> Result<Option<u64>, CompactionError> {
+    async fn propose_rewrite(&self, files: &[FileUsage]) -> Result<Option<u64>, CompactionError> {
         let segments = &self.group.0.replica.segments;
         let row = self.group.view(|machine| machine.group_row());
         let number = row.rewrites.saturating_add(1);
         let sources: Vec<u64> = files.iter().map(|file| file.id).collect();
         let id = rewritten_id(sources.last().copied().map_or(0, last_segment), number);
-        let (omissions, is_complete) = self.omissions(&sources, row.wipes.unwrap_or_default()).await?;
+        let (omissions, is_complete) = self.collect_omissions(&sources, row.wipes.unwrap_or_default()).await?;
 
         let space = self.group.space();
         let needed = files.iter().map(|file| file.live_bytes).sum::<u64>() + space.marks().reserve_bytes;
         space
-            .check("a rewritten segment file, in addition to the reserve", needed)
+            .require_free_bytes("a rewritten segment file, in addition to the reserve", needed)
             .await
             .map_err(CompactionError::Other)?;
         let new =
@@ -192,12 +194,12 @@ impl<E: Env> Compactor<E> {
     }
 
     /// Returns what a rewrite of `sources` should leave out, and whether that covers all of their deleted records.
-    async fn omissions(&self, sources: &[u64], wipes: Wipes) -> Result<(Omissions, bool), CompactionError> {
+    async fn collect_omissions(&self, sources: &[u64], wipes: Wipes) -> Result<(Omissions, bool), CompactionError> {
         let mut omissions = Omissions { expired_ms: wipes.expired_ms, ..Omissions::default() };
         let erasing: BTreeSet<_> = self.group.view(|machine| machine.erasing(None)).into_iter().collect();
         for id in sources {
-            let rooms = self.group.0.replica.segments.rooms_of(*id).await?;
-            omissions.floors.extend(survey::floors(&self.group, &rooms).await);
+            let rooms = self.group.0.replica.segments.read_rooms_in_file(*id).await?;
+            omissions.floors.extend(survey::floors_of_rooms_with_deletions(&self.group, &rooms).await);
             for (room, runs) in &rooms {
                 omissions.erased.extend(erasing.range((*room, runs.first.0)..(*room, runs.end().0)));
             }

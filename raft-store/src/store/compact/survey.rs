@@ -25,9 +25,9 @@ struct FileMeasurement<E: Env> {
     file: FileUsage,
     records: u64,
     /// The file's number of live entries when it was last measured.
-    live: u64,
+    live_records: u64,
     changed_at: InstantOf<E>,
-    sparse_at: Option<InstantOf<E>>,
+    sparse_since: Option<InstantOf<E>>,
 }
 
 impl<E: Env> Survey<E> {
@@ -36,14 +36,14 @@ impl<E: Env> Survey<E> {
     }
 
     /// Returns up-to-date measurements of the files whose sealing is recorded in the log, in ascending order.
-    pub async fn files(&mut self, group: &Group<E>) -> Result<Vec<FileUsage>, TimelineError> {
+    pub async fn measure_files(&mut self, group: &Group<E>) -> Result<Vec<FileUsage>, TimelineError> {
         let mut files = Vec::new();
         let mut from = 0;
         loop {
             let page = group.view(|machine| machine.segment_files(from, PAGE_ROWS));
             let sealed = page.iter().take_while(|(_, row)| !row.hash.is_empty()).count();
             for (last, row) in &page[..sealed] {
-                files.push(self.measure(group, rewritten_id(*last, row.rewrite), row).await?);
+                files.push(self.measure_file(group, rewritten_id(*last, row.rewrite), row).await?);
                 from = last + 1;
             }
             if sealed < PAGE_ROWS {
@@ -55,36 +55,39 @@ impl<E: Env> Survey<E> {
         Ok(files)
     }
 
-    async fn measure(&mut self, group: &Group<E>, id: u64, row: &SegmentRow) -> Result<FileUsage, TimelineError> {
+    async fn measure_file(&mut self, group: &Group<E>, id: u64, row: &SegmentRow) -> Result<FileUsage, TimelineError> {
         let segments = &group.0.replica.segments;
         let mut known = match self.0.remove(&id) {
             Some(known) => known,
             None => {
-                let (records, bytes) = segments.size_of(id).await?;
+                let (records, bytes) = segments.count_records_and_bytes(id).await?;
                 let file =
                     FileUsage { id, bytes, live_bytes: bytes, expires_ms: row.expires_ms, ..FileUsage::default() };
-                FileMeasurement { file, records, live: records, changed_at: now::<E>(), sparse_at: None }
+                FileMeasurement { file, records, live_records: records, changed_at: now::<E>(), sparse_since: None }
             }
         };
-        if row.live != known.live && row.live < known.records {
-            let rooms = segments.rooms_of(id).await?;
-            let floors = floors(group, &rooms).await;
+        if row.live != known.live_records && row.live < known.records {
+            let rooms = segments.read_rooms_in_file(id).await?;
+            let floors = floors_of_rooms_with_deletions(group, &rooms).await;
             let live_bytes = |(room, runs): &(RoomId, RoomRuns)| live_bytes_from_floor(runs, floors.get(room).copied());
             known.file.live_bytes = rooms.iter().map(live_bytes).sum();
             known.file.rooms_with_deletions = floors.len();
-            known.live = row.live;
+            known.live_records = row.live;
             known.changed_at = now::<E>();
-            known.sparse_at = known.sparse_at.or(known.file.is_sparse().then(now::<E>));
+            known.sparse_since = known.sparse_since.or(known.file.is_sparse().then(now::<E>));
         }
-        let sparse_for = known.sparse_at.map_or(Duration::ZERO, |at| at.elapsed());
+        let sparse_for = known.sparse_since.map_or(Duration::ZERO, |at| at.elapsed());
         let file = FileUsage { unchanged_for: known.changed_at.elapsed(), sparse_for, ..known.file };
         self.0.insert(id, known);
         Ok(file)
     }
 }
 
-/// Returns the retention floor of each of a file's `rooms` that has deleted records in that file.
-pub(super) async fn floors<E: Env>(group: &Group<E>, rooms: &[(RoomId, RoomRuns)]) -> BTreeMap<RoomId, u64> {
+/// Returns the lowest undeleted sequence of each of a file's `rooms` that has deleted records in that file.
+pub(super) async fn floors_of_rooms_with_deletions<E: Env>(
+    group: &Group<E>,
+    rooms: &[(RoomId, RoomRuns)],
+) -> BTreeMap<RoomId, u64> {
     let mut floors = BTreeMap::new();
     for page in rooms.chunks(PAGE_ROWS) {
         group.view(|machine| {
@@ -96,8 +99,8 @@ pub(super) async fn floors<E: Env>(group: &Group<E>, rooms: &[(RoomId, RoomRuns)
     floors
 }
 
-/// Estimates the bytes of a room's records at or above `floor`. In the run that contains the floor, each record counts
-/// with the run's mean size.
+/// Estimates the bytes of a room's records at or above `floor`, its lowest undeleted sequence. In the run of
+/// consecutive records that contains the floor, each record counts with the run's mean size.
 fn live_bytes_from_floor(runs: &RoomRuns, floor: Option<u64>) -> u64 {
     let floor = floor.unwrap_or(0);
     let kept = runs.from(0, Sequence(floor)).map(|(first, run)| {

@@ -35,7 +35,7 @@ pub(super) struct KnownLogStore {
 impl KnownLogStore {
     /// Loads the newer of the two files that is intact. Starts empty if neither is.
     pub async fn load<E: Env>(env: &E, dir: &Path) -> Self {
-        let read = FILE_NAMES.map(|name| read(env, dir, name));
+        let read = FILE_NAMES.map(|name| read_known_logs_file(env, dir, name));
         let found = futures::future::join_all(read).await.into_iter().flatten();
         found.max_by_key(|known| known.number).map(Self::of).unwrap_or_default()
     }
@@ -57,7 +57,7 @@ impl KnownLogStore {
 
     /// Records the number of log frames that `node` reports, unless it is 0. Returns the previously recorded number, or
     /// 0 if that was recorded for another directory.
-    pub fn record_frames(&mut self, node: NodeId, directory: DirectoryId, frames: u64) -> u64 {
+    pub fn record_frame_count(&mut self, node: NodeId, directory: DirectoryId, frames: u64) -> u64 {
         let known = self.frames.get(&node).filter(|(of, _)| *of == directory).map_or(0, |(_, frames)| *frames);
         if frames != 0 && frames != known {
             self.frames.insert(node, (directory, frames));
@@ -81,7 +81,7 @@ impl KnownLogStore {
     }
 
     /// Takes over a leader's history of who wrote the log, before this node skips entries by installing a snapshot.
-    pub fn adopt(&mut self, group: GroupId, theirs: Lineage) {
+    pub fn adopt_lineage(&mut self, group: GroupId, theirs: Lineage) {
         let Some(first) = theirs.first() else { return };
         let lineage = self.lineages.entry(group).or_default();
         match lineage.first() {
@@ -92,7 +92,7 @@ impl KnownLogStore {
     }
 
     /// Returns the name and contents of the file to write next, or `None` if nothing has changed since the last call.
-    pub fn next_file(&mut self) -> Option<(&'static str, Bytes)> {
+    pub fn take_unsaved_file(&mut self) -> Option<(&'static str, Bytes)> {
         if !std::mem::take(&mut self.has_unsaved_changes) {
             return None;
         }
@@ -127,14 +127,14 @@ impl KnownLogStore {
 }
 
 /// Overwrites the file `name` in `dir` with `bytes`, and syncs it.
-pub(super) async fn write<E: Env>(env: &E, dir: &Path, (name, bytes): (&str, Bytes)) -> io::Result<()> {
+pub(super) async fn write_known_logs_file<E: Env>(env: &E, dir: &Path, (name, bytes): (&str, Bytes)) -> io::Result<()> {
     let (disk, path) = (env.disk(), dir.join(name));
     let is_new = !disk.exists(&path).await?;
     disk.open(&path, OpenMode::Create).await?.write_at_sync(0, vec![bytes]).await?;
     if is_new { disk.sync_dir(dir).await } else { Ok(()) }
 }
 
-async fn read<E: Env>(env: &E, dir: &Path, name: &str) -> Option<KnownLogs> {
+async fn read_known_logs_file<E: Env>(env: &E, dir: &Path, name: &str) -> Option<KnownLogs> {
     let file = env.disk().open(&dir.join(name), OpenMode::Read).await.ok()?;
     let bytes = file.read_at(0, file.len().await.ok()? as usize).await.ok()?;
     let (length, crc) = (bytes.get(..4)?, bytes.get(4..HEADER_BYTES)?);
@@ -152,8 +152,8 @@ mod tests {
     const DIRECTORY: DirectoryId = DirectoryId([4; 16]);
 
     async fn written(memory: &mut KnownLogStore, dir: &Path) -> &'static str {
-        let (name, bytes) = memory.next_file().expect("there is news");
-        write(&TestEnv::new(1), dir, (name, bytes)).await.expect("is written");
+        let (name, bytes) = memory.take_unsaved_file().expect("there is news");
+        write_known_logs_file(&TestEnv::new(1), dir, (name, bytes)).await.expect("is written");
         name
     }
 
@@ -161,20 +161,20 @@ mod tests {
     async fn what_was_told_last_survives_a_restart_and_damage_to_the_newest_file() {
         let dir = tempfile::tempdir().expect("tempdir");
         let mut memory = KnownLogStore::load(&TestEnv::new(1), dir.path()).await;
-        assert_eq!(memory.record_frames(NodeId(2), DIRECTORY, 100), 0);
+        assert_eq!(memory.record_frame_count(NodeId(2), DIRECTORY, 100), 0);
         memory.extend(GroupId(1), Lineage::new(vec![log_id(3, NodeId(2), 7)], 9));
         written(&mut memory, dir.path()).await;
-        assert!(memory.next_file().is_none(), "nothing is new");
-        assert_eq!(memory.record_frames(NodeId(2), DIRECTORY, 200), 100);
+        assert!(memory.take_unsaved_file().is_none(), "nothing is new");
+        assert_eq!(memory.record_frame_count(NodeId(2), DIRECTORY, 200), 100);
         let newest = written(&mut memory, dir.path()).await;
 
         let mut again = KnownLogStore::load(&TestEnv::new(1), dir.path()).await;
-        assert_eq!(again.record_frames(NodeId(2), DIRECTORY, 0), 200);
-        assert_eq!(again.record_frames(NodeId(2), DirectoryId([5; 16]), 0), 0, "another disk has another log");
+        assert_eq!(again.record_frame_count(NodeId(2), DIRECTORY, 0), 200);
+        assert_eq!(again.record_frame_count(NodeId(2), DirectoryId([5; 16]), 0), 0, "another disk has another log");
         assert_eq!(again.lineage(GroupId(1)).first(), Some(7));
 
         std::fs::write(dir.path().join(newest), b"damaged").expect("writes");
         let mut older = KnownLogStore::load(&TestEnv::new(1), dir.path()).await;
-        assert_eq!(older.record_frames(NodeId(2), DIRECTORY, 0), 100);
+        assert_eq!(older.record_frame_count(NodeId(2), DIRECTORY, 0), 100);
     }
 }

@@ -11,13 +11,13 @@ const SECTOR_BYTES: usize = 512;
 
 /// The contents of a simulated file: its current bytes, its synced bytes, and the unsynced sectors.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Content {
+pub(super) struct FileContent {
     pub(super) current: Vec<u8>,
     pub(super) synced: Vec<u8>,
-    pub(super) dirty: BTreeSet<usize>,
+    pub(super) unsynced_sectors: BTreeSet<usize>,
 }
 
-impl Content {
+impl FileContent {
     pub(super) fn write(&mut self, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
         if self.current.len() < end {
@@ -25,13 +25,13 @@ impl Content {
         }
         self.current[offset..end].copy_from_slice(bytes);
         if !bytes.is_empty() {
-            self.dirty.extend(offset / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES);
+            self.unsynced_sectors.extend(offset / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES);
         }
     }
 
     pub(super) fn sync(&mut self) {
         self.synced.resize(self.current.len(), 0);
-        for sector in std::mem::take(&mut self.dirty) {
+        for sector in std::mem::take(&mut self.unsynced_sectors) {
             let range = sector * SECTOR_BYTES..((sector + 1) * SECTOR_BYTES).min(self.current.len());
             if !range.is_empty() {
                 self.synced[range.clone()].copy_from_slice(&self.current[range]);
@@ -43,7 +43,7 @@ impl Content {
         if coin() {
             self.synced.resize(self.current.len(), 0);
         }
-        for sector in std::mem::take(&mut self.dirty) {
+        for sector in std::mem::take(&mut self.unsynced_sectors) {
             let range =
                 sector * SECTOR_BYTES..((sector + 1) * SECTOR_BYTES).min(self.current.len()).min(self.synced.len());
             if coin() && !range.is_empty() {
@@ -55,27 +55,27 @@ impl Content {
 }
 
 /// Maps each path to the id of its file.
-pub(super) type Names = BTreeMap<PathBuf, u64>;
+pub(super) type FileIdsByPath = BTreeMap<PathBuf, u64>;
 
 /// The files of a crash disk, and the failures that a test has scheduled.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) rng: SeededRng,
-    pub(super) contents: BTreeMap<u64, Content>,
-    pub(super) names: Names,
-    pub(super) synced_names: Names,
+    pub(super) contents: BTreeMap<u64, FileContent>,
+    pub(super) names: FileIdsByPath,
+    pub(super) synced_names: FileIdsByPath,
     /// A copy of all file names after each change since the last directory sync. A crash may restore any of them.
-    pub(super) unsynced_names: Vec<Names>,
+    pub(super) unsynced_names: Vec<FileIdsByPath>,
     pub(super) last_file_id: u64,
     /// Number of operations that remain until the power fails.
     pub(super) operations_until_power_cut: Option<u64>,
     pub(super) operations: u64,
     /// Creating a file fails as on a full disk if its path contains this text. An empty text makes every write fail.
-    pub(super) full: Option<String>,
+    pub(super) full_path_pattern: Option<String>,
     /// Limit on the total size of all files, in bytes.
     pub(super) capacity: Option<u64>,
     /// Number of operations that remain until one fails, and the error with which it fails.
-    pub(super) fault: Option<(u64, io::ErrorKind)>,
+    pub(super) scheduled_failure: Option<(u64, io::ErrorKind)>,
 }
 
 impl State {
@@ -83,19 +83,19 @@ impl State {
         Self {
             rng,
             contents: BTreeMap::new(),
-            names: Names::new(),
-            synced_names: Names::new(),
+            names: FileIdsByPath::new(),
+            synced_names: FileIdsByPath::new(),
             unsynced_names: vec![],
             last_file_id: 0,
             operations_until_power_cut: None,
             operations: 0,
-            full: None,
+            full_path_pattern: None,
             capacity: None,
-            fault: None,
+            scheduled_failure: None,
         }
     }
 
-    pub(super) fn free(&self) -> u64 {
+    pub(super) fn free_bytes_left(&self) -> u64 {
         let used = self.names.values().filter_map(|id| self.contents.get(id)).map(|content| content.current.len());
         self.capacity.map_or(1 << 40, |capacity| capacity.saturating_sub(used.sum::<usize>() as u64))
     }
@@ -103,21 +103,22 @@ impl State {
     /// Checks that there is space for a file to grow to `len` bytes.
     pub(super) fn check_space_to_grow(&mut self, id: u64, len: u64) -> io::Result<()> {
         let growth = len.saturating_sub(self.content(id).current.len() as u64);
-        if growth > self.free() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if growth > self.free_bytes_left() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     pub(super) fn check_not_full(&self, path: &str) -> io::Result<()> {
-        let full = self.full.as_ref().is_some_and(|full| path.contains(full.as_str()));
-        if full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        let full_path_pattern =
+            self.full_path_pattern.as_ref().is_some_and(|full_path_pattern| path.contains(full_path_pattern.as_str()));
+        if full_path_pattern { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     /// Counts an operation that changes something. Returns an error if the power is gone or a failure is due.
     pub(super) fn count_operation(&mut self) -> io::Result<()> {
         self.operations += 1;
-        match &mut self.fault {
+        match &mut self.scheduled_failure {
             Some((0, kind)) => {
                 let kind = *kind;
-                self.fault = None;
+                self.scheduled_failure = None;
                 return Err(io::Error::new(kind, "the disk fails once"));
             }
             Some((left, _)) => *left -= 1,
@@ -141,7 +142,7 @@ impl State {
         self.unsynced_names.push(self.names.clone());
     }
 
-    pub(super) fn content(&mut self, id: u64) -> &mut Content {
+    pub(super) fn content(&mut self, id: u64) -> &mut FileContent {
         self.contents.entry(id).or_default()
     }
 }
