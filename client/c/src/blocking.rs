@@ -24,7 +24,7 @@ pub struct UnibusClient {
     publishers: Mutex<BTreeMap<String, Arc<RoomPublisher>>>,
 }
 
-/// An open subscription.
+/// An open subscription of the blocking C interface, with the runtime on which it waits for messages.
 pub struct UnibusSubscription {
     runtime: Arc<Runtime>,
     messages: Messages,
@@ -35,14 +35,14 @@ async fn sleep(wait: Duration) {
     tokio::time::sleep(wait).await;
 }
 
-fn invalid(message: impl std::fmt::Display) -> Error {
+fn invalid_error(message: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::Invalid, message.to_string())
 }
 
-fn open(identity: &str, ca: &str, nodes: &str, keys: &str) -> Result<UnibusClient, Error> {
+fn open_with_identity_file(identity: &str, ca: &str, nodes: &str, keys: &str) -> Result<UnibusClient, Error> {
     let identity = Path::new(identity);
     let trust = Credentials::trust_beside(identity)?;
-    let identity = Identity::load(identity).map_err(invalid)?;
+    let identity = Identity::load(identity).map_err(invalid_error)?;
     let nodes = nodes.split(',').map(str::trim);
     UnibusClient::open(async {
         Ok(Unibus::from_identity(identity, Path::new(ca), nodes).await?.keys_in(keys).trusting(trust))
@@ -56,7 +56,7 @@ impl UnibusClient {
         Ok(Self { runtime: Arc::new(runtime), bus, publishers: Mutex::default() })
     }
 
-    async fn publisher(&self, room: &str) -> Result<Arc<RoomPublisher>, Error> {
+    async fn get_or_open_publisher(&self, room: &str) -> Result<Arc<RoomPublisher>, Error> {
         let mut publishers = self.publishers.lock().await;
         if let Some(publisher) = publishers.get(room) {
             return Ok(publisher.clone());
@@ -67,7 +67,7 @@ impl UnibusClient {
     }
 
     async fn publish(&self, room: &str, body: Vec<u8>) -> Result<Value, Error> {
-        let published = self.publisher(room).await?.send(Message::new(body)).await;
+        let published = self.get_or_open_publisher(room).await?.send(Message::new(body)).await;
         if published.is_err() {
             // A publisher that gave up publishes nothing any more.
             self.publishers.lock().await.remove(room);
@@ -77,14 +77,13 @@ impl UnibusClient {
 
     async fn subscribe(&self, filter: &str, from: &str) -> Result<UnibusSubscription, Error> {
         let subscribe = self.bus.subscribe(filter);
-        let subscribe =
-            match from {
-                "latest" => subscribe,
-                "earliest" => subscribe.from_earliest(),
-                sequence => subscribe.from_sequence(sequence.parse().map_err(|_| {
-                    invalid(format!("from: found {sequence:?}, expected latest, earliest or a sequence"))
-                })?),
-            };
+        let subscribe = match from {
+            "latest" => subscribe,
+            "earliest" => subscribe.from_earliest(),
+            sequence => subscribe.from_sequence(sequence.parse().map_err(|_| {
+                invalid_error(format!("from: found {sequence:?}, expected latest, earliest or a sequence"))
+            })?),
+        };
         Ok(UnibusSubscription { runtime: self.runtime.clone(), messages: subscribe.await? })
     }
 }
@@ -96,7 +95,7 @@ impl UnibusSubscription {
         loop {
             let item = tokio::select! {
                 biased;
-                item = self.messages.next_item() => item.ok_or_else(|| invalid("the subscription has ended"))?,
+                item = self.messages.next_item() => item.ok_or_else(|| invalid_error("the subscription has ended"))?,
                 () = &mut end => return Ok(None),
             };
             let (item, refusal) = item?;
@@ -139,12 +138,12 @@ fn result_to_c_string(result: Result<Value, Error>) -> *mut c_char {
 ///
 /// # Safety
 /// `text` is null, or points to bytes that end with a zero.
-unsafe fn c_str<'a>(text: *const c_char) -> Result<&'a str, Error> {
+unsafe fn c_string_to_str<'a>(text: *const c_char) -> Result<&'a str, Error> {
     if text.is_null() {
-        return Err(invalid("found NULL, expected text"));
+        return Err(invalid_error("found NULL, expected text"));
     }
     // SAFETY: as required above.
-    unsafe { CStr::from_ptr(text) }.to_str().map_err(|_| invalid("text: expected UTF-8"))
+    unsafe { CStr::from_ptr(text) }.to_str().map_err(|_| invalid_error("text: expected UTF-8"))
 }
 
 /// Boxes a value and returns its pointer to the C caller. On an error, stores the error's JSON in `error` and returns
@@ -179,7 +178,14 @@ pub unsafe extern "C" fn unibus_open(
 ) -> *mut UnibusClient {
     // SAFETY: the caller passes text, and a place for an error.
     unsafe {
-        let opened = (|| open(c_str(identity)?, c_str(ca)?, c_str(nodes)?, c_str(keys)?))();
+        let opened = (|| {
+            open_with_identity_file(
+                c_string_to_str(identity)?,
+                c_string_to_str(ca)?,
+                c_string_to_str(nodes)?,
+                c_string_to_str(keys)?,
+            )
+        })();
         into_raw_or_error(opened, error)
     }
 }
@@ -208,7 +214,7 @@ pub unsafe extern "C" fn unibus_publish(
     // SAFETY: the client was opened and not closed, and the body has `length` bytes.
     let (client, subject, body) = unsafe {
         let body = if length == 0 { &[][..] } else { std::slice::from_raw_parts(body, length) };
-        (&*client, c_str(subject), body.to_vec())
+        (&*client, c_string_to_str(subject), body.to_vec())
     };
     result_to_c_string(subject.and_then(|subject| client.runtime.block_on(client.publish(subject, body))))
 }
@@ -227,7 +233,7 @@ pub unsafe extern "C" fn unibus_subscribe(
     // SAFETY: the client was opened and not closed; the other arguments are text, and a place for an error.
     unsafe {
         let client = &*client;
-        let opened = (|| client.runtime.block_on(client.subscribe(c_str(filter)?, c_str(from)?)))();
+        let opened = (|| client.runtime.block_on(client.subscribe(c_string_to_str(filter)?, c_string_to_str(from)?)))();
         into_raw_or_error(opened, error)
     }
 }

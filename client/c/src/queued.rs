@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::engine::{ABI_VERSION, Engine, Outbox, TakeResult, locked};
 
 /// The return value for a handle that does not belong to a running engine of this process.
-const NO_ENGINE: i32 = -1;
+const NO_ENGINE_RETURN_CODE: i32 = -1;
 
 /// The engines of one process, by handle.
 struct Engines {
@@ -22,7 +22,7 @@ struct Engines {
 
 /// Returns the table of this process's engines. A forked child gets a new table and never touches the inherited one,
 /// because the parent's threads, which the child lacks, may have held any lock.
-fn engines() -> &'static Engines {
+fn process_engines() -> &'static Engines {
     static CURRENT: AtomicPtr<Engines> = AtomicPtr::new(std::ptr::null_mut());
     let process = std::process::id();
     loop {
@@ -45,7 +45,7 @@ fn catch_panic<T>(function: impl FnOnce() -> Option<T>) -> Option<T> {
 
 fn with_engine<T>(handle: u64, function: impl FnOnce(&Engine) -> T) -> Option<T> {
     catch_panic(|| {
-        let engine = locked(&engines().running).get(&handle).cloned()?;
+        let engine = locked(&process_engines().running).get(&handle).cloned()?;
         Some(function(&engine))
     })
 }
@@ -54,7 +54,7 @@ fn with_engine<T>(handle: u64, function: impl FnOnce(&Engine) -> T) -> Option<T>
 ///
 /// # Safety
 /// `start` points to `length` bytes, unless that is 0.
-unsafe fn bytes<'a>(start: *const u8, length: usize) -> &'a [u8] {
+unsafe fn slice_from_raw<'a>(start: *const u8, length: usize) -> &'a [u8] {
     // SAFETY: as required above.
     if length == 0 { &[] } else { unsafe { std::slice::from_raw_parts(start, length) } }
 }
@@ -73,7 +73,7 @@ pub extern "C" fn unibus_start() -> u64 {
     let started = catch_panic(|| {
         let engine = Outbox::new(|| {}).and_then(Engine::start).ok()?;
         let handle = LAST.fetch_add(1, Ordering::Relaxed) + 1;
-        locked(&engines().running).insert(handle, Arc::new(engine));
+        locked(&process_engines().running).insert(handle, Arc::new(engine));
         Some(handle)
     });
     started.unwrap_or(0)
@@ -93,10 +93,11 @@ pub unsafe extern "C" fn unibus_submit(
     body_length: usize,
 ) -> i32 {
     // SAFETY: the caller passes that many bytes.
-    let json = unsafe { bytes(json, json_length) };
+    let json = unsafe { slice_from_raw(json, json_length) };
     // SAFETY: the caller passes that many bytes.
-    let body = unsafe { bytes(body, body_length) };
-    with_engine(engine, |engine| engine.submit(id, json, Bytes::copy_from_slice(body))).map_or(NO_ENGINE, |()| 0)
+    let body = unsafe { slice_from_raw(body, body_length) };
+    with_engine(engine, |engine| engine.submit(id, json, Bytes::copy_from_slice(body)))
+        .map_or(NO_ENGINE_RETURN_CODE, |()| 0)
 }
 
 /// Cancels the call `id`; see `unibus.h`.
@@ -121,21 +122,21 @@ pub unsafe extern "C" fn unibus_poll(engine: u64, buffer: *mut u8, capacity: usi
     };
     match with_engine(engine, |engine| engine.outbox().take(capacity, Duration::from_millis(wait_ms.into()), append)) {
         Some(TakeResult::Bytes(bytes) | TakeResult::TooLarge(bytes)) => bytes as i64,
-        Some(TakeResult::Closed) | None => NO_ENGINE.into(),
+        Some(TakeResult::Closed) | None => NO_ENGINE_RETURN_CODE.into(),
     }
 }
 
 /// Returns a file descriptor that is readable while the engine has results; see `unibus.h`.
 #[unsafe(no_mangle)]
 pub extern "C" fn unibus_wake_fd(engine: u64) -> i32 {
-    with_engine(engine, |engine| engine.outbox().descriptor()).unwrap_or(NO_ENGINE)
+    with_engine(engine, |engine| engine.outbox().descriptor()).unwrap_or(NO_ENGINE_RETURN_CODE)
 }
 
 /// Stops an engine, with all its calls and connections; see `unibus.h`.
 #[unsafe(no_mangle)]
 pub extern "C" fn unibus_stop(engine: u64) {
     catch_panic(|| {
-        let engine = locked(&engines().running).remove(&engine)?;
+        let engine = locked(&process_engines().running).remove(&engine)?;
         engine.stop();
         Some(())
     });

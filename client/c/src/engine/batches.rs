@@ -14,20 +14,20 @@ use unibus_client::proto::limits::{BATCH_MESSAGES_MAX, DELAY_MS_MAX};
 use unibus_client::{Error, Job, JobOutcome, Jobs, LeasedJob};
 
 use super::consumers::ConsumerSpec;
-use super::handlers::{TaskSender, warn, warn_of_notice};
+use super::handlers::{TaskSender, queue_notice_warning, queue_warning};
 use super::locks::EndReason;
 use super::reply::Frame;
 use super::wait::{self, Wait};
-use super::{Context, catch_panic, closed, invalid, locked, locks};
+use super::{Context, catch_panic, closed_error, invalid_error, locked, locks};
 
-/// Maximum number of prepared consumers that are cached for the next fetch. An evicted consumer is prepared again when
-/// needed.
+/// Maximum number of consumers whose job sources are cached for the next `fetch` call. An evicted consumer is looked up
+/// again when needed.
 const CACHED_CONSUMERS_MAX: usize = 256;
 /// Maximum total size of the files that one batch loads. The first job's file is loaded even if it is larger.
-const CONTENT_BYTES_MAX: u64 = 64 << 20;
+const BATCH_FILE_BYTES_MAX: u64 = 64 << 20;
 /// Default time in milliseconds for which a batch may stay unsettled. It equals the default timeout of a worker's job.
 const DEFAULT_TIMEOUT_MS: u64 = 3_600_000;
-/// The failure reason that is recorded for jobs whose batch the host cancelled without settling them.
+/// The failure reason that is recorded for jobs whose batch the host program cancelled without reporting their results.
 const UNSETTLED_REASON: &str = "the batch ended without a result for the job";
 
 /// The arguments of the `fetch` call, which leases a batch of jobs.
@@ -41,7 +41,8 @@ pub struct Fetch {
     content_max: Option<u64>,
 }
 
-/// The arguments of the `settle_jobs` call, which reports one outcome for several fetched jobs.
+/// The arguments of the `settle_jobs` call, which acknowledges, retries, gives up or releases several fetched jobs at
+/// once.
 #[derive(Deserialize)]
 pub struct SettleJobs {
     tasks: BTreeSet<u64>,
@@ -59,39 +60,40 @@ enum Outcome {
     Release,
 }
 
-/// An engine's state for `fetch`: the prepared consumers, and the fetched jobs that the host has not settled yet.
+/// An engine's state for the `fetch` call: the cached consumers, and the fetched jobs whose results the host program
+/// has not reported yet.
 #[derive(Default)]
-pub struct Batches {
-    sources: Mutex<BTreeMap<(ConsumerSpec, Option<RoomId>), Jobs>>,
-    open: Mutex<BTreeMap<u64, (LeasedJob, Batch)>>,
+pub struct FetchState {
+    prepared_consumers: Mutex<BTreeMap<(ConsumerSpec, Option<RoomId>), Jobs>>,
+    unsettled_jobs: Mutex<BTreeMap<u64, (LeasedJob, OwningFetch)>>,
 }
 
-/// The `fetch` call to which an unsettled job belongs.
+/// The `fetch` call that leased a job whose result the host program has not reported yet.
 #[derive(Clone)]
-struct Batch {
+struct OwningFetch {
     source: Jobs,
     /// Keeps the `fetch` call running. The call ends when the last job's clone of this sender is dropped.
     _running: mpsc::Sender<()>,
 }
 
-impl Batches {
-    /// Reports the same outcome for all of the given jobs. Fails without changing anything if one of them is no longer
-    /// open.
+impl FetchState {
+    /// Reports the same outcome to the cluster for all of the given jobs. Fails without changing anything if one of
+    /// them has been reported already or its batch has timed out.
     pub async fn settle(&self, SettleJobs { tasks, outcome, reason, delay_ms }: SettleJobs) -> Result<(), Error> {
         if let Some(delay_ms) = delay_ms.filter(|delay_ms| *delay_ms > DELAY_MS_MAX) {
-            return Err(invalid(format!("settle jobs: found a delay of {delay_ms} ms, expected at most 7 days")));
+            return Err(invalid_error(format!("settle jobs: found a delay of {delay_ms} ms, expected at most 7 days")));
         }
         let (jobs, batches): (Vec<_>, Vec<_>) = {
-            let mut open = locked(&self.open);
-            if !tasks.iter().all(|task| open.contains_key(task)) {
-                return Err(invalid(
+            let mut unsettled_jobs = locked(&self.unsettled_jobs);
+            if !tasks.iter().all(|task| unsettled_jobs.contains_key(task)) {
+                return Err(invalid_error(
                     "settle jobs: the batch has exceeded the timeout of its fetch, or a job was settled before; \
                      nothing was changed, and unsettled jobs are delivered again",
                 ));
             }
-            tasks.iter().filter_map(|task| open.remove(task)).unzip()
+            tasks.iter().filter_map(|task| unsettled_jobs.remove(task)).unzip()
         };
-        let Some(Batch { source, .. }) = batches.first() else { return Ok(()) };
+        let Some(OwningFetch { source, .. }) = batches.first() else { return Ok(()) };
 
         let reason = reason.unwrap_or_default();
         let mut failures = Vec::new();
@@ -107,55 +109,56 @@ impl Batches {
         join_all(failures).await.into_iter().collect()
     }
 
-    fn take(&self, tasks: &[u64]) -> Vec<LeasedJob> {
-        let mut open = locked(&self.open);
-        tasks.iter().filter_map(|task| open.remove(task)).map(|(job, _)| job).collect()
+    fn take_unsettled_jobs(&self, tasks: &[u64]) -> Vec<LeasedJob> {
+        let mut unsettled_jobs = locked(&self.unsettled_jobs);
+        tasks.iter().filter_map(|task| unsettled_jobs.remove(task)).map(|(job, _)| job).collect()
     }
 }
 
 /// Runs the `fetch` call: passes a batch of jobs to the host, and holds their leases until the host settles them,
 /// cancels the call or closes the engine.
-pub async fn fetch(fetch: Fetch, pinned: Option<RoomId>, context: Context) -> Result<Frame, Error> {
+pub async fn run_fetch(fetch: Fetch, pinned: Option<RoomId>, context: Context) -> Result<Frame, Error> {
     if !(1..=BATCH_MESSAGES_MAX).contains(&(fetch.count as usize)) {
-        return Err(invalid(format!(
+        return Err(invalid_error(format!(
             "fetch jobs: found the count {}, expected 1 to {BATCH_MESSAGES_MAX}",
             fetch.count
         )));
     }
     // Cancelling aborts the task of the call, but the release must go on, and a later `close` must wait for it.
-    let holding = tokio::spawn(catch_panic(Box::pin(hold_batch(fetch, pinned, context))));
-    holding.await.unwrap_or_else(|_| Err(closed()))
+    let holding = tokio::spawn(catch_panic(Box::pin(hold_job_batch(fetch, pinned, context))));
+    holding.await.unwrap_or_else(|_| Err(closed_error()))
 }
 
-async fn hold_batch(
+async fn hold_job_batch(
     fetch: Fetch,
     pinned: Option<RoomId>,
     Context { shared, replies, inputs }: Context,
 ) -> Result<Frame, Error> {
-    let closing = shared.locks.subscribe();
-    let mut end = Box::pin(locks::wait_for_end(inputs, closing.clone()));
+    let closing = shared.close_signal.subscribe();
+    let mut end = Box::pin(locks::wait_for_release_or_close(inputs, closing.clone()));
     let host = TaskSender::new(shared.clone(), replies, fetch.content_max);
     let (source, mut jobs) = tokio::select! {
         biased;
-        fetched = Box::pin(receive(&host, &fetch, pinned)) => fetched?,
-        _ = &mut end => return Err(closed()),
+        fetched = Box::pin(fetch_from_consumer(&host, &fetch, pinned)) => fetched?,
+        _ = &mut end => return Err(closed_error()),
     };
-    let surplus = jobs.split_off(count_within_memory(&host, &jobs));
+    let surplus = jobs.split_off(count_jobs_within_content_limit(&host, &jobs));
     drop(source.settle(surplus, JobOutcome::Release).await);
 
     let (running, mut settled) = mpsc::channel(1);
-    let batch = Batch { source: source.clone(), _running: running };
+    let batch = OwningFetch { source: source.clone(), _running: running };
     let copies: Vec<Job> = jobs.iter().map(|job| Job::clone(job)).collect();
-    let tasks: Vec<u64> = jobs.iter().map(|_| shared.handlers.next_task()).collect();
-    locked(&shared.batches.open)
+    let tasks: Vec<u64> = jobs.iter().map(|_| shared.open_tasks.next_task_number()).collect();
+    locked(&shared.batches.unsettled_jobs)
         .extend(tasks.iter().copied().zip(jobs.into_iter().map(move |job| (job, batch.clone()))));
 
     let mut is_handed_over = false;
     let hand_over = async {
         for (task, job) in tasks.iter().zip(copies) {
-            host.replies.item(host.describe(*task, &job.message, job.deliveries, Some(job.position)).await);
+            host.replies
+                .push_item(host.build_task_frame(*task, &job.message, job.deliveries, Some(job.position)).await);
         }
-        host.replies.ready();
+        host.replies.push_ready();
         is_handed_over = true;
         let timeout = Duration::from_millis(fetch.setup.timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS));
         tokio::time::timeout(timeout, settled.recv()).await.ok();
@@ -168,54 +171,60 @@ async fn hold_batch(
 
     // A delivery counts if the job may be the reason why the program has not settled it. Otherwise, such a job would
     // never become a dead letter.
-    let open = shared.batches.take(&tasks);
+    let unsettled_jobs = shared.batches.take_unsettled_jobs(&tasks);
     match ended {
         None => return Ok(Frame::empty()),
         Some(EndReason::Released) if is_handed_over => {
-            join_all(open.into_iter().map(|job| job.retry_later(UNSETTLED_REASON).boxed())).await;
+            join_all(unsettled_jobs.into_iter().map(|job| job.retry_later(UNSETTLED_REASON).boxed())).await;
         }
-        Some(_) => drop(source.settle(open, JobOutcome::Release).await),
+        Some(_) => drop(source.settle(unsettled_jobs, JobOutcome::Release).await),
     }
-    Err(closed())
+    Err(closed_error())
 }
 
 /// Fetches jobs from the consumer. Unreadable messages and the worker's notices go to the host as warnings.
-async fn receive(host: &TaskSender, fetch: &Fetch, pinned: Option<RoomId>) -> Result<(Jobs, Vec<LeasedJob>), Error> {
-    let sources = &host.shared.batches.sources;
+async fn fetch_from_consumer(
+    host: &TaskSender,
+    fetch: &Fetch,
+    pinned: Option<RoomId>,
+) -> Result<(Jobs, Vec<LeasedJob>), Error> {
+    let prepared_consumers = &host.shared.batches.prepared_consumers;
     let key = (fetch.setup.clone(), pinned);
     let bus = host.shared.bus()?;
-    let known = locked(sources).get(&key).cloned();
+    let known = locked(prepared_consumers).get(&key).cloned();
     let source = match known {
         Some(source) => source,
-        None => wait::within(bus, Some(fetch.wait), fetch.setup.worker(bus, pinned)).await?.jobs()?,
+        None => {
+            wait::retry_within_wait(bus, Some(fetch.wait), fetch.setup.prepare_worker(bus, pinned)).await?.jobs()?
+        }
     };
 
-    let fetched = source.fetch(fetch.count, fetch.wait.left()).await;
+    let fetched = source.fetch(fetch.count, fetch.wait.remaining()).await;
     for (message, refusal) in source.take_deferred() {
-        warn(&host.replies, &Error::unreadable(&message, refusal));
+        queue_warning(&host.replies, &Error::unreadable(&message, refusal));
     }
     for notice in source.take_notices() {
-        warn_of_notice(&host.replies, notice);
+        queue_notice_warning(&host.replies, notice);
     }
 
     // After an error, the next fetch creates the consumer again if it is gone.
-    let mut sources = locked(sources);
-    sources.remove(&key);
+    let mut prepared_consumers = locked(prepared_consumers);
+    prepared_consumers.remove(&key);
     let jobs = fetched?;
-    if sources.len() >= CACHED_CONSUMERS_MAX {
-        sources.pop_first();
+    if prepared_consumers.len() >= CACHED_CONSUMERS_MAX {
+        prepared_consumers.pop_first();
     }
-    sources.insert(key, source.clone());
+    prepared_consumers.insert(key, source.clone());
     Ok((source, jobs))
 }
 
-/// Returns how many of the first `jobs` have files that together fit in [`CONTENT_BYTES_MAX`]. The first job always
+/// Returns how many of the first `jobs` have files that together fit in [`BATCH_FILE_BYTES_MAX`]. The first job always
 /// counts.
-fn count_within_memory(host: &TaskSender, jobs: &[LeasedJob]) -> usize {
+fn count_jobs_within_content_limit(host: &TaskSender, jobs: &[LeasedJob]) -> usize {
     let mut bytes: u64 = 0;
     let exceeds = |job: &LeasedJob| {
-        bytes = bytes.saturating_add(host.size_to_load(&job.message).and_then(Result::ok).unwrap_or(0));
-        bytes > CONTENT_BYTES_MAX
+        bytes = bytes.saturating_add(host.file_size_to_load(&job.message).and_then(Result::ok).unwrap_or(0));
+        bytes > BATCH_FILE_BYTES_MAX
     };
     jobs.iter().position(exceeds).map_or(jobs.len(), |first| first.max(1))
 }

@@ -12,14 +12,14 @@ use unibus_client::testing::Sandbox;
 use unibus_client::{Error, RoomSettings, Unibus, internal};
 
 use super::consumers::{DeadLetterListing, DeadLetterSelection};
-use super::destination::id_of;
+use super::destination::room_id_text;
 use super::reply::{Frame, MessageInfo};
-use super::request::{Call, PinnedCall, Trace, message};
-use super::{Context, batches, connection, files, handlers, invalid, subscribing, wait};
+use super::request::{Call, CallEnvelope, Trace, build_message};
+use super::{Context, batches, connection, files, handlers, invalid_error, subscribing, wait};
 
 /// Runs a call to its end, and returns its final result.
-pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Frame, Error> {
-    let PinnedCall { call, pinned, traceparent, tracestate } = call;
+pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Result<Frame, Error> {
+    let CallEnvelope { call, pinned, traceparent, tracestate } = call;
     let trace = Trace { traceparent, tracestate };
     let shared = context.shared.clone();
     let bus = shared.bus();
@@ -27,17 +27,17 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
         Some(pinned) => {
             let bus = bus.clone()?;
             let wait = if let Call::Fetch(fetch) = &call { Some(fetch.wait) } else { None };
-            Some(wait::within(bus, wait, pinned.find(bus)).await?)
+            Some(wait::retry_within_wait(bus, wait, pinned.look_up_room_id(bus)).await?)
         }
         None => None,
     };
 
     let value = match call {
         Call::Connect(fields) => connection::connect(&shared, fields).await?,
-        Call::WaitConnected => connection::wait(&shared).await.map(|()| json!({}))?,
-        Call::Events => return connection::events(context).await,
-        Call::Health { timeout_ms } => connection::health(bus?, Duration::from_millis(timeout_ms)).await,
-        Call::Stats => connection::stats(bus?),
+        Call::WaitConnected => connection::wait_until_connected(&shared).await.map(|()| json!({}))?,
+        Call::Events => return connection::forward_events(context).await,
+        Call::Health { timeout_ms } => connection::check_health(bus?, Duration::from_millis(timeout_ms)).await,
+        Call::Stats => connection::describe_stats(bus?),
         Call::TestUser { cluster, prefix, name } => {
             let sandbox = Sandbox::in_cluster(&cluster, &prefix)?;
             let credentials = sandbox.credentials(&name).await?;
@@ -48,10 +48,11 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
             shared.is_draining.send_replace(true);
             let timeout = Duration::from_millis(timeout_ms);
             let begun = Instant::now();
-            let flushed = shared.closing.get_or_init(|| shared.publish_queues.clone().close(timeout).boxed().shared());
+            let flushed =
+                shared.publish_flush.get_or_init(|| shared.publish_queues.clone().close(timeout).boxed().shared());
             let flushed = flushed.clone().await;
             // The next holder of a lock is to find the messages of this one.
-            shared.locks.close(timeout.saturating_sub(begun.elapsed())).await;
+            shared.close_signal.close(timeout.saturating_sub(begun.elapsed())).await;
             if let Some(bus) = shared.bus.get() {
                 bus.end_direct_requests(timeout.saturating_sub(begun.elapsed())).await;
             }
@@ -69,7 +70,7 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
         Call::RemoveRoom { room } => {
             match pinned {
                 Some(id) => {
-                    let subject = room.parse().map_err(|why| invalid(format!("room {room:?}: {why}")))?;
+                    let subject = room.parse().map_err(|why| invalid_error(format!("room {room:?}: {why}")))?;
                     bus?.client().remove_room_with_id(&subject, id).await?
                 }
                 None => bus?.remove_room(&room).await?,
@@ -93,7 +94,7 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
                 is_encrypted.store(room.policy.is_some_and(|policy| policy.encrypt), Ordering::Relaxed);
                 to.check(room)
             };
-            let question = trace.attach(message(headers, body));
+            let question = trace.attach(build_message(headers, body));
             let reply =
                 internal::request_if(bus?, &to.room, check, question, Duration::from_millis(timeout_ms)).await?;
             let encrypted = is_encrypted.into_inner();
@@ -105,41 +106,42 @@ pub async fn run(call: PinnedCall, body: Bytes, context: Context) -> Result<Fram
             if let Some(position) = after {
                 subscribe = subscribe.after(position.parse()?);
             }
-            connection::wait_if_lazy(&shared).await?;
-            return subscribing::run(if until_end { subscribe.until_end() } else { subscribe }, context).await;
+            connection::wait_connected_if_lazy(&shared).await?;
+            return subscribing::run_subscription(if until_end { subscribe.until_end() } else { subscribe }, context)
+                .await;
         }
-        Call::Work(work) => return handlers::work(bus?, work, pinned, context).await,
-        Call::Fetch(fetch) => return batches::fetch(fetch, pinned, context).await,
+        Call::Work(work) => return handlers::run_worker(bus?, work, pinned, context).await,
+        Call::Fetch(fetch) => return batches::run_fetch(fetch, pinned, context).await,
         Call::SettleJobs(jobs) => {
             bus?;
             Box::pin(shared.batches.settle(jobs)).await.map(|()| json!({}))?
         }
-        Call::EnsureConsumer(setup) => setup.ensure(bus?).await.map(|()| json!({}))?,
+        Call::EnsureConsumer(setup) => setup.ensure_consumer_exists(bus?).await.map(|()| json!({}))?,
         Call::Backlog(consumer) => consumer.backlog(bus?).await?,
         Call::DeadLetters(DeadLetterListing { consumer, content_max }) => {
             return consumer.dead_letters(bus?, content_max, context).await;
         }
         Call::RetryDead(DeadLetterSelection { consumer, sequences }) => {
-            let (bus, name) = consumer.resolve(bus?)?;
+            let (bus, name) = consumer.resolve_owner(bus?)?;
             json!({ "count": bus.retry_dead(&consumer.filter, name, sequences.as_deref()).await? })
         }
         Call::DropDead(DeadLetterSelection { consumer, sequences }) => {
-            let (bus, name) = consumer.resolve(bus?)?;
+            let (bus, name) = consumer.resolve_owner(bus?)?;
             json!({ "count": bus.drop_dead(&consumer.filter, name, sequences.as_deref()).await? })
         }
 
         Call::Serve { to, parallel, direct, timeout_ms } => {
             let timeout = Duration::from_millis(timeout_ms);
-            return handlers::serve(bus?, &to, parallel, direct.unwrap_or(true), timeout, context).await;
+            return handlers::run_service(bus?, &to, parallel, direct.unwrap_or(true), timeout, context).await;
         }
-        Call::PutFile(file) => return Box::pin(files::put(bus?, file, &trace, context)).await,
-        Call::GetFile { room, sequence } => return files::get(bus?, &room, sequence, context).await,
+        Call::PutFile(file) => return Box::pin(files::run_put_file(bus?, file, &trace, context)).await,
+        Call::GetFile { room, sequence } => return files::run_get_file(bus?, &room, sequence, context).await,
     };
     Ok(Frame::of(&value))
 }
 
 fn parse_filter(text: &str) -> Result<SubjectFilter, Error> {
-    text.parse().map_err(|error| invalid(format!("filter {text:?}: {error}")))
+    text.parse().map_err(|error| invalid_error(format!("filter {text:?}: {error}")))
 }
 
 async fn add_member(bus: &Unibus, room: &str, user: &str, role: RoomRole) -> Result<Value, Error> {
@@ -155,7 +157,7 @@ fn describe_room(room: &Room) -> Value {
     let policy = room.policy.unwrap_or_default();
     json!({
         "subject": room.subject,
-        "room_id": id_of(room),
+        "room_id": room_id_text(room),
         "encrypted": policy.encrypt,
         "stored": policy.persist,
         "signed": policy.sign,

@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 use unibus_client::{ConnectionEvent, Credentials, Environment, Error, ErrorCode, Unibus};
 
 use super::reply::{Frame, Replies, describe_error};
-use super::{Context, Shared, closed, invalid, locked};
+use super::{Context, Shared, closed_error, invalid_error, locked};
 
-/// The arguments of the `connect` call.
+/// The arguments of the `connect` call: where the credentials come from, and whether to sign in at once.
 #[derive(Deserialize)]
 pub struct Connect {
     profile: Option<String>,
@@ -35,20 +35,27 @@ pub struct Events {
     host: Option<Replies>,
 }
 
-fn load(environment: &Environment, profile: Option<String>, bundle: Option<String>) -> Result<Credentials, Error> {
+fn load_credentials(
+    environment: &Environment,
+    profile: Option<String>,
+    bundle: Option<String>,
+) -> Result<Credentials, Error> {
     Ok(match (profile, bundle) {
         (None, None) => environment.load()?,
         (Some(name), None) => environment.load_profile(&name)?,
         (None, Some(text)) => Credentials::from_bundle(&text)?,
-        (Some(_), Some(_)) => return Err(invalid("connect: found both a profile and credentials; give only one")),
+        (Some(_), Some(_)) => {
+            return Err(invalid_error("connect: found both a profile and credentials; give only one"));
+        }
     })
 }
 
-/// Loads the credentials, and signs in unless the connection is lazy.
+/// Runs the `connect` call: loads the credentials and signs in. With `lazy`, it returns without waiting for the
+/// sign-in.
 pub async fn connect(shared: &Shared, fields: Connect) -> Result<Value, Error> {
     let Connect { profile, credentials, environment, timeout_ms, lazy } = fields;
     let environment = environment.map_or_else(Environment::of_process, Environment::of);
-    let loaded = tokio::task::spawn_blocking(move || load(&environment, profile, credentials)).await;
+    let loaded = tokio::task::spawn_blocking(move || load_credentials(&environment, profile, credentials)).await;
     let credentials =
         loaded.map_err(|error| Error::new(ErrorCode::Internal, format!("load credentials: {error}")))??;
 
@@ -59,7 +66,10 @@ pub async fn connect(shared: &Shared, fields: Connect) -> Result<Value, Error> {
     let is_lazy = lazy.unwrap_or(false);
     let bus = if is_lazy { credentials.bus(client) } else { credentials.sign_in(client).await? };
 
-    shared.bus.set(bus.clone()).map_err(|_| invalid("connect: this engine is connected already; start another one"))?;
+    shared
+        .bus
+        .set(bus.clone())
+        .map_err(|_| invalid_error("connect: this engine is connected already; start another one"))?;
     shared.is_lazy.store(is_lazy, Ordering::Relaxed);
     locked(&shared.events).queue = Some(bus.connection_events());
     Ok(json!({ "user": bus.identity().handle.as_str() }))
@@ -67,29 +77,29 @@ pub async fn connect(shared: &Shared, fields: Connect) -> Result<Value, Error> {
 
 /// Waits until the client is connected. Pending connection events are sent to the host first, so that its copy of the
 /// connection state is current.
-pub async fn wait(shared: &Shared) -> Result<(), Error> {
+pub async fn wait_until_connected(shared: &Shared) -> Result<(), Error> {
     let connected = shared.bus()?.wait_connected().await;
     if let Events { queue: Some(queue), host: Some(host) } = &mut *locked(&shared.events) {
         while let Ok(event) = queue.try_recv() {
-            host.item(event_frame(&event));
+            host.push_item(event_frame(&event));
         }
     }
     connected
 }
 
 /// Waits until the client is connected, if the host called `connect` with `lazy`. Otherwise returns at once.
-pub async fn wait_if_lazy(shared: &Shared) -> Result<(), Error> {
-    if shared.is_lazy.load(Ordering::Relaxed) { wait(shared).await } else { Ok(()) }
+pub async fn wait_connected_if_lazy(shared: &Shared) -> Result<(), Error> {
+    if shared.is_lazy.load(Ordering::Relaxed) { wait_until_connected(shared).await } else { Ok(()) }
 }
 
 /// Runs the `events` call: sends connection events to the host until the call is cancelled.
-pub async fn events(Context { shared, replies, .. }: Context) -> Result<Frame, Error> {
+pub async fn forward_events(Context { shared, replies, .. }: Context) -> Result<Frame, Error> {
     locked(&shared.events).host = Some(replies.clone());
     let forward = poll_fn(|context| {
         let mut events = locked(&shared.events);
-        let Some(queue) = &mut events.queue else { return Poll::Ready(Err(closed())) };
+        let Some(queue) = &mut events.queue else { return Poll::Ready(Err(closed_error())) };
         while let Some(event) = ready!(queue.poll_recv(context)) {
-            replies.item(event_frame(&event));
+            replies.push_item(event_frame(&event));
         }
         Poll::Ready(Ok(Frame::empty()))
     });
@@ -110,7 +120,7 @@ fn event_frame(event: &ConnectionEvent) -> Frame {
 
 /// Checks the cluster's health, and returns the result as JSON. An outage is reported in the result, and does not fail
 /// the call.
-pub async fn health(bus: &Unibus, timeout: Duration) -> Value {
+pub async fn check_health(bus: &Unibus, timeout: Duration) -> Value {
     let begun = Instant::now();
     let error = bus.health(timeout).await.err();
     let latency_ms = begun.elapsed().as_secs_f64() * 1e3;
@@ -118,7 +128,7 @@ pub async fn health(bus: &Unibus, timeout: Duration) -> Value {
 }
 
 /// Returns the client's connection state and counters as JSON.
-pub fn stats(bus: &Unibus) -> Value {
+pub fn describe_stats(bus: &Unibus) -> Value {
     let stats = bus.stats();
     json!({
         "state": stats.state.as_str(),

@@ -12,7 +12,7 @@ use super::handlers::TaskSender;
 use super::reply::{Frame, MessageInfo};
 use super::request::Position;
 use super::subscribing::FlowControl;
-use super::{Context, invalid};
+use super::{Context, invalid_error};
 
 /// Identifies a consumer in a call: the filter of its rooms, its name and optionally its owner.
 #[derive(Clone, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +44,8 @@ pub struct DeadLetterSelection {
     pub sequences: Option<Vec<u64>>,
 }
 
-/// The arguments of the `dead_letters` call.
+/// The arguments of the `dead_letters` call: a consumer, and the maximum size in bytes of a file that is loaded with a
+/// dead letter.
 #[derive(Deserialize)]
 pub struct DeadLetterListing {
     #[serde(flatten)]
@@ -53,21 +54,21 @@ pub struct DeadLetterListing {
 }
 
 impl Consumer {
-    /// Returns a bus whose consumer calls apply to the owner's consumers, and the consumer's name without an `OWNER/`
-    /// prefix.
-    pub fn resolve(&self, bus: &Unibus) -> Result<(Unibus, &str), Error> {
+    /// Determines who owns the consumer. Returns a client whose consumer calls apply to that user's consumers, and the
+    /// consumer's name without an `OWNER/` prefix.
+    pub fn resolve_owner(&self, bus: &Unibus) -> Result<(Unibus, &str), Error> {
         let (owner, name) = match (&self.owner, self.consumer.split_once('/')) {
             (Some(owner), _) => (owner.as_str(), self.consumer.as_str()),
             (None, Some(parts)) => parts,
             (None, None) => return Ok((bus.clone(), self.consumer.as_str())),
         };
-        let owner = owner.parse().map_err(|why| invalid(format!("the owner of consumer {name:?}: {why}")))?;
+        let owner = owner.parse().map_err(|why| invalid_error(format!("the owner of consumer {name:?}: {why}")))?;
         Ok((bus.with_consumers_of(owner), name))
     }
 
     /// Returns the consumer's numbers of undelivered, running, waiting and dead jobs as JSON.
     pub async fn backlog(&self, bus: &Unibus) -> Result<Value, Error> {
-        let (bus, name) = self.resolve(bus)?;
+        let (bus, name) = self.resolve_owner(bus)?;
         let found = bus.backlog(&self.filter, name).await?;
         Ok(
             json!({ "undelivered": found.undelivered, "running": found.running, "waiting": found.waiting, "dead": found.dead }),
@@ -77,7 +78,7 @@ impl Consumer {
     /// Sends the consumer's dead letters to the host, each with its message. Files are loaded in the same way as for
     /// jobs.
     pub async fn dead_letters(&self, bus: &Unibus, content_max: Option<u64>, context: Context) -> Result<Frame, Error> {
-        let (bus, name) = self.resolve(bus)?;
+        let (bus, name) = self.resolve_owner(bus)?;
         let host = TaskSender::new(context.shared.clone(), context.replies.clone(), content_max);
         let mut flow = FlowControl::new(context);
         for mut letters in bus.dead_letters_of(&self.filter, name).await? {
@@ -100,7 +101,7 @@ impl Consumer {
                         let unreadable = refusal.map(|refusal| Error::unreadable(&message, refusal));
                         let described = MessageInfo::of(&message, encrypted, unreadable);
                         let item = json!({ "dead": dead, "message": described });
-                        if is_readable { host.with_content(item, &message).await } else { Frame::of(&item) }
+                        if is_readable { host.build_frame_with_content(item, &message).await } else { Frame::of(&item) }
                     }
                     None => Frame::of(&json!({ "dead": dead, "message": null })),
                 };
@@ -113,8 +114,8 @@ impl Consumer {
 
 impl ConsumerSpec {
     /// Creates the consumer unless it exists.
-    pub async fn ensure(&self, bus: &Unibus) -> Result<(), Error> {
-        let (bus, name) = self.consumer.resolve(bus)?;
+    pub async fn ensure_consumer_exists(&self, bus: &Unibus) -> Result<(), Error> {
+        let (bus, name) = self.consumer.resolve_owner(bus)?;
         let settings = ConsumerSettings {
             ack_wait_ms: self.ack_wait_ms.unwrap_or_default(),
             retry_ms: self.retry_ms.unwrap_or_default(),
@@ -122,7 +123,7 @@ impl ConsumerSpec {
             ..ConsumerSettings::default()
         };
         let rate = self.rate.as_deref().map(str::parse::<Rate>).transpose();
-        let rate = rate.map_err(|why| invalid(format!("consumer {name}: {why}")))?;
+        let rate = rate.map_err(|why| invalid_error(format!("consumer {name}: {why}")))?;
 
         let key = self.key.as_deref().unwrap_or_default();
         let setup = ConsumerSetup::default().start(self.start.into()).key(key).settings(settings);
@@ -131,9 +132,9 @@ impl ConsumerSpec {
     }
 
     /// Creates the consumer unless it exists, and prepares a worker for it.
-    pub async fn worker(&self, bus: &Unibus, pinned: Option<RoomId>) -> Result<Worker, Error> {
-        self.ensure(bus).await?;
-        let (bus, name) = self.consumer.resolve(bus)?;
+    pub async fn prepare_worker(&self, bus: &Unibus, pinned: Option<RoomId>) -> Result<Worker, Error> {
+        self.ensure_consumer_exists(bus).await?;
+        let (bus, name) = self.consumer.resolve_owner(bus)?;
         let worker = pinned.into_iter().fold(bus.worker(&self.consumer.filter, name), Worker::in_room);
         Ok(self.timeout_ms.map(Duration::from_millis).into_iter().fold(worker, Worker::job_timeout))
     }

@@ -16,18 +16,18 @@ pub struct Destination {
 }
 
 /// Returns a room's id in the text form that the host gets.
-pub fn id_of(room: &Room) -> String {
+pub fn room_id_text(room: &Room) -> String {
     RoomId::from_bytes(&room.room_id).map(|id| id.to_string()).unwrap_or_default()
 }
 
 impl Destination {
     /// Fails with `RoomClosed` if `found` is not the expected room, but a later room with the same subject.
     pub fn check(&self, found: &Room) -> Result<(), Error> {
-        self.check_identity(&id_of(found), found.policy.is_some_and(|policy| policy.encrypt))
+        self.check_same_room(&room_id_text(found), found.policy.is_some_and(|policy| policy.encrypt))
     }
 
     /// Like [`check`](Self::check), given only the found room's id and whether it is encrypted.
-    pub fn check_identity(&self, room_id: &str, is_encrypted: bool) -> Result<(), Error> {
+    pub fn check_same_room(&self, room_id: &str, is_encrypted: bool) -> Result<(), Error> {
         let is_other = self.room_id.as_ref().is_some_and(|id| id != room_id);
         let successor = match self.encrypted && !is_encrypted {
             true => "a plaintext room",
@@ -43,7 +43,7 @@ impl Destination {
     }
 
     /// Looks up the room by its subject, and returns its id. Fails if another room has replaced it.
-    pub async fn find(&self, bus: &Unibus) -> Result<RoomId, Error> {
+    pub async fn look_up_room_id(&self, bus: &Unibus) -> Result<RoomId, Error> {
         let found = bus.room(&self.room).await?;
         self.check(&found)?;
         RoomId::from_bytes(&found.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))

@@ -7,11 +7,11 @@ use unibus_client::{Error, MessageId, Unibus};
 
 use super::destination::Destination;
 use super::reply::Frame;
-use super::request::{Headers, Input, Trace, message};
+use super::request::{Headers, Input, Trace, build_message};
 use super::subscribing::FlowControl;
-use super::{Context, invalid};
+use super::{Context, invalid_error};
 
-/// The arguments of the `put_file` call.
+/// The arguments of the `put_file` call, which uploads a file to a room.
 #[derive(Deserialize)]
 pub struct PutFile {
     to: Destination,
@@ -23,7 +23,7 @@ pub struct PutFile {
 
 /// Runs the `put_file` call: uploads the pieces that the host writes. Each `ready` item asks the host for the next
 /// piece.
-pub async fn put(bus: &Unibus, file: PutFile, trace: &Trace, mut context: Context) -> Result<Frame, Error> {
+pub async fn run_put_file(bus: &Unibus, file: PutFile, trace: &Trace, mut context: Context) -> Result<Frame, Error> {
     let PutFile { to, name, size, id, headers } = file;
     let publisher = bus.publisher(&to.room).await?;
     to.check(publisher.room())?;
@@ -31,16 +31,16 @@ pub async fn put(bus: &Unibus, file: PutFile, trace: &Trace, mut context: Contex
         Some(id) => bus.begin_file_with_id(&publisher, &name, MessageId::new(id)).await?,
         None => bus.begin_file(&publisher, &name).await?,
     };
-    for header in trace.attach(message(headers.unwrap_or_default(), Bytes::new())).headers {
+    for header in trace.attach(build_message(headers.unwrap_or_default(), Bytes::new())).headers {
         writer = writer.header(header.name, header.value);
     }
     size.map_or(Ok(()), |size| writer.expect_size(size))?;
     loop {
-        context.replies.ready();
+        context.replies.push_ready();
         match context.inputs.recv().await {
             Some((Input::Write, piece)) => writer.write(&piece).await?,
             Some((Input::Finish, _)) => break,
-            _ => return Err(invalid(format!("put {name} into {}: expected `write` or `finish`", to.room))),
+            _ => return Err(invalid_error(format!("put {name} into {}: expected `write` or `finish`", to.room))),
         }
     }
     let file = writer.finish().await?;
@@ -56,10 +56,10 @@ pub async fn put(bus: &Unibus, file: PutFile, trace: &Trace, mut context: Contex
 
 /// Runs the `get_file` call: sends a file to the host in pieces. The content is verified only once the call has
 /// succeeded.
-pub async fn get(bus: &Unibus, room: &str, sequence: u64, context: Context) -> Result<Frame, Error> {
+pub async fn run_get_file(bus: &Unibus, room: &str, sequence: u64, context: Context) -> Result<Frame, Error> {
     let mut file = bus.get_file(room, sequence).await?;
     let about = json!({ "name": file.name(), "size": file.size() });
-    context.replies.item(Frame::of(&json!({ "ready": true, "file": about })));
+    context.replies.push_item(Frame::of(&json!({ "ready": true, "file": about })));
     let mut flow = FlowControl::new(context);
     while let Some(piece) = file.next().await? {
         flow.send(Frame::empty().with_body(piece)).await;

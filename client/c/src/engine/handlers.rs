@@ -16,13 +16,13 @@ use unibus_client::{Error, ErrorCode, Job, JobError, Message, Notice, Position, 
 
 use super::destination::Destination;
 use super::reply::{Frame, MessageInfo, Replies, describe_error};
-use super::request::{Headers, Input, Outcome, Settle, Work, message};
-use super::{Context, Shared, connection, invalid, locked};
+use super::request::{Headers, Input, Outcome, Settle, Work, build_message};
+use super::{Context, Shared, connection, invalid_error, locked};
 
-/// The header in which the gate names the origin of a message.
-const GATE_HEADER: &str = "unibus-gate";
-/// Size of the largest webhook body that the gate accepts.
-const HOOK_BYTES_MAX: u64 = 25 << 20;
+/// The message header in which the HTTP gateway names the origin of a message, such as a webhook.
+const GATE_ORIGIN_HEADER: &str = "unibus-gate";
+/// Size in bytes of the largest webhook body that the HTTP gateway accepts.
+const WEBHOOK_BODY_BYTES_MAX: u64 = 25 << 20;
 
 /// An engine's table of the jobs and requests whose handlers are running in the host, by task number.
 #[derive(Default)]
@@ -33,7 +33,7 @@ pub struct OpenTasks {
 
 impl OpenTasks {
     /// Returns a number that no other task of the engine has.
-    pub fn next_task(&self) -> u64 {
+    pub fn next_task_number(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
     }
 
@@ -54,54 +54,60 @@ pub(super) struct TaskSender {
     content_max: Option<u64>,
 }
 
-/// A guard for a task that is being awaited. If it is dropped before the host has settled the task, it tells the host
-/// that the task is abandoned.
+/// A guard for a job or request whose result is awaited from the host program. If it is dropped before that result
+/// arrives, it tells the host that the task is abandoned.
 struct AbandonGuard<'a>(&'a TaskSender, u64);
 
 impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
         let Self(host, task) = self;
-        if locked(&host.shared.handlers.open).remove(task).is_some() {
-            host.replies.item(Frame::of(&json!({ "abandoned": task })));
+        if locked(&host.shared.open_tasks.open).remove(task).is_some() {
+            host.replies.push_item(Frame::of(&json!({ "abandoned": task })));
         }
     }
 }
 
 impl TaskSender {
     /// Creates the sender for one call. Files of up to `content_max` bytes are loaded as message bodies. Without that
-    /// limit, only files from the gate's webhooks are loaded.
+    /// limit, only files from the HTTP gateway's webhooks are loaded.
     pub fn new(shared: Arc<Shared>, replies: Replies, content_max: Option<u64>) -> Self {
         Self { shared, replies, content_max }
     }
 
     /// Returns the size of the message's file if the file is to be loaded as the body, or an error if it exceeds the
     /// limit. Returns `None` if there is no file to load.
-    pub fn size_to_load(&self, message: &Received) -> Option<Result<u64, Error>> {
+    pub fn file_size_to_load(&self, message: &Received) -> Option<Result<u64, Error>> {
         let size = message.blob()?.size;
-        let is_hook = message.header(GATE_HEADER).is_some_and(|via| via.starts_with("hook/"));
-        let limit = self.content_max.or(is_hook.then_some(HOOK_BYTES_MAX)).filter(|limit| *limit > 0)?;
+        let is_hook = message.header(GATE_ORIGIN_HEADER).is_some_and(|via| via.starts_with("hook/"));
+        let limit = self.content_max.or(is_hook.then_some(WEBHOOK_BODY_BYTES_MAX)).filter(|limit| *limit > 0)?;
         if size <= limit {
             return Some(Ok(size));
         }
         let Received { subject, sequence, .. } = message;
-        Some(Err(invalid(format!(
+        Some(Err(invalid_error(format!(
             "load the file {subject}/{sequence}: found {size} bytes, expected at most {limit}; raise the maximum \
              content size, or download the file from its room"
         ))))
     }
 
     /// Builds the frame that passes a job or request to the host as the task with the number `task`.
-    pub async fn describe(&self, task: u64, message: &Received, deliveries: u32, position: Option<Position>) -> Frame {
+    pub async fn build_task_frame(
+        &self,
+        task: u64,
+        message: &Received,
+        deliveries: u32,
+        position: Option<Position>,
+    ) -> Frame {
         let encrypted = self.shared.is_encrypted(message.room_id).await;
         let described = MessageInfo::of(message, encrypted, None).at(position);
         let item = json!({ "task": task, "message": described, "deliveries": deliveries });
-        self.with_content(item, message).await
+        self.build_frame_with_content(item, message).await
     }
 
     /// Builds a frame from the JSON `item`. Its body is the body of `message` or, if the message is a file to load, the
     /// file's content.
-    pub async fn with_content(&self, mut item: Value, message: &Received) -> Frame {
-        let Some((size, bus)) = self.size_to_load(message).zip(self.shared.bus.get()) else {
+    pub async fn build_frame_with_content(&self, mut item: Value, message: &Received) -> Frame {
+        let Some((size, bus)) = self.file_size_to_load(message).zip(self.shared.bus.get()) else {
             return Frame::of(&item).with_body_of(message);
         };
 
@@ -117,21 +123,21 @@ impl TaskSender {
         Frame::of(&item).with_body(content.unwrap_or_default())
     }
 
-    async fn handle(self, message: Received, deliveries: u32, position: Option<Position>) -> (Settle, Bytes) {
-        let handlers = &self.shared.handlers;
-        let task = handlers.next_task();
-        let item = self.describe(task, &message, deliveries, position).await;
+    async fn run_task_in_host(self, message: Received, deliveries: u32, position: Option<Position>) -> (Settle, Bytes) {
+        let handlers = &self.shared.open_tasks;
+        let task = handlers.next_task_number();
+        let item = self.build_task_frame(task, &message, deliveries, position).await;
 
         let (sender, settled) = oneshot::channel();
         locked(&handlers.open).insert(task, sender);
         let _awaited = AbandonGuard(&self, task);
-        self.replies.item(item);
+        self.replies.push_item(item);
         settled.await.expect("the sender is kept until it sends")
     }
 
-    async fn work_on(self, job: Job) -> Result<(), JobError> {
+    async fn run_job_in_host(self, job: Job) -> Result<(), JobError> {
         let replies = self.replies.clone();
-        let (settle, _) = self.handle(job.message, job.deliveries, Some(job.position)).await;
+        let (settle, _) = self.run_task_in_host(job.message, job.deliveries, Some(job.position)).await;
         let Settle { task, outcome, reason, delay_ms, .. } = settle;
         match (outcome, delay_ms) {
             (Outcome::Done, _) => Ok(()),
@@ -145,14 +151,14 @@ impl TaskSender {
                     "settle task {task}: delay_ms is {delay_ms}, expected at most {DELAY_MS_MAX}; \
                      the job is retried after the consumer's delay"
                 );
-                warn(&replies, &invalid(message));
+                queue_warning(&replies, &invalid_error(message));
                 Err(JobError::retry(reason))
             }
         }
     }
 }
 
-/// Resolves when the host asks the call to drain, or closes the engine.
+/// Waits until the host program asks the worker or service to stop taking tasks, or closes the engine.
 async fn wait_for_drain(mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>, mut closing: watch::Receiver<bool>) {
     let asked = async { while !matches!(inputs.recv().await, Some((Input::Drain, _)) | None) {} };
     tokio::select! {
@@ -161,8 +167,8 @@ async fn wait_for_drain(mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>, mut
     }
 }
 
-/// Never returns if the engine is closing, so that a call drained by `close` does not report success. The host then
-/// ends that call together with all others.
+/// Never returns if the engine is closing, so that a worker or service that `close` has stopped does not report
+/// success. The host program then ends that call together with all others.
 async fn block_if_closing(closing: watch::Receiver<bool>) {
     if *closing.borrow() {
         std::future::pending::<()>().await;
@@ -170,20 +176,20 @@ async fn block_if_closing(closing: watch::Receiver<bool>) {
 }
 
 /// Queues a warning for the log of the host.
-pub fn warn(replies: &Replies, error: &Error) {
-    replies.item(Frame::of(&json!({ "warning": describe_error(error) })));
+pub fn queue_warning(replies: &Replies, error: &Error) {
+    replies.push_item(Frame::of(&json!({ "warning": describe_error(error) })));
 }
 
-/// Queues a worker's notice as a warning.
-pub fn warn_of_notice(replies: &Replies, notice: Notice) {
+/// Queues a worker's notice as a warning for the host program's log.
+pub fn queue_notice_warning(replies: &Replies, notice: Notice) {
     let mut warning = describe_error(&notice.clone().into());
     warning["message"] = notice.to_string().into();
-    replies.item(Frame::of(&json!({ "warning": warning })));
+    replies.push_item(Frame::of(&json!({ "warning": warning })));
 }
 
 /// Runs the `work` call: a worker whose handler is in the host. It ends when it is drained or, with `until_empty`, when
 /// no job is left.
-pub async fn work(
+pub async fn run_worker(
     bus: &Unibus,
     work: Work,
     pinned: Option<RoomId>,
@@ -193,15 +199,15 @@ pub async fn work(
     let mut drained = Box::pin(wait_for_drain(inputs, closing.clone()));
     tokio::select! {
         biased;
-        connected = connection::wait_if_lazy(&shared) => connected?,
+        connected = connection::wait_connected_if_lazy(&shared) => connected?,
         () = &mut drained => {
             block_if_closing(closing).await;
-            replies.ready();
+            replies.push_ready();
             return Ok(Frame::empty());
         }
     }
-    let worker = work.setup.worker(bus, pinned).await?;
-    replies.ready();
+    let worker = work.setup.prepare_worker(bus, pinned).await?;
+    replies.push_ready();
 
     let mut worker = worker.parallel(work.parallel).prefetch(work.prefetch.unwrap_or(0)).shutdown_on(drained);
     if work.in_order == Some(true) {
@@ -214,8 +220,10 @@ pub async fn work(
     let recorded = Arc::new(AtomicU64::new(0));
     let counter = recorded.clone();
     let worker = worker.on_event(move |event| match event {
-        WorkerEvent::Deferred { message, refusal, .. } => warn(&replies, &Error::unreadable(&message, refusal)),
-        WorkerEvent::Notice(notice) => warn_of_notice(&replies, notice),
+        WorkerEvent::Deferred { message, refusal, .. } => {
+            queue_warning(&replies, &Error::unreadable(&message, refusal))
+        }
+        WorkerEvent::Notice(notice) => queue_notice_warning(&replies, notice),
         WorkerEvent::Acknowledged { .. } | WorkerEvent::Failed(_) => {
             counter.fetch_add(1, Ordering::Relaxed);
         }
@@ -225,17 +233,19 @@ pub async fn work(
     let mut begun: u64 = 0;
     let handler = |job| {
         begun += 1;
-        host.clone().work_on(job)
+        host.clone().run_job_in_host(job)
     };
     let ended = worker.run(handler).await;
-    ended.map_err(|error| note_unconfirmed_jobs(error, begun.saturating_sub(recorded.load(Ordering::Relaxed))))?;
+    ended.map_err(|error| {
+        mark_unknown_if_jobs_unconfirmed(error, begun.saturating_sub(recorded.load(Ordering::Relaxed)))
+    })?;
     block_if_closing(closing).await;
     Ok(Frame::empty())
 }
 
 /// Turns a worker's transient error into an unknown outcome if `jobs` handlers have run without the nodes confirming
 /// their results. Other errors are returned unchanged.
-fn note_unconfirmed_jobs(error: Error, jobs: u64) -> Error {
+fn mark_unknown_if_jobs_unconfirmed(error: Error, jobs: u64) -> Error {
     if jobs == 0 || !error.is_transient() {
         return error;
     }
@@ -248,7 +258,7 @@ fn note_unconfirmed_jobs(error: Error, jobs: u64) -> Error {
 }
 
 /// Runs the `serve` call: passes requests to the host and sends its replies, until the service is drained.
-pub async fn serve(
+pub async fn run_service(
     bus: &Unibus,
     to: &Destination,
     parallel: usize,
@@ -256,18 +266,18 @@ pub async fn serve(
     timeout: Duration,
     Context { shared, replies, inputs }: Context,
 ) -> Result<Frame, Error> {
-    to.find(bus).await?;
+    to.look_up_room_id(bus).await?;
     let service = bus.serve(&to.room).await?.parallel(parallel).direct(is_direct);
-    replies.ready();
+    replies.push_ready();
 
     let closing = shared.is_draining.subscribe();
     let host = TaskSender::new(shared, replies.clone(), Some(0));
-    let service = service.on_unreadable(move |_, error| warn(&replies, &error));
+    let service = service.on_unreadable(move |_, error| queue_warning(&replies, &error));
     let answer = |request: unibus_client::Request| {
-        let settled = tokio::time::timeout(timeout, host.clone().handle(request.message, 1, None));
+        let settled = tokio::time::timeout(timeout, host.clone().run_task_in_host(request.message, 1, None));
         async move {
             match settled.await {
-                Ok((Settle { outcome: Outcome::Done, headers, .. }, body)) => Ok(reply(headers, body)),
+                Ok((Settle { outcome: Outcome::Done, headers, .. }, body)) => Ok(build_reply_message(headers, body)),
                 Ok((Settle { reason, .. }, _)) => Err(reason),
                 Err(_) => Err(format!("the handler did not finish within {timeout:?}")),
             }
@@ -280,8 +290,8 @@ pub async fn serve(
 
 /// Builds the reply message from a handler's headers and body. If the handler passes on the headers of a failed reply,
 /// this reply is marked as failed too.
-fn reply(headers: Headers, body: Bytes) -> Message {
+fn build_reply_message(headers: Headers, body: Bytes) -> Message {
     let has_failed = headers.iter().any(|(name, _)| name == FAILED);
-    let answer = message(headers, body);
+    let answer = build_message(headers, body);
     if has_failed { answer.header(FAILED, "true") } else { answer }
 }

@@ -11,10 +11,10 @@ use unibus_client::state::{Acquire, StateError};
 
 use super::reply::{Frame, describe_state_error};
 use super::request::Input;
-use super::{Context, catch_panic, closed};
+use super::{Context, catch_panic, closed_error};
 
-/// Time for which a lost lock is kept, after which it has expired. Dropping it earlier could release it while the host
-/// is still stopping its work.
+/// Time for which the handle of a lost lock is kept, so that the lock expires by itself. Dropping the handle earlier
+/// could release the lock while the host program is still stopping its work.
 const LOST_LOCK_GRACE: Duration = Duration::from_secs(2);
 
 /// Signals that the engine is closing, and lets `close` wait for the calls that hold or await a lock or a batch of
@@ -45,7 +45,7 @@ pub enum EndReason {
 }
 
 /// Waits until the host releases or cancels the call, or closes the engine, and returns which of these happened.
-pub async fn wait_for_end(
+pub async fn wait_for_release_or_close(
     mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>,
     mut closing: watch::Receiver<bool>,
 ) -> EndReason {
@@ -57,25 +57,25 @@ pub async fn wait_for_end(
 }
 
 /// Acquires a lock, and keeps it until the host releases it, cancels the call or closes the engine.
-pub async fn run(acquire: Acquire, context: Context) -> Result<Frame, StateError> {
+pub async fn run_lock(acquire: Acquire, context: Context) -> Result<Frame, StateError> {
     // Cancelling aborts the task of the call, but the release must go on, and a later `close` must wait for it.
     let holding = tokio::spawn(catch_panic(Box::pin(hold_lock(acquire, context))));
-    holding.await.unwrap_or_else(|_| Err(closed().into()))
+    holding.await.unwrap_or_else(|_| Err(closed_error().into()))
 }
 
 async fn hold_lock(acquire: Acquire, Context { shared, replies, inputs }: Context) -> Result<Frame, StateError> {
-    let closing = shared.locks.subscribe();
-    let end = wait_for_end(inputs, closing.clone()).shared();
+    let closing = shared.close_signal.subscribe();
+    let end = wait_for_release_or_close(inputs, closing.clone()).shared();
     // A request that is under way may be granted, even because this very close has released the lock of another call.
-    let lock = Box::pin(acquire.until(end.clone().map(drop))).await?.ok_or_else(closed)?;
+    let lock = Box::pin(acquire.until(end.clone().map(drop))).await?.ok_or_else(closed_error)?;
     if end.clone().now_or_never().is_some() {
         drop(lock.release().await);
-        return Err(closed().into());
+        return Err(closed_error().into());
     }
-    replies.item(Frame::of(&json!({ "ready": true, "token": lock.token() })));
+    replies.push_item(Frame::of(&json!({ "ready": true, "token": lock.token() })));
 
     let lost = StateError::LockLost { name: lock.fence().lock };
-    let report_loss = || replies.item(Frame::of(&json!({ "lost": describe_state_error(&lost) })));
+    let report_loss = || replies.push_item(Frame::of(&json!({ "lost": describe_state_error(&lost) })));
     let ended = tokio::select! {
         biased;
         () = lock.lost() => None,

@@ -35,7 +35,7 @@ use unibus_client::proto::id::RoomId;
 use unibus_client::state::StateError;
 use unibus_client::{Error, ErrorCode, Unibus, in_trace};
 
-use batches::Batches;
+use batches::FetchState;
 use handlers::OpenTasks;
 use locks::CloseSignal;
 pub use outbox::{Outbox, TakeResult};
@@ -68,16 +68,16 @@ struct Shared {
     is_closed: AtomicBool,
     /// Becomes true when `close` begins. Workers and services then take no more tasks.
     is_draining: watch::Sender<bool>,
-    running: Mutex<BTreeMap<u64, RunningCall>>,
+    running_calls: Mutex<BTreeMap<u64, RunningCall>>,
     publish_queues: PublishQueues,
     /// The first `close` call's wait for pending publishes. Every later `close` shares its result.
-    closing: OnceLock<future::Shared<BoxFuture<'static, Result<(), Error>>>>,
-    handlers: OpenTasks,
-    batches: Batches,
-    states: RoomStateCache,
-    locks: CloseSignal,
+    publish_flush: OnceLock<future::Shared<BoxFuture<'static, Result<(), Error>>>>,
+    open_tasks: OpenTasks,
+    batches: FetchState,
+    room_states: RoomStateCache,
+    close_signal: CloseSignal,
     /// A cache of whether each room is encrypted, for the rooms from which messages have been received.
-    encrypted: Mutex<BTreeMap<RoomId, bool>>,
+    is_encrypted_by_room: Mutex<BTreeMap<RoomId, bool>>,
 }
 
 /// The handles of a running call: one to abort its task, and one to send it input from the host.
@@ -98,12 +98,12 @@ pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn invalid(message: impl Into<String>) -> Error {
+fn invalid_error(message: impl Into<String>) -> Error {
     Error::new(ErrorCode::Invalid, message)
 }
 
-fn closed() -> Error {
-    invalid("the connection is closed")
+fn closed_error() -> Error {
+    invalid_error("the connection is closed")
 }
 
 /// Awaits `work`, and turns a panic in it into an `Internal` error.
@@ -124,14 +124,14 @@ impl Engine {
             events: Mutex::default(),
             is_closed: AtomicBool::new(false),
             is_draining: watch::Sender::new(false),
-            running: Mutex::default(),
+            running_calls: Mutex::default(),
             publish_queues: PublishQueues::default(),
-            closing: OnceLock::new(),
-            handlers: OpenTasks::default(),
-            batches: Batches::default(),
-            states: RoomStateCache::default(),
-            locks: CloseSignal::default(),
-            encrypted: Mutex::default(),
+            publish_flush: OnceLock::new(),
+            open_tasks: OpenTasks::default(),
+            batches: FetchState::default(),
+            room_states: RoomStateCache::default(),
+            close_signal: CloseSignal::default(),
+            is_encrypted_by_room: Mutex::default(),
         };
         Ok(Self { spawner: runtime.handle().clone(), runtime: Mutex::new(Some(runtime)), shared: Arc::new(shared) })
     }
@@ -148,36 +148,38 @@ impl Engine {
         match Request::parse(json) {
             Ok(Request::Publish(publish)) => match self.shared.bus() {
                 Ok(bus) => self.shared.publish_queues.publish(bus, publish, body, replies),
-                Err(error) => replies.end(Err(error)),
+                Err(error) => replies.push_final_result(Err(error)),
             },
             Ok(Request::Call(call)) => {
-                let closing = matches!(call.call, Call::Fetch(_)).then(|| self.shared.locks.subscribe());
+                let closing = matches!(call.call, Call::Fetch(_)).then(|| self.shared.close_signal.subscribe());
                 let traceparent = call.traceparent.clone();
-                self.begin(id, replies, closing, traceparent, |context| calls::run(*call, body, context));
+                self.spawn_call(id, replies, closing, traceparent, |context| calls::run_call(*call, body, context));
             }
             Ok(Request::State(call)) => {
-                let closing = call.is_lock().then(|| self.shared.locks.subscribe());
+                let closing = call.is_lock().then(|| self.shared.close_signal.subscribe());
                 let traceparent = call.traceparent.clone();
-                self.begin(id, replies, closing, traceparent, |context| state::run(*call, body, context));
+                self.spawn_call(id, replies, closing, traceparent, |context| {
+                    state::run_state_call(*call, body, context)
+                });
             }
-            Ok(Request::Settle(settle)) => self.shared.handlers.settle(settle, body),
+            Ok(Request::Settle(settle)) => self.shared.open_tasks.settle(settle, body),
             Ok(Request::Input(input)) => {
                 // The call may have ended just now, and its host learns that from the queue.
-                if let Some(running) = locked(&self.shared.running).get(&id) {
+                if let Some(running) = locked(&self.shared.running_calls).get(&id) {
                     drop(running.inputs.send((input, body)));
                 }
             }
             Err(error) => {
                 // The failure ends the call, also if the request was input for a running one.
                 self.cancel(id);
-                replies.end(Err(error));
+                replies.push_final_result(Err(error));
             }
         }
     }
 
     /// Runs a call in its own task. If `closing` is given, the call holds it until its final result is queued. That
     /// result then precedes the result of `close`, after which the host stops reading.
-    fn begin<F, E>(
+    fn spawn_call<F, E>(
         &self,
         id: u64,
         replies: Replies,
@@ -192,11 +194,11 @@ impl Engine {
         let shared = self.shared.clone();
         let work = Box::pin(call(Context { shared: shared.clone(), replies: replies.clone(), inputs }));
         // The task removes its entry, and so must not end before the entry is there.
-        let mut running = locked(&self.shared.running);
+        let mut running = locked(&self.shared.running_calls);
         let task = tokio::spawn(async move {
             let ended = catch_panic(in_trace(traceparent.as_deref().unwrap_or_default(), work)).await;
-            locked(&shared.running).remove(&id);
-            replies.end(ended);
+            locked(&shared.running_calls).remove(&id);
+            replies.push_final_result(ended);
             drop(closing);
         });
         running.insert(id, RunningCall { task: task.abort_handle(), inputs: sender });
@@ -204,7 +206,7 @@ impl Engine {
 
     /// Cancels the call `id`. Results that it has already queued are still delivered, and a publish is not cancelled.
     pub fn cancel(&self, id: u64) {
-        if let Some(running) = locked(&self.shared.running).remove(&id) {
+        if let Some(running) = locked(&self.shared.running_calls).remove(&id) {
             running.task.abort();
         }
     }
@@ -227,13 +229,13 @@ impl Drop for Engine {
 impl Shared {
     fn bus(&self) -> Result<&Unibus, Error> {
         let bus = self.bus.get().filter(|_| !self.is_closed.load(Ordering::Relaxed));
-        bus.ok_or_else(closed)
+        bus.ok_or_else(closed_error)
     }
 
     /// Returns whether a room is encrypted. If the lookup fails, the room counts as encrypted, so that no reply to its
     /// messages is sent in plaintext.
     async fn is_encrypted(&self, room: RoomId) -> bool {
-        if let Some(known) = locked(&self.encrypted).get(&room) {
+        if let Some(known) = locked(&self.is_encrypted_by_room).get(&room) {
             return *known;
         }
         let Some(bus) = self.bus.get() else { return true };
@@ -242,7 +244,7 @@ impl Shared {
             Err(error) if error.is_transient() => return true,
             Err(_) => true,
         };
-        locked(&self.encrypted).insert(room, is_encrypted);
+        locked(&self.is_encrypted_by_room).insert(room, is_encrypted);
         is_encrypted
     }
 }

@@ -1,4 +1,4 @@
-//! The queue of results that wait for the host.
+//! The queue in which the results of calls wait until the host program takes them.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -29,10 +29,10 @@ struct Queue {
     /// even if no thread waits.
     waiters: usize,
     /// True once the host has asked for the socket's descriptor. Until then, nothing is written to the socket.
-    uses_signal: bool,
+    is_signal_socket_used: bool,
 }
 
-/// The result of [`Outbox::take`].
+/// The result of taking frames from the queue with [`Outbox::take`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum TakeResult {
     /// The total size in bytes of the frames that were taken; 0 if no frame arrived in time.
@@ -54,13 +54,13 @@ impl Outbox {
     /// Returns a file descriptor that is readable while the queue has frames.
     pub fn descriptor(&self) -> RawFd {
         let mut queue = locked(&self.queue);
-        if !std::mem::replace(&mut queue.uses_signal, true) && !queue.frames.is_empty() {
-            self.raise_signal();
+        if !std::mem::replace(&mut queue.is_signal_socket_used, true) && !queue.frames.is_empty() {
+            self.write_signal_byte();
         }
         self.signal_sockets.0.as_raw_fd()
     }
 
-    fn raise_signal(&self) {
+    fn write_signal_byte(&self) {
         // The socket is empty, so the byte fits.
         drop((&self.signal_sockets.1).write(&[0]));
     }
@@ -75,8 +75,8 @@ impl Outbox {
             return;
         }
 
-        if queue.uses_signal {
-            self.raise_signal();
+        if queue.is_signal_socket_used {
+            self.write_signal_byte();
         }
         (self.wake)();
         if queue.waiters > 0 {
@@ -105,7 +105,7 @@ impl Outbox {
         }
         match queue.frames.front() {
             Some(frame) if bytes == 0 => return TakeResult::TooLarge(frame.len()),
-            None if bytes > 0 && queue.uses_signal => drop((&self.signal_sockets.0).read(&mut [0])),
+            None if bytes > 0 && queue.is_signal_socket_used => drop((&self.signal_sockets.0).read(&mut [0])),
             _ => {}
         }
         TakeResult::Bytes(bytes)

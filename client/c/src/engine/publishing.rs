@@ -18,7 +18,7 @@ use unibus_client::{Error, ErrorCode, Message, MessageId, Position, RoomPublishe
 
 use super::destination::Destination;
 use super::reply::{Frame, Replies};
-use super::request::{Publish, Trace, message};
+use super::request::{Publish, Trace, build_message};
 use super::{catch_panic, locked};
 
 /// Time without a message after which a room's publishing task ends, so that a program can write to any number of
@@ -48,7 +48,8 @@ struct QueuedMessage {
     /// The message to which this message replies, if any.
     reply_target: Option<ReplyTarget>,
     replies: Replies,
-    /// True if the message is being resent, because the cluster lost its first publisher's producer in a restore.
+    /// True if the message is being sent again, because a restore from a backup made the cluster forget its first
+    /// publisher.
     is_resent: bool,
 }
 
@@ -62,13 +63,13 @@ struct ReplyTarget {
 /// this. In an encrypted room, a refusal by the nodes would also fail the messages queued behind the reply. One lookup
 /// covers all replies that were queued before the lookup began.
 #[derive(Default)]
-struct RestoreCheck {
-    /// The time at which the last lookup began, and the history id that it found: the time of the cluster's last
-    /// restore.
+struct LostReplyTargetCheck {
+    /// The time at which the last lookup began, and what it found: the time in ms of the cluster's last restore from a
+    /// backup, or 0.
     last: Option<(Instant, u64)>,
 }
 
-impl RestoreCheck {
+impl LostReplyTargetCheck {
     async fn check(&mut self, bus: &Unibus, reply_target: Option<ReplyTarget>) -> Result<(), Error> {
         let Some(ReplyTarget { position, queued_at }) = reply_target else { return Ok(()) };
         let history = match self.last {
@@ -98,9 +99,9 @@ impl PublishQueues {
         let trace = Trace { traceparent, tracestate };
         let reply_target = match reply_to.map(|text| text.parse::<Position>()).transpose() {
             Ok(position) => position.map(|position| ReplyTarget { position, queued_at: Instant::now() }),
-            Err(error) => return replies.end(Err(error)),
+            Err(error) => return replies.push_final_result(Err(error)),
         };
-        let mut message = message(headers, body);
+        let mut message = build_message(headers, body);
         if let Some(ReplyTarget { position, .. }) = reply_target {
             let sequence = position.sequence.to_string();
             let reference = message.headers.iter_mut().find(|header| header.name == REPLY_TO);
@@ -150,12 +151,14 @@ impl PublishTask {
     async fn run(mut self) {
         let mut next = self.next().await;
         while let Some(first) = next {
-            next = match catch_panic(Box::pin(self.open())).await {
-                Ok(publisher) => self.send_through(publisher, first).await,
+            next = match catch_panic(Box::pin(self.open_publisher())).await {
+                Ok(publisher) => self.send_through_publisher(publisher, first).await,
                 Err(error) => {
                     // Otherwise each of the waiting messages would wait out the same outage.
                     let waiting = std::iter::from_fn(|| self.try_next());
-                    std::iter::once(first).chain(waiting).for_each(|queued| queued.replies.end(Err(error.clone())));
+                    std::iter::once(first)
+                        .chain(waiting)
+                        .for_each(|queued| queued.replies.push_final_result(Err(error.clone())));
                     self.next().await
                 }
             };
@@ -182,7 +185,7 @@ impl PublishTask {
         last
     }
 
-    async fn open(&self) -> Result<RoomPublisher, Error> {
+    async fn open_publisher(&self) -> Result<RoomPublisher, Error> {
         let (to, ttl_ms) = &self.key;
         let opened = self.bus.publisher_with(&to.room, |builder| match ttl_ms {
             Some(ttl_ms) => builder.ttl(Duration::from_millis(*ttl_ms)),
@@ -195,14 +198,18 @@ impl PublishTask {
 
     /// Sends messages through `publisher` until one fails or the queue ends. It then waits for all acknowledgements, so
     /// that the next publisher's messages cannot overtake these. Returns the first message for the next publisher.
-    async fn send_through(&mut self, publisher: RoomPublisher, first: QueuedMessage) -> Option<QueuedMessage> {
+    async fn send_through_publisher(
+        &mut self,
+        publisher: RoomPublisher,
+        first: QueuedMessage,
+    ) -> Option<QueuedMessage> {
         let has_failed = AtomicBool::new(false);
         let needs_publisher = Notify::new();
         let (sender, mut pending) = mpsc::unbounded_channel();
         let send = async {
             let sender = sender;
             let mut next = Some(first);
-            let mut restores = RestoreCheck::default();
+            let mut restores = LostReplyTargetCheck::default();
             while let Some(queued) = next.take_if(|_| !has_failed.load(Ordering::Relaxed)) {
                 let reply_target = queued.reply_target;
                 let submitted = submit_traced(&publisher, &queued);
@@ -224,13 +231,13 @@ impl PublishTask {
         let answer = async {
             let mut resends = Vec::new();
             while let Some((answer, queued)) = pending.recv().await {
-                let stored = catch_panic(ack_frame(answer)).await;
+                let stored = catch_panic(await_ack_frame(answer)).await;
                 has_failed.fetch_or(stored.is_err(), Ordering::Relaxed);
-                if !queued.is_resent && stored.as_ref().is_err_and(is_lost_producer) {
+                if !queued.is_resent && stored.as_ref().is_err_and(is_lost_producer_error) {
                     resends.push(QueuedMessage { is_resent: true, ..queued });
                     needs_publisher.notify_one();
                 } else {
-                    queued.replies.end(stored.map_err(Error::for_replaced_publisher));
+                    queued.replies.push_final_result(stored.map_err(Error::for_replaced_publisher));
                 }
             }
             resends
@@ -244,23 +251,24 @@ impl PublishTask {
     }
 }
 
-/// Returns whether a message was certainly not stored, because a restore has lost earlier ones of its publisher.
-fn is_lost_producer(error: &Error) -> bool {
+/// Returns whether `error` means that a message was certainly not stored, because a restore from a backup has lost
+/// earlier messages of its publisher.
+fn is_lost_producer_error(error: &Error) -> bool {
     error.code == ErrorCode::OutOfOrder && error.outcome == Outcome::None
 }
 
 async fn submit_traced(publisher: &RoomPublisher, queued: &QueuedMessage) -> Result<AckFuture, Error> {
     let id = queued.id.clone();
     let message = queued.message.clone();
-    let Some(traceparent) = &queued.trace.traceparent else { return submit(publisher, id, message).await };
+    let Some(traceparent) = &queued.trace.traceparent else { return submit_message(publisher, id, message).await };
 
     // The nodes compare the headers of plaintext under an id, and would refuse a repeat from another trace.
     let is_compared = id.is_some() && !publisher.room().policy.is_some_and(|policy| policy.encrypt);
     let message = if is_compared { message } else { queued.trace.attach(message) };
-    in_trace(traceparent, Box::pin(submit(publisher, id, message))).await
+    in_trace(traceparent, Box::pin(submit_message(publisher, id, message))).await
 }
 
-async fn submit(publisher: &RoomPublisher, id: Option<String>, message: Message) -> Result<AckFuture, Error> {
+async fn submit_message(publisher: &RoomPublisher, id: Option<String>, message: Message) -> Result<AckFuture, Error> {
     let mut answers = match id {
         Some(id) => publisher.submit_with_ids(vec![(MessageId::new(id), message)]).await?,
         None => publisher.submit(vec![message]).await?,
@@ -268,7 +276,7 @@ async fn submit(publisher: &RoomPublisher, id: Option<String>, message: Message)
     Ok(answers.remove(0))
 }
 
-async fn ack_frame(answer: Result<AckFuture, Error>) -> Result<Frame, Error> {
+async fn await_ack_frame(answer: Result<AckFuture, Error>) -> Result<Frame, Error> {
     let ack = answer?.await?;
     Ok(Frame::of(&PublishResult { sequence: ack.sequence.0, time_ms: ack.time_ms, duplicate: ack.duplicate }))
 }

@@ -10,13 +10,13 @@ use unibus_client::proto::code::{Outcome, Retry};
 use unibus_client::state::StateError;
 use unibus_client::{Error, Position, Received};
 
-use super::{Outbox, closed};
+use super::{Outbox, closed_error};
 
 /// Size of a frame's header, which holds the call's id, the frame's kind, and the lengths of the JSON and of the body.
 const HEADER_BYTES: usize = 20;
 /// The remedy in the error for a call after `close`. The SDK has no such remedy, because only the engine refuses these
 /// calls.
-const REMEDY_OF_CLOSED: &str = "connect again, or close the bus only after its last call";
+const CLOSED_CONNECTION_REMEDY: &str = "connect again, or close the bus only after its last call";
 
 #[derive(Clone, Copy)]
 enum FrameKind {
@@ -67,23 +67,23 @@ pub struct Replies {
 }
 
 impl Replies {
-    /// Creates the handle for the call `id`.
+    /// Creates the handle that queues the results of the call `id` in `outbox`.
     pub fn new(outbox: Arc<Outbox>, id: u64) -> Self {
         Self { outbox, id }
     }
 
     /// Queues an intermediate result; the call keeps running.
-    pub fn item(&self, frame: Frame) {
+    pub fn push_item(&self, frame: Frame) {
         self.push(FrameKind::Item, &frame);
     }
 
     /// Tells the host that a subscription, worker, service or upload has begun.
-    pub fn ready(&self) {
-        self.item(Frame::of(&json!({ "ready": true })));
+    pub fn push_ready(&self) {
+        self.push_item(Frame::of(&json!({ "ready": true })));
     }
 
     /// Queues the call's final result or its error.
-    pub fn end(self, ended: Result<Frame, impl Into<StateError>>) {
+    pub fn push_final_result(self, ended: Result<Frame, impl Into<StateError>>) {
         match ended {
             Ok(frame) => self.push(FrameKind::Done, &frame),
             Err(error) => self.push(FrameKind::Failed, &Frame::of(&describe_state_error(&error.into()))),
@@ -104,7 +104,7 @@ impl Replies {
 
 /// Describes an error as JSON: its code, message and remedy, whether a retry is safe, and whether the call took effect.
 pub fn describe_error(error: &Error) -> Value {
-    let remedy = if *error == closed() { Some(REMEDY_OF_CLOSED) } else { error.remedy() };
+    let remedy = if *error == closed_error() { Some(CLOSED_CONNECTION_REMEDY) } else { error.remedy() };
     json!({
         "code": error.code.as_str(),
         "message": error.message,
@@ -175,7 +175,7 @@ impl<'a> MessageInfo<'a> {
         }
     }
 
-    /// Adds the position of a stored message.
+    /// Adds the message's position in its room, from which a reader can resume. `None` leaves it out.
     pub fn at(self, position: Option<Position>) -> Self {
         Self { position: position.map(|position| position.to_string()), ..self }
     }

@@ -11,7 +11,7 @@ use super::connection::Connect;
 use super::consumers::{Consumer, ConsumerSpec, DeadLetterListing, DeadLetterSelection};
 use super::destination::Destination;
 use super::files::PutFile;
-use super::invalid;
+use super::invalid_error;
 use super::state::StateCall;
 
 /// Names and values of headers, in their order.
@@ -22,7 +22,7 @@ pub enum Request {
     /// A publish, which keeps its order among the publishes to the same room.
     Publish(Publish),
     /// A call that runs in its own task, independently of other calls.
-    Call(Box<PinnedCall>),
+    Call(Box<CallEnvelope>),
     /// A call on keys, locks or schedules.
     State(Box<StateCall>),
     /// Input for the running call that has the request's id.
@@ -32,7 +32,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// Parses a request.
+    /// Parses a JSON request from the host program. Its field `op` selects the kind of request.
     pub fn parse(json: &[u8]) -> Result<Self, Error> {
         #[derive(Deserialize)]
         struct OpField<'a> {
@@ -47,7 +47,7 @@ impl Request {
             _ if op.starts_with("state_") => serde_json::from_slice(json).map(Self::State),
             _ => serde_json::from_slice(json).map(Self::Call),
         };
-        parsed.map_err(|error| invalid(format!("{op}: an argument is invalid: {error}")))
+        parsed.map_err(|error| invalid_error(format!("{op}: an argument is invalid: {error}")))
     }
 }
 
@@ -68,7 +68,7 @@ pub struct Publish {
 /// A call with its trace context. With `pinned`, the call fails if that room was replaced by another with the same
 /// subject.
 #[derive(Deserialize)]
-pub struct PinnedCall {
+pub struct CallEnvelope {
     #[serde(flatten)]
     pub call: Call,
     pub pinned: Option<Destination>,
@@ -134,7 +134,7 @@ pub struct Work {
     pub until_empty: bool,
 }
 
-/// Input for a running call.
+/// A message from the host program to a call that is already running.
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Input {
@@ -150,7 +150,8 @@ pub enum Input {
     Release,
 }
 
-/// The arguments of `settle`: the result of a task. For a service, the request's binary body is the reply.
+/// The arguments of `settle`, with which the host program reports the result of a job or request. For a service, the
+/// binary body that comes with them is the reply.
 #[derive(Deserialize)]
 pub struct Settle {
     pub task: u64,
@@ -214,7 +215,7 @@ impl From<Position> for Start {
 }
 
 /// Builds a message from the host's headers and body, without the headers that are reserved for the protocol.
-pub fn message(headers: Headers, body: Bytes) -> Message {
+pub fn build_message(headers: Headers, body: Bytes) -> Message {
     Message { headers: headers.into_iter().map(|(name, value)| Header { name, value }).collect(), body }
         .without_protocol_headers()
 }

@@ -14,10 +14,10 @@ use unibus_client::{Error, Unibus};
 
 use super::destination::Destination;
 use super::reply::{Frame, describe_state_error};
-use super::request::{Headers, message};
+use super::request::{Headers, build_message};
 use super::subscribing::FlowControl;
 use super::wait::{self, Wait};
-use super::{Context, invalid, locked, locks};
+use super::{Context, invalid_error, locked, locks};
 
 /// Maximum number of rooms whose state handle is cached. An evicted handle is opened again when needed, so a program
 /// can use any number of rooms.
@@ -103,7 +103,7 @@ struct ScheduleTimes {
 impl ScheduleTimes {
     fn into_when(self, name: &str) -> Result<When, Error> {
         if self.zone.is_some() && self.cron.is_none() {
-            return Err(invalid(format!("schedule {name:?}: `zone` applies only to `cron`; leave it out")));
+            return Err(invalid_error(format!("schedule {name:?}: `zone` applies only to `cron`; leave it out")));
         }
         match (self.after_ms, self.at_ms, self.every_ms, self.cron) {
             (Some(delay_ms), None, None, None) => Ok(When::after(Duration::from_millis(delay_ms))),
@@ -113,7 +113,9 @@ impl ScheduleTimes {
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 When::cron(&expression, self.zone.as_deref().unwrap_or("UTC"), now.as_millis() as u64)
             }
-            _ => Err(invalid(format!("schedule {name:?}: give exactly one of `after`, `at`, `every` and `cron`"))),
+            _ => {
+                Err(invalid_error(format!("schedule {name:?}: give exactly one of `after`, `at`, `every` and `cron`")))
+            }
         }
     }
 }
@@ -133,7 +135,7 @@ impl RoomStateCache {
 
     async fn open(&self, bus: &Unibus, to: &Destination) -> Result<RoomState, Error> {
         let opened = Box::pin(bus.state(&to.room)).await?;
-        to.check_identity(&opened.room_id().to_string(), opened.is_encrypted())?;
+        to.check_same_room(&opened.room_id().to_string(), opened.is_encrypted())?;
 
         let mut states = locked(&self.0);
         match states.get(to) {
@@ -148,13 +150,17 @@ impl RoomStateCache {
 }
 
 /// Runs a call on keys, locks or schedules to its end, and returns its final result.
-pub async fn run(StateCall { to, action, .. }: StateCall, body: Bytes, context: Context) -> Result<Frame, StateError> {
+pub async fn run_state_call(
+    StateCall { to, action, .. }: StateCall,
+    body: Bytes,
+    context: Context,
+) -> Result<Frame, StateError> {
     let shared = context.shared.clone();
     let bus = shared.bus()?;
     let wait = if let Action::Lock { wait_ms, .. } = action { wait_ms } else { None };
     let state = match action {
-        Action::Open => shared.states.open(bus, &to).await?,
-        _ => wait::within(bus, wait, shared.states.get(bus, &to)).await?,
+        Action::Open => shared.room_states.open(bus, &to).await?,
+        _ => wait::retry_within_wait(bus, wait, shared.room_states.get(bus, &to)).await?,
     };
 
     match action {
@@ -177,18 +183,26 @@ pub async fn run(StateCall { to, action, .. }: StateCall, body: Bytes, context: 
 
         Action::Put { name, ttl_ms, conditions } => {
             let put = ttl_ms.map(Duration::from_millis).into_iter().fold(state.put(&name, body), Write::ttl);
-            write(put, conditions).await
+            write_with_conditions(put, conditions).await
         }
-        Action::Delete { kind: Kind::Key, name, conditions } => write(state.delete(&name), conditions).await,
-        Action::Delete { kind: Kind::Lock, name, conditions } => write(state.break_lock(&name), conditions).await,
-        Action::Delete { kind: Kind::Schedule, name, conditions } => write(state.unschedule(&name), conditions).await,
+        Action::Delete { kind: Kind::Key, name, conditions } => {
+            write_with_conditions(state.delete(&name), conditions).await
+        }
+        Action::Delete { kind: Kind::Lock, name, conditions } => {
+            write_with_conditions(state.break_lock(&name), conditions).await
+        }
+        Action::Delete { kind: Kind::Schedule, name, conditions } => {
+            write_with_conditions(state.unschedule(&name), conditions).await
+        }
         Action::Schedule { name, times, headers, conditions } => {
             let schedule = state.schedule(&name, times.into_when(&name)?, body);
-            let headers = message(headers, Bytes::new()).headers.into_iter();
+            let headers = build_message(headers, Bytes::new()).headers.into_iter();
             let schedule = headers.fold(schedule, |schedule, header| schedule.header(header.name, header.value));
-            write(schedule, conditions).await
+            write_with_conditions(schedule, conditions).await
         }
-        Action::Resume { name } => Ok(Box::pin(state.resume(&name)).await?.map_or_else(Frame::empty, written_frame)),
+        Action::Resume { name } => {
+            Ok(Box::pin(state.resume(&name)).await?.map_or_else(Frame::empty, write_result_frame))
+        }
 
         Action::Reseal => {
             let resealed = Box::pin(state.reseal()).await?;
@@ -211,24 +225,24 @@ pub async fn run(StateCall { to, action, .. }: StateCall, body: Bytes, context: 
                 acquire = acquire.ttl(Duration::from_millis(ttl_ms));
             }
             if let Some(wait) = wait {
-                acquire = acquire.wait(wait.left());
+                acquire = acquire.wait(wait.remaining());
             }
-            locks::run(acquire, context).await
+            locks::run_lock(acquire, context).await
         }
     }
 }
 
-async fn write(mut write: Write, conditions: Conditions) -> Result<Frame, StateError> {
+async fn write_with_conditions(mut write: Write, conditions: Conditions) -> Result<Frame, StateError> {
     if let Some(revision) = conditions.if_revision {
         write = write.if_revision(revision);
     }
     if let Some((lock, token)) = conditions.fence {
         write = write.fence(Fence { lock, token });
     }
-    write.await.map(written_frame)
+    write.await.map(write_result_frame)
 }
 
-fn written_frame(written: Written) -> Frame {
+fn write_result_frame(written: Written) -> Frame {
     Frame::of(&json!({ "revision": written.revision, "due_ms": written.due_ms }))
 }
 

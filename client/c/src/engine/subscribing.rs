@@ -27,7 +27,7 @@ impl FlowControl {
     /// Queues a result, and then waits until the host has consumed enough to reopen the window.
     pub async fn send(&mut self, item: Frame) {
         self.unconsumed_bytes += item.size();
-        self.context.replies.item(item);
+        self.context.replies.push_item(item);
         while self.unconsumed_bytes >= WINDOW_BYTES {
             match self.context.inputs.recv().await {
                 Some((Input::Credit { bytes }, _)) => {
@@ -46,17 +46,17 @@ struct MessageItem<'a> {
     message: MessageInfo<'a>,
 }
 
-/// Returns the subject of `room`, which a restore's cut gives as either a subject or a room id. If the lookup fails,
-/// returns the id.
-async fn subject_of(shared: &Shared, room: &str) -> String {
+/// Returns the subject of `room`, which an error about messages lost in a restore gives as either a subject or a room
+/// id. If the lookup fails, returns the id.
+async fn look_up_room_subject(shared: &Shared, room: &str) -> String {
     let (Ok(bus), Ok(id)) = (shared.bus(), room.parse::<RoomId>()) else { return room.into() };
     bus.room_by_id(id).await.map_or_else(|_| room.into(), |found| found.subject)
 }
 
 /// Runs the `subscribe` call: sends the subscription's messages to the host until the subscription ends.
-pub async fn run(subscribe: Subscribe, context: Context) -> Result<Frame, Error> {
+pub async fn run_subscription(subscribe: Subscribe, context: Context) -> Result<Frame, Error> {
     let mut messages = subscribe.await?;
-    context.replies.ready();
+    context.replies.push_ready();
     let shared = context.shared.clone();
     let mut flow = FlowControl::new(context);
     while let Some(item) = messages.next_item().await {
@@ -70,7 +70,7 @@ pub async fn run(subscribe: Subscribe, context: Context) -> Result<Frame, Error>
             Ok(_) => continue,
             Err(error) => {
                 let Some(cut) = error.cut() else { return Err(error) };
-                let subject = subject_of(&shared, error.cut_room().unwrap_or_default()).await;
+                let subject = look_up_room_subject(&shared, error.cut_room().unwrap_or_default()).await;
                 let cut = json!({ "subject": subject, "sequence": cut.0, "message": error.message });
                 Frame::of(&json!({ "cut": cut }))
             }

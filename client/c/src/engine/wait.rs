@@ -22,12 +22,13 @@ impl From<u64> for Wait {
 impl Wait {
     /// Returns the remaining time. A wait that was not zero never shrinks below 1 ms, because zero would mean that the
     /// call has no limit of its own.
-    pub fn left(self) -> Duration {
+    pub fn remaining(self) -> Duration {
         self.length.saturating_sub(self.begun.elapsed()).max(self.length.min(Duration::from_millis(1)))
     }
 }
 
-/// Runs the `lookups` that a waiting call needs first, and retries them for no longer than the call's `wait`.
-pub fn within<F: Future>(bus: &Unibus, wait: Option<Wait>, lookups: F) -> impl Future<Output = F::Output> {
-    internal::within_wait(bus, wait.map_or(Duration::ZERO, Wait::left), lookups)
+/// Runs the `lookups` that must precede a `fetch` or the acquisition of a lock, and retries them for no longer than
+/// that call's time limit `wait`.
+pub fn retry_within_wait<F: Future>(bus: &Unibus, wait: Option<Wait>, lookups: F) -> impl Future<Output = F::Output> {
+    internal::within_wait(bus, wait.map_or(Duration::ZERO, Wait::remaining), lookups)
 }
