@@ -254,7 +254,7 @@ impl<E: Env> Snapshots<E> {
     }
 
     /// Starts or resumes receiving the snapshot with the manifest `encoded`. Sealed files that are in the local
-    /// `segments` are reused. An earlier reception is cancelled through [`offer_count`](Self::offer_count).
+    /// `segments` are reused. An earlier reception ends when it sees that [`offer_count`](Self::offer_count) has risen.
     pub(crate) async fn stage(&self, encoded: Bytes, segments: &Segments<E>) -> Result<Staging<E>, StoreError> {
         let _changing = self.files_lock.lock().await;
         let own = |entry: &SegmentEntry| entry.sealed && segments.sealed(entry.id) == Some(*entry);

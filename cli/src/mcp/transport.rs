@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 /// Maximum length of a request line in bytes. No model produces a longer request.
 const LINE_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of bytes of an overlong line that are read to find its request id. Some hosts write the id last.
-const ID_SEARCH_BYTES_MAX: u64 = 32 << 20;
+const OVERLONG_LINE_SCAN_BYTES_MAX: u64 = 32 << 20;
 /// Size of each read from standard input, in bytes. It equals the size of a pipe's buffer.
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -77,7 +77,7 @@ async fn validate_lines(mut accepted: DuplexStream, refused: mpsc::Sender<Server
     let mut is_rest = false;
     loop {
         let mut line = Vec::new();
-        if (&mut input).take(ID_SEARCH_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
+        if (&mut input).take(OVERLONG_LINE_SCAN_BYTES_MAX).read_until(b'\n', &mut line).await? == 0 {
             return Ok(());
         }
         // The rest of a line that was cut has been answered with its beginning.

@@ -90,6 +90,7 @@ impl<P: Platform> Client<P> {
     /// Certifies one room, so that all services accept it regardless of its creator. The creator's key gains no right.
     /// A certificate cannot be withdrawn, so a person must first confirm a creation that a node has reported. Repeating
     /// the call is harmless.
+    #[doc(hidden)]
     pub async fn certify_room(&self, creation: &RoomCreation) -> Result<(), Error> {
         creation.check_certifiable()?;
         let creates = vec![creation.subject.to_string()];

@@ -53,7 +53,6 @@ impl<P: Platform> Client<P> {
     /// Waits until every reachable node has completed a wipe, and returns the names of the unreachable nodes. Those
     /// complete the wipe by themselves when they are back. A running backup or a full disk prolongs the wait. Dropping
     /// the future does not stop the wipe.
-    #[doc(hidden)]
     pub async fn wait_for_wipe(&self, wipe: Wipe) -> Result<Vec<String>, Error> {
         let mut unreachable_answers = 0;
         loop {

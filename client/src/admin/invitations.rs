@@ -63,7 +63,6 @@ impl<P: Platform> Client<P> {
     /// Accepts an invitation, which registers this client's identity as the invited user. It must be the identity's
     /// first call. It can be repeated only with the same identity, so save the identity first. Afterwards, call
     /// [`Sealer::join_rooms`](crate::e2e::Sealer::join_rooms).
-    #[doc(hidden)]
     pub async fn accept_invitation(&self, token: &InvitationToken) -> Result<(), Error> {
         let identity = self.identity();
         let user_signer = identity.user_signer().filter(|_| identity.handle == token.user).ok_or_else(|| {

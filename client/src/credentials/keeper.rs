@@ -17,7 +17,6 @@ use crate::e2e::{KeyStore, Sealer};
 use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
 
 /// Creates the identity of a new [`Keeper`]. `fill` must be a cryptographically secure random source.
-#[doc(hidden)]
 pub fn keeper_identity(handle: Handle, kind: DeviceKind, now_ms: u64, fill: impl FnMut(&mut [u8])) -> Identity {
     let mut identity = Identity::generate(handle, kind, now_ms, fill);
     identity.device_key = derive_keeper_key(&identity).expect("a new user has its key");

@@ -140,8 +140,8 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// Returns the number of the first message of a resumed run. Fails if the nodes may have forgotten the run's
-    /// progress.
+    /// Returns the producer's sequence number with which a resumed publisher continues. Fails if the nodes may have
+    /// forgotten how far the producer got.
     pub(super) async fn first_number(&self, room: &v1::Room, point: &ResumePoint) -> Result<u64, Error> {
         let next = self.query_next_number(room, point.producer, Duration::ZERO).await?;
         if next == 1 && self.cluster_ms() >= point.opened_ms.saturating_add(PRODUCER_LIFETIME.as_millis() as u64) {

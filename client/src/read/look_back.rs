@@ -19,6 +19,7 @@ const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The metadata of a stored message, which is visible without decrypting it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct Seen {
     /// The message's sequence in its room.
     pub sequence: Sequence,

@@ -75,12 +75,10 @@ impl<P: Platform> Unibus<P> {
 ///
 /// ```no_run
 /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
-/// use unibus_client::{Start, SubscribeOptions};
-///
 /// let stored = bus.subscribe("team.>").from_earliest().until_end().await?;
 /// let recent = bus.subscribe("team.>").from_last(10).await?;
 /// let resumed = bus.subscribe("team.chat").from_sequence(42).await?;
-/// let live = bus.subscribe("team.chat").options(SubscribeOptions::default()).start(Start::Latest).await?;
+/// let live = bus.subscribe("team.chat").await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -320,6 +318,7 @@ impl<P: Platform> Messages<P> {
     /// }
     /// # }
     /// ```
+    #[doc(hidden)]
     pub fn unreadable(&self, message: &Received, refusal: Refusal) -> Error {
         let mut error = Error::unreadable(message, refusal);
         if let Some(cause) = self.opener.as_ref().and_then(|opener| opener.uncertified(message.room_id)) {

@@ -432,7 +432,7 @@ impl<P: Platform> DispatcherGuard<P> {
     }
 
     pub fn dispatcher(&mut self) -> &mut Dispatcher<P> {
-        self.dispatcher.as_deref_mut().expect("only the drop takes the desk")
+        self.dispatcher.as_deref_mut().expect("only the drop takes the dispatcher")
     }
 }
 

@@ -21,6 +21,7 @@ const REVISIONS_PER_MS: u64 = 1_000;
 /// One page of a listing of keys, locks or schedules.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct EntryPage {
     /// The entries in ascending order of name, including those whose values cannot be read.
     pub entries: Vec<Entry>,

@@ -101,6 +101,7 @@ impl fmt::Display for JobError {
 /// The result of a job, as it is reported to the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub enum JobOutcome {
     /// The job is done, and is not delivered again.
     Done,

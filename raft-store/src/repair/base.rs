@@ -19,8 +19,8 @@ use crate::snapshot::{SnapshotData, Staging};
 const FETCH_ROUNDS_MAX: u32 = 30;
 
 impl<E: Env> Repair<E> {
-    /// Fetches a peer's snapshot that reaches at least the index `purged` into a group's directories. Returns false if
-    /// no peer has one. Segment files are not fetched here: they are repaired like damaged ones when they are opened.
+    /// Copies a peer's snapshot into a group's directories. The snapshot must reach at least the index `purged`. Returns
+    /// false if no peer has one. Segment files are not copied: they are repaired like damaged ones when they are opened.
     pub async fn base(
         &self,
         owner: FileOwner,

@@ -89,7 +89,7 @@ struct PublishAttempt<'a> {
 
 /// The readers of a room that this program has just verified, for one attempt to publish with letters.
 struct VerifiedReaders {
-    /// The devices that are sent letters.
+    /// The devices that get the session's key in an Olm message of their own (a letter).
     recipients: Vec<Recipient>,
     writer: Option<Arc<WritingKeyring>>,
     /// The monotonic time at which the check began. `session` is the id of the room's outbound session in the key store

@@ -74,7 +74,7 @@ impl<P: Platform> Sealer<P> {
 
         let offer = async {
             let before = self.read(|records| OlmAccount::load(records, self.client.identity())).await?;
-            let pool = self.fetch_key_pool(&before).await?;
+            let pool = self.query_one_time_key_stock(&before).await?;
             if before.needs_no_upload(&pool) || before.is_behind(&pool) {
                 state.can_receive_letters = before.needs_no_upload(&pool);
                 return Ok(());
@@ -134,7 +134,7 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<Option<(PublishKeysRequest, KeySummary)>, Error> {
         loop {
             let before = self.read(|records| OlmAccount::load(records, self.client.identity())).await?;
-            let pool = self.fetch_key_pool(&before).await?;
+            let pool = self.query_one_time_key_stock(&before).await?;
             if *evidence == RollbackEvidence::None && before.needs_no_upload(&pool) {
                 return Ok(None);
             }
@@ -152,7 +152,7 @@ impl<P: Platform> Sealer<P> {
     /// Fetches the state of the device's pool of one-time keys. It reports the fallback key as used only once the
     /// waiting letters are read: the account keeps just one earlier fallback key, and after a restore of the cluster
     /// the letters may need that one.
-    async fn fetch_key_pool(&self, account: &OlmAccount) -> Result<PublishKeysResponse, Error> {
+    async fn query_one_time_key_stock(&self, account: &OlmAccount) -> Result<PublishKeysResponse, Error> {
         let pool = self.client.publish_keys(key_pool_query()).await?;
         let fallback_used = pool.fallback_used && self.client.read_mailbox(account.read, 0).await?.mail.is_empty();
         Ok(PublishKeysResponse { fallback_used, ..pool })

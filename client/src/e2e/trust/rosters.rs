@@ -32,7 +32,7 @@ use crate::{Error, ErrorCode, HistoryCut};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RestoredRoster {
-    /// The members by this roster. Users who were removed after the backup are among them.
+    /// The members that the restored roster lists. Users who were removed after the backup are among them.
     pub members: Vec<Handle>,
     room: RoomId,
     anchor: Option<[u8; 32]>,

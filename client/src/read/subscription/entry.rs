@@ -249,8 +249,8 @@ mod tests {
         let entry = entry_at(&run.chunk, 0).unwrap();
         let mut user = Arc::from("bob");
         (
-            run.message(entry.clone(), &mut user).map(Item::Message),
-            run.any(run.chunk.slice(entry), &mut user).map(|item| item.expect("no part of a blob")),
+            run.decode_message_fast(entry.clone(), &mut user).map(Item::Message),
+            run.decode_with_prost(run.chunk.slice(entry), &mut user).map(|item| item.expect("no part of a blob")),
         )
     }
 

@@ -51,7 +51,7 @@ struct LinkMeter {
 #[derive(Clone, Copy, Default)]
 struct LinkMeasurements {
     heard_at: Option<Duration>,
-    /// Last time at which the connection carried bulk data, or more calls than it sends at once.
+    /// Last time at which the connection carried bulk data, or had so many calls that some had to wait.
     congested_at: Option<Duration>,
     /// Shortest time from a request to its response headers.
     round_trip: Option<Duration>,

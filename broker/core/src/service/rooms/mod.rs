@@ -44,7 +44,7 @@ use super::{Caller, Failure, Outcome, Service, check};
 /// Maximum number of subjects that one listing call examines. Its page may then be shorter than requested, and the page
 /// token continues the scan.
 const SUBJECTS_PER_CALL_MAX: usize = 20_000;
-/// Number of subjects that are read at a time from the list of rooms in meta.
+/// Number of rooms that one step of a listing reads from the cluster's metadata.
 const SCAN_BATCH_SIZE: usize = 1_000;
 
 impl<E: Env> Service<E> {
