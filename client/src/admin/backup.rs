@@ -17,9 +17,9 @@ use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
-/// Time limit for the snapshot of a group, which a node writes before it answers.
+/// The maximum time to wait while a node writes the snapshot of a Raft group for a backup.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time limit for the next bytes of a file.
+/// The maximum time to wait for the next chunk of a backup's file during a download.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A backup of the cluster whose files can be downloaded from a node. The node keeps the files until this value is
@@ -84,7 +84,7 @@ impl<P: Platform> Backup<P> {
         self.bytes_per_second = bytes_per_second;
     }
 
-    /// Asks for the file with this hash. Files arrive in the order in which they were asked for.
+    /// Requests the download of the backup's file that has this hash. Files arrive in the order of the requests.
     pub fn ask(&self, hash: &[u8; 32]) {
         // If the stream has ended, the next read says so.
         let (file, bytes_per_second) = (Bytes::copy_from_slice(hash), self.bytes_per_second);

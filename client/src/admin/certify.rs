@@ -28,8 +28,8 @@ pub(crate) fn unsigned_certificate(user: &Handle, fingerprint: [u8; 32]) -> User
 
 impl<P: Platform> Client<P> {
     /// Makes the new identity `recovery` the cluster's root of trust, certifies the caller as an admin, and returns a
-    /// client for the root. Save the identity first: repeating the call with it completes an interrupted call, and
-    /// keeps the `is_spare_admin` of the first.
+    /// client that signs in as the root. Save the identity before the call, so that an interrupted call can be repeated
+    /// with it. If the root exists already, a repeated call ignores `is_spare_admin`.
     ///
     /// The error is `ALREADY_EXISTS` if the cluster has a root other than `replaced`.
     pub async fn create_root(
@@ -63,8 +63,8 @@ impl<P: Platform> Client<P> {
         Ok(client)
     }
 
-    /// Returns the certificates that active users lack, according to a node. A person must confirm each one before it
-    /// is signed.
+    /// Returns unsigned certificates for the keys and rights of active users that, according to a node, are not
+    /// certified yet. A person must confirm each one before it is signed.
     #[doc(hidden)]
     pub async fn list_uncertified(&self) -> Result<Vec<UserCertificate>, Error> {
         let mut missing = Vec::new();
@@ -97,8 +97,8 @@ impl<P: Platform> Client<P> {
         self.certify(UserCertificate { creates, ..unsigned_certificate(&creation.creator, creation.hash) }).await
     }
 
-    /// Fails with `FORBIDDEN` if this client has a root, but cannot sign certificates under it. `step` begins the
-    /// message.
+    /// Fails with `FORBIDDEN` if this client has a root of trust, but its user may not sign certificates under that
+    /// root. `step` names the operation at the start of the error message.
     #[doc(hidden)]
     pub async fn check_can_certify(&self, step: &str) -> Result<(), Error> {
         let Some(root) = self.root() else { return Ok(()) };
@@ -126,8 +126,8 @@ impl<P: Platform> Client<P> {
         Err(Error::new(ErrorCode::Forbidden, message))
     }
 
-    /// Checks that the caller can certify a new right of `user`, and returns the user's unsigned certificate, to which
-    /// the caller adds that right. Returns `None` if this client has no root.
+    /// Checks that the caller may certify a new right of `user`, and returns an unsigned certificate for that user, to
+    /// which the caller then adds the right. Returns `None` if this client has no root of trust.
     pub(super) async fn prepare_certificate(
         &self,
         step: &str,
@@ -148,8 +148,9 @@ impl<P: Platform> Client<P> {
         Ok(Some(unsigned_certificate(user, fingerprint)))
     }
 
-    /// Returns the unsigned certificate for a user's new key. It has those rights of the `earlier` key's certificates
-    /// that the user still has in the cluster, so a node can take rights away but not add any.
+    /// Returns the unsigned certificate for a user's new key. It carries over each right that was certified for the
+    /// `earlier` key and that the user still has in the cluster. A lying node can thus take rights away, but not add
+    /// any.
     pub(super) async fn inherited_certificate(
         &self,
         card: &PublicCard,
@@ -167,8 +168,8 @@ impl<P: Platform> Client<P> {
         Ok(UserCertificate { is_admin: certified.is_admin && role == UserRole::Admin, creates, ..certificate })
     }
 
-    /// Signs and stores the certificate for a change that the nodes have already stored. Does nothing if this client
-    /// has no root, or if the certificate is for the root itself, which has all rights.
+    /// Signs and stores the certificate for a change of a user's key or rights that the nodes have already stored. Does
+    /// nothing if this client has no root of trust, or if the certificate is for the root itself, which has all rights.
     pub(crate) async fn certify_change(&self, certificate: UserCertificate) -> Result<(), Error> {
         if self.root().is_none_or(|root| certificate.key_fingerprint == root.0[..]) {
             return Ok(());

@@ -53,8 +53,8 @@ impl<P: Platform> Client<P> {
         self.core.nodes().add(addresses);
     }
 
-    /// The name and address of the node at `address`: "n1 (10.0.0.1:7400)", or the address alone until the name is
-    /// known.
+    /// Formats the node at `address` for display, such as "n1 (10.0.0.1:7400)". Returns only the address while the
+    /// node's name is unknown.
     #[doc(hidden)]
     pub fn node_label(&self, address: &str) -> String {
         self.core.nodes().label(address)

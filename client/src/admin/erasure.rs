@@ -11,10 +11,11 @@ use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::{Client, Error, Platform};
 
-/// The interval at which the client polls the nodes for a wipe's start or completion.
+/// The interval at which the client asks the nodes whether a wipe (the removal of deleted messages from their files)
+/// has started or finished.
 const WIPE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The wait for a wipe gives up on unreachable nodes after this many polls in a row have reported some. A node that
-/// only restarts is back by then.
+/// The number of polls in a row that may report unreachable nodes before the client stops waiting for those nodes to
+/// wipe deleted messages from their files. A node that only restarts is back by then.
 const UNREACHABLE_POLLS_MAX: u32 = 6;
 
 unary!(erase_message, ErasureServiceClient, erase_message, v1::EraseMessageRequest, v1::EraseMessageResponse);
@@ -44,7 +45,7 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// The nodes that have not completed a wipe yet.
+    /// Returns which nodes have not finished a wipe, that is, the removal of deleted messages from their files.
     #[doc(hidden)]
     pub async fn wipe_state(&self, wipe: Wipe) -> Result<v1::GetWipeResponse, Error> {
         self.core.get_wipe(&self.core.target(Target::Any), v1::GetWipeRequest { wipe: Some(wipe) }).await

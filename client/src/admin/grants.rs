@@ -18,9 +18,9 @@ unary!(read grants_page, GrantServiceClient, list_grants, v1::ListGrantsRequest,
 unary!(read access_check, GrantServiceClient, check_access, v1::CheckAccessRequest, v1::CheckAccessResponse);
 
 impl<P: Platform> Client<P> {
-    /// Grants rights on all plaintext rooms of a filter. Returns all grants of the principal.
-    ///
-    /// A client with a root also certifies a user's right to create, so that services accept those rooms.
+    /// Grants rights on all plaintext rooms that match a filter, and returns all grants of the principal. If this
+    /// client has a root of trust, it also signs a certificate for a user's right to create rooms, so that services
+    /// accept that user's rooms.
     pub async fn add_grant(
         &self,
         principal: &Principal,

@@ -27,8 +27,9 @@ unary!(
 );
 
 impl<P: Platform> Client<P> {
-    /// Keeps a join token usable for a few more seconds, and passes `admission` to the host that uses the token.
-    /// Returns that host's application, if it has sent one. The caller must verify who wrote the application.
+    /// Polls for a new host that wants to become a node with the join token `token_id`, and keeps that token usable for
+    /// a few more seconds. Passes the answer `admission`, if any, to the host. Returns the host's request to join, if
+    /// it has sent one. The caller must verify who wrote that request.
     #[doc(hidden)]
     pub async fn attend_enrollment(
         &self,
@@ -39,8 +40,8 @@ impl<P: Platform> Client<P> {
         Ok(self.core.enrollment_attend(&self.core.target(Target::Any), request).await?.application)
     }
 
-    /// Returns the cluster's nodes, the nodes that ask to join, and the removed ones. A node that has healed also
-    /// appears with its former ids, under the same name.
+    /// Returns the cluster's nodes, the nodes that ask to join, and the removed ones. A node that rejoined under a new
+    /// id after losing its disk also appears with its former ids, under the same name.
     pub async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {
         self.core.nodes_list(&self.core.target(Target::Any), v1::ListNodesRequest {}).await
     }

@@ -132,8 +132,8 @@ impl<P: Platform> Client<P> {
         Ok(replaced)
     }
 
-    /// Detects an interrupted [`rekey_user`](Self::rekey_user): if the user already has the card's key but no
-    /// certificate for it, returns the fingerprint of the previous key.
+    /// Detects an interrupted [`rekey_user`](Self::rekey_user). Returns the fingerprint of the user's previous key if
+    /// the nodes already have the new key from `card`, but no certificate for the new key.
     async fn detect_interrupted_rekey(&self, card: &PublicCard, user: &v1::User) -> Result<Option<[u8; 32]>, Error> {
         let is_current = self.root().is_some() && user.user_key == card.user_key[..];
         if !is_current || self.certified(&card.handle, sha256(&card.user_key)).await?.is_some() {

@@ -11,8 +11,8 @@ use crate::message::outgoing::Outgoing;
 use crate::transport::platform::Platform;
 use crate::{Client, Message, MessageId};
 
-/// The SHA-256 of the headers and bodies that are published under one id. In an encrypted room it never leaves the
-/// device.
+/// The SHA-256 of the headers and bodies of the messages that are published under one message id. For an encrypted
+/// room, this hash is never sent to the nodes.
 pub(crate) type ContentHash = [u8; 32];
 
 /// The headers that signing, reading and tracing add. They differ between repeats of the same content.
@@ -44,8 +44,8 @@ pub(crate) enum Digester {
     Public,
     /// For an encrypted room: only this device can compute the digest, so nodes cannot test guesses.
     Secret(hmac::Key),
-    /// For a forward-secret room: no digest is sent, because a later thief of the device's key could test guesses of
-    /// the content against it.
+    /// For a forward-secret room: no digest is sent. Somebody who later steals the device's key could otherwise use the
+    /// digest to confirm guesses of a message's content.
     Disabled,
 }
 

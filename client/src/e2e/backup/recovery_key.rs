@@ -121,7 +121,8 @@ impl RecoveryKey {
         sha256(&text)[..CHECKSUM_BYTES].try_into().expect("SHA-256 is longer")
     }
 
-    /// Returns the tag that a backup's description stores, by which a device recognises the right recovery key.
+    /// Returns a check value that is derived from this recovery key. A key backup stores the value, so that a device
+    /// can tell whether it was given the right recovery key.
     pub(in crate::e2e) fn check_tag(&self) -> Bytes {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0[..]), KEY_CHECK_LABEL);
         Bytes::copy_from_slice(tag.as_ref())

@@ -24,13 +24,15 @@ const KEYS_PER_REQUEST: usize = 250;
 struct LocalBackupState {
     version: u64,
     key: RecoveryKey,
-    /// The names of the key store's records of the sessions that are not in the backup yet.
+    /// The session keys that are not in the key backup yet, each given as the name of its record in the local key
+    /// store.
     missing: Vec<String>,
     /// The error of the last attempt to add keys to the backup, if that attempt failed.
     trouble: Option<String>,
 }
 
-/// The key store's record of a keyring that is in a backup, with the keyring's secret.
+/// The local record that a keyring (a secret that protects a room's message keys) is in the user's key backup. It
+/// includes the keyring's secret.
 #[derive(Serialize, Deserialize)]
 struct BackedUpKeyring {
     /// The version of the backup.
@@ -112,9 +114,12 @@ fn save_restored_keyring<P: Platform>(
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Fetches the user's backup and verifies the user's signature on it. Returns the backup's description, its first
-    /// page, and whether it was made under an earlier user key, whose signature is not verified. Such a backup opens
-    /// with its recovery key like any other, but nothing is added to it, because somebody else may hold that key.
+    /// Fetches the user's key backup and verifies the user's signature on it. Returns the backup's description, its
+    /// first page of keys, and a flag that is true if the backup was made under a user key that has since been
+    /// replaced.
+    ///
+    /// In that case the signature is not verified. Such a backup can still be restored, but no keys are added to it,
+    /// because somebody else may hold its recovery key.
     async fn fetch_verified_backup(&self) -> Result<Option<(KeyBackup, ReadBackupResponse, bool)>, Error> {
         let answer = self.client.fetch_backup_page(&[], true).await?;
         let Some(signed) = &answer.backup else { return Ok(None) };
@@ -193,8 +198,9 @@ impl<P: Platform> Sealer<P> {
         self.update_backup().await
     }
 
-    /// Adds all keys that this device can open to the backup, if it has begun or restored one. Otherwise a keyring is
-    /// added only when a message under it is read or published.
+    /// Uploads all keys that this device can decrypt to the user's key backup, if this device has begun or restored
+    /// one. Without this call, a room's keyring is uploaded only when the device reads or publishes a message that uses
+    /// it.
     #[doc(hidden)]
     pub async fn update_backup(&self) -> Result<(), Error> {
         self.back_up_sessions().await?;
@@ -256,7 +262,8 @@ impl<P: Platform> Sealer<P> {
         .await
     }
 
-    /// Returns the secret of the keyring `id`, if the key store has it because of a key backup.
+    /// Loads the secret of the keyring `id` from the local key store, which has it only if the keyring was backed up or
+    /// restored from the key backup.
     pub(in crate::e2e) async fn load_restored_secret(&self, id: &[u8; 32]) -> Result<Option<KeyringSecret>, Error> {
         let kept: Option<BackedUpKeyring> = self.read(|records| records.get(&keyring_record_name(id))).await?;
         Ok(kept.map(|kept| kept.secret.into()))

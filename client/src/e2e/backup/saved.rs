@@ -14,7 +14,7 @@ use crate::e2e::{Refusal, SavedKeys};
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// The room in a backup of the cluster whose messages a sealer decrypts.
+/// Describes the room whose messages are being decrypted from a backup of the cluster.
 pub(in crate::e2e) struct BackedUpRoom {
     pub keys: Arc<SavedKeys>,
     /// True if the nodes no longer show the room to this user, so that its keys and roster come only from the backup.
@@ -30,15 +30,17 @@ impl SealerState {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Returns a [fork](Self::fork) of this sealer that also looks for keys in a backup of the cluster.
+    /// Returns a [fork](Self::fork) of this sealer, which shares its key store, and also looks for decryption keys in
+    /// `keys`, read from a backup of the cluster.
     pub(crate) fn with_saved_keys(&self, keys: Arc<SavedKeys>) -> Self {
         let state =
             SealerState { backed_up_room: Some(BackedUpRoom { keys, is_gone: false }), ..SealerState::default() };
         Self { state: Arc::new(state.into()), ..self.fork() }
     }
 
-    /// Verifies the roster of an encrypted room in a backup, and decrypts the keys and schedules in `stored`. Returns
-    /// the room's members at the time of the backup, and the value or the refusal of each entry.
+    /// Verifies the membership history of an encrypted room in a cluster backup, and decrypts the key-value entries and
+    /// schedules in `stored`. Returns the room's members at the time of the backup and, for each entry, its value or
+    /// the reason why it is unreadable.
     pub(crate) async fn verify_saved(
         &self,
         subject: &Subject,
@@ -68,8 +70,9 @@ impl<P: Platform> Sealer<P> {
         Ok((saved.member_list(), values))
     }
 
-    /// Loads a room's roster from the backup if `error`, from the room's lookup, says that the room is gone. Otherwise
-    /// returns `error`. The roster is not pinned, because the subject may belong to another room by now.
+    /// Falls back to the cluster backup for a room's roster (signed membership history), if the lookup of the room has
+    /// failed with an `error` that says that the room is gone. Returns any other `error` unchanged. The device does not
+    /// remember this roster as trusted, because the subject may belong to another room by now.
     pub(in crate::e2e) async fn load_saved_roster(&self, room: RoomId, error: Error) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         let is_gone = matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed);

@@ -11,8 +11,8 @@ use unibus_proto::v1::{GetKeyringResponse, ReadRosterResponse};
 
 use crate::e2e::trust::roster::Roster;
 
-/// The keyrings, wraps, tickets and roster of a room, read from the rows of a cluster backup. They are verified like
-/// those that a node sends.
+/// The encrypted keys and the signed membership history of one room, read from a backup of the cluster in order to
+/// decrypt the room's messages. They are verified like those that a node sends.
 #[derive(Clone, Debug)]
 #[doc(hidden)]
 pub struct SavedKeys {
@@ -26,8 +26,8 @@ impl SavedKeys {
         Self { room, machine: Machine::new(GroupId(1), ClusterId::default(), MemoryRows::default()) }
     }
 
-    /// Returns, for each kind of row that [`insert`](Self::insert) accepts, the row key at which this room's rows
-    /// begin.
+    /// Returns the five database keys at which to start scanning a backup for this room's rows, one for each kind of
+    /// row that [`insert`](Self::insert) accepts.
     pub fn first_rows(&self) -> [Vec<u8>; 5] {
         [ordinal::KEYRING, ordinal::WRAP, ordinal::TICKET, ordinal::ROSTER, ordinal::EPOCH_BUMP]
             .map(|kind| range_of_room(kind, self.room).0)
@@ -64,8 +64,8 @@ impl SavedKeys {
         ReadRosterResponse { entries, bumps, is_complete: true, ..ReadRosterResponse::default() }
     }
 
-    /// Completes a node's `answer` from the backup. Adds the keyring, its wraps (copies of its secret, encrypted for
-    /// `reader`), and the ticket (the encrypted key) of `session`.
+    /// Adds data from the backup to a node's `answer` to a request for a keyring: the keyring itself, the copies of its
+    /// secret that are encrypted for `reader`, and the encrypted key of `session`.
     pub(in crate::e2e) fn merge_into(
         &self,
         answer: &mut GetKeyringResponse,

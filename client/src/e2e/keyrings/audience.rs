@@ -20,10 +20,12 @@ use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomKey};
 
-/// The maximum number of attempts to read a roster and a list of members that agree, while the room keeps changing.
+/// The maximum number of attempts to get a consistent view of a room's signed membership history and its members'
+/// devices. An attempt fails if the room changes while it is read.
 const AUDIENCE_READ_ATTEMPTS_MAX: usize = 16;
 
-/// The verified readers of a room. This device encrypts a copy of its keyring's secret for each of them.
+/// The devices and invitations that may read an encrypted room, after verification. A publisher encrypts a copy of its
+/// secret for the room (its keyring) for each of them.
 pub(in crate::e2e) struct Audience {
     pub room: RoomId,
     /// The public inputs, such as the room and its roster, from which this device derives its keyring for these
@@ -192,8 +194,9 @@ impl<P: Platform> Sealer<P> {
         Ok(ReportedMember::new(about, ReplacedKey::read(cluster, about), devices, fingerprint))
     }
 
-    /// Returns the devices in a room with keyrings that may run a client of version 0.1, and so still get letters.
-    /// Publishing is slower while there are any. Returns an empty list for other rooms.
+    /// Returns the members' devices that may run a client of version 0.1. Such a client cannot use the room's keyrings
+    /// (keys stored on the nodes), so each session key must be sent to it directly, which slows publishing. Returns an
+    /// empty list for a room without keyrings.
     #[doc(hidden)]
     pub async fn letter_readers(&self, subject: &Subject) -> Result<Vec<(Handle, DeviceId)>, Error> {
         let room = self.client.room(subject).await?;

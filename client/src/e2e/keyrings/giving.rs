@@ -21,16 +21,17 @@ use crate::{Error, ErrorCode, RoomKey};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SharedKeyrings {
-    /// Number of rooms with keyrings.
+    /// The number of the user's rooms that keep their encryption keys on the nodes, in keyrings.
     pub rooms: usize,
     /// Number of keyrings that the device was given.
     pub keyrings: usize,
-    /// The number of keyrings from this user's memberships that this device could not share, because it cannot open
-    /// them itself. Another device may be able to.
+    /// The number of keyrings that the user is entitled to, but that this device cannot decrypt and so could not share.
+    /// Another device of the user may be able to share them.
     pub unreadable: usize,
 }
 
-/// The result of giving the keyrings of a room's state to the members who lack them.
+/// The result of sharing the encryption keys for a room's key-value entries, locks and schedules with the members who
+/// lack them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SharedState {
@@ -39,8 +40,9 @@ pub struct SharedState {
     /// The number of keyrings that some device lacks, and that this device could not share, because it cannot open them
     /// itself. Another device may be able to.
     pub unreadable: usize,
-    /// The members who are given no keys: their removal was lost in a restore, their user key was replaced, or they
-    /// have no active device. It is empty unless some device still lacks a keyring that the giving device has.
+    /// The members from whom keys are withheld, because a restore of the cluster has undone their removal, their user
+    /// key was replaced, or they have no active device. The list is filled only if some device still lacks a keyring
+    /// that this device has.
     pub excluded: Vec<Handle>,
 }
 
@@ -62,7 +64,8 @@ pub(in crate::e2e) struct KeyringCursor {
     /// The key of this user's invitation. If set, the cursor also opens keyrings whose secret was encrypted for that
     /// key.
     invitation: Option<SigningKey>,
-    /// For each keyring that this device could not open so far, the hash of the roster event under which it was made.
+    /// For each keyring that this device has failed to decrypt so far, the hash of the room's newest membership event
+    /// at the time when the keyring was made.
     pub unopened_roster_events: Vec<[u8; 32]>,
 }
 
@@ -73,7 +76,7 @@ impl KeyringCursor {
     }
 }
 
-/// Returns the hash of the roster event under which a keyring was made.
+/// Returns the hash of the event that was the newest in the room's membership history (roster) when `keyring` was made.
 pub(in crate::e2e) fn roster_event_of(keyring: &Keyring) -> [u8; 32] {
     keyring.terms().roster_hash[..].try_into().unwrap_or_default()
 }
@@ -165,8 +168,8 @@ impl<P: Platform> Sealer<P> {
         Ok(shared)
     }
 
-    /// Like [`verify_listed_encrypted`](Self::verify_listed_encrypted), but returns `None` unless the room may have
-    /// keyrings that this user may read.
+    /// Verifies a room from a listing, like [`verify_listed_encrypted`](Self::verify_listed_encrypted). Also returns
+    /// `None` if the room cannot have keyrings (keys stored on the nodes), or if this user may not read them.
     pub(in crate::e2e) async fn verify_room_with_keyrings(
         &self,
         room: &Room,
@@ -177,8 +180,9 @@ impl<P: Platform> Sealer<P> {
         Ok(self.verify_listed_encrypted(room).await?.filter(|(id, state)| state.rosters[id].may_have_keyrings()))
     }
 
-    /// Gives the keyrings of a room's state to the readers that lack them. The nodes say who lacks which, but the
-    /// readers come from the verified audience, so no keyring reaches an outsider.
+    /// Shares the keyrings that encrypt a room's key-value entries, locks and schedules with the devices that lack
+    /// them. The nodes report which device lacks which keyring, but only verified readers of the room get one, so a
+    /// lying node cannot obtain a keyring for an outsider.
     pub(in crate::e2e) async fn share_state(
         &self,
         state: &mut SealerState,

@@ -52,8 +52,8 @@ pub(in crate::e2e) struct LockedKeyring {
     pub actor: ActorProof,
 }
 
-/// A verified keyring together with its secret. It encrypts and decrypts session keys (as tickets), and the bodies of a
-/// room's keys, locks and schedules.
+/// A verified keyring whose secret is known. A keyring is one device's secret for writing in one room. It encrypts and
+/// decrypts the session keys of messages, and the bodies of key-value entries, locks and schedules.
 pub(in crate::e2e) struct Keyring {
     pub locked: LockedKeyring,
     pub secret: KeyringSecret,
@@ -73,8 +73,9 @@ fn derive_own_secret(identity: &Identity, cluster: ClusterId, terms: &KeyringTer
     derive_secret(identity.device_key.as_bytes(), &[&cluster.0, &terms.encode_to_vec()])
 }
 
-/// Returns the terms of a keyring that encrypts only one schedule with one body. Only this device can compute their
-/// `audience_hash`, so nobody can test a guess of the body against it.
+/// Returns the public inputs from which a separate keyring is derived for the schedule `name` with this `body`. Their
+/// `audience_hash` depends on the body, but only this device can compute it, so nobody can use it to confirm a guess of
+/// the body.
 pub(in crate::e2e) fn derive_schedule_terms(
     identity: &Identity,
     of_state: &KeyringTerms,
@@ -113,8 +114,8 @@ impl LockedKeyring {
         own.into_iter().chain(unwrapped).find(|secret| secret_check_value(secret) == self.verified.check)
     }
 
-    /// Opens the keyring with one of `wraps`: a copy of its secret that is encrypted for this device, or for the key of
-    /// its user's invitation.
+    /// Decrypts the keyring's secret from one of `wraps`, and returns the usable keyring. Each wrap is a copy of the
+    /// secret, encrypted for this device or for the key of its user's invitation.
     pub fn unlock_with_invitation(
         self,
         identity: &Identity,
@@ -171,8 +172,8 @@ impl KeyringWrapper {
     }
 
     /// Encrypts a keyring's secret for `reader`, as the only message of a new Olm session. The reader's long-term key
-    /// takes the place of the one-time key, so any program with that key can open the wrap any number of times. Returns
-    /// `None` if the reader's key is of low order, because anybody could then open the wrap.
+    /// takes the place of Olm's one-time key, so any program with that key can decrypt the result any number of times.
+    /// Returns `None` if the reader's key is a weak (low-order) point, because anybody could then decrypt the result.
     pub fn wrap(&self, keyring: &Keyring, reader: &ReaderKey) -> Option<Wrap> {
         let keyring_id = Bytes::copy_from_slice(&keyring.id());
         let key = Curve25519PublicKey::from_bytes(reader.key);
@@ -189,8 +190,8 @@ impl KeyringWrapper {
 }
 
 impl Keyring {
-    /// Derives and signs this device's keyring for these terms. Returns `None` if the device's bundle is not valid in
-    /// this cluster.
+    /// Derives and signs this device's keyring for the room and the readers that `terms` describe. Returns `None` if
+    /// the device's signed public keys (its bundle) are not valid in this cluster.
     pub fn derive(identity: &Identity, cluster: ClusterId, terms: KeyringTerms) -> Option<Self> {
         let secret = derive_own_secret(identity, cluster, &terms);
         let keyring = v1::Keyring { terms: Some(terms), check: Bytes::copy_from_slice(&secret_check_value(&secret)) };
@@ -227,7 +228,8 @@ impl Keyring {
         self.entry_cipher.decrypt(&XNonce::try_from(nonce).ok()?, payload).ok().map(Bytes::from)
     }
 
-    /// Encrypts the key of a session with this keyring, and returns the resulting ticket.
+    /// Encrypts a session key with this keyring. Returns the ciphertext (called a ticket), which every reader of the
+    /// keyring can decrypt.
     pub fn seal_ticket(&self, session_id: &[u8], key: &SessionKey, nonce: [u8; NONCE_BYTES]) -> Bytes {
         let plain = Zeroizing::new(key.encode_to_vec());
         let payload = Payload { msg: &plain, aad: &[&self.id(), session_id].concat() };
@@ -235,8 +237,9 @@ impl Keyring {
         [&nonce[..], &sealed].concat().into()
     }
 
-    /// Decrypts a ticket, and returns its inbound session. Any reader of the keyring could make a ticket, so this fails
-    /// unless the writer's device has certified the session for this keyring's room, epoch and roster.
+    /// Decrypts a session key that was encrypted with this keyring (a ticket), and returns a session for decrypting
+    /// messages. Any reader of the keyring could forge a ticket, so this fails unless the keyring's owner has signed
+    /// the session for the keyring's room, key generation and membership state.
     pub fn open_ticket(&self, cluster: ClusterId, session_id: &[u8], ticket: &[u8]) -> Result<InboundSession, Refusal> {
         let open = || {
             let (nonce, msg) = ticket.split_at_checked(NONCE_BYTES)?;

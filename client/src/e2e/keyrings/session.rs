@@ -23,7 +23,8 @@ const SESSION_MESSAGES_MAX: u32 = 10_000;
 /// The number of messages at the start of a session that carry its ticket (the encrypted session key). The last of them
 /// asks the nodes to store the ticket, so a shorter session leaves no stored ticket.
 const MESSAGES_WITH_TICKET: u32 = 32;
-/// The interval at which a writer checks the key store for a newer roster that another program of this device has seen.
+/// The interval at which a publisher checks the local key store for changes of the room's members that another program
+/// of this device has seen.
 pub(in crate::e2e) const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An in-memory session for encrypting messages. Its key reaches the readers as a ticket, that is, encrypted with the
@@ -41,8 +42,9 @@ pub(crate) struct KeyringSession {
 }
 
 impl<P: Platform> RoomSealer<P> {
-    /// Begins an in-memory session under the room's keyring. Returns `None` if the room has no keyrings, or any of its
-    /// readers needs letters.
+    /// Begins an encryption session that is kept only in memory, and whose key is encrypted with this device's keyring
+    /// for the room. Returns `None` if the room has no keyrings, or if a reader runs an older client that must be sent
+    /// each key directly.
     pub async fn begin_session(&self, is_stored: bool, now_ms: u64) -> Result<Option<KeyringSession>, Error> {
         let writer = self.sealer.current_writing_keyring(self.room).await?;
         let Some(writer) = writer.filter(|writer| writer.letter_readers.is_empty()) else { return Ok(None) };
@@ -74,7 +76,8 @@ impl<P: Platform> RoomSealer<P> {
         Ok(())
     }
 
-    /// Ends a session whose messages the nodes have refused as stale, so that the next one gets a new keyring.
+    /// Discards an encryption session after the nodes have refused its messages as encrypted for outdated readers. The
+    /// next session then uses a new keyring.
     pub fn retire_session(&self, session: KeyringSession) {
         self.sealer.retire_writing_keyring(self.room, &session.writer);
     }
@@ -106,8 +109,8 @@ impl KeyringSession {
             && self.writer.allows_in_memory_session(now_ms)
     }
 
-    /// Records the sequence of the stored message with this index. Later messages name it, so that readers notice if a
-    /// node moves them.
+    /// Records that the session's message number `index` was stored at `sequence` in the room. Later messages carry
+    /// this pair, so that readers notice if a node reorders messages.
     pub fn note_stored(&mut self, index: u32, sequence: Sequence) {
         self.outbound.stored = Some((index, sequence.0));
     }

@@ -16,10 +16,11 @@ use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
 use crate::{Error, ErrorCode, Platform};
 
-/// A room that the nodes report under a subject for which this device has pinned another room.
+/// A room that the nodes report under a subject at which this device remembers a different room.
 #[doc(hidden)]
 pub struct Replacement {
-    /// The members of an encrypted or signed room, by its verified roster. Empty for other rooms.
+    /// The members of the new room, taken from its verified membership history. Empty if the room is neither encrypted
+    /// nor signed.
     pub members: Vec<RoomMember>,
     /// True if the new room is encrypted.
     pub is_encrypted: bool,
@@ -28,16 +29,16 @@ pub struct Replacement {
     new: Option<(RoomId, Roster)>,
 }
 
-/// Returns whether the successor of `from` gets the keyrings that were made under the roster event with the hash
-/// `event`.
+/// Returns whether a user who takes over from the user `from` gets the keys that were made right after the membership
+/// event with the hash `event`. That is so if `from` was a member then, or if the room shares that part of its history.
 fn successor_gets_keyring(roster: &Roster, from: &Handle, event: &[u8; 32]) -> bool {
     roster.was_member_after(from, event) || (roster.policy().share_history && roster.shares_history_after(event))
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Returns whether the consumers of `from` may have unfinished jobs that `to` could not decrypt after a handover or
-    /// a readmission, such as jobs that `from` has inherited. The answer relies on the nodes' word, so use it only to
-    /// ask a person, and never to [share keys](Self::share_all_history) automatically.
+    /// Returns whether the consumers of the user `from` may have unfinished jobs that the user `to` could not decrypt
+    /// after taking over from `from`. An example is a job from before `from` became a member. The answer is not
+    /// verified, so use it only to ask a person, and never to [share keys](Self::share_all_history) automatically.
     #[doc(hidden)]
     pub async fn has_outside_jobs(&self, subject: &Subject, from: &Handle, to: &Handle) -> Result<bool, Error> {
         let found = self.client.room(subject).await?;
@@ -80,9 +81,9 @@ impl<P: Platform> Sealer<P> {
         Box::pin(self.pass_keyrings(subject, None, user)).await
     }
 
-    /// Gives `to` the keyrings of a room's state, of its shared history, and of the time in which `from` was a member.
-    /// Without `from`, that time is the room's whole life. Returns false if this device lacks some keys of that time.
-    /// If `to` is not a member, nothing is given.
+    /// Gives the member `to` the encryption keys for a room's key-value state, for its shared history, and for the
+    /// messages from the time when `from` was a member. If `from` is `None`, gives the keys for all messages. Returns
+    /// false if this device lacks some keys for those messages. Gives nothing if `to` is not a member.
     pub(crate) async fn pass_keyrings(
         &self,
         subject: &Subject,
@@ -153,8 +154,9 @@ impl<P: Platform> Sealer<P> {
         Ok(Some(Replacement { members, is_encrypted: policy.encrypt, new: Some((id, roster)), ..plaintext }))
     }
 
-    /// Pins a [replacement](Self::replacement) in place of the earlier room. The device cannot tell a removal by a
-    /// cluster admin from a node's lie, so a person must first confirm the removal and the new members.
+    /// Makes this device trust a [new room](Self::replacement) in place of the room that it remembers under the same
+    /// subject. The device cannot tell a removal by a cluster admin from a node's lie, so a person must first confirm
+    /// the removal and the new members.
     #[doc(hidden)]
     pub async fn accept_replacement(&self, replacement: Replacement) -> Result<(), Error> {
         let Replacement { subject, old, new, is_encrypted, .. } = replacement;

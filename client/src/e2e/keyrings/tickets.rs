@@ -32,11 +32,12 @@ const KEYRING_REFETCH_DELAY: Duration = Duration::from_secs(1);
 /// them right after adding the member, which takes a few round trips.
 const SHARED_HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A membership counts as new up to this age, in milliseconds: [`SHARED_HISTORY_TIMEOUT`] plus ten seconds for clock
-/// skew.
+/// The time in milliseconds after joining a room during which a user counts as a new member, and so waits for the keys
+/// of earlier messages. It is [`SHARED_HISTORY_TIMEOUT`] plus ten seconds for clock skew.
 const NEW_MEMBER_AGE_MAX_MS: u64 = 15_000;
 
-/// A reader's cache of keyrings, and the bookkeeping for the sessions whose keys it has decrypted with them.
+/// A reader's cache of keyrings (the secrets that decrypt session keys). It also tracks which cached sessions came from
+/// keyrings, so that the oldest can be evicted.
 #[derive(Default)]
 pub(in crate::e2e) struct KeyringCache {
     keyrings: BTreeMap<[u8; 32], Arc<Keyring>>,
@@ -45,15 +46,15 @@ pub(in crate::e2e) struct KeyringCache {
     /// For each room that this user has just joined: the sequence of the join, and the deadline of the wait for the
     /// shared history.
     shared_history_deadlines: BTreeMap<RoomId, (u64, Duration)>,
-    /// The cache keys of the sessions whose keys were decrypted with a keyring, oldest first.
+    /// Identifies the cached sessions whose keys were decrypted with a keyring, oldest first, in order to evict them.
     sessions: VecDeque<Vec<u8>>,
     messages_opened: usize,
     has_evicted_sessions: bool,
 }
 
 impl SealerState {
-    /// Counts a message that was read under a keyring. Now and then, evicts the oldest sessions if the cache exceeds
-    /// its limits.
+    /// Counts one decrypted message. Every [`MESSAGES_PER_EVICTION_CHECK`] messages, evicts the oldest sessions if the
+    /// session cache exceeds its limits.
     pub(in crate::e2e) fn count_message_and_evict_sessions(&mut self) {
         let KeyringCache { sessions, messages_opened, has_evicted_sessions, .. } = &mut self.keyring_cache;
         *messages_opened += 1;
@@ -99,7 +100,8 @@ impl<P: Platform> Sealer<P> {
         Ok(found.and_then(|(keyring, ticket)| self.load_session(state, message, sealed, (&keyring, &ticket))))
     }
 
-    /// Returns whether the admin who has just added this user may still be sharing the keyring of a message.
+    /// Returns whether it is worth waiting for the missing keyring of a message, because this user has just joined the
+    /// room and the admin may still be sharing the keys of earlier messages.
     async fn may_still_receive_keyring(
         &self,
         state: &mut SealerState,

@@ -20,8 +20,8 @@ use crate::e2e::trust::rosters;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// The maximum number of rooms whose keyring for writing a program caches. An evicted one costs the room's next
-/// publisher one read.
+/// The maximum number of rooms for which a program caches the keyring that it publishes with. After an eviction, the
+/// room's next publisher makes one additional read from the nodes.
 const CACHED_WRITING_KEYRINGS_MAX: usize = 1_024;
 /// The maximum number of attempts to store a keyring while the room's readers keep changing.
 const KEYRING_STORE_ATTEMPTS_MAX: u32 = 16;
@@ -31,12 +31,13 @@ pub(in crate::e2e) struct WritingKeyring {
     pub keyring: Keyring,
     /// The ids of the devices that can open the keyring.
     pub readers: BTreeSet<String>,
-    /// The readers that run an older client, and so also need the session keys in letters.
+    /// The devices that run an older client without keyrings, and so must be sent each session key in a
+    /// device-to-device message (a letter).
     pub letter_readers: Vec<Recipient>,
     /// The time at which the first of the keyring's readers expires, in milliseconds since the Unix epoch.
     first_expiry_ms: u64,
-    /// The [anchor](Roster::anchor) of the roster under which the keyring was made: the hash of its newest event that
-    /// may have taken a right away.
+    /// The hash of the newest membership event that may have taken a right away (the [anchor](Roster::anchor)), at the
+    /// time when the keyring was made.
     anchor: Option<[u8; 32]>,
     /// True once the keyring must no longer be used, because the room's readers have changed or it was evicted from the
     /// cache.
@@ -44,8 +45,8 @@ pub(in crate::e2e) struct WritingKeyring {
 }
 
 impl WritingKeyring {
-    /// Returns whether an in-memory session may use this keyring: it is not retired, no reader needs letters, and no
-    /// reader has expired.
+    /// Returns whether a publisher may use this keyring with a session that is never saved to disk. That requires that
+    /// the keyring is still current, that no reader needs keys sent directly, and that no reader's device has expired.
     pub fn allows_in_memory_session(&self, now_ms: u64) -> bool {
         self.letter_readers.is_empty() && now_ms < self.first_expiry_ms && !self.is_retired.load(Ordering::Relaxed)
     }
@@ -75,7 +76,8 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Retires the cached keyring of a room, unless that keyring was made for `roster`.
+    /// Stops this program from publishing with a room's cached keyring, unless that keyring was made for the membership
+    /// in `roster`.
     pub(in crate::e2e) fn retire_keyring_unless_made_for(&self, room: RoomId, roster: Option<&Roster>) {
         if let Some(known) =
             self.cached_writing_keyring(room).filter(|known| !roster.is_some_and(|it| known.is_made_for(it)))
@@ -98,8 +100,8 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Returns the keyring for the next messages of a room, and stores a new one if needed. Returns `None` if the room
-    /// uses only letters.
+    /// Returns the keyring with which to encrypt the next messages of a room, and stores a new one on the nodes if
+    /// needed. Returns `None` if the room has no keyrings, because its keys travel only from device to device.
     pub(in crate::e2e) async fn current_writing_keyring(
         &self,
         room: RoomId,
@@ -121,8 +123,8 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Reads a room's audience, and stores this device's keyring for that audience unless the nodes have it already.
-    /// Returns `None` if the room uses only letters.
+    /// Fetches a room's current readers, and stores this device's keyring for those readers on the nodes, unless it is
+    /// there already. Returns `None` if the room has no keyrings, because its keys travel only from device to device.
     pub(in crate::e2e) async fn renew_writing_keyring(
         &self,
         state: &mut SealerState,
@@ -167,7 +169,8 @@ impl<P: Platform> Sealer<P> {
         ))
     }
 
-    /// Derives this device's keyring for these terms. Fails if the device belongs to another cluster.
+    /// Derives this device's keyring for the room and the readers that `terms` describe. Fails if the device belongs to
+    /// another cluster.
     pub(in crate::e2e) fn derive_keyring(&self, room: RoomId, terms: KeyringTerms) -> Result<Keyring, Error> {
         Keyring::derive(self.client.identity(), self.client.cluster_id(), terms).ok_or_else(|| {
             let message =

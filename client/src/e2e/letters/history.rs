@@ -20,11 +20,11 @@ use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// The prefix of the key store's records for shared histories that a letter has announced and that are not downloaded
-/// yet.
+/// The name prefix of the key store's records for pending downloads. Each record points to the keys of a room's earlier
+/// messages that another member has shared with this device.
 const RECORD_PREFIX: &str = "history/";
-/// The maximum size of a shared history in bytes, which holds more than a million sessions. A larger one is taken for
-/// an attempt to exhaust memory.
+/// The maximum size in bytes of the keys that another member shares for a room's earlier messages. It fits more than a
+/// million session keys. A larger download is treated as an attempt to exhaust memory.
 const HISTORY_BYTES_MAX: u64 = 1 << 30;
 
 /// The result of sharing a room's history with a member.
@@ -44,8 +44,8 @@ fn proof_record_name(session_id: &[u8]) -> String {
     format!("proof/{}", Hex(session_id))
 }
 
-/// Saves the certificate and the sender's bundle that came with a session key. They prove who owns the session when the
-/// key is later shared as history.
+/// Saves the proof of which device owns a session: the session's certificate and the sender's signed public keys. The
+/// proof is passed on with the session key when the room's history is later shared with a new member.
 pub(in crate::e2e) fn save_ownership_proof<P: Platform>(
     records: &mut Records<'_, P>,
     session_id: &[u8],
@@ -57,7 +57,8 @@ pub(in crate::e2e) fn save_ownership_proof<P: Platform>(
     records.put(&proof_record_name(session_id), &to_base64(&proof));
 }
 
-/// Records that a letter has announced a shared history. The history is downloaded after the letters are read.
+/// Records that another member has offered this device the keys of a room's earlier messages. The keys are downloaded
+/// after the device's mailbox has been read.
 pub(in crate::e2e) fn save_history_announcement<P: Platform>(records: &mut Records<'_, P>, history: &RoomHistory) {
     let hash = history.keys.as_ref().map(|blob| blob.hash.clone()).unwrap_or_default();
     records.put(&format!("{RECORD_PREFIX}{}", Hex(&hash)), &to_base64(history));
@@ -154,7 +155,7 @@ impl<P: Platform> Sealer<P> {
         Ok(Some(given))
     }
 
-    /// Sends a member's devices the keys that this device has received in letters.
+    /// Sends a member's devices the room's session keys that this device has received directly from other devices.
     async fn share_sessions(
         &self,
         state: &mut SealerState,
@@ -198,8 +199,8 @@ impl<P: Platform> Sealer<P> {
         Ok(given)
     }
 
-    /// Downloads the shared histories that letters have announced, and saves their keys. After a transient failure, a
-    /// history is tried again when letters are next read.
+    /// Downloads and saves the keys of earlier messages that other members have offered to this device. After a
+    /// transient failure, the download is tried again when the device next reads its mailbox.
     pub(in crate::e2e) async fn download_announced_histories(&self) -> Result<(), Error> {
         let told = self.read(|records| records.names(RECORD_PREFIX)).await?;
         for place in told {

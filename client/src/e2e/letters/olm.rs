@@ -23,8 +23,8 @@ use crate::{Error, ErrorCode};
 /// [`ONE_TIME_KEYS_MIN`] remain.
 const ONE_TIME_KEYS_WANTED: u32 = 50;
 const ONE_TIME_KEYS_MIN: u32 = 25;
-/// The maximum number of earlier one-time keys that a renewed account keeps: those of four uploads. Each one makes
-/// loading the account slower.
+/// The maximum number of old one-time keys that are kept when the Olm account is rebuilt after a rollback of the key
+/// store. It covers four uploads. Each kept key makes loading the account slower.
 const INHERITED_ONE_TIME_KEYS_MAX: usize = 4 * ONE_TIME_KEYS_WANTED as usize;
 const ACCOUNT_RECORD_NAME: &str = "account";
 
@@ -93,8 +93,9 @@ impl OlmAccount {
         })
     }
 
-    /// Returns a new account for a key store that is out of date. Its key ids continue after the highest one that the
-    /// nodes remember. The private halves of earlier keys are kept, because letters for them may still arrive.
+    /// Rebuilds the Olm account after the key store was found to be out of date. New one-time keys get ids above the
+    /// highest id that the nodes remember. The earlier private keys are kept, because messages encrypted for them may
+    /// still arrive.
     pub fn renewed(self, identity: &Identity, pool: &PublishKeysResponse) -> Self {
         // vodozemac counts on from this id, so a false one must not make it overflow.
         let next_key_id = pool.highest_id.min(u64::MAX / 2);
@@ -114,8 +115,9 @@ impl OlmAccount {
         Self { account, read: pool.letters_taken, replaces: true }
     }
 
-    /// Returns whether the nodes know of more keys or read letters than this key store does. State is saved before it
-    /// is sent, so this means that the key store was rolled back.
+    /// Returns whether the key store was rolled back: the nodes know of more one-time keys, or of more read mailbox
+    /// messages, than this account does. The account is always saved before the nodes are told, so it cannot otherwise
+    /// lag.
     pub fn is_behind(&self, pool: &PublishKeysResponse) -> bool {
         self.read < pool.letters_taken || self.key_summary().next_one_time_id < pool.highest_id
     }
@@ -226,8 +228,8 @@ impl OlmAccount {
         Ok(Some(SealedLetter { kind: kind as u32, ciphertext: bytes.into(), session_id }))
     }
 
-    /// Opens a letter and checks its sender and recipient. `None` if it is not for this device or its sender cannot
-    /// be verified; such a letter is dropped.
+    /// Decrypts a device-to-device message (a letter), and checks its sender and recipient. Returns `None`, and the
+    /// letter is dropped, if it is not for this device or its sender cannot be verified.
     pub fn open<P: Platform>(
         &mut self,
         records: &mut Records<'_, P>,
@@ -269,8 +271,8 @@ fn carries_session_key(letter: &DeviceLetter) -> bool {
     matches!(letter.content, Some(Content::SessionKey(_)))
 }
 
-/// Returns whether a letter comes from the stated sender, by a device that its user vouches for, and is addressed to
-/// this device.
+/// Returns whether a decrypted device-to-device message (a letter) is addressed to this device, and really comes from
+/// the stated sender, from a device that the sending user has signed.
 fn is_authentic_letter(
     letter: &DeviceLetter,
     from: &DeviceName,
@@ -293,9 +295,9 @@ fn account_for_letters(identity: &Identity) -> Account {
     account_from_keys(identity, identity.curve25519_secret(), 0, Map::new(), Value::Null)
 }
 
-/// Creates the Olm account for wraps, which are keyring secrets encrypted for one reader. Its Curve25519 key is also
-/// its fallback key, which is never used up. The account for letters has no such key, so a wrap never decrypts as a
-/// letter, nor a letter as a wrap.
+/// Creates the Olm account that encrypts and decrypts the secrets of keyrings. Its Curve25519 key also serves as its
+/// fallback key, which is never used up. The account for device-to-device messages has no such key, so neither account
+/// can decrypt the other's ciphertexts.
 pub(in crate::e2e) fn account_for_wraps(identity: &Identity, secret: &[u8; 32]) -> Account {
     account_from_keys(identity, secret, 1, Map::new(), json!({ "key_id": 0, "key": secret, "published": true }))
 }

@@ -38,8 +38,9 @@ const MESSAGES_PER_COMMIT_MAX: usize = 128;
 const READERS_CHECK_LIFETIME: Duration = Duration::from_secs(1);
 /// The maximum number of times that a message is encrypted while the room's members keep changing.
 pub(crate) const SEAL_ATTEMPTS_MAX: u32 = 16;
-/// The maximum number of times that an attempt checks the readers again because another program has begun a session
-/// meanwhile. A busy program begins several sessions a second, so without a limit it could starve this one.
+/// The maximum number of times that one publish attempt verifies the room's readers again, because another program of
+/// this device has replaced the encryption session meanwhile. A busy program does so several times a second, so without
+/// a limit it could starve this one.
 const READER_RECHECKS_MAX: u32 = 3;
 
 /// The stage of a publisher that follows encryption. It sends the encrypted messages, and limits how many are in
@@ -53,7 +54,8 @@ pub(crate) trait SendWindow: Sync {
     fn has_ttl(&self) -> bool;
 }
 
-/// The result of this program's last check of a room's readers, for publishing with letters.
+/// The cached result of this program's last verification of a room's readers. It is used when session keys are sent to
+/// each reading device directly (in letters).
 pub(in crate::e2e) struct ReadersCheck {
     checked_at: Duration,
     roster_height: u64,
@@ -70,15 +72,15 @@ pub(in crate::e2e) struct ReadersCheck {
 struct PublishAttempt<'a> {
     room: RoomId,
     window: &'a dyn SendWindow,
-    /// True if this program's key store is the one that receives the device's letters. False for an additional replica
-    /// of the device.
+    /// True if this program's key store is the one that receives the keys that other devices send to this device. False
+    /// if the program is an additional replica that shares the device's identity.
     is_main_store: bool,
-    /// The monotonic time at which the publish began. The age of a check is measured against this time, because with a
-    /// distant cluster a check takes longer than it stays valid.
+    /// The monotonic time at which the publish began. The age of the cached list of readers is measured at this time
+    /// instead of now, because with a distant cluster the list would expire before its verification has finished.
     publish_started_at: Duration,
-    /// The height (the number of the newest event) of the roster, if the attempt relies on a check from before the
-    /// publish. The nodes refuse its messages if a member has joined since. The next attempt checks anew, so a series
-    /// of joins cannot starve a publisher.
+    /// The number of the newest event in the room's membership history, if this attempt uses a list of readers that was
+    /// verified before the publish began. The nodes refuse the messages if a member has joined since that event. The
+    /// next attempt then verifies the readers anew, so a series of joins cannot starve a publisher.
     roster_height: Option<u64>,
     unsealed: &'a [&'a Outgoing],
     /// Sealed messages that wait for space in the publisher's window.
@@ -87,13 +89,14 @@ struct PublishAttempt<'a> {
     reader_recheck_count: u32,
 }
 
-/// The readers of a room that this program has just verified, for one attempt to publish with letters.
+/// The readers of a room that this program has just verified, for one publish attempt that sends the session key to
+/// each device directly.
 struct VerifiedReaders {
     /// The devices that get the session's key in an Olm message of their own (a letter).
     recipients: Vec<Recipient>,
     writer: Option<Arc<WritingKeyring>>,
-    /// The monotonic time at which the check began. `session` is the id of the room's outbound session in the key store
-    /// at that time.
+    /// The monotonic time at which the verification of the readers began. The field `session` holds the id that the
+    /// room's outbound session had in the key store at that time.
     checked_at: Duration,
     session: Option<Vec<u8>>,
 }
@@ -118,9 +121,9 @@ impl PublishAttempt<'_> {
 }
 
 impl<P: Platform> RoomSealer<P> {
-    /// Encrypts and publishes messages in order, and sends their key in letters. Sets `acks[i]` once `messages[i]` is
-    /// stored. If members leave meanwhile, the messages that were not stored yet are encrypted again for the remaining
-    /// members.
+    /// Encrypts and publishes messages in order, and sends their session key to the reading devices in device-to-device
+    /// messages (letters). Sets `acks[i]` once `messages[i]` is stored. If members leave meanwhile, the messages that
+    /// were not stored yet are encrypted again for the remaining members.
     pub async fn publish_with_letters(
         &self,
         window: &dyn SendWindow,
@@ -190,14 +193,15 @@ impl<P: Platform> Sealer<P> {
         Err(members_changed_error(room))
     }
 
-    /// Returns whether the verified roster of a room lets writers use keyrings, so that it is not forward secret.
+    /// Returns whether a room's verified settings let publishers store encrypted keys on the nodes (keyrings). Such a
+    /// room is not forward secret.
     pub(in crate::e2e) async fn has_keyrings(&self, room: RoomId) -> bool {
         self.state.lock().await.rosters.get(&room).is_some_and(Roster::uses_keyrings)
     }
 
-    /// Checks that the stored ratchets are current and may be used. Returns whether this key store is the one that
-    /// receives the device's letters. In a room with keyrings it need not be, because any number of replicas can send
-    /// letters.
+    /// Prepares the key store for sending session keys to other devices, and checks that the store was not rolled back.
+    /// Returns whether this store also receives the keys that are sent to this device. It returns false only in a room
+    /// with keyrings, where any number of replicas of one device may publish.
     async fn prepare_store_for_letters(&self, state: &mut SealerState, room: RoomId) -> Result<bool, Error> {
         let has_keyrings = state.rosters.get(&room).is_some_and(Roster::uses_keyrings);
         if has_keyrings {
@@ -231,7 +235,8 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Seals and sends the messages of an attempt, until none is left or the room's epoch changes.
+    /// Encrypts and sends the messages of a publish attempt, until none is left or the room needs a new generation of
+    /// keys (epoch).
     async fn seal_and_send(&self, state: &mut SealerState, attempt: &mut PublishAttempt<'_>) -> Result<(), Error> {
         let room = attempt.room;
         while !attempt.unsealed.is_empty() {
@@ -259,8 +264,9 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Encrypts and sends messages with the session of the last check of the readers, until the publisher's window is
-    /// full. Discards that check if the stored session no longer matches it.
+    /// Encrypts and sends messages until the limit of messages in flight is reached, reusing the session for which the
+    /// readers were last verified. If the key store no longer holds that session in a usable state, discards the cached
+    /// verification instead.
     fn seal_with_checked_session(
         &self,
         state: &mut SealerState,
@@ -284,9 +290,9 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Encrypts the next messages for `readers`, and sends the session key to those that lack it. Letters and messages
-    /// are encrypted in one transaction, so another program may replace the session while the letters travel. Encrypts
-    /// nothing if the readers must be checked again.
+    /// Encrypts the next messages, and sends the session key to those of `readers` that lack it. The key and the
+    /// messages are encrypted in one transaction of the key store, so it does no harm if another program replaces the
+    /// session while the key is being sent. Encrypts nothing if the readers must be verified again.
     async fn seal_for_readers(
         &self,
         state: &mut SealerState,
@@ -346,9 +352,9 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// On an additional replica of the device, deletes the room's outbound session and all Olm sessions if a new
-    /// outbound session is needed. A reader keeps only a few Olm sessions per device, and any number of replicas may
-    /// write, so each of their letters begins a new Olm session.
+    /// Deletes the room's outbound session and all active Olm sessions, unless this program began that outbound session
+    /// and can still use it. Only an additional replica of a device calls this. Readers keep only a few Olm sessions
+    /// per device, and any number of replicas may publish, so a replica sends each key in a new Olm session.
     fn reset_replica_sessions(
         &self,
         state: &SealerState,
@@ -368,8 +374,9 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Loads the room's outbound session. Returns `None` if the session is too old, is from before a restore, or if a
-    /// device outside `live` may have its key.
+    /// Loads the session with which this device encrypts a room's messages. Returns `None` if the session is too old or
+    /// used up, predates a restore or a change of the room's keys, or if a device outside `reader_devices` may have its
+    /// key.
     fn load_usable_session(
         &self,
         records: &Records<'_, P>,
@@ -471,8 +478,9 @@ fn load_outbound_session_id<P: Platform>(records: &Records<'_, P>, room: RoomId)
     Ok(records.get::<OutboundSession>(&OutboundSession::record_name(room))?.map(|sealing| sealing.id()))
 }
 
-/// Returns the values that make the nodes refuse an encrypted message when they change: the cluster's history number
-/// (which each restore changes), the room's key epoch and, with keyrings, the hash of the newest roster event.
+/// Returns the three values that identify the current generation of a room's keys. The nodes refuse an encrypted
+/// message once one of them has changed. They are the cluster's history number (which each restore changes), the room's
+/// key epoch and, in a room with keyrings, the hash of the newest membership event.
 fn key_generation(roster: &Roster) -> (u64, u64, Option<Bytes>) {
     (roster.history(), roster.epoch(), roster.uses_keyrings().then(|| roster.head()))
 }

@@ -30,9 +30,11 @@ use crate::{Error, ErrorCode, Received, Situation};
 const KEY_REQUEST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The maximum number of unanswered key requests that are kept. A device whose request is dropped has to ask again.
 const PENDING_REQUESTS_MAX: usize = 256;
-/// Pause before another attempt to answer a request, for example one about a room whose shard has no majority.
+/// The pause before this device tries again to answer another device's key request, after a failure such as a lost
+/// quorum.
 const ANSWER_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// The base time limit for sending one key request or answer, during which a reader or publisher waits.
+/// The time limit for sending one key request or its answer, before network round trips are added. It is short, because
+/// reading or publishing waits meanwhile.
 const LETTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of round trips that are added to [`LETTER_TIMEOUT`]: one for each call that a key request or answer may
 /// need.
@@ -56,10 +58,11 @@ struct PendingKeyRequest {
     failed_ms: u64,
 }
 
-/// The answer to a key request. A key that is sent a second time comes together with a refusal, for the case that the
-/// asking key store cannot decrypt the key's letter.
+/// This device's answer to another device's request for a session key. If the key was sent before, the answer holds
+/// both the key and a refusal. The refusal takes effect if the asking device can no longer decrypt the message with the
+/// key.
 struct KeyRequestAnswer {
-    /// The sealed letter with the key.
+    /// The encrypted device-to-device message that carries the requested key, if the key is given.
     key: Option<OutgoingMail>,
     withheld: Option<WithheldReason>,
 }

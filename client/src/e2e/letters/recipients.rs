@@ -12,7 +12,8 @@ use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// A member's device to which this device sends a room's keys in letters.
+/// A room member's device, to which this device sends the room's session keys in encrypted device-to-device messages
+/// (letters).
 #[derive(Clone)]
 pub(in crate::e2e) struct Recipient {
     /// The room whose keys the device is sent. The device's user is a member of it.
@@ -22,12 +23,13 @@ pub(in crate::e2e) struct Recipient {
     pub bundle: DeviceBundle,
 }
 
-/// A room member's devices and user key as the nodes report them, before they are compared with this device's pins.
+/// A room member's devices and user key as the nodes report them, before they are compared with what this device
+/// remembers about that user.
 pub(in crate::e2e) struct ReportedMember {
     devices: VerifiedDevices,
     /// True if the reported user key is the one that the room's admins have signed in the roster.
     has_roster_key: bool,
-    /// The change that gave the user the reported key, if a cluster admin has signed one.
+    /// The replacement of the user's earlier key by the reported key, if a cluster admin has signed one.
     replaced: Option<ReplacedKey>,
 }
 
@@ -72,7 +74,8 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Returns the devices of those members who may be given keys. Fails if a member's key or device list contradicts
-    /// the roster, or contradicts `known`, which must have been loaded before the nodes were asked.
+    /// the room's signed membership history, or what this device remembers about the users (`known`). Load `known`
+    /// before fetching the members from the nodes.
     pub(in crate::e2e) async fn select_trusted_member_devices(
         &self,
         room: RoomId,
