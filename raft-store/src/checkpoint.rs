@@ -42,7 +42,7 @@ use renewal::{ReplacementTree, WriteStats};
 
 /// Name of the flag file that marks this replica as diverged from the majority, until its state has been replaced.
 const DIVERGED_FLAG_FILE: &str = "disowned";
-/// Name of the flag file that exists while a tree is being opened and verified.
+/// Name of the flag file that exists while a group's tree (its on-disk key-value map) is being opened and verified.
 const OPENING_FLAG_FILE: &str = "tree-opening";
 /// Prefix of the directory name of a tree (the on-disk map of rows). The name ends with the tree's number. The
 /// checkpoint file names the current tree.
@@ -53,15 +53,15 @@ const TREE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Slowest expected read rate, which even a throttled network disk reaches. The timeout for opening a tree grows by the
 /// time needed to read the tree's files at this rate.
 const OPEN_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
-/// Number of rows per write to the tree or read from it.
+/// Number of rows in one batch that is written to or read from a group's on-disk key-value map (its tree).
 const PAGE_ROWS: usize = 1024;
-/// Interval between checks of the free disk space while the rebuild of a tree waits for space.
+/// Interval between checks of the free disk space, while a group waits for space to rebuild its on-disk key-value map.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Bytes of disk space to allow for each byte of rows that is written to a tree.
+/// Estimated bytes of disk space that a group's on-disk key-value map needs for each byte of rows written to it.
 const DISK_BYTES_PER_ROW_BYTE: u64 = 3;
-/// Range of the safety margin, in bytes, that a checkpoint leaves free on the disk, because a tree that runs out of
-/// space during a write is lost. Most of a tree's space is allocated in advance ([`Tree::reserve`]), so the margin need
-/// not exceed the amount of log between two checkpoints.
+/// Lower and upper bound of the disk space, in bytes, that a checkpoint must leave free. The margin exists because the
+/// on-disk key-value map is lost if it runs out of space during a write. Most of the map's space is allocated in
+/// advance ([`Tree::reserve`]), so the margin need not exceed the size of the log between two checkpoints.
 const FREE_MARGIN_BYTES: std::ops::RangeInclusive<u64> = (1 << 20)..=(16 << 20);
 
 /// The settings of a group's tree, the on-disk map that stores its rows.
@@ -69,8 +69,8 @@ const FREE_MARGIN_BYTES: std::ops::RangeInclusive<u64> = (1 << 20)..=(16 << 20);
 pub struct TreeConfig {
     /// Memory for pages of the tree, in bytes.
     pub cache_bytes: u64,
-    /// Maximum size of a tree, in bytes of rows, that is verified before its first use. A larger tree is verified in
-    /// the background.
+    /// Size limit, in bytes of rows, up to which the on-disk map is verified before its first use. A larger map is
+    /// verified in the background.
     pub check_bytes: u64,
 }
 
@@ -97,12 +97,14 @@ pub struct Current<E: Env> {
     number: u64,
     tree: TreeOf<E>,
     marker: Marker,
-    /// The row files of the last snapshot whose rows have not changed since. The next snapshot reuses them.
+    /// The last snapshot's files of rows in which no row has changed since. The next snapshot reuses these files
+    /// instead of writing them again.
     pub(crate) unchanged_row_files: UnchangedFiles,
     write_stats: WriteStats,
-    /// The new tree into which a running renewal copies all rows, and which will then replace the current tree.
+    /// The new tree (on-disk key-value map) into which all rows are being copied, if a copy is running. It replaces the
+    /// current tree when it is complete.
     replacement: Option<ReplacementTree<E>>,
-    /// The highest tree number that has been allocated so far.
+    /// The highest serial number that has been given to one of the group's trees (on-disk key-value maps).
     last_tree_number: u64,
 }
 
@@ -121,7 +123,8 @@ impl<E: Env> Current<E> {
         }
     }
 
-    /// Allocates the number for a new tree. Numbers are not reused, since an abandoned tree may still be closing.
+    /// Allocates the serial number for a new tree (on-disk key-value map). Numbers are not reused, since an abandoned
+    /// tree may still be closing.
     fn allocate_tree_number(&mut self) -> u64 {
         self.last_tree_number += 1;
         self.last_tree_number
@@ -143,9 +146,9 @@ impl<E: Env> Checkpoints<E> {
         Ok(Self { tree_directory, current })
     }
 
-    /// Limits the free disk space that a checkpoint demands to `log_bytes`, the amount of log between two checkpoints
-    /// (but between 1 and 16 MiB). With a larger margin, a small disk might never get the checkpoint that lets it free
-    /// files.
+    /// Sets how much disk space a checkpoint must leave free: `log_bytes`, clamped to between 1 and 16 MiB. `log_bytes`
+    /// is the size of the log between two checkpoints. With a larger margin, a small disk might never get the
+    /// checkpoint that lets it delete files.
     pub fn leaving_free(mut self, log_bytes: u64) -> Self {
         self.tree_directory.free_bytes = log_bytes.clamp(*FREE_MARGIN_BYTES.start(), *FREE_MARGIN_BYTES.end());
         self
@@ -161,7 +164,7 @@ impl<E: Env> Checkpoints<E> {
         self.tree_directory.rows(&current.tree)
     }
 
-    /// Returns whether the tree is too large to have been verified at startup.
+    /// Returns whether the tree (on-disk key-value map) is so large that its verification was skipped at startup.
     pub fn is_unverified(&self, current: &Current<E>) -> bool {
         current.marker.sum.bytes > self.tree_directory.config.check_bytes
     }
@@ -199,7 +202,8 @@ impl<E: Env> Checkpoints<E> {
         Ok(())
     }
 
-    /// Replaces the tree with a new one that contains `rows`, and `marker` as the description of its checkpoint.
+    /// Replaces the group's tree (on-disk key-value map) with a new one that contains `rows`. `marker` describes the
+    /// checkpoint that these rows represent.
     pub async fn rebuild(
         &self,
         current: &mut Current<E>,
@@ -289,8 +293,8 @@ impl<E: Env> TreeDirectory<E> {
         tree.reserve(bytes).await.map_err(io_at("reserve space for the tables in", &self.dir))
     }
 
-    /// Writes and syncs `rows`, and only then writes and syncs `marker`, so that a tree with a checkpoint's marker has
-    /// all of its rows.
+    /// Writes a checkpoint to `tree`. The rows are synced before the checkpoint's description (`marker`) is written and
+    /// synced, so a tree that has the marker also has all the rows.
     async fn write_rows_and_marker(
         &self,
         tree: &TreeOf<E>,
@@ -315,7 +319,8 @@ impl<E: Env> TreeDirectory<E> {
         (key, value)
     }
 
-    /// Builds a new tree that contains `rows`. The tree is not current until the checkpoint file names it.
+    /// Builds a new tree (on-disk key-value map) that contains `rows`. The group uses it only after the checkpoint file
+    /// has been updated to point to it.
     async fn build_tree(
         &self,
         number: u64,
@@ -403,8 +408,8 @@ impl<E: Env> TreeDirectory<E> {
         }
     }
 
-    /// Opens the tree `number`. An inner error means that the tree must be discarded. An outer error means that opening
-    /// it timed out.
+    /// Opens the tree (on-disk key-value map) with the serial number `number`. The outer error means that opening timed
+    /// out. The inner error means that the tree must be discarded.
     async fn open_tree(&self, number: u64) -> Result<io::Result<TreeOf<E>>, StoreError> {
         let dir = self.tree_dir(number);
         let trees = self.env.trees();

@@ -16,7 +16,8 @@ pub const ALLOWANCE_MAX: Duration = ROUND_TRIP_MAX.saturating_mul(TIMEOUT_ROUND_
 /// Round-trip time up to which a peer counts as local. For local peers, few large requests are faster than a deep
 /// pipeline.
 const LOCAL_ROUND_TRIP_MAX: Duration = Duration::from_millis(5);
-/// A pipeline to a distant peer allows one more request in flight for each such interval of round-trip time.
+/// Determines how many requests may be in flight to a distant peer: one more for each multiple of this duration in the
+/// round-trip time.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Returns the measured round-trip time to a peer, capped at 500 ms, or zero if it is not known yet.
@@ -24,12 +25,14 @@ pub fn round_trip<E: Env>(env: &E, peer: NodeId) -> Duration {
     env.net().path(peer).map_or(Duration::ZERO, |path| path.round_trip.min(ROUND_TRIP_MAX))
 }
 
-/// Returns the time to add to a local-network timeout for a peer with this round-trip time.
+/// Returns the extra time to add to a timeout, which was chosen for a local network, when the peer has this round-trip
+/// time.
 pub fn allowance(round_trip: Duration) -> Duration {
     round_trip * TIMEOUT_ROUND_TRIPS
 }
 
-/// Returns how many more requests may be in flight to a peer with this round-trip time than to a local peer.
+/// Returns the number of additional requests that may be in flight to a peer with this round-trip time, beyond the
+/// limit for a peer on the local network.
 pub fn extra_depth(round_trip: Duration) -> usize {
     (round_trip.saturating_sub(LOCAL_ROUND_TRIP_MAX).as_micros() / REQUEST_INTERVAL.as_micros()) as usize
 }

@@ -221,8 +221,8 @@ pub async fn write_whole(disk: &impl Disk, dir: &Path, name: &str, bytes: Bytes)
     disk.sync_dir(dir).await
 }
 
-/// Bytes by which a large file is truncated in each step of its removal, with a pause after each step. A disk may block
-/// other I/O while it discards freed blocks (ext4 mounted with `discard`: 28 ms for 64 MiB).
+/// Number of bytes that are cut off a large file at a time while it is deleted. A pause follows each cut, because a
+/// disk may block other I/O while it discards freed blocks (ext4 mounted with `discard`: 28 ms for 64 MiB).
 pub const CUT_BYTES: u64 = 1 << 20;
 const TRUNCATE_STEP_PAUSE: Duration = Duration::from_millis(10);
 
@@ -369,8 +369,8 @@ pub trait Net: Clone + Send + Sync + 'static {
 pub trait FrameTx: Send + Sync + 'static {
     /// Sends one frame made of `parts`; waits while the peer's window is full.
     fn send(&mut self, parts: Vec<Bytes>) -> impl Future<Output = Result<(), NetError>> + Send;
-    /// Sends a frame that resembles the previous one sent by this method, so that the transport may compress it.
-    /// The frame must hold no secrets, as its compressed length reveals something about its content.
+    /// Sends a frame that the transport may compress against the previous frame sent with this method. The frame must
+    /// hold no secrets, since its compressed length reveals something about its content.
     fn send_repetitive(&mut self, frame: Bytes) -> impl Future<Output = Result<(), NetError>> + Send {
         self.send(vec![frame])
     }

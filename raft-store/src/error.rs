@@ -102,8 +102,8 @@ pub enum Barred {
     Conflict {
         /// A node that has the conflicting history.
         with: NodeId,
-        /// For each group, the index of the first entry that differs and the index of the last entry in this node's
-        /// log.
+        /// The conflicting range of each group's log: the index of the first entry that differs, and the index of this
+        /// node's last entry.
         groups: BTreeMap<GroupId, (u64, u64)>,
     },
 }

@@ -10,9 +10,9 @@ use crate::env::{Env, Instant, InstantOf, WatchReceiver};
 use crate::group::Group;
 
 impl<E: Env> Group<E> {
-    /// Returns, for each other member, how long ago this leader sent the last request or heartbeat that the member
-    /// answered. The value is `None` for a member that has not answered in this term. The map is empty if this node is
-    /// not the leader.
+    /// Returns how long each follower has been silent, measured from when this leader sent the last request or
+    /// heartbeat that the follower answered. The value is `None` for a follower that has not answered in this term. The
+    /// map is empty if this node is not the leader.
     pub fn silences(&self) -> BTreeMap<NodeId, Option<Duration>> {
         let answered = self.0.raft.metrics().borrow_watched().heartbeat.clone();
         let others = answered.into_iter().flatten().filter(|(member, _)| *member != self.0.node);
@@ -25,8 +25,8 @@ impl<E: Env> Group<E> {
         self.is_leader() && (self.is_followed(age) || self.is_only_voter())
     }
 
-    /// Returns the last time at which a majority confirmed receiving bytes of entries from this leader, or `None` if
-    /// this node is not the leader.
+    /// Returns when a majority of the voters last confirmed that they are receiving log data from this leader. Returns
+    /// `None` if this node is not the leader.
     pub fn replicated_at(&self) -> Option<InstantOf<E>> {
         self.highest_value_reached_by_majority(|voter| self.0.peers.progress.delivered_at(voter))
             .filter(|_| self.is_leader())
@@ -44,8 +44,8 @@ impl<E: Env> Group<E> {
         self.0.peers.progress.received_at()
     }
 
-    /// Computes `value` for each other voter, and returns the highest result that enough of them reach to form a
-    /// majority together with this node.
+    /// Returns the highest value that a majority of the voters reaches or exceeds. `value` gives each other voter's
+    /// value, and this node always counts towards the majority.
     fn highest_value_reached_by_majority<T: Ord>(&self, value: impl Fn(NodeId) -> T) -> Option<T> {
         let membership = self.0.raft.server_metrics().borrow_watched().membership_config.clone();
         let mut values: Vec<T> = membership.voter_ids().filter(|voter| *voter != self.0.node).map(value).collect();

@@ -34,7 +34,8 @@ use crate::waits::{Waiter, Waits};
 use crate::wal::GroupLog;
 use crate::watched::WatchReceiverOf;
 
-/// Maximum number of applied entries that are queued for the event subscriber. Beyond it, `apply` waits.
+/// Maximum number of applied log entries whose events may wait for the subscriber. When the queue is full, applying
+/// further entries pauses.
 const EVENT_QUEUE_CAPACITY: usize = 1024;
 
 /// A committed and applied proposal.
@@ -114,11 +115,11 @@ pub struct GroupStatus {
     pub checkpoint_index: u64,
     /// The node ids of the voters, in ascending order.
     pub voters: Vec<NodeId>,
-    /// For each other member, the index up to which its log is known to match the leader's. Empty on other nodes than
-    /// the leader.
+    /// For each other member, the index up to which its log is known to match the leader's. The map is empty unless
+    /// this node is the leader.
     pub matched: BTreeMap<NodeId, u64>,
-    /// The newest applied index that is a multiple of 256, and the hash of all rows at that index, by which replicas
-    /// are compared.
+    /// A log index and the hash of the state machine's rows at that index, used to compare replicas. The index is the
+    /// newest applied multiple of 256.
     pub state_hash: (u64, [u8; 32]),
     /// Ids of the damaged sealed segments on this node. Reads are verified and never return the damaged parts.
     pub damaged_segments: Vec<u64>,
@@ -204,9 +205,10 @@ impl<E: Env> Group<E> {
         self.0.raft.with_raft_state(|state| encode_vote(state.vote_ref())).await.ok()
     }
 
-    /// Like [`read_index`](Self::read_index), but for a read on a follower. `reader` is that follower and a vote that
-    /// it held after the read began. If the vote is for this leader, the follower counts towards the majority, so a
-    /// group of three needs no further round trip.
+    /// Returns the log index that a follower must apply before it serves a linearizable read, like
+    /// [`read_index`](Self::read_index). `reader` is the follower's id and a Raft vote that it held after the read
+    /// began. If that vote is for this leader, the follower counts towards the majority, so a group of three needs no
+    /// further round trip.
     pub async fn read_index_for(&self, reader: Option<(NodeId, peer::Vote)>) -> Result<u64, ProposeError> {
         if mutants::is("reads-by-openraft") {
             return self.read_index_by_openraft().await;
@@ -223,8 +225,9 @@ impl<E: Env> Group<E> {
         Ok(read_index)
     }
 
-    /// Gets the read index from openraft. Only a deliberately planted bug uses this, for tests: late heartbeats get
-    /// earlier answers (`network/heartbeats.rs`), so openraft may confirm a leader that has been deposed.
+    /// Asks openraft for the index that a linearizable read must wait for. Only a bug that is planted for tests uses
+    /// this, because openraft may confirm a deposed leader: an earlier answer can stand in for a late heartbeat answer
+    /// (`network/heartbeats.rs`).
     async fn read_index_by_openraft(&self) -> Result<u64, ProposeError> {
         match self.0.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Ok(read.log_id().index),
@@ -238,8 +241,8 @@ impl<E: Env> Group<E> {
         }
     }
 
-    /// Registers a local reader that waits for commits, until the guard is dropped. Meanwhile the leader notifies this
-    /// node of each commit without delay.
+    /// Registers that a reader on this node is waiting for new commits, until the returned guard is dropped. While a
+    /// reader waits, the leader notifies this node of each commit without delay.
     pub fn await_commits(&self) -> Waiter {
         self.0.waits.enter()
     }
@@ -318,7 +321,8 @@ impl<E: Env> Group<E> {
         if (floor..=head.next()).contains(&from) { Ok(head) } else { Err(TimelineError::OutOfRange { floor, head }) }
     }
 
-    /// Returns the length and hash of a sealed (completed) segment file, which the leader proposes in `SegmentSealed`.
+    /// Returns the length and hash of a completed segment file. The leader records them in the log with the
+    /// `SegmentSealed` command.
     pub fn sealed_segment(&self, segment: u64) -> Option<SegmentEntry> {
         self.0.replica.segments.sealed(segment)
     }
@@ -362,7 +366,7 @@ impl<E: Env> Group<E> {
         StatusWatch(self.0.raft.server_metrics())
     }
 
-    /// Returns the last applied index and the state hash at that index.
+    /// Returns the last applied log index, and the hash of all the state machine's rows at that index.
     pub fn state_hash_now(&self) -> (u64, StateHash) {
         self.0.replica.hash_now()
     }

@@ -180,7 +180,7 @@ impl Identity {
         Ok((found, lock))
     }
 
-    /// Returns this identity with the settings that must be equal on all nodes attached.
+    /// Returns this identity with `agreed` attached. These are the settings that must be equal on all nodes.
     pub fn agreeing(self, agreed: Agreed) -> Self {
         Self { agreed: Some(agreed), ..self }
     }
@@ -200,8 +200,8 @@ impl Identity {
         }
     }
 
-    /// Returns whether the creation of the directory is unfinished: the identity is written, but the WAL is not
-    /// confirmed. Any WAL in such a directory is discarded.
+    /// Returns whether the creation of the data directory was left unfinished: its identity file is written, but its
+    /// write-ahead log was never recorded as complete. Any log in such a directory is discarded.
     pub(crate) async fn is_creation_unfinished<E: Env>(env: &E, dir: &Path) -> Result<bool, IdentityError> {
         let minted = path_exists(env, &dir.join(IDENTITY_FILE)).await?;
         Ok(!minted && path_exists(env, &dir.join(PENDING_IDENTITY_FILE)).await?)
@@ -243,8 +243,8 @@ impl Identity {
     }
 }
 
-/// What a node has durably agreed to while the cluster was formed: the plan, the initialising node and the first
-/// members.
+/// The record of what a node agreed to while the cluster was being formed: the cluster's plan, which node initialises
+/// the cluster, and the first members. It is stored on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promise {
     /// SHA-256 hash of the cluster's plan.

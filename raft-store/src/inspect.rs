@@ -12,8 +12,9 @@ impl<E: Env> Group<E> {
         self.0.replica.hash_at(index)
     }
 
-    /// Stops this node because its replica was found to differ from the others. If `others_agree`, the node replaces
-    /// its state with the majority's at its next start. Otherwise it is not known which replica is right.
+    /// Stops this node because its replica was found to differ from the others. `others_agree` says that the other
+    /// replicas match each other, in which case the node replaces its state with theirs at its next start. Otherwise it
+    /// is not known which replica is right.
     pub async fn distrust(&self, why: String, others_agree: bool) {
         self.0.replica.distrust(why, others_agree).await;
     }
@@ -47,7 +48,8 @@ impl<E: Env> Group<E> {
         self.0.replica.snapshots.manifests()
     }
 
-    /// Returns the bytes of log that were applied since the log's growth last triggered a snapshot.
+    /// Returns the total size in bytes of the log entries applied since a snapshot was last requested because of the
+    /// log's size.
     pub fn log_bytes(&self) -> u64 {
         self.0.replica.log_bytes()
     }

@@ -12,7 +12,8 @@ use crate::group::Group;
 
 /// Maximum number of entries by which the target of a leadership transfer may lag, since it must catch up first.
 const TRANSFER_LAG_MAX: u64 = 64;
-/// Bytes of log by which a distant target of a leadership transfer may always lag: a quarter of a second at 1 Mbit/s.
+/// Bytes of log by which a distant follower may lag and still be given the leadership. This is a quarter of a second at
+/// 1 Mbit/s.
 const TRANSFER_LAG_BYTES: u64 = 32 << 10;
 
 impl<E: Env> Group<E> {
@@ -65,8 +66,8 @@ impl<E: Env> Group<E> {
         self.0.followers.set_sending_stopped(false);
     }
 
-    /// Returns the number of elections that this node took part in during the last `time`, up to 16. Leadership
-    /// transfers do not count.
+    /// Returns the number of elections that this node took part in during the last `time`. The result is capped at 16,
+    /// and excludes leadership transfers.
     pub fn elections_within(&self, time: Duration) -> usize {
         self.0.peers.elections.count_within(time)
     }

@@ -29,8 +29,8 @@ pub struct GroupMembership {
     pub committed: bool,
     /// Index of the last entry in the reporting node's log.
     pub last_index: u64,
-    /// For each other member, the index up to which its log is known to match the leader's. Empty on other nodes than
-    /// the leader.
+    /// For each other member, the index up to which its log is known to match the leader's. The map is empty unless the
+    /// reporting node is the leader.
     pub matched: BTreeMap<NodeId, u64>,
 }
 
@@ -46,7 +46,8 @@ pub enum MembershipStep {
         /// The voters that leave.
         remove: BTreeSet<NodeId>,
     },
-    /// Ends a joint membership that a crash has left behind.
+    /// Completes a change of voters that a crash interrupted while both the old and the new voters were in effect
+    /// (Raft's joint consensus).
     FinishJoint,
     /// Removes a learner.
     RemoveLearner(NodeId),

@@ -7,14 +7,14 @@
 static ENABLED: parking_lot::Mutex<std::collections::BTreeSet<&'static str>> =
     parking_lot::Mutex::new(std::collections::BTreeSet::new());
 
-/// True if the planted bug `name` is on.
+/// Returns whether the bug `name`, which is planted to check the tests, is enabled. Always false in this build.
 #[cfg(not(feature = "mutants"))]
 #[inline(always)]
 pub const fn is(_name: &str) -> bool {
     false
 }
 
-/// True if the planted bug `name` is on.
+/// Returns whether the bug `name`, which is planted to check the tests, is enabled.
 #[cfg(feature = "mutants")]
 pub fn is(name: &str) -> bool {
     ENABLED.lock().contains(name)

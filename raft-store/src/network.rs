@@ -65,7 +65,7 @@ use lazy_followers::LazyFollowers;
 use position::Position;
 use progress::Progress;
 
-/// Maximum number of unanswered requests on an append stream to a local peer, where a larger window gains nothing.
+/// Maximum number of unanswered append requests to a follower on the local network. A higher limit gains nothing there.
 const REQUESTS_IN_FLIGHT_MAX: usize = 4;
 
 type RpcResult<E, T> = Result<T, RPCError<TypeConfig<E>>>;
@@ -109,11 +109,13 @@ pub struct Client<E: Env> {
     peer: NodeId,
     member: Member,
     kind: StreamKind,
-    /// This node's vote when openraft created the client. The client's replication ends when that leadership ends.
+    /// This node's Raft vote when the client was created. It identifies the leadership for which the client replicates,
+    /// and replication stops when that leadership ends.
     vote: Option<Vote>,
     latest_heartbeat_answer: Arc<LatestAnswer<E>>,
     idle_stream: IdleStreamSlot<E>,
-    /// The value of [`GroupPeers::snapshots_sent`] when the append stream was last used.
+    /// Number of snapshot transfers ([`GroupPeers::snapshots_sent`]) when this client last sent log entries. If it has
+    /// changed, the cached position of the follower's log is outdated.
     snapshots_sent_at_last_use: u64,
 }
 
@@ -205,8 +207,8 @@ impl<E: Env> GroupPeers<E> {
         heartbeats::send_batched_heartbeat(&self.transport, (peer, member), self.group, append).await
     }
 
-    /// Records a vote that this node requests from `peer` or has granted to it, and suppresses pre-votes long enough
-    /// for the election to finish.
+    /// Records that this node is asking `peer` for a vote, or has granted one to `peer`. Also suppresses pre-votes long
+    /// enough for that election to finish.
     fn record_vote_request(&self, peer: NodeId, request: &VoteRequest<TypeConfig<E>>) {
         self.elections.suppress_pre_votes(self.transport.allowance(peer));
         if request.leadership_transfer_from.is_none() {
@@ -265,7 +267,8 @@ impl<E: Env> Client<E> {
         })
     }
 
-    /// Runs one of openraft's replication sessions, which sends either a single probe or all further entries.
+    /// Sends the append requests of one openraft replication session to the follower. A session is either a single
+    /// request that probes the follower's log, or a continuous stream of all further entries.
     async fn run_replication_session<S>(
         &mut self,
         input: S,

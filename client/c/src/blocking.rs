@@ -89,7 +89,8 @@ impl UnibusClient {
 }
 
 impl UnibusSubscription {
-    /// Returns the next message or the `caught_up` marker as JSON; `None` if nothing arrives within `wait`.
+    /// Returns, as JSON, the next message or a `caught_up` notice, which says that all stored messages have been read.
+    /// Returns `None` if nothing arrives within `wait`.
     async fn next(&mut self, wait: Duration) -> Result<Option<Value>, Error> {
         let mut end = std::pin::pin!(sleep(wait));
         loop {

@@ -12,7 +12,7 @@ use napi_derive::napi;
 
 use crate::engine::{self, ABI_VERSION, Outbox};
 
-/// Returns the version of the library's calls and results.
+/// Returns the version number of the interface between this library and the host program.
 #[napi]
 fn abi_version() -> u32 {
     ABI_VERSION

@@ -59,7 +59,7 @@ unsafe fn slice_from_raw<'a>(start: *const u8, length: usize) -> &'a [u8] {
     if length == 0 { &[] } else { unsafe { std::slice::from_raw_parts(start, length) } }
 }
 
-/// Returns the version of the library's calls and results; see `unibus.h`.
+/// Returns the version number of the interface between this library and the host program; see `unibus.h`.
 #[unsafe(no_mangle)]
 pub extern "C" fn unibus_abi_version() -> u32 {
     ABI_VERSION

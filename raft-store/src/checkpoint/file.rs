@@ -39,7 +39,7 @@ pub struct CheckpointFile {
     /// Number of the tree (on-disk map of rows) to which the checkpoint belongs. It is part of the tree's directory
     /// name.
     pub tree: u64,
-    /// BLAKE3 hash that identifies the tree's previous checkpoint, to which `rows` are the changes.
+    /// BLAKE3 hash that identifies the previous checkpoint. The changes in `rows` apply on top of that checkpoint.
     pub base: [u8; 32],
     /// Describes the new checkpoint: its last log entry, a summary of its rows, and its segment files.
     pub marker: Marker,

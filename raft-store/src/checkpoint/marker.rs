@@ -30,12 +30,12 @@ impl Marker {
         self.meta.last_log_id.map(|id| id.index)
     }
 
-    /// Returns the BLAKE3 hash of the encoded marker, which identifies the checkpoint.
+    /// Returns the checkpoint's identifier, which is the BLAKE3 hash of this encoded description.
     pub fn name(&self) -> [u8; 32] {
         blake3::hash(&self.encode()).into()
     }
 
-    /// Encodes the marker as it is stored in the tree.
+    /// Encodes this description of a checkpoint into the bytes that are stored with the rows on disk.
     pub fn encode(&self) -> Bytes {
         self.to_message().encode_to_vec().into()
     }

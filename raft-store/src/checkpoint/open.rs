@@ -12,7 +12,7 @@ use crate::tree::DAMAGED;
 
 /// The reason why a starting group has no usable tree (on-disk map of rows), and must begin with an empty one.
 enum NoUsableTree {
-    /// The group has never had a tree.
+    /// The group is new: its tree (on-disk key-value map) was never created.
     NeverCreated,
     /// The existing tree cannot be trusted, for the given reason.
     Untrusted(String),
@@ -119,7 +119,8 @@ impl<E: Env> TreeDirectory<E> {
         Ok(blank)
     }
 
-    /// Removes all trees except `number`, such as those that a rebuild or a renewal left behind.
+    /// Removes all of the group's trees (on-disk key-value maps) except the one with the serial number `number`.
+    /// Rebuilding or copying a tree leaves such others behind.
     pub(super) async fn remove_other_trees(&self, number: u64) -> Result<(), StoreError> {
         for other in self.list_tree_numbers().await?.into_iter().filter(|other| *other != number) {
             self.remove_tree(other).await?;
@@ -127,7 +128,7 @@ impl<E: Env> TreeDirectory<E> {
         Ok(())
     }
 
-    /// The numbers of the existing trees, ascending.
+    /// Returns the serial numbers of the trees (on-disk key-value maps) in the group's directory, in ascending order.
     async fn list_tree_numbers(&self) -> Result<Vec<u64>, StoreError> {
         let names = self.env.disk().list(&self.dir).await.map_err(io_at("list", &self.dir))?;
         let mut numbers: Vec<u64> =

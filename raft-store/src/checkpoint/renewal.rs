@@ -16,18 +16,19 @@ use crate::error::{StoreError, io_at};
 use crate::tables::{Overlay, RowSum};
 use crate::tree::{Tree, TreeWrite, Trees};
 
-/// Number of rows per read while copying a tree. This many rows of the largest size fill one write batch.
+/// Number of rows per read while an on-disk key-value map is copied. It is small because this many rows of the maximum
+/// size already fill one write batch.
 const ROWS_PER_READ: usize = 16;
 /// Size in bytes at which a batch of copied rows is written to the new tree.
 const WRITE_BATCH_BYTES: u64 = 1 << 20;
-/// Size from which a row counts as large. sled stores a page of 128 KiB or more in a file of its own, and a page has up
-/// to 16 rows.
+/// Size in bytes from which a row counts as large. A page of 16 such rows reaches 128 KiB, the size from which the
+/// database sled stores a page in a separate file.
 const LARGE_ROW_BYTES: u64 = 8 << 10;
-/// A tree is renewed (copied into fresh files) to free space only after checkpoints have written this many times the
-/// size of its rows. This limits the cost of such renewals.
+/// Limits how often a tree (on-disk key-value map) is copied into fresh files to free space. Before a copy, checkpoints
+/// must have written this many bytes for each byte of rows in the tree.
 const BYTES_WRITTEN_PER_BYTE_COPIED: u64 = 2;
-/// Minimum bytes of large rows that must be written before the tree is copied into fresh files because of them, so that
-/// a small tree is not copied constantly.
+/// Minimum bytes of large rows that must be written to a tree (on-disk key-value map) before they can trigger a copy
+/// into fresh files. This keeps a small tree from being copied constantly.
 const LARGE_ROW_WRITES_MIN_BYTES: u64 = 16 << 20;
 /// A tree is oversized if its files exceed this multiple of the size of its rows. The usual ratio is 2.4.
 const OVERSIZE_FACTOR: u64 = 4;
@@ -62,15 +63,16 @@ impl WriteStats {
     }
 }
 
-/// The new tree into which a running renewal copies the current tree's rows. It contains those up to `last_key`.
+/// A new tree (on-disk key-value map) into which the current tree's rows are being copied in key order. The rows up to
+/// `last_key` are copied already.
 pub(super) struct ReplacementTree<E: Env> {
     number: u64,
     tree: TreeOf<E>,
     last_key: Option<Bytes>,
     sum: RowSum,
     write_stats: WriteStats,
-    /// Bytes that checkpoints have written beyond `last_key` since the last step. The next step copies that much more,
-    /// so that the renewal finishes under any load.
+    /// Bytes of rows that checkpoints have written, since the last copy step, in the key range that is not copied yet.
+    /// The next step copies that much extra, so that the copy finishes under any load.
     extra_bytes_to_copy: u64,
 }
 
@@ -133,14 +135,15 @@ impl<E: Env> Checkpoints<E> {
         renewed
     }
 
-    /// Durably removes all trees but the current one, including a partly copied replacement.
+    /// Durably removes all of the group's trees (on-disk key-value maps) except the current one. A partly written copy
+    /// is removed too.
     pub(crate) async fn remove_unused_trees(&self, current: &mut Current<E>) -> Result<(), StoreError> {
         current.replacement = None;
         self.tree_directory.remove_other_trees(current.number).await
     }
 
-    /// Counts a checkpoint's rows in the tree's write statistics, and copies them to the new tree of a running renewal.
-    /// If copying fails, the renewal starts over.
+    /// Adds a checkpoint's rows to the write statistics of the tree (on-disk key-value map). If the tree is being
+    /// copied into a new one, also writes the rows there. If that write fails, the copy starts over.
     pub(super) async fn record_checkpoint_writes(&self, current: &mut Current<E>, rows: &Overlay) {
         rows.iter().for_each(|(key, value)| current.write_stats.note_change(key, value));
         let Some(mut replacement) = current.replacement.take() else { return };
@@ -242,8 +245,8 @@ impl<E: Env> TreeDirectory<E> {
             .map_err(|why| self.renewal_error(why))
     }
 
-    /// Applies a checkpoint's changes to the replacement tree, as far as they lie in the key range that is already
-    /// copied.
+    /// Writes a checkpoint's changes to the new tree (on-disk key-value map) that is being filled. Changes to keys that
+    /// the copy has not reached yet are skipped.
     async fn copy_changes_to_replacement(
         &self,
         replacement: &mut ReplacementTree<E>,
@@ -294,7 +297,8 @@ impl<E: Env> TreeDirectory<E> {
         Ok(())
     }
 
-    /// Builds the error for a failure of the new tree. Such a failure does not affect the current tree.
+    /// Builds the error for a failure while rows are copied into a new tree (on-disk key-value map). Such a failure
+    /// does not affect the current tree.
     fn renewal_error(&self, why: String) -> StoreError {
         io_at("renew the tables in", &self.dir)(io::Error::other(why))
     }

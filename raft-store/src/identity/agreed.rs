@@ -19,7 +19,8 @@ const AGREED_FILE_TYPE: &str = "unibus-agreed";
 /// The settings that determine the layout of the data, and must therefore be equal on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Agreed {
-    /// Number of Raft groups: the shards plus the meta group. It determines which shard stores a room or a user.
+    /// Number of Raft groups: one for each shard, plus one for the cluster's metadata. It determines which shard stores
+    /// a room or a user.
     pub groups: u32,
     /// Size in bytes at which a segment file is sealed and the next one begins.
     pub segment_bytes: u64,

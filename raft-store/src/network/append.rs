@@ -34,7 +34,8 @@ use crate::types::{LogId, TypeConfig};
 
 /// Maximum time for which a new commit index is delayed so that it can be sent with the next entries.
 const COMMIT_INDEX_DELAY_MAX: Duration = Duration::from_millis(10);
-/// After a follower has reported a waiting reader, commit indexes are sent to it without delay for this long.
+/// Time for which the leader keeps sending commit indexes to a follower without delay, after the follower last reported
+/// that a reader on its node waits for commits.
 const READER_WAIT_GRACE: Duration = Duration::from_secs(1);
 /// An answer is late if it takes longer than `LATE_ANSWER_FACTOR` times the average latency plus `LATE_ANSWER_MARGIN`.
 const LATE_ANSWER_FACTOR: u32 = 2;
@@ -49,7 +50,8 @@ type ResponseResult = Result<peer::RaftResponse, NetError>;
 type Request<E> = AppendEntriesRequest<TypeConfig<E>>;
 pub(super) type AppendStreamItem<E> = RpcResult<E, AppendResult<TypeConfig<E>>>;
 type Tx<E> = <<E as Env>::Net as Net>::Tx;
-/// Holds an idle append stream for reuse, because openraft ends its replication session after each probe.
+/// Holds an idle stream to a follower between replication sessions. The stream is reused because openraft starts a new
+/// session after each request that probes the follower's log.
 pub(super) type IdleStreamSlot<E> = Arc<Mutex<Option<AppendLink<E>>>>;
 
 /// An open stream for sending log entries to a follower, with no requests in flight.
@@ -74,7 +76,8 @@ pub(super) struct SessionContext<E: Env> {
     pub delays: Arc<DelayDetector<E>>,
     pub progress: Arc<Progress<E>>,
     pub idle_stream: IdleStreamSlot<E>,
-    /// Time without a frame from the follower after which the stream fails. An allowance for distance is added to it.
+    /// Time without a frame from the follower after which the stream fails. Extra time is added for a follower with a
+    /// long round trip.
     pub silence_timeout: Duration,
 }
 
@@ -120,24 +123,25 @@ struct Pipeline<E: Env, S> {
     has_input_ended: bool,
     in_flight: VecDeque<InFlightRequest<E>>,
     in_flight_bytes: u64,
-    /// The part of the bytes in flight that the follower has reported as received.
+    /// Number of bytes of the unanswered requests that the follower has already reported as received.
     reported_bytes: u64,
     /// The time since which this leader has been waiting for a frame from the follower.
     silent_since: InstantOf<E>,
     /// True once the follower has refused a request, after which it ends the stream.
     is_refused: bool,
-    /// The time until which new entries are collected instead of sent, because the majority does not need this
-    /// follower.
+    /// The time until which new entries are held back and batched for this follower. Entries are held back only while
+    /// the other followers suffice for a majority.
     batching_until: Option<InstantOf<E>>,
     /// Moving average of the time from a request to its answer.
     average_latency: Duration,
     /// True if the answer to the oldest request in flight is overdue.
     is_answer_overdue: bool,
-    /// A request with only a commit index that is delayed to travel with the next entries, and the deadline for sending
-    /// it.
+    /// A request that only announces a new commit index, with its deadline. It is held back so that the index can
+    /// travel with the next entries instead.
     delayed_commit: Option<(Request<E>, InstantOf<E>)>,
-    /// True if a reader on the follower's node is waiting for commits, or did so recently. `None` until the follower
-    /// has reported this. It stays `None` for a follower of an older version, which answers every request.
+    /// Whether a subscription or read on the follower's node is waiting for commits, or did so recently. It is `None`
+    /// until the follower has reported this. A follower of an older version never reports it, and answers every
+    /// request.
     has_waiting_reader: Option<bool>,
     reader_waiting_until: Option<InstantOf<E>>,
 }

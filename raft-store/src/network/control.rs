@@ -11,7 +11,8 @@ use unibus_proto::peer::raft_response::Response;
 use crate::env::{Env, FrameRx, FrameTx, NetError};
 use crate::stream::{EagerDuplex, StreamError, decode};
 
-/// Maximum number of idle streams kept per peer. This many heartbeats can be in flight at the longest round-trip time.
+/// Maximum number of idle streams that are kept open to each peer. It equals the number of heartbeats that can be in
+/// flight at the longest supported round-trip time.
 const IDLE_STREAMS_MAX: usize = 3;
 
 /// A pool of streams for small requests to one peer. Each stream carries one request at a time, so a lost packet delays

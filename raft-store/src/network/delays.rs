@@ -28,9 +28,9 @@ pub(crate) struct DelayDetector<E: Env> {
     peers: Mutex<BTreeMap<NodeId, PeerDelay<InstantOf<E>>>>,
 }
 
-/// The usual transit time of one peer's requests: the minimum of arrival time minus sending time, in ms, in the current
-/// period and in the previous one. Older periods are dropped, since clocks drift or stop in a suspended machine, and a
-/// link may stay slow.
+/// Tracks how long one peer's requests usually take to arrive. The usual time is the smallest difference in ms between
+/// arrival and sending, over the current and the previous measuring period. Older periods are dropped, since clocks
+/// drift or stop in a suspended machine, and a link may stay slow.
 struct PeerDelay<I> {
     period_start: I,
     period_min_ms: i64,
@@ -98,8 +98,8 @@ impl<E: Env> DelayDetector<E> {
             .then(|| format!("the message arrived {} ms late", late.as_millis()))
     }
 
-    /// Returns whether a request from `peer` has recently arrived on time. If so, the peer's late entries have only
-    /// been queued behind other entries, which heartbeats overtake.
+    /// Returns whether any request from `peer` has recently arrived on time. If so, the link works, and the peer's late
+    /// log entries were merely queued behind other entries, which heartbeats overtake.
     pub fn peer_was_recently_on_time(&self, peer: NodeId, allowance: Duration) -> bool {
         self.peers
             .lock()

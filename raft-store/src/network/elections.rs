@@ -45,8 +45,9 @@ impl<E: Env> Elections<E> {
         *self.announced_commit.lock()
     }
 
-    /// Refuses a candidate whose log ends at `last`, before the announced commit index. Only a node that was started
-    /// from an old copy could help to elect it, and openraft would then mistake its new entries for the committed ones.
+    /// Refuses a candidate whose last log entry `last` is older than the highest commit index that a leader has
+    /// announced. Such a candidate could win only with the vote of a node that was started from an old copy of its
+    /// data. openraft would then mistake the candidate's new entries for the committed ones.
     pub(super) fn reject_outdated_candidate(&self, last: Option<LogId>) -> Result<(), &'static str> {
         if last < self.highest_announced_commit() { Err("the candidate lacks a committed entry") } else { Ok(()) }
     }

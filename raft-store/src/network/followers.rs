@@ -20,11 +20,11 @@ use crate::env::{Env, spawn};
 use crate::rounds::Rounds;
 use crate::types::{Member, StoredMembership, Vote};
 
-/// Lets a leader confirm its leadership with requests of its own, in addition to those that openraft sends.
+/// A leader's handle for asking its followers directly, without openraft, to confirm that it still leads the group.
 pub(crate) struct Followers<E: Env> {
     peers: Arc<GroupPeers<E>>,
-    /// For each other voter, the callers that wait for its confirmation. They share requests, so few are in flight
-    /// however many reads there are.
+    /// For each other voter, the reads that wait for that voter to confirm this node's leadership. Waiting reads share
+    /// one request, so few requests are in flight however many reads there are.
     waiters_by_voter: Mutex<BTreeMap<NodeId, Arc<Rounds<ConfirmationWaiter>>>>,
     /// This node's vote when it last began a leadership transfer.
     vote_at_leadership_transfer: Mutex<Option<Vote>>,

@@ -18,16 +18,18 @@ use crate::env::{Env, WatchReceiver};
 use crate::types::{Entry, Payload, Proposal, TypeConfig};
 use crate::watched::WatchReceiverOf;
 
-/// Time for which entries are batched for a follower that the majority does not need.
+/// Time for which new entries are held back and batched for a follower, while the other followers suffice for a
+/// majority.
 pub(super) const LAZY_FOLLOWER_DELAY: Duration = Duration::from_millis(10);
 /// The error text when a leader has deliberately stopped sending to its followers.
 pub(super) const LEADER_STOPPED_SENDING_ERROR: &str =
     "this leader has stopped sending so that another node gets elected";
-/// After a request with at least this many bytes of entries, the next request is not delayed. The batch is large
-/// already, and the follower must not fall behind.
+/// Size in bytes of an append request from which the following request is sent without a batching delay. Such a batch
+/// is large already, and the follower must not fall behind.
 const DELAYED_BATCH_BYTES_MAX: usize = 128 << 10;
 
-/// Tracks a leader's followers, and decides which of them the majority does not need and can be sent entries later.
+/// Decides for which followers a leader may delay and batch log entries, because the other followers suffice for a
+/// majority.
 pub(crate) struct LazyFollowers {
     leader: NodeId,
     table: Mutex<FollowerTable>,
@@ -154,8 +156,8 @@ fn majority_can_do_without(
 }
 
 impl FollowerSlot {
-    /// Returns whether the request that follows `entries` may be delayed, because the majority does not need this
-    /// follower.
+    /// Returns whether the next append request to this follower may be delayed for batching, because the other
+    /// followers suffice for a majority. `entries` are those of the request that was just sent.
     pub fn may_delay_request_after(&self, entries: &[Entry]) -> bool {
         let bytes = |entry: &Entry| match &entry.payload {
             Payload::Normal(Proposal(bytes)) => bytes.len(),
@@ -186,7 +188,8 @@ impl FollowerSlot {
         self.lazy_followers.is_silent()
     }
 
-    /// Waits until the majority needs this follower after all, or until the leader stops sending.
+    /// Waits until the leader must stop delaying this follower's entries: either the follower is now needed for a
+    /// majority, or the leader has stopped sending altogether.
     pub async fn wait_until_woken(&mut self) {
         // The sender lives as long as this slot, or was replaced by that of a later stream.
         if self.woken.recv().await.is_none() {

@@ -10,8 +10,8 @@ use crate::env::Env;
 use crate::types::{LogId, TypeConfig};
 use crate::wal::GroupLog;
 
-/// Maximum number of recent leaderships whose last entries a leader sends to a follower. If the follower has missed
-/// more leaderships, its position is found by bisection.
+/// Maximum number of log ids in the summary of its log that a leader sends to a follower, one for each recent leader.
+/// If the follower has missed more leaders than that, a binary search finds where the logs match.
 const LEADERSHIPS_SENT_MAX: usize = 64;
 
 /// How far a follower's log matches the leader's.
@@ -23,8 +23,8 @@ pub(super) struct Position {
     pub missing_from: u64,
 }
 
-/// Summarises a leader's log for a follower. Returns the log ids of the last purged entry and of the last entry of each
-/// recent leadership, in ascending order.
+/// Returns a summary of a leader's log, with which a follower can find where its own log matches. The summary holds the
+/// log ids of the last purged entry and of each recent leader's last entry, in ascending order.
 pub(super) fn leadership_last_log_ids<E: Env>(log: &GroupLog<E>) -> Vec<LogId> {
     let mut ends = Vec::from_iter(log.state().purged);
     ends.extend(log.key_log_ids(0, u64::MAX));
@@ -54,8 +54,9 @@ impl Position {
         Self { matched: Some(matched), missing_from }
     }
 
-    /// Returns the follower's answer to `request` if the known position already determines it. Otherwise removes from
-    /// `request` the entries that the follower has. No other request may be in flight.
+    /// Predicts the follower's answer to `request` from what is known of its log, so that the request need not be sent.
+    /// If that is not possible, removes the entries that the follower already has from `request` and returns `None`. No
+    /// other request may be in flight.
     pub fn answer<E: Env>(
         &self,
         request: &mut AppendEntriesRequest<TypeConfig<E>>,

@@ -31,8 +31,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which this node tells the snapshot's sender that it is still working.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The disk space for a snapshot's rows, once they are loaded into the on-disk tree, is estimated as this multiple of
-/// their size, plus `TREE_BYTES_MIN`.
+/// Estimated bytes of disk space needed for each byte of a snapshot's rows, once they are loaded into the on-disk
+/// key-value map. `TREE_BYTES_MIN` is added to the total.
 const TREE_BYTES_PER_ROW_BYTE: u64 = 3;
 const TREE_BYTES_MIN: u64 = 16 << 20;
 
@@ -174,8 +174,8 @@ impl<E: Env> SenderStream<E> {
         self.tx.send(vec![frame.encode_to_vec().into()]).await
     }
 
-    /// Waits for the next chunk of a file. While bytes arrive, sends keep-alives to the sender, whose own writes finish
-    /// long before they are received.
+    /// Waits for the next chunk of a snapshot file. While the chunk is arriving, sends keep-alives, because on a slow
+    /// link the sender finishes writing long before the data arrives, and might time out.
     async fn receive_chunk(&mut self) -> Result<peer::SnapshotChunk, NetError> {
         loop {
             let received = timeout::<E, _>(IDLE_TIMEOUT, self.rx.recv_or_progress()).await;

@@ -48,7 +48,8 @@ pub(crate) async fn serve<E: Env>(
 
 /// Shared slot for the reason why the reader of an append stream refused a request and stopped.
 type RefusalSlot = Arc<Mutex<Option<String>>>;
-/// For each request that Raft has not answered yet, in order: true if the leader wants no answer.
+/// A queue with one flag for each append request that Raft is still processing, oldest first. A flag is true if the
+/// leader asked for no answer to that request.
 type SilentRequestFlags = Arc<Mutex<VecDeque<bool>>>;
 
 async fn serve_append_stream<E: Env>(
@@ -133,8 +134,9 @@ impl<E: Env> AppendAdmission<E> {
 
     /// Returns a reason to refuse `append` if the disk has no space for its entries.
     ///
-    /// Unless an allocation has just failed, the disk's reserve still admits what a new leader needs: its blank first
-    /// entry, which must commit before it can serve even reads, and probes that resend existing entries.
+    /// Two kinds of requests may use the disk's reserved space, unless an allocation has just failed: a new leader's
+    /// blank first entry, which must commit before that leader can serve even reads, and probes that resend existing
+    /// entries.
     fn refusal_if_no_space(&self, append: &AppendRequestOf<E>) -> Option<String> {
         let why = self.space.refuses_entries()?;
         let last = self.peers.log.state().last.map(|id| id.index);
@@ -216,8 +218,8 @@ async fn serve_control_stream<E: Env>(
     tx.finish().await
 }
 
-/// Serves a stream that carries the heartbeats of several groups, until it ends. `admitted` returns the group with an
-/// id, or an error if `peer` may not lead it.
+/// Serves a stream that carries the heartbeats of several groups, until it ends. `admitted` looks up a group by its id,
+/// and fails if this node may not follow `peer` in that group.
 pub(crate) async fn serve_heartbeats<E: Env, F: Future<Output = Result<Group<E>, String>>>(
     peer: NodeId,
     (mut tx, mut rx): Duplex<E::Net>,
@@ -255,7 +257,8 @@ async fn answer_heartbeat<E: Env>(
     }
 }
 
-/// Finds the last entry that this node's log shares with the leader's, and acknowledges it as an empty append would.
+/// Finds the last entry that this node's log shares with the leader's. Acknowledges that entry to the leader, as the
+/// answer to an append request without entries would.
 async fn locate_matching_entry<E: Env>(
     group: &GroupInner<E>,
     admission: &AppendAdmission<E>,

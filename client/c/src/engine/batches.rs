@@ -20,12 +20,13 @@ use super::reply::Frame;
 use super::wait::{self, Wait};
 use super::{Context, catch_panic, closed_error, invalid_error, locked, locks};
 
-/// Maximum number of consumers whose job sources are cached for the next `fetch` call. An evicted consumer is looked up
-/// again when needed.
+/// Maximum number of consumers whose handles are cached between `fetch` calls. An evicted consumer is looked up again
+/// when needed.
 const CACHED_CONSUMERS_MAX: usize = 256;
 /// Maximum total size of the files that one batch loads. The first job's file is loaded even if it is larger.
 const BATCH_FILE_BYTES_MAX: u64 = 64 << 20;
-/// Default time in milliseconds for which a batch may stay unsettled. It equals the default timeout of a worker's job.
+/// Default time in milliseconds that the host program has to report the results of a fetched batch of jobs. It equals
+/// the default timeout of a worker's job.
 const DEFAULT_TIMEOUT_MS: u64 = 3_600_000;
 /// The failure reason that is recorded for jobs whose batch the host program cancelled without reporting their results.
 const UNSETTLED_REASON: &str = "the batch ended without a result for the job";
@@ -72,7 +73,8 @@ pub struct FetchState {
 #[derive(Clone)]
 struct OwningFetch {
     source: Jobs,
-    /// Keeps the `fetch` call running. The call ends when the last job's clone of this sender is dropped.
+    /// A channel sender that keeps the `fetch` call running. Each job of the batch holds a clone, and the call ends
+    /// when the last clone is dropped.
     _running: mpsc::Sender<()>,
 }
 
@@ -115,8 +117,8 @@ impl FetchState {
     }
 }
 
-/// Runs the `fetch` call: passes a batch of jobs to the host, and holds their leases until the host settles them,
-/// cancels the call or closes the engine.
+/// Runs the `fetch` call, which passes a batch of jobs to the host program. Holds the jobs' leases until that program
+/// reports their results, cancels the call or closes the engine.
 pub async fn run_fetch(fetch: Fetch, pinned: Option<RoomId>, context: Context) -> Result<Frame, Error> {
     if !(1..=BATCH_MESSAGES_MAX).contains(&(fetch.count as usize)) {
         return Err(invalid_error(format!(
@@ -218,8 +220,8 @@ async fn fetch_from_consumer(
     Ok((source, jobs))
 }
 
-/// Returns how many of the first `jobs` have files that together fit in [`BATCH_FILE_BYTES_MAX`]. The first job always
-/// counts.
+/// Returns how many jobs, counted from the start of `jobs`, can have their files loaded without exceeding
+/// [`BATCH_FILE_BYTES_MAX`] in total. The first job always counts.
 fn count_jobs_within_content_limit(host: &TaskSender, jobs: &[LeasedJob]) -> usize {
     let mut bytes: u64 = 0;
     let exceeds = |job: &LeasedJob| {

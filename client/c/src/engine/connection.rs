@@ -18,7 +18,7 @@ use super::{Context, Shared, closed_error, invalid_error, locked};
 #[derive(Deserialize)]
 pub struct Connect {
     profile: Option<String>,
-    /// The text of a credential bundle.
+    /// The credentials with which to sign in, given directly as the text of a credential bundle.
     credentials: Option<String>,
     /// Environment variables to use instead of those of the process, for a host program that keeps its own copy of
     /// them.
@@ -27,8 +27,8 @@ pub struct Connect {
     lazy: Option<bool>,
 }
 
-/// The connection events that the host has not received yet, and the running `events` call through which it receives
-/// them.
+/// The state of the `events` call, which reports changes of the connection to the host program: the events that are not
+/// delivered yet, and the running call.
 #[derive(Default)]
 pub struct Events {
     queue: Option<mpsc::Receiver<ConnectionEvent>>,

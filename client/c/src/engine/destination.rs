@@ -6,7 +6,8 @@ use unibus_client::proto::id::RoomId;
 use unibus_client::proto::v1::Room;
 use unibus_client::{Error, ErrorCode, Unibus};
 
-/// The room that a call is meant for: its subject, and the id and encryption that the host last saw.
+/// The room that a call is meant for. Besides the subject, it holds the room's id and whether the room is encrypted, as
+/// the host program last saw them, so that a replaced room is detected.
 #[derive(Clone, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Destination {
     pub room: String,
@@ -15,7 +16,7 @@ pub struct Destination {
     encrypted: bool,
 }
 
-/// Returns a room's id in the text form that the host gets.
+/// Formats a room's id as the string that is passed to the host program.
 pub fn room_id_text(room: &Room) -> String {
     RoomId::from_bytes(&room.room_id).map(|id| id.to_string()).unwrap_or_default()
 }
@@ -26,7 +27,8 @@ impl Destination {
         self.check_same_room(&room_id_text(found), found.policy.is_some_and(|policy| policy.encrypt))
     }
 
-    /// Like [`check`](Self::check), given only the found room's id and whether it is encrypted.
+    /// Fails with `RoomClosed` if the room that was found, given by its id and whether it is encrypted, is not the room
+    /// that the call expects.
     pub fn check_same_room(&self, room_id: &str, is_encrypted: bool) -> Result<(), Error> {
         let is_other = self.room_id.as_ref().is_some_and(|id| id != room_id);
         let successor = match self.encrypted && !is_encrypted {

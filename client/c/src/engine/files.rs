@@ -21,8 +21,8 @@ pub struct PutFile {
     headers: Option<Headers>,
 }
 
-/// Runs the `put_file` call: uploads the pieces that the host writes. Each `ready` item asks the host for the next
-/// piece.
+/// Runs the `put_file` call, which uploads a file that the host program supplies piece by piece. The call asks for each
+/// piece by sending a `ready` result.
 pub async fn run_put_file(bus: &Unibus, file: PutFile, trace: &Trace, mut context: Context) -> Result<Frame, Error> {
     let PutFile { to, name, size, id, headers } = file;
     let publisher = bus.publisher(&to.room).await?;
@@ -54,8 +54,8 @@ pub async fn run_put_file(bus: &Unibus, file: PutFile, trace: &Trace, mut contex
     Ok(Frame::of(&json!({ "sequence": file.sequence.0, "size": size, "duplicate": is_duplicate })))
 }
 
-/// Runs the `get_file` call: sends a file to the host in pieces. The content is verified only once the call has
-/// succeeded.
+/// Runs the `get_file` call, which downloads a file and sends it to the host program in pieces. The pieces count as
+/// verified only after the whole call has succeeded.
 pub async fn run_get_file(bus: &Unibus, room: &str, sequence: u64, context: Context) -> Result<Frame, Error> {
     let mut file = bus.get_file(room, sequence).await?;
     let about = json!({ "name": file.name(), "size": file.size() });

@@ -37,8 +37,8 @@ impl OpenTasks {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Passes the host's result of a task to the worker or service that waits for it. The result of an abandoned task
-    /// is ignored.
+    /// Passes the result of a job or request from the host program's handler to the worker or service that waits for
+    /// it. The result is ignored if nothing waits for it any more.
     pub fn settle(&self, settle: Settle, body: Bytes) {
         if let Some(waiting) = locked(&self.open).remove(&settle.task) {
             drop(waiting.send((settle, body)));
@@ -46,7 +46,8 @@ impl OpenTasks {
     }
 }
 
-/// Sends the jobs or requests of one call to the host program as tasks, and loads their files.
+/// Passes the jobs of one worker, or the requests of one service, to the host program's handler, and downloads the
+/// files that they carry.
 #[derive(Clone)]
 pub(super) struct TaskSender {
     pub shared: Arc<Shared>,
@@ -167,15 +168,15 @@ async fn wait_for_drain(mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>, mut
     }
 }
 
-/// Never returns if the engine is closing, so that a worker or service that `close` has stopped does not report
-/// success. The host program then ends that call together with all others.
+/// Waits forever if the engine is closing, and otherwise returns at once. This keeps a worker or service that `close`
+/// has stopped from reporting success. The host program ends that call together with all others.
 async fn block_if_closing(closing: watch::Receiver<bool>) {
     if *closing.borrow() {
         std::future::pending::<()>().await;
     }
 }
 
-/// Queues a warning for the log of the host.
+/// Queues `error` as a warning for the host program's log.
 pub fn queue_warning(replies: &Replies, error: &Error) {
     replies.push_item(Frame::of(&json!({ "warning": describe_error(error) })));
 }
@@ -187,8 +188,8 @@ pub fn queue_notice_warning(replies: &Replies, notice: Notice) {
     replies.push_item(Frame::of(&json!({ "warning": warning })));
 }
 
-/// Runs the `work` call: a worker whose handler is in the host. It ends when it is drained or, with `until_empty`, when
-/// no job is left.
+/// Runs the `work` call: a worker that passes each job to a handler in the host program. The worker ends after it is
+/// told to stop taking jobs or, with `until_empty`, when no job is left.
 pub async fn run_worker(
     bus: &Unibus,
     work: Work,
@@ -243,8 +244,8 @@ pub async fn run_worker(
     Ok(Frame::empty())
 }
 
-/// Turns a worker's transient error into an unknown outcome if `jobs` handlers have run without the nodes confirming
-/// their results. Other errors are returned unchanged.
+/// Marks a worker's transient error as having an unknown outcome, if any job has run whose result the nodes have not
+/// confirmed. `jobs` is the number of such jobs. Other errors are returned unchanged.
 fn mark_unknown_if_jobs_unconfirmed(error: Error, jobs: u64) -> Error {
     if jobs == 0 || !error.is_transient() {
         return error;
@@ -257,7 +258,8 @@ fn mark_unknown_if_jobs_unconfirmed(error: Error, jobs: u64) -> Error {
     Error::new(ErrorCode::OutcomeUnknown, message)
 }
 
-/// Runs the `serve` call: passes requests to the host and sends its replies, until the service is drained.
+/// Runs the `serve` call, which passes requests to the host program and sends its replies, until the service is told to
+/// stop taking requests.
 pub async fn run_service(
     bus: &Unibus,
     to: &Destination,
@@ -288,8 +290,8 @@ pub async fn run_service(
     Ok(Frame::empty())
 }
 
-/// Builds the reply message from a handler's headers and body. If the handler passes on the headers of a failed reply,
-/// this reply is marked as failed too.
+/// Builds a service's reply from the headers and body that its handler returned. If those headers were copied from an
+/// error reply, the new reply is marked as an error too.
 fn build_reply_message(headers: Headers, body: Bytes) -> Message {
     let has_failed = headers.iter().any(|(name, _)| name == FAILED);
     let answer = build_message(headers, body);

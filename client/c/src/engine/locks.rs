@@ -13,12 +13,12 @@ use super::reply::{Frame, describe_state_error};
 use super::request::Input;
 use super::{Context, catch_panic, closed_error};
 
-/// Time for which the handle of a lost lock is kept, so that the lock expires by itself. Dropping the handle earlier
-/// could release the lock while the host program is still stopping its work.
+/// Time for which a lock's handle is kept after the lock was lost, so that the lock expires by itself. Dropping the
+/// handle earlier could release the lock while the host program is still stopping its work.
 const LOST_LOCK_GRACE: Duration = Duration::from_secs(2);
 
-/// Signals that the engine is closing, and lets `close` wait for the calls that hold or await a lock or a batch of
-/// jobs. Each such call keeps a receiver until it has released what it holds and queued its final result.
+/// A signal that tells the calls which hold or await a lock or a batch of jobs that the engine is closing. Each such
+/// call keeps a receiver until it has cleaned up and queued its final result, so that `close` can wait for it.
 #[derive(Default)]
 pub struct CloseSignal(watch::Sender<bool>);
 
@@ -28,8 +28,8 @@ impl CloseSignal {
         self.0.subscribe()
     }
 
-    /// Ends all waits for locks and batches, and waits up to `timeout` until the held ones are released. Any that
-    /// remain are left to expire.
+    /// Tells all calls that hold or await a lock or a batch of jobs to end, and waits up to `timeout` for them to
+    /// release what they hold. Locks and job leases that are not released in time are left to expire.
     pub async fn close(&self, timeout: Duration) {
         self.0.send_replace(true);
         drop(tokio::time::timeout(timeout, self.0.closed()).await);

@@ -70,7 +70,8 @@ struct Shared {
     is_draining: watch::Sender<bool>,
     running_calls: Mutex<BTreeMap<u64, RunningCall>>,
     publish_queues: PublishQueues,
-    /// The first `close` call's wait for pending publishes. Every later `close` shares its result.
+    /// The shared future that waits for pending publishes when the engine closes. The first `close` call creates it,
+    /// and later ones get the same result.
     publish_flush: OnceLock<future::Shared<BoxFuture<'static, Result<(), Error>>>>,
     open_tasks: OpenTasks,
     batches: FetchState,
@@ -177,8 +178,8 @@ impl Engine {
         }
     }
 
-    /// Runs a call in its own task. If `closing` is given, the call holds it until its final result is queued. That
-    /// result then precedes the result of `close`, after which the host stops reading.
+    /// Runs a call in its own task. If `closing` is given, the engine's `close` waits until this call's final result is
+    /// queued, because the host program stops reading results after that of `close`.
     fn spawn_call<F, E>(
         &self,
         id: u64,

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::locked;
 
-/// The queue of encoded result frames that wait for the host program, oldest first. Flow control and the number of the
-/// host's calls limit its length.
+/// The queue of encoded call results (frames) that the host program has not read yet, oldest first. Its length is
+/// bounded only by each call's flow control and by the number of calls.
 pub struct Outbox {
     queue: Mutex<Queue>,
     frames_ready: Condvar,

@@ -21,8 +21,8 @@ use super::reply::{Frame, Replies};
 use super::request::{Publish, Trace, build_message};
 use super::{catch_panic, locked};
 
-/// Time without a message after which a room's publishing task ends, so that a program can write to any number of
-/// rooms.
+/// Idle time after which the task that publishes to a room ends. Ending idle tasks lets a program write to any number
+/// of rooms.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit for telling the nodes that a publisher has ended.
@@ -48,8 +48,8 @@ struct QueuedMessage {
     /// The message to which this message replies, if any.
     reply_target: Option<ReplyTarget>,
     replies: Replies,
-    /// True if the message is being sent again, because a restore from a backup made the cluster forget its first
-    /// publisher.
+    /// True if this is the message's second attempt. The first failed because the cluster was restored from a backup
+    /// and no longer knew the publisher.
     is_resent: bool,
 }
 
@@ -59,13 +59,15 @@ struct ReplyTarget {
     queued_at: Instant,
 }
 
-/// Refuses a reply before it is sent, if a restore has lost the message to which it replies. Older nodes do not check
-/// this. In an encrypted room, a refusal by the nodes would also fail the messages queued behind the reply. One lookup
-/// covers all replies that were queued before the lookup began.
+/// Checks, before a reply is sent, that the message which it answers was not lost when the cluster was restored from a
+/// backup.
+///
+/// The client checks this because older nodes do not, and because in an encrypted room a refusal by the nodes would
+/// also fail the messages queued behind the reply. One lookup covers all replies that were queued before it began.
 #[derive(Default)]
 struct LostReplyTargetCheck {
-    /// The time at which the last lookup began, and what it found: the time in ms of the cluster's last restore from a
-    /// backup, or 0.
+    /// The cached lookup of the cluster's last restore from a backup: when the lookup began, and the time of that
+    /// restore in ms (0 if there was none).
     last: Option<(Instant, u64)>,
 }
 

@@ -14,8 +14,8 @@ use super::{Outbox, closed_error};
 
 /// Size of a frame's header, which holds the call's id, the frame's kind, and the lengths of the JSON and of the body.
 const HEADER_BYTES: usize = 20;
-/// The remedy in the error for a call after `close`. The SDK has no such remedy, because only the engine refuses these
-/// calls.
+/// The advice in the error message for a call that is made after `close`. It is defined here because only this library
+/// refuses such calls, not the Rust SDK.
 const CLOSED_CONNECTION_REMEDY: &str = "connect again, or close the bus only after its last call";
 
 #[derive(Clone, Copy)]
@@ -47,8 +47,8 @@ impl Frame {
         Self { body, ..self }
     }
 
-    /// Sets the frame's body to that of `message`. A file's message is skipped, because its body holds only the file's
-    /// key and parts.
+    /// Sets the frame's body to the body of `message`. Does nothing if the message represents a file, because its body
+    /// then holds only the file's key and list of parts.
     pub fn with_body_of(self, message: &Received) -> Self {
         if message.blob().is_some() { self } else { self.with_body(message.body.clone()) }
     }
@@ -115,7 +115,7 @@ pub fn describe_error(error: &Error) -> Value {
     })
 }
 
-/// Like [`describe_error`], also for the failures that only keys, locks and schedules have.
+/// Describes the error of a call on keys, locks or schedules as JSON, in the format of [`describe_error`].
 pub fn describe_state_error(error: &StateError) -> Value {
     let mut described = json!({
         "code": error.name(),

@@ -65,8 +65,8 @@ pub struct Publish {
     pub tracestate: Option<String>,
 }
 
-/// A call with its trace context. With `pinned`, the call fails if that room was replaced by another with the same
-/// subject.
+/// A call from the host program, with its trace context and optionally the room that it expects (`pinned`). The call
+/// fails if that room was replaced by another with the same subject.
 #[derive(Deserialize)]
 pub struct CallEnvelope {
     #[serde(flatten)]
@@ -142,7 +142,7 @@ pub enum Input {
     Credit { bytes: usize },
     /// Tells a worker or service to take no more tasks, and to end once its running handlers have finished.
     Drain,
-    /// The request's body is the next piece of a file.
+    /// Supplies the next piece of a file that is being uploaded. The piece is the request's binary body.
     Write,
     /// Tells an upload that the file is complete.
     Finish,

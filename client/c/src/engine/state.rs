@@ -19,8 +19,8 @@ use super::subscribing::FlowControl;
 use super::wait::{self, Wait};
 use super::{Context, invalid_error, locked, locks};
 
-/// Maximum number of rooms whose state handle is cached. An evicted handle is opened again when needed, so a program
-/// can use any number of rooms.
+/// Maximum number of rooms for which the handle to their keys, locks and schedules is cached. An evicted handle is
+/// opened again when needed, so a program can use any number of rooms.
 const CACHED_ROOMS_MAX: usize = 1_024;
 
 /// A call on the keys, locks or schedules of a room.

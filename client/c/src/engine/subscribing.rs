@@ -9,7 +9,8 @@ use super::reply::{Frame, MessageInfo};
 use super::request::Input;
 use super::{Context, Shared};
 
-/// Flow-control window: a call stops queueing results once the host has not yet consumed this many bytes.
+/// Maximum bytes of one call's results that may wait for the host program. At this limit, the call pauses until the
+/// program has consumed some of them.
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// Flow control for one call: queues its results only as fast as the host program consumes them.
@@ -46,8 +47,8 @@ struct MessageItem<'a> {
     message: MessageInfo<'a>,
 }
 
-/// Returns the subject of `room`, which an error about messages lost in a restore gives as either a subject or a room
-/// id. If the lookup fails, returns the id.
+/// Returns the subject of a room that an error about lost messages names. `room` is either that subject already or a
+/// room id, which is looked up. If the lookup fails, returns the id.
 async fn look_up_room_subject(shared: &Shared, room: &str) -> String {
     let (Ok(bus), Ok(id)) = (shared.bus(), room.parse::<RoomId>()) else { return room.into() };
     bus.room_by_id(id).await.map_or_else(|_| room.into(), |found| found.subject)

@@ -20,15 +20,15 @@ impl From<u64> for Wait {
 }
 
 impl Wait {
-    /// Returns the remaining time. A wait that was not zero never shrinks below 1 ms, because zero would mean that the
-    /// call has no limit of its own.
+    /// Returns the remaining waiting time. The result is at least 1 ms unless the wait was zero from the start, because
+    /// zero means that the call has no time limit of its own.
     pub fn remaining(self) -> Duration {
         self.length.saturating_sub(self.begun.elapsed()).max(self.length.min(Duration::from_millis(1)))
     }
 }
 
-/// Runs the `lookups` that must precede a `fetch` or the acquisition of a lock, and retries them for no longer than
-/// that call's time limit `wait`.
+/// Runs `lookups`, the requests that prepare a `fetch` or the acquisition of a lock. Their retries are limited to
+/// `wait`, the time limit of that call.
 pub fn retry_within_wait<F: Future>(bus: &Unibus, wait: Option<Wait>, lookups: F) -> impl Future<Output = F::Output> {
     internal::within_wait(bus, wait.map_or(Duration::ZERO, Wait::remaining), lookups)
 }
