@@ -14,7 +14,7 @@ use crate::rows::{self, Rows};
 use crate::step::Step;
 
 const SECOND_MS: u64 = 1_000;
-/// Maximum number of pages that one tick processes, so that a tick cannot stall the Raft group.
+/// Maximum number of pages of expiring messages that one tick processes, so that a tick cannot stall the Raft group.
 const PAGES_PER_TICK_MAX: usize = 256;
 
 /// Creates a run (a range of messages that expire together) that holds a single message. Its expiry time is rounded up
@@ -29,7 +29,8 @@ pub(super) fn end_sequence(run: &ExpiringRun) -> u64 {
     run.first_sequence + run.count
 }
 
-/// Appends `run` to `runs`, or merges it into the last run if the two are adjacent and expire at the same time.
+/// Appends a range of expiring messages to `runs`, or merges it into the last range if the two are adjacent and expire
+/// at the same time.
 pub(super) fn push_run(runs: &mut Vec<ExpiringRun>, run: ExpiringRun) {
     match runs.last_mut() {
         Some(last) if end_sequence(last) == run.first_sequence && last.expires_ms == run.expires_ms => {
@@ -57,8 +58,8 @@ pub(super) fn store_expiring_runs<R: Rows>(rows: &mut R, id: RoomId, runs: &[Exp
     }
 }
 
-/// Replaces the list of expiring messages for one page of a room's entries. The list's row moves to the key of the new
-/// earliest expiry time.
+/// Stores `runs` as the list of messages with a time to live in one page (a fixed range of a room's sequences). The
+/// list is keyed by its earliest expiry time, so its row moves if that time changes.
 fn replace_runs<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<ExpiringRun>) {
     let mut row = skips::read_page(rows, id, page);
     let due_ms = runs.iter().map(|run| run.expires_ms).min().unwrap_or(0);
@@ -74,7 +75,8 @@ fn replace_runs<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<Expiring
     }
 }
 
-/// Marks the messages that have expired as skipped. Returns their sequence ranges by room.
+/// Marks the messages whose time to live has passed, so that consumers skip them. Returns their sequence ranges by
+/// room.
 pub(crate) fn skip_expired_messages<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap<RoomId, Vec<Range<u64>>> {
     let mut expired = BTreeMap::<_, Vec<_>>::new();
     let now_ms = step.expiry_clock_ms();

@@ -25,7 +25,7 @@ use crate::room::retention;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Names of the headers that mark a message as part of the search for a free replier
+/// Names of the headers that mark the messages with which a requester finds a free replier before it sends its request
 /// (`client/src/request/protocol.rs`).
 const SEARCH_HEADERS: [&str; 2] = ["unibus-ask", "unibus-offer"];
 
@@ -98,7 +98,8 @@ pub(crate) fn count_jobs_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: 
     count_jobs_from(rows, room, range.start).saturating_sub(count_jobs_from(rows, room, range.end))
 }
 
-/// Counts the entries in `range` that are not roster events, including entries below the room's floor.
+/// Counts the entries in `range` that are not changes of the room's members or settings. Entries that the room has
+/// already deleted count too.
 pub(crate) fn count_messages_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
     if range.is_empty() {
         return 0;

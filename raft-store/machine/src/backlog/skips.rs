@@ -14,18 +14,18 @@ use unibus_proto::row::{RoomRow, SkipPageRow};
 use crate::key::Key;
 use crate::rows::{self, Rows};
 
-/// Number of entries per page. Larger pages would save rows in a busy room, but each message with a time to live
-/// rewrites all expiring runs of its page.
+/// Number of a room's entries that one page of the bitmap of skipped entries covers. Larger pages would save rows in a
+/// busy room, but each message with a time to live rewrites the expiry times of its whole page.
 pub(super) const ENTRIES_PER_PAGE: u64 = 256;
 const WORD_BITS: u64 = u64::BITS as u64;
 
-/// Returns the number of the page of the skip bitmap that contains the bit for `sequence`.
+/// Returns the number of the page that covers `sequence`, in the bitmap of the entries that consumers skip.
 pub(crate) fn page_of(sequence: u64) -> u64 {
     sequence / ENTRIES_PER_PAGE
 }
 
-/// Returns the first page after the range of pages whose marks `page` sums in the Fenwick tree. The range of page 0 is
-/// empty.
+/// Returns the exclusive end of the range of pages for which `page` stores the total of skipped entries. These totals
+/// form a Fenwick tree, in which each range starts at its own page. The range of page 0 is empty.
 pub(super) fn fenwick_range_end(page: u64) -> u64 {
     page + (page & page.wrapping_neg())
 }
@@ -43,7 +43,8 @@ pub(super) fn read_page<R: Rows>(rows: &R, id: RoomId, page: u64) -> SkipPageRow
     rows::get(rows, &Key::SkipPage(id, page)).unwrap_or_default()
 }
 
-/// Returns the position of an entry's mark in its page: the index of the word, and the bit mask within that word.
+/// Returns the position of an entry's bit in its page of the bitmap of skipped entries: the index of the 64-bit word,
+/// and the mask within that word.
 fn bit_position(sequence: u64) -> (usize, u64) {
     ((sequence % ENTRIES_PER_PAGE / WORD_BITS) as usize, 1 << (sequence % WORD_BITS))
 }
@@ -54,7 +55,7 @@ pub(super) fn is_marked_in_page(row: &SkipPageRow, sequence: u64) -> bool {
     row.bits.get(word).is_some_and(|word| word & bit != 0)
 }
 
-/// Returns whether an entry is marked as skipped.
+/// Returns whether consumers skip the room's entry at `sequence`, according to the bitmap of skipped entries.
 pub(crate) fn is_marked<R: Rows>(rows: &R, id: RoomId, sequence: u64) -> bool {
     is_marked_in_page(&read_page(rows, id, page_of(sequence)), sequence)
 }
@@ -119,8 +120,8 @@ pub(super) fn count_skipped_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRo
     count
 }
 
-/// Deletes the pages that have no entries left once the room's floor rises to `floor`. Returns the number of deleted
-/// pages.
+/// Deletes the pages of the bitmap of skipped entries that become unnecessary when the room deletes its entries below
+/// `floor`. Returns the number of deleted pages.
 pub(crate) fn delete_pages_below<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), floor: u64) -> usize {
     let first = page_of(room.floor);
     let end = page_of(floor) + u64::from(floor == room.next_sequence);

@@ -12,7 +12,8 @@ use crate::key::{Key, ordinal, range_of_kind};
 use crate::room::closing;
 use crate::rows::{self, Rows};
 
-/// The kinds of rows, other than its main row, in which a consumer stores entries.
+/// The kinds of rows that a consumer has besides its main row: those for dead letters, and those for waiting entries
+/// that do not fit into the main row.
 pub(super) const EXTRA_ROW_KINDS: [u8; 2] = [ordinal::SET_ASIDE, ordinal::OVERFLOW];
 
 pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result<(), String> {

@@ -24,7 +24,8 @@ pub(super) const FAILURE_REASONS_MAX: usize = 128;
 pub(super) const REASON_CHARS_MAX: usize = 200;
 const DEFAULT_REASON: &str = "failed, and its worker gave no reason";
 
-/// The working copy of a consumer's row that a command changes, together with the rules of the shard's feature level.
+/// A consumer's delivery state in memory, while a command changes it: a copy of the consumer's stored row, and the
+/// options that the shard's feature level enables.
 #[derive(Clone, PartialEq)]
 pub(super) struct Cursor {
     pub(super) row: ConsumerRow,
@@ -38,19 +39,21 @@ pub(super) struct Cursor {
     /// The sequence at which deliveries of new entries must stop: the next dead letter that lies ahead of the consumer
     /// after a reset, or `u64::MAX` if there is none.
     pub(super) new_entries_end: u64,
-    /// Maximum number of slots that waiting entries may occupy in the consumer's main row. An entry takes one slot, but
-    /// adjacent entries that wait only for their ordering key share one.
+    /// Maximum number of waiting entries in the consumer's main row. Adjacent entries that wait only for an earlier
+    /// entry with the same ordering key count as one.
     pub(super) waiting_max: u32,
     /// Whether the shard's feature level moves waiting entries to overflow rows when the main row is full.
     pub(super) has_overflow: bool,
-    /// Whether the fetch's deliveries count as attempts at once, without a later confirmation that they arrived.
+    /// Whether this fetch's deliveries count towards the delivery limit at once. Otherwise a redelivery or a last
+    /// delivery counts only after the worker confirms that it arrived.
     pub(super) is_confirmed: bool,
     /// Longest retry delay that a settlement may request, in milliseconds.
     pub(super) delay_ms_max: u64,
-    /// The ordering keys of upcoming entries that also have earlier entries waiting in the overflow rows.
+    /// The ordering keys of the entries that are next to be delivered, if earlier entries with the same key still wait
+    /// in the consumer's overflow rows.
     pub(super) keys_in_overflow: BTreeSet<u64>,
-    /// A copy of the unacknowledged entries from the last time that the main row and the overflow rows were in a valid
-    /// order (see `waiting.rs`). A comparison with it shows which ordering keys have changed since.
+    /// A copy of `unacked` from when the delivery order of each ordering key was last checked (see `waiting.rs`).
+    /// Comparing the two shows which ordering keys must be checked again.
     pub(super) unacked_at_last_order_check: Unacked,
     /// The ordering keys whose entries in the overflow rows have changed, so that their order must be checked again.
     pub(super) changed_ordering_keys: BTreeSet<u64>,
@@ -105,8 +108,8 @@ impl Cursor {
         [in_row, revived, in_overflow].into_iter().flatten().fold(self.row.next_sequence, u64::min)
     }
 
-    /// Counts the entries that wait for a delivery, in the main row and the overflow. Retried dead letters count only
-    /// once they are back among those entries.
+    /// Counts the consumer's entries that wait for a delivery, in its main row and its overflow rows. A dead letter
+    /// that is queued for a retry is not counted until it has moved back into the main row.
     pub(super) fn waiting_count(&self) -> u32 {
         self.unacked.waiting_count() + self.row.overflow.map_or(0, |summary| summary.count)
     }
@@ -155,8 +158,8 @@ impl Cursor {
         failures.push(FailureRow { sequence: *sequence, reason, at_ms: self.now });
     }
 
-    /// Records a default reason for the dead entries in `from..to` that a worker failed without giving one. An empty
-    /// reason would mean that the lease expired.
+    /// Gives a default failure reason to each dead letter in `from..to` whose worker reported a failure without one. An
+    /// empty reason would mean that the lease expired.
     fn record_default_reason(&mut self, from: u64, to: u64) {
         let runs = self.unacked.runs().iter().filter(|run| self.has_dead_letter_rows && run.dead);
         let dead: Vec<u64> = runs.flat_map(|run| run.first_sequence.max(from)..end_sequence(run).min(to)).collect();
@@ -193,13 +196,14 @@ impl Cursor {
         self.now + self.settings.ack_wait_ms
     }
 
-    /// Returns the log time at which the lease of `run` expires if it is renewed now.
+    /// Returns the log time at which a worker's lease on the entries in `run` expires if it is renewed now.
     fn renewed_lease_end_ms(&self, run: &UnackedRun) -> u64 {
         self.now + self.settings.ack_wait_ms.max(run.ack_wait_ms)
     }
 
-    /// If the consumer's ack wait was lowered, lets the leased entries keep the ack wait of the `earlier` settings. A
-    /// worker learns the ack wait from its fetch, and renews its lease at that pace until the job ends.
+    /// If the consumer's acknowledgement timeout was lowered, lets the jobs that workers already hold keep the longer
+    /// timeout of the `earlier` settings. A worker learns the timeout when it fetches a job, and renews its lease at
+    /// that pace until the job ends.
     pub(super) fn keep_ack_wait(&mut self, earlier: ConsumerSettings, group: &GroupRow) {
         if group.feature_level < KEPT_ACK_WAITS_LEVEL || earlier.ack_wait_ms <= self.settings.ack_wait_ms {
             return;
@@ -209,8 +213,8 @@ impl Cursor {
         }
     }
 
-    /// Drops the entries below the room's floor, and counts them as missed unless they had expired. Used only below
-    /// feature level 13.
+    /// Drops the consumer's entries that the room has already deleted, and counts them as missed unless they had
+    /// expired. Used only below feature level 13.
     pub(super) fn drop_below_floor(&mut self, room: &RoomRow) {
         let missed_below = room.floor.saturating_sub(room.expired);
         let lost: u64 = self.unacked.take(0, missed_below).iter().map(|run| u64::from(run.count)).sum();
@@ -219,7 +223,8 @@ impl Cursor {
         self.row.next_sequence = self.row.next_sequence.max(room.floor);
     }
 
-    /// For a retried fetch, returns the entries that its earlier attempt still holds, and renews their leases.
+    /// Answers the retry of a fetch: returns the entries that are still leased to its earlier attempt, and renews their
+    /// leases.
     pub(super) fn repeat_fetch(&mut self) -> Vec<HandedOut> {
         let repeated = |run: &UnackedRun| HandedOut {
             first_sequence: run.first_sequence,
@@ -282,8 +287,8 @@ impl Cursor {
         in_row.chain(in_overflow).min().unwrap_or(u64::MAX)
     }
 
-    /// Moves the consumer to `next_sequence`, so that all entries from there on are delivered as new. Earlier
-    /// unacknowledged entries stay pending. If `clears` is set, they are dropped instead, except for dead letters.
+    /// Moves the consumer to `next_sequence`, so that all entries from there on are delivered as new. Unacknowledged
+    /// entries before that sequence stay pending, unless `clears` is set, which keeps only the dead letters among them.
     pub(super) fn move_to(&mut self, next_sequence: u64, clears: bool) {
         self.unacked.take(next_sequence, u64::MAX);
         if clears {
@@ -292,8 +297,8 @@ impl Cursor {
         self.row.next_sequence = next_sequence;
     }
 
-    /// Redelivers at most `left` entries that are due, and gives up those that have used all their deliveries. Returns
-    /// how much of `left` remains.
+    /// Redelivers at most `left` entries whose retry is due. Entries that have reached the delivery limit become dead
+    /// letters instead. Returns `left` minus the number of entries that were redelivered.
     fn redeliver_due(&mut self, mut left: u64, first_new: u64, out: &mut Vec<HandedOut>) -> u64 {
         let mut due = in_order::redelivery_candidates(self.unacked.runs());
         due.retain(|run| run.due_ms <= self.now);
@@ -341,9 +346,9 @@ impl Cursor {
         count
     }
 
-    /// Hands out at most `left` of the next `there` entries of a consumer with an ordering key, and returns their
-    /// number. An entry is queued instead if an earlier entry with its key is unfinished. Stops at the first entry
-    /// whose key is not in `keys`.
+    /// Delivers new entries for a consumer with an ordering key, and returns their number, which is at most `left`.
+    /// `there` is the number of available entries. An entry is queued instead if an earlier entry with the same key is
+    /// unfinished. Stops at the first entry whose key is not in `keys`.
     fn hand_out_in_order(&mut self, left: u64, there: u64, keys: &EntryKeys, out: &mut Vec<HandedOut>) -> u64 {
         if keys.header != self.row.key_header {
             return 0;
@@ -372,7 +377,8 @@ impl Cursor {
         count
     }
 
-    /// Leases `count` entries to the current fetch, and appends them to `out`. The entries must not be in any run yet.
+    /// Leases `count` consecutive entries to the current fetch, and appends them to `out`. The entries must not be in
+    /// `unacked` yet.
     fn hand_out(&mut self, first_sequence: u64, count: u64, deliveries: u32, key: u64, out: &mut Vec<HandedOut>) {
         let count = count as u32;
         let due_ms = self.lease_end_ms();
@@ -440,8 +446,8 @@ impl Cursor {
         }
     }
 
-    /// Returns `run` scheduled for a retry after `delay_ms`, or with exponential backoff if `delay_ms` is 0. A dead
-    /// letter is due at once, and its delivery count is reset.
+    /// Returns the entries of `run`, scheduled for a retry after `delay_ms`, or with exponential backoff if `delay_ms`
+    /// is 0. A dead letter is due at once, and its delivery count is reset.
     fn schedule_retry(&self, run: UnackedRun, delay_ms: u64, waits: bool) -> UnackedRun {
         let deliveries = if run.dead { 0 } else { run.deliveries };
         let doubled = self.settings.retry_ms.saturating_mul(1 << deliveries.saturating_sub(1).min(32));
@@ -453,7 +459,8 @@ impl Cursor {
         UnackedRun { deliveries, due_ms: self.now + pause, dead: false, waits, ..run }
     }
 
-    /// Returns `run` scheduled for another delivery, without counting the current delivery as an attempt.
+    /// Schedules entries that a worker has released for another delivery, and returns their new state. The released
+    /// delivery does not count towards the delivery limit.
     fn schedule_release(&self, run: UnackedRun, delay_ms: u64, waits: bool) -> UnackedRun {
         if run.dead || !waits {
             let deliveries = run.deliveries.saturating_sub(u32::from(!run.dead));

@@ -19,7 +19,7 @@ use crate::key::Key;
 use crate::mutants;
 use crate::rows::{self, Rows};
 
-/// Maximum number of dead letters that one command deletes or skips as a side effect.
+/// Maximum number of dead letters that one command deletes because their messages are gone, or that one fetch skips.
 const CLEANUP_ROWS_MAX: usize = 1_024;
 const ALL_SEQUENCES: Range<u64> = 0..u64::MAX;
 
@@ -29,9 +29,9 @@ const ALL_SEQUENCES: Range<u64> = 0..u64::MAX;
 pub(super) enum DeadLetterShelf {
     /// The dead letters.
     Dead = 0,
-    /// Dead letters that are to be retried, until the main row has space for them.
+    /// Dead letters that are queued for a retry. They stay in this list until the consumer's main row has space.
     Revived = 1,
-    /// The failure reasons of entries that become dead letters when their next delivery is due.
+    /// The failure reasons of entries that have reached the delivery limit, but have not become dead letters yet.
     Reasons = 2,
 }
 
@@ -57,8 +57,8 @@ impl DeadLetterShelf {
         found.into_iter().map(decode).collect()
     }
 
-    /// Like [`read`](Self::read), but narrows `range` to the bounds in `summary`, and skips the scan if nothing is
-    /// left.
+    /// Reads the first `limit` rows of this list whose sequences are in `range`. Unlike [`read`](Self::read), it scans
+    /// only between the list's first and last sequence, which `summary` gives.
     pub(super) fn find<R: Rows>(
         self,
         rows: &R,
@@ -71,7 +71,8 @@ impl DeadLetterShelf {
         if range.is_empty() || limit == 0 { Vec::new() } else { self.read(rows, id, range, limit) }
     }
 
-    /// Removes and returns the first `limit` rows within `range`.
+    /// Removes and returns the first `limit` rows of this list whose sequences are in `range`, and updates the list's
+    /// summary.
     fn take<R: Rows>(
         self,
         rows: &mut R,
@@ -159,7 +160,8 @@ pub(super) fn read_failure_reason<R: Rows>(rows: &R, id: &ConsumerId, failure: &
     rows::get::<DeadRow>(rows, &DeadLetterShelf::Reasons.key(id, failure.sequence)).unwrap_or_default().reason
 }
 
-/// Applies a settlement to the dead letters in its range: `Ack` deletes them, and `Nak` queues them for a retry.
+/// Applies a worker's settlement to the dead letters in the settlement's range: an acknowledgement (`Ack`) deletes
+/// them, and a retry request (`Nak`) queues them for another delivery.
 pub(super) fn settle_dead_letters<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -211,8 +213,8 @@ pub(super) fn remove_dead_letters<R: Rows>(
     dead.into_iter().chain(revived).map(|(sequence, _)| sequence).collect()
 }
 
-/// Removes the dead letters below the room's floor, and counts them as missed unless they had expired. Used only below
-/// feature level 13.
+/// Removes the dead letters whose messages the room has already deleted, and counts them as missed unless they had
+/// expired. Used only below feature level 13.
 pub(super) fn drop_below_floor<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, room: &RoomRow) {
     let gone = remove_dead_letters(rows, id, row, 0..room.floor, CLEANUP_ROWS_MAX);
     // The cursor counts those that it has yet to reach.
@@ -250,7 +252,7 @@ pub(super) fn update_before_cursor_move<R: Rows>(
     }
 }
 
-/// Deletes all rows on a consumer's shelves: its dead letters, their queued retries, and its failure reasons.
+/// Deletes the rows that store a consumer's dead letters, their queued retries, and its failure reasons.
 pub(super) fn delete_all_shelves<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow) {
     remove_dead_letters(rows, id, row, ALL_SEQUENCES, usize::MAX);
     for failure in row.failures.iter().filter(|failure| failure.reason.is_empty()) {
@@ -288,8 +290,9 @@ pub(super) fn list_dead_letters<R: Rows>(
     found
 }
 
-/// Checks a consumer's shelves (its lists of dead letters, retries and reasons): their summaries in the main row must
-/// match them, and no entry may also be among the unacknowledged ones. Returns the number of rows on the shelves.
+/// Checks a consumer's stored lists of dead letters and queued retries. Each list must match its summary in the
+/// consumer's main row, and contain no entry that is also pending there. Returns the number of rows of both lists and
+/// of stored failure reasons.
 pub(super) fn check_shelves<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let mut all = 0;
     for (shelf, summary) in [(DeadLetterShelf::Dead, cursor.row.dead), (DeadLetterShelf::Revived, cursor.row.revived)] {

@@ -25,13 +25,13 @@ use crate::room::retention::DeletionBudget;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Maximum number of deleted ranges without jobs that a room records between two ticks, which keeps its row small. The
-/// entries of further ranges count as missed jobs.
+/// Maximum number of ranges of deleted non-job entries (such as expired messages) that a room remembers until the next
+/// tick updates its consumers. The limit keeps the room's row small; entries in further ranges count as missed jobs.
 const NON_JOB_RANGES_MAX: usize = 1_024;
 
-/// Removes the entries in `ranges` from a consumer's main row, overflow and dead letters, unless a worker holds their
-/// lease. `limit` roughly bounds the rows removed per range and place. Returns the removed entries that the consumer
-/// had already reached.
+/// Removes the entries in `ranges` from a consumer, except those that are leased to a worker. For each range, about
+/// `limit` rows at most are removed from the overflow rows and from each list of dead letters. Returns the removed
+/// sequences that lie before the consumer's position.
 fn remove_unleased_entries<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -55,8 +55,8 @@ fn remove_unleased_entries<R: Rows>(
     removed
 }
 
-/// Removes a consumer's entries below the room's floor, up to the limit for one command, and counts the jobs among them
-/// as missed. Returns the number of removed runs and rows.
+/// Removes from a consumer the entries that its room has already deleted, up to the limit for one command, and counts
+/// the jobs among them as missed. Returns the number of removed ranges.
 pub(super) fn remove_below_floor<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
@@ -80,7 +80,8 @@ pub(super) fn remove_below_floor<R: Rows>(
     removed.len()
 }
 
-/// Counts the jobs that were in `range` before they were deleted. The range must lie below the room's floor.
+/// Counts the jobs that were in `range` before they were deleted. The range must lie below the room's lowest stored
+/// sequence.
 fn count_deleted_jobs_in<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), range: Range<u64>) -> u64 {
     let messages = |start: u64, end: u64| backlog::count_messages_in(rows, (id, room), start..end);
     let end = range.end.min(room.floor.saturating_sub(room.expired));
@@ -101,8 +102,9 @@ pub(super) fn remove_deleted_after_lease<R: Rows>(rows: &mut R, id: &ConsumerId,
     remove_unleased_entries(rows, id, cursor, &marked, usize::MAX);
 }
 
-/// Records that a room's floor is about to rise to `floor`, and which of the deleted entries are not jobs. Call it
-/// before the skip marks of those entries are deleted.
+/// Records that a room is about to delete its entries below `floor`, so that the next tick updates its consumers. Also
+/// records which of these entries are not jobs, so call it before their bits in the bitmap of skipped entries are
+/// deleted.
 pub(crate) fn record_floor_rise<R: Rows>(
     step: &Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
@@ -127,7 +129,7 @@ pub(crate) fn record_floor_rise<R: Rows>(
     no_jobs.truncate(NON_JOB_RANGES_MAX);
 }
 
-/// Removes the entries below a room's floor from all its consumers, as far as `budget` allows.
+/// Removes the entries that retention or a purge has deleted from all consumers of a room, as far as `budget` allows.
 pub(crate) fn apply_floor_to_consumers<R: Rows>(
     step: &mut Step<'_, R>,
     (room_id, room): (RoomId, &mut RoomRow),

@@ -15,15 +15,15 @@ use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Number of index rows that one scan reads.
+/// Number of rows that one scan reads from the index of rooms that have jobs due.
 const ROWS_PER_SCAN: usize = 64;
 
 fn due_index_key(id: &ConsumerId, due_ms: u64) -> Key<'_> {
     Key::WorkDue(id.user.as_str(), id.name.as_str(), due_ms, id.room)
 }
 
-/// Updates a consumer's row in the index to the time at which it next has work. A consumer that is already due keeps
-/// its position, unless `has_had_its_turn` says that a fetch has just served it.
+/// Records when a consumer next has a job to deliver, in the index by which workers find rooms with due jobs. A
+/// consumer that is already due keeps its place in that order, unless a fetch has just served it (`has_had_its_turn`).
 pub(super) fn update_due_index<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,
@@ -58,7 +58,8 @@ pub(super) fn remove_from_due_index<R: Rows>(rows: &mut R, id: &ConsumerId, row:
     }
 }
 
-/// Puts a room's idle consumers back into the index of due work, after the room has received messages.
+/// Marks a room's idle consumers as due after the room has received messages, so that the workers of subject filters
+/// find them.
 pub(crate) fn wake_idle_consumers<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
     if !std::mem::take(&mut room.wakes_consumers) || mutants::is(mutants::WORK_NOT_INDEXED) {
         return;
@@ -73,8 +74,9 @@ pub(crate) fn wake_idle_consumers<R: Rows>(step: &mut Step<'_, R>, id: RoomId, r
 }
 
 impl<R: Rows> Machine<R> {
-    /// Returns the first `limit` rooms that `wanted` accepts and that have work for a consumer over a filter by the log
-    /// time `until_ms`. Each room comes with the time at which its work is due, earliest first. Shards only.
+    /// Lists up to `limit` rooms in which a consumer over a subject filter has jobs due by the log time `until_ms`.
+    /// Only rooms for which `wanted` returns true are listed. Each room comes with its due time, earliest first. Shards
+    /// only.
     pub fn rooms_with_work(
         &self,
         (user, name): (&Handle, &ConsumerName),
@@ -106,7 +108,8 @@ impl<R: Rows> Machine<R> {
     }
 }
 
-/// Checks that a consumer with work is in the index of due work, or will be with the room's next message.
+/// Checks that a consumer with due jobs is in the index by which workers find such consumers, or that the room's next
+/// message will add it.
 pub(super) fn check_due_index<R: Rows>(
     rows: &R,
     id: &ConsumerId,

@@ -28,8 +28,7 @@ use crate::step::{CommandReply, Step, done};
 /// Raft group.
 const SWEEP_ROOMS_MAX: usize = 2_000;
 
-/// Identifies a consumer over a subject filter by its user, name and filter. It also identifies the consumer's sweep,
-/// which applies a change to all matching rooms.
+/// Identifies a consumer over a subject filter by its user, its name and its filter.
 #[derive(Clone)]
 struct FilterId {
     user: Handle,
@@ -63,8 +62,8 @@ impl FilterId {
     }
 }
 
-/// Reads the consumers over filters. `names` narrows the result: it is empty for all of them, holds a user, or holds a
-/// user and a consumer name.
+/// Reads the consumers that are defined over subject filters. `names` selects them: `[]` for all, `[user]` for one
+/// user's, and `[user, name]` for that user's consumers with this name.
 fn read_filter_consumers<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, FilterRow)> {
     let mut prefix = vec![ordinal::FILTER];
     names.iter().for_each(|name| prefix.extend(name.bytes().chain([0])));
@@ -73,8 +72,7 @@ fn read_filter_consumers<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, Fi
     found.map(|(key, value)| (FilterId::from_row_key(&key), rows::decode(&key, value))).collect()
 }
 
-/// Creates, changes or removes a consumer over a filter, and starts the sweep that applies the change to the matching
-/// rooms.
+/// Creates, changes or removes a consumer over a subject filter, and starts to apply the change to all matching rooms.
 pub(crate) fn apply_filter_change<R: Rows>(
     step: &mut Step<'_, R>,
     command: FilterChange,
@@ -169,8 +167,9 @@ fn merge_changes(later: ConsumerChange, earlier: ConsumerChange) -> ConsumerChan
     }
 }
 
-/// Starts a sweep (a pass over all rooms that creates missing consumers) for the filters of a user whose access has
-/// changed, because the user may now read more rooms. The change of a role sweeps the filters of all users.
+/// Starts a pass over all rooms that creates the missing consumers for a user's subject filters, because the user's
+/// access has changed and they may now read more rooms. If `principal` is a role, the pass covers the filters of all
+/// users.
 pub(crate) fn sweep_after_access_change<R: Rows>(step: &mut Step<'_, R>, principal: &Principal) {
     let user = match principal {
         Principal::User(user) => Some(user.as_str()),
@@ -183,8 +182,8 @@ pub(crate) fn sweep_after_access_change<R: Rows>(step: &mut Step<'_, R>, princip
     }
 }
 
-/// Continues the unfinished sweeps, which apply changed filters to all rooms, up to the limit of rooms for one log
-/// entry.
+/// Continues to apply changes of consumers over subject filters to the rooms that they have not reached yet, up to the
+/// limit of rooms for one log entry.
 pub(crate) fn continue_sweeps<R: Rows>(step: &mut Step<'_, R>) {
     let (from, to) = key::range_of_kind(ordinal::SWEEP);
     let mut rooms_left = SWEEP_ROOMS_MAX;
@@ -201,8 +200,9 @@ pub(crate) fn is_sweeping<R: Rows>(rows: &R) -> bool {
     !rows.scan(&from, &to, 1).is_empty()
 }
 
-/// Continues a sweep, which applies a changed filter to each room, for at most `rooms_left` rooms, and subtracts the
-/// rooms that it examined. Stores the sweep's progress if more rooms may remain, and deletes the sweep otherwise.
+/// Applies the change of a consumer over a filter to the next rooms, at most `rooms_left`, and subtracts the number of
+/// examined rooms from `rooms_left`. Stores the progress in `sweep` if more rooms may remain, and deletes that row
+/// otherwise.
 fn continue_sweep<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: SweepRow, rooms_left: &mut usize) {
     let (first, to) = key::range_of_kind(ordinal::ROOM);
     let from = RoomId::from_bytes(&sweep.after_room).map_or(first, |room| key::after(&Key::Room(room)));
@@ -281,13 +281,14 @@ fn narrowest_matching_filter<'a>(same_name: &'a [(FilterId, FilterRow)], room: &
     narrowest.map(|(_, row)| row)
 }
 
-/// Returns whether a consumer over a filter with the same user and name matches the room.
+/// Returns whether the room matches a subject filter over which the same user has a consumer with the same name as
+/// `id`.
 pub(super) fn is_selected_by_filter<R: Rows>(rows: &R, id: &ConsumerId, room: &RoomRow) -> bool {
     narrowest_matching_filter(&read_filter_consumers(rows, &[id.user.as_str(), id.name.as_str()]), room).is_some()
 }
 
-/// Records that a consumer was removed from one room, so that its filters do not recreate it there until one of them is
-/// put again.
+/// Records that a consumer was removed from one room, so that a subject filter does not recreate it there. The
+/// exclusion ends when the user puts the consumer over a matching filter again.
 pub(super) fn exclude_room<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) {
     if is_selected_by_filter(step.rows, id, room) {
         step.rows.put(id.filter_exclusion_key().encode(), Default::default());
@@ -314,9 +315,9 @@ pub(crate) fn create_matching_consumers<R: Rows>(
     }
 }
 
-/// Creates a consumer in a work queue for each filter that has `joins_queues` set. `user` is a new member, or `None`
-/// for all members of a room that has just become a work queue. Each consumer starts at the sequence at which its user
-/// joined.
+/// Creates the consumers of a work queue for the consumers over filters that join all their user's queues
+/// (`joins_queues`). `user` is a new member, or `None` for all members of a room that has just become a work queue.
+/// Each consumer starts at the sequence at which its user joined.
 pub(crate) fn create_work_queue_consumers<R: Rows>(
     step: &mut Step<'_, R>,
     (room_id, room): (RoomId, &mut RoomRow),
@@ -409,8 +410,8 @@ impl<R: Rows> Machine<R> {
     }
 }
 
-/// Checks that the room has a consumer for each filter that matches it. The check is skipped while any sweep is
-/// unfinished.
+/// Checks that the room has a consumer for each subject filter that matches it. The check is skipped while the change
+/// of any filter has yet to reach all rooms.
 pub(super) fn check_room_has_filter_consumers<R: Rows>(
     rows: &R,
     room_id: RoomId,

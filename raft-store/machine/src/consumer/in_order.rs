@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use unibus_proto::log::EntryKeys;
 use unibus_proto::row::UnackedRun;
 
-/// Returns the runs that are eligible for redelivery: the first entry of each ordering key, and all entries without a
-/// key. The `due_ms` of each is the earliest log time at which it may be handed out.
+/// Selects from a consumer's unacknowledged entries those that may be delivered again: the first entry of each ordering
+/// key, and all entries without a key. The `due_ms` of each is the earliest log time of its delivery.
 pub(super) fn redelivery_candidates(runs: &[UnackedRun]) -> Vec<UnackedRun> {
     let mut held_until = BTreeMap::new();
     for run in runs.iter().filter(|run| run.key != 0 && !run.dead && !run.waits) {

@@ -133,8 +133,8 @@ fn read_room_consumers<R: Rows>(rows: &R, room: RoomId, limit: usize) -> Vec<(Co
     read_consumers_in_range(rows, key::range_of_room(ordinal::CONSUMER, room), limit)
 }
 
-/// Writes a consumer's main row, its dead letters and overflow rows, and its position in the index of due work. Returns
-/// the main row. The caller must write `room` if this call has changed it.
+/// Stores a consumer's changed state, including its dead letters, its waiting entries and the time at which it next has
+/// a job. Returns the consumer's main row. The call may change `room`, which the caller must then store.
 fn save_consumer<R: Rows>(
     step: &mut Step<'_, R>,
     id: &ConsumerId,

@@ -15,8 +15,8 @@ use crate::invariants::ensure;
 use crate::key::Key;
 use crate::rows::{self, Rows};
 
-/// One of the three tables of a consumer's overflow: the pages, and their two indexes. The numbers are part of the row
-/// keys.
+/// One of the three tables for the waiting entries that do not fit into a consumer's main row: the pages of entries,
+/// their index by ordering key, and their index by due time. The discriminants are stored in the row keys.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum OverflowTable {
     Pages = 0,
@@ -24,8 +24,8 @@ enum OverflowTable {
     ByDue = 2,
 }
 
-/// The key of a row within an overflow table: the indexed value, and a page number. The value is 0 in the table of
-/// pages.
+/// The key of a row in one of a consumer's overflow tables: an ordering key or a due time, followed by a page number.
+/// In the table that holds the pages themselves, the first number is 0.
 type TableKey = (u64, u64);
 
 impl OverflowTable {
@@ -47,7 +47,8 @@ fn read_page<R: Rows>(rows: &R, id: &ConsumerId, page: u64) -> Unacked {
     Unacked::new(rows::get::<OverflowPageRow>(rows, &OverflowTable::Pages.key(id, (0, page))).unwrap_or_default().runs)
 }
 
-/// Returns the index rows that a page needs, each as a table and an indexed value.
+/// Returns the index rows that must point to a page of waiting entries: one for each ordering key in the page, and one
+/// for the page's earliest due time.
 fn index_rows_for_page(page: &Unacked) -> BTreeSet<(OverflowTable, u64)> {
     let keys = page.runs().iter().filter(|run| run.key != 0).map(|run| (OverflowTable::ByKey, run.key));
     keys.chain(earliest_due_ms(page).map(|due_ms| (OverflowTable::ByDue, due_ms))).collect()
@@ -61,8 +62,8 @@ fn ordering_key_bit(key: u64) -> u64 {
     1 << (key % u64::from(u64::BITS))
 }
 
-/// A consumer's overflow pages, cached while a command reads or changes them. Index lookups see changes only after
-/// [`write`](Self::write), but an entry that was removed is never returned again.
+/// A cache of a consumer's overflow, which holds the waiting entries that do not fit into its main row. The stored
+/// indexes change only in [`write`](Self::write), but an entry that was removed from the cache is never returned again.
 pub(super) struct Overflow<'a> {
     id: &'a ConsumerId,
     summary: OverflowRow,
@@ -83,7 +84,8 @@ impl<'a> Overflow<'a> {
         &mut self.pages.entry(number).or_insert_with(load).1
     }
 
-    /// Returns the run that contains `sequence`, if that entry is in the overflow.
+    /// Returns the range of waiting entries that contains `sequence`, or `None` if that entry is not in the consumer's
+    /// overflow rows.
     pub(super) fn find<R: Rows>(&mut self, rows: &R, sequence: u64) -> Option<UnackedRun> {
         self.page(rows, page_of(sequence)).find(sequence).copied()
     }
@@ -107,8 +109,8 @@ impl<'a> Overflow<'a> {
         self.page(rows, page).runs().iter().filter(|run| run.key == key).copied().collect()
     }
 
-    /// Removes and returns the entries within `range`, page by page. Stops after the page with which it reaches
-    /// `runs_max` runs.
+    /// Removes and returns the waiting entries within `range`, one page at a time. Reads no further page once it has
+    /// collected `runs_max` ranges of entries.
     pub(super) fn take<R: Rows>(&mut self, rows: &R, range: Range<u64>, runs_max: usize) -> Vec<UnackedRun> {
         let range = range.start.max(self.summary.first_sequence)..range.end.min(self.summary.end_sequence);
         let mut taken = Vec::new();
@@ -153,7 +155,8 @@ impl<'a> Overflow<'a> {
         }
     }
 
-    /// Writes the changed pages with their indexes, and returns the summary for the consumer's row.
+    /// Writes the changed pages of waiting entries, and updates their indexes. Returns the summary to store in the
+    /// consumer's main row, or `None` if no entries are left.
     pub(super) fn write<R: Rows>(self, rows: &mut R) -> Option<OverflowRow> {
         let Self { id, mut summary, mut pages } = self;
         pages.retain(|_, (stored, page)| stored != page);
@@ -193,7 +196,8 @@ impl<'a> Overflow<'a> {
     }
 }
 
-/// Checks that the indexes and the summary agree with the pages. Returns all runs, and the number of rows.
+/// Checks that the indexes and the summary of a consumer's overflow rows agree with the entries in those rows. Returns
+/// all these entries, and the number of rows.
 pub(super) fn check_overflow_indexes<R: Rows>(
     rows: &R,
     id: &ConsumerId,

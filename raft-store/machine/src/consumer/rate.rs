@@ -5,8 +5,8 @@
 use unibus_proto::row::ConsumerRow;
 use unibus_proto::v1::Rate;
 
-/// How far the time of the next allowed delivery may lag behind log time, in microseconds. It covers a few commits, and
-/// is a twentieth of the shortest period.
+/// Amount of unused time, in microseconds, that a rate-limited consumer may make up for with a burst of deliveries. It
+/// covers the latency of a few Raft commits, and is a twentieth of the shortest period of a rate.
 const BURST_ALLOWANCE_US: u64 = 50_000;
 
 fn delivery_interval_us(rate: Rate) -> u64 {
@@ -17,7 +17,8 @@ fn next_delivery_us(row: &ConsumerRow, now_ms: u64) -> u64 {
     row.rate_due_us.max(now_ms.saturating_mul(1_000).saturating_sub(BURST_ALLOWANCE_US))
 }
 
-/// Returns the rate that results from applying `change` to `known`. A change with a count of 0 removes the limit.
+/// Returns a consumer's rate limit after a change: `change` if it is given, and otherwise the current limit `known`. A
+/// change with a count of 0 removes the limit.
 pub(super) fn rate_after_change(known: Option<Rate>, change: Option<Rate>) -> Option<Rate> {
     change.or(known).filter(|rate| rate.count > 0)
 }
@@ -50,7 +51,8 @@ pub(super) fn charge_deliveries(row: &mut ConsumerRow, deliveries: u64, now_ms: 
     }
 }
 
-/// Refunds deliveries that reached no handler. Otherwise jobs that workers cannot decrypt could use up the whole rate.
+/// Takes back the charge against a consumer's rate limit for deliveries that reached no handler. Otherwise jobs that
+/// workers cannot decrypt could use up the whole rate.
 pub(super) fn refund_deliveries(row: &mut ConsumerRow, deliveries: u64) {
     row.rate_due_us = row.rate_due_us.saturating_sub(deliveries * row.rate.map_or(0, delivery_interval_us));
 }

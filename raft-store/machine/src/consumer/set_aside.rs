@@ -21,8 +21,9 @@ use crate::key::Key;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Maximum number of set-aside ranges, and of declined ranges, that a consumer remembers. When the oldest range is
-/// dropped, its jobs are no longer reported as set aside, or have to wait for their full delay.
+/// Maximum length of each of a consumer's two lists of sequence ranges that workers could not decrypt: skipped (set
+/// aside) ranges, and ranges that wait for another user's worker (declined). When the oldest range is dropped, its jobs
+/// are no longer reported as set aside, or have to wait for their full delay.
 const REMEMBERED_RANGES_MAX: usize = 32;
 
 /// Sets aside the unfinished entries in `range`, so that the consumer skips them. Dead letters are kept.
@@ -46,8 +47,8 @@ pub(super) fn set_range_aside<R: Rows>(
     insert_merged_range(&mut cursor.row.set_aside, start..end);
 }
 
-/// Records that a worker has declined the entries in `settlements` that precede `member_since`, the sequence at which
-/// its user joined the room. The worker cannot decrypt them, but another user's worker may.
+/// Records the jobs in `settlements` that a worker cannot decrypt because they precede `member_since`, the sequence at
+/// which its user joined the room. Another user's worker may be able to decrypt them.
 pub(super) fn record_declined_jobs(cursor: &mut Cursor, settlements: &[Settlement], member_since: u64) {
     for range in settlements.iter().map(settled_range).filter(|range| range.start < member_since) {
         insert_merged_range(&mut cursor.row.declined, range.start..range.end.min(member_since));
@@ -56,7 +57,8 @@ pub(super) fn record_declined_jobs(cursor: &mut Cursor, settlements: &[Settlemen
     cursor.row.declined.retain(|range| range.end > acked_to);
 }
 
-/// Makes the declined entries at or after `from` due at once, for a worker that can decrypt them.
+/// Ends the retry delay of the jobs at or after `from` that other workers could not decrypt, so that a worker that can
+/// decrypt them gets them at once.
 pub(super) fn make_declined_jobs_due<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -138,9 +140,9 @@ fn unreadable_ranges<R: Rows>(
 }
 
 impl<R: Rows> Machine<R> {
-    /// Returns the ranges of sequences to set aside because `worker` cannot decrypt the entries in `unreadable`. These
-    /// are the periods around those entries in which none of the consumer's users was a member. Returns `None` if
-    /// `worker` is not a member, or joined before all the entries. Shards only.
+    /// Returns the ranges of sequences that a consumer should skip because `worker` cannot decrypt the entries in
+    /// `unreadable`. Each range is a whole period around such an entry in which none of the consumer's users was a
+    /// member. Returns `None` if `worker` is not a member, or joined before all the entries. Shards only.
     pub fn times_to_set_aside(
         &self,
         room: RoomId,

@@ -23,7 +23,8 @@ pub(super) fn key_header_mismatch(name: &ConsumerName, known: &str, wanted: &str
     ))
 }
 
-/// Merges two sets of settings. Each value comes from `named`, or from `known` if it is 0 in `named`.
+/// Merges a consumer's requested settings (`named`) with its current ones (`known`). A requested value of 0 keeps the
+/// current value.
 pub(super) fn merge_settings(named: ConsumerSettings, known: ConsumerSettings) -> ConsumerSettings {
     let either = |named: u64, known: u64| if named == 0 { known } else { named };
     ConsumerSettings {
@@ -34,7 +35,7 @@ pub(super) fn merge_settings(named: ConsumerSettings, known: ConsumerSettings) -
     }
 }
 
-/// Fills in defaults and checks the limits.
+/// Returns a consumer's settings with defaults for the unset values. Fails if a value is outside its limits.
 pub(super) fn validate_settings(settings: ConsumerSettings) -> Result<ConsumerSettings, Reject> {
     let within = |what: &str, found: u64, default: u64, (least, most): (u64, u64)| {
         let value = if found == 0 { default } else { found };

@@ -5,16 +5,17 @@ use std::ops::Range;
 
 use unibus_proto::row::UnackedRun;
 
-/// A consumer's unacknowledged entries, as ascending runs that do not overlap.
+/// A consumer's unacknowledged entries, stored as *runs*: ranges of consecutive entries in the same state. The runs
+/// ascend and do not overlap.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Unacked(Vec<UnackedRun>);
 
-/// The nominal due time of entries that wait only for an earlier entry with the same ordering key. All such entries
-/// share this value, so that adjacent ones merge into one run.
+/// A special due time that marks entries that wait only for an earlier entry with the same ordering key. All such
+/// entries share this value, so that adjacent ones can be stored as one range.
 pub(crate) const KEY_WAIT_DUE_MS: u64 = 1;
 
-/// Returns whether a run waits only for an earlier entry with the same ordering key. No settlement may split such a
-/// run, or the row could grow to one run per entry.
+/// Returns whether the entries in `run` wait only for an earlier entry with the same ordering key. A worker's
+/// settlement must never split such a range, or the consumer's row could grow to one range per entry.
 pub(crate) fn waits_for_ordering_key(run: &UnackedRun) -> bool {
     run.waits && run.due_ms == KEY_WAIT_DUE_MS
 }
@@ -28,8 +29,9 @@ pub(crate) fn sequences(run: &UnackedRun) -> Range<u64> {
     run.first_sequence..end_sequence(run)
 }
 
-/// Returns the number of slots that a run occupies in the consumer's row, which is the number of runs into which
-/// settlements could split it.
+/// Returns how much a range of entries counts towards the limit of waiting entries in a consumer's row. Each entry
+/// counts, because workers can split the range. A range that waits only for its ordering key cannot be split, and
+/// counts as 1.
 pub(crate) fn slot_count(run: &UnackedRun) -> u32 {
     if waits_for_ordering_key(run) { 1 } else { run.count }
 }
@@ -59,7 +61,7 @@ impl Unacked {
         self.0.get(at).filter(|run| run.first_sequence <= sequence)
     }
 
-    /// Counts the dead entries if `dead` is true, and all other entries if it is false.
+    /// Counts the dead letters if `dead` is true, and all other unacknowledged entries if it is false.
     pub fn count(&self, dead: bool) -> u32 {
         self.0.iter().filter(|run| run.dead == dead).map(|run| run.count).sum()
     }
@@ -69,8 +71,8 @@ impl Unacked {
         self.0.iter().filter(|run| run.waits).map(|run| run.count).sum()
     }
 
-    /// Counts the slots that waiting entries occupy in the consumer's row: one per entry, but only one for a whole run
-    /// that waits only for its ordering key.
+    /// Counts the waiting entries for the size limit of the consumer's row. A whole range that waits only for an
+    /// earlier entry with the same ordering key counts as 1.
     pub fn waiting_slots(&self) -> u32 {
         self.0.iter().filter(|run| run.waits).map(slot_count).sum()
     }
@@ -109,12 +111,13 @@ impl Unacked {
         taken
     }
 
-    /// Iterates over the runs that are missing from `other`, or that differ there.
+    /// Iterates over the ranges of unacknowledged entries that `other` lacks, or has in a different state.
     pub fn runs_not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a UnackedRun> {
         self.0.iter().filter(|run| other.find(run.first_sequence) != Some(run))
     }
 
-    /// Inserts a run, and merges it with equal neighbours. Its entries must not be in any other run.
+    /// Inserts a range of entries, and merges it with adjacent ranges in the same state. None of its entries may be in
+    /// the list already.
     pub fn put(&mut self, run: UnackedRun) {
         let at = self.0.partition_point(|other| other.first_sequence < run.first_sequence);
         self.0.insert(at, run);
@@ -124,7 +127,7 @@ impl Unacked {
         }
     }
 
-    /// Merges the run at index `at` with the next run, if the two are adjacent and in the same state.
+    /// Merges the range of entries at index `at` with the next range, if the two are adjacent and in the same state.
     fn merge_with_next(&mut self, at: usize) {
         let [run, next, ..] = &mut self.0[at..] else { return };
         let same = UnackedRun { first_sequence: run.first_sequence, count: run.count, ..*next };

@@ -237,7 +237,9 @@ impl<R: Rows> Machine<R> {
         self.fetch_ready_ms(room, user, name, 0)
     }
 
-    /// Like [`consumer_ready_ms`](Self::consumer_ready_ms), for a fetch that may hold entries from an earlier attempt.
+    /// Returns the log time at which the fetch `fetch_id` can next get a job. Unlike
+    /// [`consumer_ready_ms`](Self::consumer_ready_ms), it also counts the jobs that are still leased to an earlier
+    /// attempt of that fetch.
     pub fn fetch_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName, fetch_id: u64) -> Option<u64> {
         let (_, row) = self.consumer_row(room, user, name)?;
         let room = self.room(room)?;

@@ -24,11 +24,12 @@ use crate::rows::Rows;
 /// While a consumer has other work, only one in this many fetches starts with the entries in its overflow rows.
 /// Otherwise overflow entries that are always due would starve the other entries.
 const OVERFLOW_TURN_INTERVAL: u32 = 8;
-/// Maximum number of runs of one ordering key that move back to the main row together, so that their overflow page is
-/// not rewritten for each job.
+/// Maximum number of ranges of entries with one ordering key that move together from a consumer's overflow rows back to
+/// its main row. Moving several at once avoids rewriting the overflow row for each job.
 const REFILL_RUNS_MAX: usize = 16;
 
-/// Hands out up to `count_max` entries: new ones, and due ones from the main row or the overflow.
+/// Leases up to `count_max` of a consumer's entries to the current fetch, and returns them. They are new entries, or
+/// entries whose redelivery is due.
 pub(super) fn hand_out_entries<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -97,7 +98,8 @@ pub(super) fn settle_overflow_entries<R: Rows>(
     Ok(())
 }
 
-/// Removes and returns the overflow's entries within `ranges`. `runs_max` roughly bounds the number of runs per range.
+/// Removes and returns the waiting entries within `ranges` from a consumer's overflow rows. For each range, it stops
+/// after about `runs_max` groups of consecutive entries.
 pub(super) fn remove_overflow_entries<R: Rows>(
     rows: &mut R,
     id: &ConsumerId,
@@ -112,8 +114,8 @@ pub(super) fn remove_overflow_entries<R: Rows>(
     removed
 }
 
-/// Moves entries between a consumer's main row and its overflow rows, until the entries of each changed ordering key
-/// will be delivered in order and none is forgotten. The module's documentation states these two rules.
+/// Moves waiting entries between a consumer's main row and its overflow rows, so that entries with the same ordering
+/// key are delivered in order and none waits for ever. Examines only the ordering keys whose entries have changed.
 pub(super) fn restore_key_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
     if cursor.row.overflow.is_none() || cursor.row.key_header.is_empty() {
         return;
@@ -151,8 +153,8 @@ pub(super) fn restore_key_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: 
     cursor.unacked_at_last_order_check = cursor.unacked.clone();
 }
 
-/// Returns `run`, marked as waiting only for its ordering key if it is already due. If it stayed due, every fetch would
-/// load it from the overflow in vain.
+/// If the entries in `run` are already due, marks them as waiting for an earlier entry with the same ordering key, and
+/// returns the result. If they stayed due, every fetch would load them without being able to deliver them.
 fn queue_behind_key(run: UnackedRun, now: u64) -> UnackedRun {
     if run.due_ms <= now { UnackedRun { due_ms: KEY_WAIT_DUE_MS, ..run } } else { run }
 }
@@ -183,7 +185,8 @@ pub(super) fn spill_to_overflow<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: 
     cursor.row.overflow = overflow.write(rows);
 }
 
-/// Checks the overflow's consistency and this module's two ordering rules. Returns the number of overflow rows.
+/// Checks that a consumer's overflow rows are consistent, and that none of their entries can be overtaken by a later
+/// entry with the same ordering key, or wait for ever. Returns the number of overflow rows.
 pub(super) fn check_overflow_order<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let (overflow, row_count) = overflow::check_overflow_indexes(rows, id, cursor.row.overflow)?;
     let mut keys = BTreeSet::from([0]);

@@ -47,8 +47,8 @@ pub(super) fn record_removed_consumer<R: Rows>(
     room.vacancies.push(Vacancy { user, name: id.name.to_string(), sequence, since_ms: step.now() });
 }
 
-/// Records that a user who may not purge has made a consumer skip entries. This is recorded in every room, because any
-/// room may become a work queue later.
+/// Records that a consumer has skipped entries on behalf of a user who may not delete them, so that a work queue keeps
+/// these entries. This is recorded in every room, because any room may become a work queue later.
 pub(super) fn record_skipped_entries<R: Rows>(
     rows: &R,
     (id, room): (RoomId, &RoomRow),
@@ -62,14 +62,14 @@ pub(super) fn record_skipped_entries<R: Rows>(
     row.skipped_to = kept.end;
 }
 
-/// Returns the sequence below which a consumer has really finished all entries from `floor` on. Entries that it only
-/// skipped do not count as finished.
+/// Returns the first sequence that a consumer has not finished or has merely skipped. Skips that lie entirely below
+/// `floor` are ignored.
 fn first_unfinished_or_skipped(row: &ConsumerRow, floor: u64) -> u64 {
     if row.skipped_to > floor { first_needed_sequence(row).min(row.skipped_from) } else { first_needed_sequence(row) }
 }
 
-/// Returns the sequence below which every entry from `floor` on was finished, and not merely skipped, by at least one
-/// of `consumers`.
+/// Returns the first sequence at or after `floor` that none of `consumers` has finished. Skipping an entry does not
+/// count as finishing it.
 fn first_sequence_finished_by_none(consumers: &[ConsumerRow], mut floor: u64) -> u64 {
     while let Some(end) =
         consumers.iter().map(|row| first_unfinished_or_skipped(row, floor)).max().filter(|end| *end > floor)

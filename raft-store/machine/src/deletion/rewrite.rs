@@ -22,7 +22,8 @@ use crate::room::retention::is_sealed;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Maximum number of rooms whose entries one rewrite omits. It limits the rows that one log entry reads.
+/// Maximum number of rooms whose deleted entries one rewrite of segment files may leave out. It limits the rows that
+/// one log entry reads.
 pub const FLOORS_MAX: usize = 10_000;
 
 /// A rewritten segment file, which replaces one or more adjacent files.
@@ -30,8 +31,8 @@ pub const FLOORS_MAX: usize = 10_000;
 pub struct Rewrite {
     /// The id of the new file.
     pub id: u64,
-    /// The first segment in the new file. The file replaces all files from this segment up to the last segment that
-    /// `id` encodes.
+    /// Number of the first segment in the new file. The new file replaces the files of all segments from this one to
+    /// the last one, whose number is part of `id`.
     pub first: u64,
     /// Size of the new file, in bytes.
     pub length: u64,
@@ -48,7 +49,7 @@ pub struct Omissions {
     pub floors: BTreeMap<RoomId, u64>,
     /// The erased messages, by room and sequence, whose content is left out.
     pub erased: BTreeSet<(RoomId, u64)>,
-    /// The content of messages that had expired by this log time is left out.
+    /// A log time in milliseconds. The new file leaves out the content of all messages that had expired by then.
     pub expired_ms: u64,
 }
 
@@ -105,7 +106,8 @@ fn read_source_files<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, Segment
     Ok(found)
 }
 
-/// Parses the omissions of a rewrite. Fails if the rewrite would omit anything that is not deleted.
+/// Parses the list of data that a rewritten segment file leaves out. Fails if the list includes anything that is not
+/// deleted.
 fn validate_omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> Result<Omissions, Reject> {
     require_at_most(rewrite.floors.len(), FLOORS_MAX, "rooms of a rewrite")?;
     let place = |at: &RoomSequence| Ok((RoomId::from_bytes(&at.room_id).map_err(invalid)?, at.sequence));
@@ -132,8 +134,8 @@ fn first_stored_sequence<R: Rows>(rows: &R, room: RoomId) -> u64 {
     rows::get::<RoomRow>(rows, &Key::Room(room)).map_or(u64::MAX, |row| row.floor)
 }
 
-/// Reads up to `limit` complete segment files whose last segment is `from` or later. Returns each file's last segment
-/// number and its row.
+/// Reads the rows of up to `limit` complete segment files, starting at the segment number `from`. A rewritten file can
+/// hold several segments, so each row comes with the number of its file's last segment.
 pub(super) fn read_segment_files<R: Rows>(rows: &R, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
     let (_, to) = range_of_kind(ordinal::SEGMENT);
     let file = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
@@ -152,8 +154,8 @@ pub(crate) fn find_file_with_segment<R: Rows>(rows: &R, segment: u64) -> Option<
 }
 
 impl<R: Rows> Machine<R> {
-    /// Lists up to `limit` complete segment files whose last segment is `from` or later. Returns each file's last
-    /// segment number and its row. Shards only.
+    /// Lists up to `limit` complete segment files, starting at the segment number `from`. A rewritten file can hold
+    /// several segments, so each file's row comes with the number of its last segment. Shards only.
     pub fn segment_files(&self, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
         read_segment_files(&self.rows, from, limit)
     }

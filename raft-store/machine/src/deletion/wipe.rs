@@ -22,10 +22,11 @@ use crate::room::timeline;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
-/// Minimum time between a deletion and the automatic wipe that follows it, so that one wipe covers many deletions.
+/// Minimum time between a deletion and the automatic wipe that removes the deleted bytes from disk. The delay lets one
+/// wipe cover many deletions.
 const AUTO_WIPE_DELAY_MIN: Duration = Duration::from_secs(10 * 60);
-/// Automatic wipes start at multiples of this interval in all shards, so that a node replaces its log only once for all
-/// of them.
+/// Automatic wipes, which remove deleted bytes from disk, start at multiples of this many milliseconds. All shards thus
+/// wipe together, and a node replaces its log files only once.
 const AUTO_WIPE_INTERVAL_MS: u64 = WIPE_DELAY_MAX.saturating_sub(AUTO_WIPE_DELAY_MIN).as_millis() as u64;
 
 /// Records that data is deleted at the log time `at_ms`, so that a wipe will later remove its bytes from disk. The time
@@ -38,8 +39,8 @@ pub(crate) fn schedule_wipe_for_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms:
     }
 }
 
-/// Records that new messages in the open segment expire at `expires_ms`, so that a wipe will follow. 0 means that they
-/// never expire.
+/// Schedules the removal from disk of new messages that expire at the log time `expires_ms`. Does nothing for 0, which
+/// means that they never expire.
 pub(crate) fn schedule_wipe_for_expiry<R: Rows>(step: &mut Step<'_, R>, expires_ms: u64) {
     if expires_ms > 0 && step.has_wipes_level() {
         step.group.segment_expires_ms = min_nonzero(step.group.segment_expires_ms, expires_ms);
@@ -59,7 +60,8 @@ fn has_had_room_state(group: &GroupRow) -> bool {
     group.state.is_some_and(|state| state.revision > 0)
 }
 
-/// Begins a wipe, which removes the bytes of deleted data from disk, unless the newest wipe covers all deletions.
+/// Begins a wipe, which removes the bytes of deleted data from disk. Does nothing if no data was deleted since the last
+/// wipe began.
 pub(crate) fn begin_wipe_if_needed<R: Rows>(step: &mut Step<'_, R>) -> Result<CommandReply, Reject> {
     require_wipes_level(step)?;
     if step.group.wipes.is_some_and(|wipes| has_unwiped_deletion(&wipes, step.now())) {
@@ -90,8 +92,8 @@ pub(super) fn begin_next_wipe<R: Rows>(step: &mut Step<'_, R>) -> u64 {
     asked
 }
 
-/// Records that all segment files are rewritten for the wipe with this number, and forgets the erased messages that it
-/// covered.
+/// Records that the wipe with this number has removed the deleted bytes from all segment files. Also deletes the rows
+/// that hid the erased messages until then.
 pub(crate) fn finish_wipe<R: Rows>(
     step: &mut Step<'_, R>,
     WipeDone { number }: WipeDone,
@@ -124,8 +126,8 @@ impl<R: Rows> Machine<R> {
         ranges.iter().any(|(from, to)| !self.rows.scan(from, to, 1).is_empty())
     }
 
-    /// Returns whether data was deleted by the log time `now_ms` whose bytes no wipe will remove from disk yet. Shards
-    /// only.
+    /// Returns whether a new wipe is needed to remove deleted bytes from disk, because data was deleted between the
+    /// start of the last wipe and the log time `now_ms`. Shards only.
     pub fn needs_wipe(&self, now_ms: u64) -> bool {
         has_unwiped_deletion(&self.wipes(), now_ms)
     }

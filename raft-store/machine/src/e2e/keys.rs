@@ -194,8 +194,8 @@ fn may_claim_key(pool: &KeyPoolRow, taker: &str) -> bool {
     known.is_none_or(|known| known.keys < ONE_TIME_KEYS_PER_TAKER_MAX)
 }
 
-/// Counts a claimed one-time key against the limit of the user `taker`. Claims of the fallback key are not counted, so
-/// the list of takers is never longer than the number of keys.
+/// Counts a claimed one-time key against the limit of the user `taker`, who claimed it. Claims of the device's reusable
+/// fallback key are not counted, so the list of claiming users is never longer than the number of keys.
 fn count_claim(pool: &mut KeyPoolRow, taker: &str) {
     match pool.takers.iter_mut().find(|known| known.user == taker) {
         Some(known) => known.keys += 1,

@@ -21,9 +21,9 @@ use crate::request::run_once_per_request;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// After a restore, letter sequences continue from the restore's time in milliseconds multiplied by this factor. No
-/// mailbox gets this many letters per millisecond, and the product stays below 2^53, which JavaScript represents
-/// exactly.
+/// After a restore, the sequence numbers in a device's mailbox continue from the restore's time in milliseconds
+/// multiplied by this factor, so that none is reused. No mailbox gets this many messages per millisecond, and the
+/// product stays below 2^53, which JavaScript represents exactly.
 const SEQUENCES_PER_MS: u64 = 1_000;
 
 pub(crate) fn send_letters<R: Rows>(step: &mut Step<'_, R>, send: &MailSend) -> Result<CommandReply, Reject> {
@@ -89,7 +89,7 @@ pub(crate) fn delete_taken_letters<R: Rows>(step: &mut Step<'_, R>, taken: &Mail
     Ok(done())
 }
 
-/// Returns the sequence of the last letter that a device has removed from its mailbox.
+/// Returns the sequence of the last key message (letter) that a device has removed from its mailbox.
 pub(crate) fn last_taken_sequence<R: Rows>(rows: &R, user: &str, device: DeviceId) -> u64 {
     last_taken_sequence_in(&rows::get(rows, &Key::Mailbox(user, device)).unwrap_or_default())
 }
@@ -98,7 +98,7 @@ fn last_taken_sequence_in(mailbox: &MailboxRow) -> u64 {
     mailbox.taken.unwrap_or(mailbox.last_sequence - u64::from(mailbox.letters))
 }
 
-/// Deletes the mailbox and the letters of a retired or revoked device.
+/// Deletes the mailbox of a retired or revoked device, with all key messages (letters) in it.
 pub(crate) fn delete_mailbox<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
     let (from, to) = key::range_of_device(ordinal::LETTER, user, device);
     rows.scan(&from, &to, usize::MAX).iter().for_each(|(key, _)| rows.delete(key));

@@ -44,8 +44,8 @@ fn read_live_room<R: Rows>(rows: &R, room: RoomId) -> Option<RoomRow> {
     rows::get(rows, &Key::Room(room)).filter(|row| !closing::is_closed(row))
 }
 
-/// Runs the garbage collection check of a ticket: deletes the ticket if it has stayed unused, and otherwise schedules
-/// the next check.
+/// Deletes a ticket (a session key that is encrypted under a keyring) if no stored message needed it at this check and
+/// the previous one. Otherwise schedules the next check.
 pub(crate) fn delete_ticket_if_unused<R: Rows>(
     step: &mut Step<'_, R>,
     room: RoomId,
@@ -63,9 +63,9 @@ pub(crate) fn delete_ticket_if_unused<R: Rows>(
     store_deadline(step, &Key::TicketDue(due_ms, room, keyring, session));
 }
 
-/// Runs the garbage collection check of a keyring: deletes the keyring if it has stayed unused, and otherwise schedules
-/// the next check. A keyring with which its device would still write counts as needed even without a stored message,
-/// because ephemeral rooms store none.
+/// Deletes a keyring if it was not needed at this check and the previous one. Otherwise schedules the next check. A
+/// device's current keyring counts as needed even if no stored message uses it, because ephemeral rooms store no
+/// messages.
 pub(crate) fn delete_keyring_if_unused<R: Rows>(
     step: &mut Step<'_, R>,
     room: RoomId,

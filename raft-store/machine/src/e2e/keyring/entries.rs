@@ -25,8 +25,8 @@ pub(crate) fn may_encrypt_state_with<R: Rows>(
     })
 }
 
-/// Updates the keyrings' entry counts when a state entry switches from the keyring `from` to the keyring `to`. An empty
-/// id means no keyring.
+/// Updates the reference counts of two keyrings when a key, lock or schedule is encrypted under the keyring `to`
+/// instead of `from`. An empty id means no keyring.
 pub(crate) fn move_keyring_reference<R: Rows>(rows: &mut R, room: RoomId, from: &[u8], to: &[u8]) {
     if from != to {
         update_keyring_row(rows, room, from, |row| row.entries = row.entries.saturating_sub(1));

@@ -18,8 +18,8 @@ use crate::room::{closing, epoch, invitation};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Stores or deletes a room's open invitation. It also starts a new epoch, which makes running writers fetch the list
-/// of readers again.
+/// Stores or deletes a room's open invitation. It also starts a new generation of encryption keys (an epoch), which
+/// makes running publishers fetch the list of readers again.
 pub(crate) fn set_invitee<R: Rows>(step: &mut Step<'_, R>, set: InviteeSet) -> Result<CommandReply, Reject> {
     require(step.group.feature_level >= INVITEES_LEVEL, || {
         reject(ErrorCode::VersionSkew, "invitations get no keys until every node knows that; upgrade the nodes")

@@ -48,7 +48,8 @@ pub struct VerifiedKeyring {
     pub id: [u8; 32],
     /// The room for which the keyring was made.
     pub room: RoomId,
-    /// The user who made the keyring. The caller must still check that the proof contains this user's real key.
+    /// The user who made the keyring. The caller must still check that the user key that came with the keyring really
+    /// belongs to this user.
     pub user: Handle,
     /// The device that made and signed the keyring.
     pub device: VerifiedDevice,
@@ -58,7 +59,8 @@ pub struct VerifiedKeyring {
     pub check: [u8; 32],
 }
 
-/// Checks that a keyring is signed by the device that it names, and that the proof's user key vouches for that device.
+/// Checks that a keyring is signed by the device that it names, and that the user key in `actor` has signed that
+/// device's public keys.
 pub fn verify_keyring(cluster: ClusterId, signed: &Signed, actor: &ActorProof) -> Result<VerifiedKeyring, Reject> {
     require_at_most(signed.encoded_len(), KEYRING_BYTES_MAX, "bytes of a keyring")?;
     let keyring: Keyring = signed.decode_unverified().map_err(invalid)?;
@@ -99,14 +101,15 @@ fn decode_keyring_terms(row: &KeyringRow) -> KeyringTerms {
     keyring.and_then(|keyring| keyring.terms).unwrap_or_default()
 }
 
-/// True if a keyring with these terms is made for the room's current readers.
+/// Returns whether a keyring was made for the room's current members and key generation (epoch), and since the last
+/// recovery or restore. `terms` are the keyring's signed conditions.
 fn is_for_current_readers(terms: &KeyringTerms, group: &GroupRow, room: &RoomRow) -> bool {
     let has_roster = terms.roster_hash == room.roster_hash || mutants::is(mutants::OLD_KEYRING_ACCEPTED);
     uses_keyrings(room) && has_roster && terms.epoch == room.epoch && terms.recovered_ms == group.recovered_ms
 }
 
-/// Returns whether a keyring encrypts keys, locks and schedules. Below [`STATE_LEVEL`], replicas ignore that flag of
-/// the terms.
+/// Returns whether a keyring is meant for encrypting keys, locks and schedules. Always false below [`STATE_LEVEL`],
+/// where replicas ignore the keyring's flag `is_for_state`.
 fn encrypts_room_state(group: &GroupRow, terms: &KeyringTerms) -> bool {
     terms.is_for_state && group.feature_level >= STATE_LEVEL
 }

@@ -41,7 +41,7 @@ fn keyring_and_session_ids(sealed: &SealedBody) -> Option<([u8; 32], [u8; 32])> 
 
 impl KeyringUseCache {
     /// Returns whether every current reader can get the key of an encrypted message from this shard. Also returns true
-    /// if the message names no keyring, because its key then travels in letters.
+    /// if the message names no keyring, because its key is then sent to each device's mailbox.
     pub(crate) fn has_keys_for<R: Rows>(
         &mut self,
         rows: &R,
@@ -81,8 +81,8 @@ impl KeyringUseCache {
         }
     }
 
-    /// Records that a message was stored at `sequence`, so that its keyring and ticket are kept.
-    /// [`has_keys_for`](Self::has_keys_for) must have accepted the message.
+    /// Records that a message was stored at `sequence`, so that its keyring and its encrypted session key are kept as
+    /// long as the message. [`has_keys_for`](Self::has_keys_for) must have accepted the message.
     pub(crate) fn record_stored(&mut self, room: RoomId, sealed: &SealedBody, sequence: Sequence) {
         let Some((keyring_id, session)) = keyring_and_session_ids(sealed) else { return };
         let keyring = self.keyrings.get_mut(&(room, keyring_id)).expect("the message was checked");

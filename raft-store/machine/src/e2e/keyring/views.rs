@@ -78,8 +78,8 @@ impl<R: Rows> Machine<R> {
         Some(writer.newest.into_iter().find(|newest| newest.device_id == device.0[..])?.keyring_id)
     }
 
-    /// Lists the devices of a user that still need their keys in letters, because they may run a client that cannot
-    /// read keyrings. Call it on the user's shard.
+    /// Lists the devices of a user to whose mailboxes publishers must still send each session key, because these
+    /// devices may run a client that cannot read keyrings. Call it on the user's shard.
     pub fn letter_devices(&self, user: &Handle, now_ms: u64) -> Vec<DeviceId> {
         let (from, to) = key::range_of(&[&[ordinal::KEY_POOL], user.as_str().as_bytes(), &[0]].concat());
         let in_need = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
