@@ -33,7 +33,8 @@ pub async fn request_if<P: Platform>(
     bus.request_if(room, check, question, patience, |_| {}).await
 }
 
-/// Runs `calls`, and ends their retries at the time at which a fetch or a lock request with this `wait` would give up.
+/// Runs the future `calls` with a deadline for the retries of all RPCs in it. The deadline is the one that a fetch or a
+/// lock request gets when it may block for `wait`.
 pub fn within_wait<P: Platform, F: Future>(
     bus: &Unibus<P>,
     wait: Duration,

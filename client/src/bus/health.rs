@@ -22,7 +22,7 @@ const HEALTH_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// Interval between reminders during an outage, and between health checks while the nodes refuse the credentials.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The counters of a bus and its clones since their start.
+/// The connection state of a bus, and counters of what the bus and its clones have done since it was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stats {
@@ -38,7 +38,7 @@ pub struct Stats {
     pub jobs_failed: u64,
     /// Number of requests that were started.
     pub requests: u64,
-    /// Number of attempts of calls that have failed at a node, including the attempts of health checks.
+    /// Number of failed attempts to call a node, including those of health checks. One call may make several attempts.
     pub retries: u64,
     /// Number of outages that have begun.
     pub outages: u64,
@@ -121,8 +121,8 @@ impl<P: Platform> Unibus<P> {
         }
     }
 
-    /// Returns the connection state and its error as the monitor last judged them. Without a monitor, a bus counts as
-    /// connected from its first sign-in on.
+    /// Returns the connection state and its error, as the background task that watches for outages last judged them.
+    /// Without that task, a bus counts as connected from its first sign-in on.
     fn connection_state(&self) -> (ConnectionState, Option<Error>) {
         let core = &self.client.core;
         let assumed =
@@ -186,7 +186,7 @@ async fn run_monitor<P: Platform>(
     }
 }
 
-/// The monitor's state from a failed attempt until the next successful health check.
+/// What the outage monitor tracks about a possible outage, from a failed call until the next successful health check.
 #[derive(Default)]
 struct IncidentState {
     is_connecting: bool,
@@ -197,8 +197,8 @@ struct IncidentState {
 }
 
 impl IncidentState {
-    /// Records the result of a health check, `down` after the incident began. Returns the event to report, if one is
-    /// due.
+    /// Records the result of a health check; `down` is the time since the possible outage began. Returns the connection
+    /// event to report, if one is due.
     fn record_check(&mut self, down: Duration, error: Option<Error>) -> Option<ConnectionEvent> {
         self.has_permanent_error = error.as_ref().is_some_and(|error| !error.is_transient());
         let kind = match (&error, self.last_reported_after) {

@@ -19,7 +19,7 @@ use crate::e2e::{KeyStore, Sealer, Trust};
 use crate::transport::singletons::Singletons;
 use crate::{Client, ClientConfig, Error, ErrorCode, Platform, TokioPlatform};
 
-/// A signed-in device of a user. Clones share the connections.
+/// The SDK's main handle: a client of the cluster that acts as one device of a user. Clones share the connections.
 ///
 /// ```no_run
 /// # async fn tour() -> Result<(), unibus_client::Error> {
@@ -42,8 +42,9 @@ pub struct Unibus<P: Platform = TokioPlatform> {
     pub(crate) client: Client<P>,
     /// Encrypts and decrypts messages with this device's keys. Each reader and publisher gets its own fork of it.
     pub(crate) keys: Arc<Sealer<P>>,
-    /// State that parts of the SDK cache between calls, such as request channels. It may use the key store and the
-    /// trust file of `keys`, so the two fields are always replaced together.
+    /// State that parts of the SDK cache between calls, such as the subscriptions on which requests get their replies.
+    /// This state may refer to the key store and the trust file of `keys`, so the two fields are always replaced
+    /// together.
     pub(crate) feature_state: Arc<Singletons>,
 }
 
@@ -149,7 +150,8 @@ impl<P: Platform> Unibus<P> {
         self.with_sealer(sealer)
     }
 
-    /// Keeps the key store in memory, so that nothing is written to disk. That suffices for rooms with keyrings.
+    /// Keeps the key store in memory, so that nothing is written to disk. That suffices for rooms whose encryption keys
+    /// the nodes keep in encrypted form (in keyrings), but not for forward-secret rooms.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
@@ -162,7 +164,8 @@ impl<P: Platform> Unibus<P> {
         self.with_sealer(sealer)
     }
 
-    /// Refuses rooms and users that contradict a trust file.
+    /// Makes the bus refuse rooms and users that contradict a trust file, which lists the user keys and room
+    /// memberships to expect.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {

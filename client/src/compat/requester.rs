@@ -53,7 +53,8 @@ impl<P: Platform> RoomLink<P> {
         Ok(Self { platform, publisher, subscription, opener })
     }
 
-    /// Publishes a message of a request. A transient failure is ignored, because the protocol repeats lost messages.
+    /// Publishes one message of the request-reply protocol, with the request's `id` in the header `kind`. A transient
+    /// failure is ignored, because the protocol repeats lost messages.
     async fn send_message(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
         let message = message.header(kind, id.to_string());
         ignore_transient(self.publisher.send(message).await)
@@ -124,7 +125,7 @@ impl<P: Platform> RequestTransport for Requester<P> {
 pub struct Requester<P: Platform = TokioPlatform> {
     link: RoomLink<P>,
     id: RequesterId,
-    /// The counter in the latest request id.
+    /// The counter that makes this requester's request ids unique, as it was used in the latest id.
     counter: u64,
     invitations: Invitations,
 }
@@ -134,9 +135,9 @@ pub struct Requester<P: Platform = TokioPlatform> {
 pub struct Replier<P: Platform = TokioPlatform> {
     link: RoomLink<P>,
     own_producer: String,
-    /// Requests whose senders wait for this replier to offer its service, oldest first.
+    /// The requests whose senders are looking for a free replier and have no offer from this one yet, oldest first.
     awaiting_offer: Vec<RequestId>,
-    /// The request for which this replier has an open offer, and the time at which the offer expires.
+    /// The request that this replier has offered to handle, and the time at which that offer expires.
     open_offer: Option<(RequestId, Duration)>,
     answers: AnswerCache,
 }
@@ -199,7 +200,8 @@ impl<P: Platform> Requester<P> {
         perform_request(self, question, ends, patience, show).await
     }
 
-    /// Takes the items that have arrived since the last request, in order to notice a change of members.
+    /// Processes what the subscription has received since the last request. If the room's members have changed, the
+    /// requester forgets the repliers that had allowed it to send them a request directly.
     async fn drain_received_items(&mut self) -> Result<(), Error> {
         while !self.invitations.is_empty() {
             let Some(item) = self.link.subscription.next().now_or_never().flatten() else { break };

@@ -15,7 +15,7 @@ use crate::{Ack, Client, Error, Message, MessageId, Platform, Publisher, TokioPl
 #[deprecated(note = "renamed to `AckFuture`")]
 pub type Answer = AckFuture;
 
-/// Publishes to one room, and seals the messages if the room is encrypted.
+/// A helper that publishes to one room, and first encrypts the messages if the room is encrypted.
 #[doc(hidden)]
 pub struct Seals<P: Platform = TokioPlatform>(Option<RoomSealer<P>>);
 
@@ -31,8 +31,8 @@ impl<P: Platform> Seals<P> {
         Self(None)
     }
 
-    /// Returns whether the room is encrypted, so that [`enqueue`](Self::enqueue) waits for the answers, and a batch takes
-    /// little longer than one message.
+    /// Returns whether the room is encrypted. Batching then pays off, because [`enqueue`](Self::enqueue) waits for the
+    /// acknowledgements, and a batch takes little longer than one message.
     pub fn likes_many(&self) -> bool {
         self.0.is_some()
     }
@@ -42,8 +42,8 @@ impl<P: Platform> Seals<P> {
         self.enqueue(publisher, vec![message]).await?.swap_remove(0).await
     }
 
-    /// Sends messages and returns their pending answers. Members may change with each message, so those of an
-    /// encrypted room are already stored when this returns.
+    /// Sends messages and returns the futures of their acknowledgements. In an encrypted room, the call waits until the
+    /// messages are stored, because a change of members may require encrypting them again.
     pub async fn enqueue(&self, publisher: &Publisher, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         publisher.enqueue_in_order(self.sealing_stage_for(publisher).as_ref(), messages).await
     }
@@ -96,8 +96,8 @@ impl<P: Platform> Sealer<P> {
 /// its sealer's state, and by its room.
 type AttachedStage = Mutex<Option<((usize, RoomId), SealingStage)>>;
 
-/// Returns the sealing stage of `sealer` for `publisher`, and starts one if needed. Successive calls share the stage,
-/// so that their messages keep their order and their session.
+/// Returns the background task that encrypts the messages of `publisher` with `sealer`, and starts one if needed.
+/// Successive calls share the task, so that their messages keep their order and their encryption session.
 fn get_or_start_sealing_stage<P: Platform>(publisher: &Publisher, sealer: &RoomSealer<P>) -> SealingStage {
     // The stage keeps its sealer's state alive, so no other state can have that address.
     let owner = (sealer.state_address(), sealer.room);

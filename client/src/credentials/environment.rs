@@ -37,7 +37,7 @@ pub(super) const PASSPHRASE_FILE_VARIABLE: &str = "UNIBUS_PASSPHRASE_FILE";
 const SYSTEMD_DIRECTORY_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
 /// The name of the systemd credential that holds the bundle.
 const SYSTEMD_BUNDLE_NAME: &str = "unibus";
-/// The name of the systemd credential that holds the passphrase of a sealed identity.
+/// The name of the systemd credential that holds the passphrase of an encrypted identity file.
 const SYSTEMD_PASSPHRASE_NAME: &str = "unibus-passphrase";
 
 /// Default timeout of a command that prints credentials. It leaves a person time to unlock a password manager.
@@ -107,12 +107,14 @@ impl Environment {
         Self { variables, command_timeout: COMMAND_TIMEOUT, prompt: None }
     }
 
-    /// Sets the time after which a `_COMMAND` is killed. The default is 30 seconds.
+    /// Sets the time limit for a shell command that prints credentials, such as the one in
+    /// `UNIBUS_CREDENTIALS_COMMAND`. The command is then killed. The default is 30 seconds.
     pub fn command_timeout(self, command_timeout: Duration) -> Self {
         Self { command_timeout, ..self }
     }
 
-    /// Sets the function that asks for the passphrase of a sealed identity if no passphrase file is configured.
+    /// Sets the function that asks for the passphrase of an encrypted identity file if no passphrase file is
+    /// configured.
     pub fn prompt(self, prompt: impl Fn(&Path) -> Option<Zeroizing<String>> + Send + Sync + 'static) -> Self {
         Self { prompt: Some(Box::new(prompt)), ..self }
     }
@@ -308,8 +310,8 @@ impl Environment {
         CredentialsError::new(message, remedy).with_identity_at_fault(true)
     }
 
-    /// Returns the directory of the key store from `UNIBUS_KEY_STORE`, or else `default`. `None` means that it is in
-    /// memory.
+    /// Returns the directory of the key store from `UNIBUS_KEY_STORE`, or else `default`. `None` means that the key
+    /// store is kept in memory.
     fn key_store_dir(&self, default: Option<PathBuf>) -> Option<PathBuf> {
         match self.non_empty_variable(KEY_STORE_VARIABLE) {
             Some(value) if value == "memory" => None,

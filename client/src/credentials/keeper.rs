@@ -16,15 +16,17 @@ use crate::bus::{Unibus, invalid_error};
 use crate::e2e::{KeyStore, Sealer};
 use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
 
-/// Creates the identity of a new [`Keeper`]. `fill` must be a cryptographically secure random source.
+/// Creates the identity of a new [`Keeper`], the secret with which admins rotate a service's credentials. `fill` must
+/// be a cryptographically secure random source.
 pub fn keeper_identity(handle: Handle, kind: DeviceKind, now_ms: u64, fill: impl FnMut(&mut [u8])) -> Identity {
     let mut identity = Identity::generate(handle, kind, now_ms, fill);
     identity.device_key = derive_keeper_key(&identity).expect("a new user has its key");
     identity
 }
 
-/// Returns whether `identity` was made by [`keeper_identity`]. Any other identity with a user key may have been
-/// deployed, and would stay valid after a rotation.
+/// Returns whether `identity` was made by [`keeper_identity`], solely for rotating a service's credentials. Any other
+/// identity that holds a user key is unfit for that: a service may be running with it, and it would stay valid after a
+/// rotation.
 #[doc(hidden)]
 pub fn is_keeper(identity: &Identity) -> bool {
     derive_keeper_key(identity).is_some_and(|key| key == identity.device_key)
@@ -46,17 +48,18 @@ fn derive_secret(key: &SigningKey, info: &[u8]) -> [u8; 32] {
 pub struct EndedDevices {
     /// The ids of the retired or revoked devices.
     pub devices: Vec<DeviceId>,
-    /// Describes the places in the cluster where those devices may still be served. Empty if the change holds
-    /// everywhere.
+    /// Descriptions of the parts of the cluster that may not have applied the change, and so may still serve the
+    /// retired or revoked devices. Empty if the change holds everywhere.
     pub missing: Vec<String>,
 }
 
 /// The devices of a service, according to its signed device list.
 #[derive(Default)]
 struct ServiceDevices {
-    /// The live devices whose keys the keeper has derived for the service to run with, oldest first.
+    /// The identities that were issued for the service to run with and are neither retired nor revoked, oldest first.
     deployed: Vec<Identity>,
-    /// All devices that are neither retired nor revoked, except the keeper, which holds the user key.
+    /// The service's devices that are neither retired nor revoked, except the one that rotates its credentials (the
+    /// keeper).
     live: Vec<DeviceId>,
     ended: Vec<DeviceId>,
 }
@@ -89,13 +92,14 @@ impl<P: Platform> Keeper<P> {
         self.ensure_newest_identity(1).await
     }
 
-    /// Returns a new identity that has all of the keeper's keyrings. The earlier one works until
-    /// [`finish`](Self::finish), and until then a repeated call returns the same identity.
+    /// Issues a new identity for the service, with all the room keys (keyrings) that the keeper has. The previous
+    /// identity works until [`finish`](Self::finish), and until then a repeated call returns the same new identity.
     pub async fn rotate(&self) -> Result<Identity, Error> {
         self.ensure_newest_identity(2).await
     }
 
-    /// Retires the identities before the newest. Their schedules keep firing.
+    /// Completes a rotation by retiring all of the service's deployed identities except the newest. The schedules that
+    /// they created keep firing.
     pub async fn finish(&self) -> Result<EndedDevices, Error> {
         let mut deployed = self.load_service_devices().await?.deployed;
         if let Some(newest) = deployed.pop() {
@@ -104,7 +108,8 @@ impl<P: Platform> Keeper<P> {
         self.end_devices(deployed.iter().map(Identity::device_id).collect(), DeviceEnd::Retired).await
     }
 
-    /// Revokes all devices except the keeper, which suspends their schedules. Call [`rotate`](Self::rotate) afterwards.
+    /// Revokes all of the service's devices except the one that rotates its credentials (the keeper). The schedules of
+    /// revoked devices are suspended. Call [`rotate`](Self::rotate) afterwards.
     pub async fn revoke(&self) -> Result<EndedDevices, Error> {
         self.end_devices(self.load_service_devices().await?.live, DeviceEnd::Revoked).await
     }

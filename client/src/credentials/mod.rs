@@ -46,7 +46,8 @@ pub struct Credentials {
     trust: Trust,
     /// Directory of the key store; `None` stands for memory.
     key_store: Option<PathBuf>,
-    /// Path of the profile's file, beside which learnt node addresses are kept; `None` without a profile.
+    /// Path of the profile's file; `None` without a profile. Node addresses learnt from the cluster are saved beside
+    /// it.
     profile: Option<PathBuf>,
 }
 
@@ -132,8 +133,8 @@ impl Credentials {
         self.key_store.as_deref()
     }
 
-    /// Returns the profile's node addresses together with the learnt ones; `None` if the credentials are not from a
-    /// profile.
+    /// Returns the node addresses in the profile together with those learnt from the cluster; `None` if the credentials
+    /// are not from a profile.
     #[doc(hidden)]
     pub fn profile_nodes(&self) -> Option<ProfileNodes> {
         self.profile.as_deref().map(|profile| ProfileNodes::of(profile, &self.nodes))

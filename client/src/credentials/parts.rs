@@ -48,8 +48,8 @@ pub(super) fn parse_trust(source: &str, text: &str) -> Result<Trust, Credentials
     Trust::parse(text).map_err(|error| CredentialsError::new(format!("{source}: {}", error.message), TRUST_REMEDY))
 }
 
-/// Reads the trust file beside an identity file. Only a missing one counts as empty, because a program must not run
-/// without its pins by accident.
+/// Reads the trust file beside an identity file. A missing file counts as empty. An unreadable file is an error, so
+/// that a program never runs by accident without the user keys and room memberships that the file pins.
 pub(super) fn trust_beside(identity: &Path) -> Result<Trust, CredentialsError> {
     let path = trust_path(identity);
     let source = path.display().to_string();

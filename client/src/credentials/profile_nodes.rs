@@ -46,13 +46,13 @@ impl ProfileNodes {
         Self { profile: profile.into(), written: written.into(), learnt: learnt.unwrap_or_default() }
     }
 
-    /// Learnt addresses that the profile does not name.
+    /// Returns the node addresses that were learnt from the cluster and are not written in the profile.
     pub fn learnt(&self) -> impl Iterator<Item = &String> {
         self.learnt.nodes.iter().filter(|node| !self.written.contains(node))
     }
 
-    /// Returns a client configuration with the addresses to try first: the profile's own, unless all of them were
-    /// replaced.
+    /// Returns a client configuration with the node addresses to try first. These are the addresses in the profile or,
+    /// if none of them belongs to a node any more, those learnt from the cluster.
     pub fn config(&self) -> ClientConfig {
         ClientConfig::new(if self.learnt.all_replaced { &self.learnt.nodes } else { &self.written })
     }

@@ -16,7 +16,8 @@ impl<P: Platform> RoomPublisher<P> {
         Ok(found.runs.first().map(|run| Sequence(run.first_sequence)))
     }
 
-    /// Compares a file, given by its [hash](hash_of_file), with the message at `first`, which has the same id.
+    /// Checks whether a file equals the one that was stored earlier under the same `id`, at the sequence `first`.
+    /// `hash` is the new file's [hash](hash_of_file).
     pub(super) async fn compare_file(
         &self,
         id: MessageId,

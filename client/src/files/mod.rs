@@ -33,7 +33,7 @@ const SOURCE_READ_BYTES: usize = 256 << 10;
 pub struct StoredFile {
     /// The sequence of the message that names the file. Together with the room it identifies the file.
     pub sequence: Sequence,
-    /// The size of the given content in bytes, also if it was dropped as a duplicate.
+    /// The size in bytes of the content that the caller supplied, even if that content was dropped as a duplicate.
     pub size: u64,
     /// Set if the room already knew the file's [id](Unibus::begin_file_with_id). It says how the two files compare, and
     /// `sequence` is then that of the first file.
@@ -47,7 +47,7 @@ pub struct FileWriter<'a, P: Platform = TokioPlatform> {
     publisher: &'a RoomPublisher<P>,
     parts: BlobWriter,
     headers: Vec<Header>,
-    /// True once the first write or the end of the upload has checked the headers.
+    /// True once the headers of the file's message were validated, which the first write or the end of the upload does.
     headers_checked: bool,
     id: Option<UploadIdState>,
 }
@@ -429,7 +429,8 @@ impl<P: Platform> FileWriter<'_, P> {
         Ok(StoredFile { sequence, size, duplicate: Some(comparison) })
     }
 
-    /// Waits until all parts are stored, and publishes the file's message. A duplicate is not compared yet.
+    /// Waits until all parts are stored, and publishes the message that names the file. If `id` was used before,
+    /// comparing the two files is left to the caller.
     async fn publish_file_message(self, id: Option<(MessageId, &ContentHash)>) -> Result<StoredFile, Error> {
         let publisher = self.publisher;
         let upload = self.upload.clone();
@@ -500,8 +501,8 @@ fn file_message(blob: &Blob, headers: Vec<Header>) -> Message {
     message
 }
 
-/// Predicts the room's lowest kept sequence after a file's message is stored behind its parts. The result is a lower
-/// bound.
+/// Returns a lower bound on the oldest sequence that the room's retention will keep once the message that names the
+/// file is stored.
 fn floor_after_message(room: &Room, blob: &Blob) -> u64 {
     let limits = room.policy.and_then(|policy| policy.retention).unwrap_or_default();
     let sequence = room.head.saturating_add(1);
@@ -514,7 +515,7 @@ fn floor_after_message(room: &Room, blob: &Blob) -> u64 {
     }
 }
 
-/// Fails if a part of the file lies below `floor`, so that retention deletes it.
+/// Fails if a part of the file has a sequence below `floor`, the oldest sequence that the room's retention keeps.
 fn require_parts_retained(blob: &Blob, floor: u64) -> Result<(), Error> {
     if blob.parts.first().is_none_or(|first| first.first_sequence >= floor) {
         return Ok(());

@@ -47,9 +47,10 @@ pub(super) struct Producer {
     pub remembered_for: Option<Duration>,
     /// Time to live of the messages in milliseconds; 0 = no limit.
     pub ttl_ms: u64,
-    /// The producer's number for the first message of this run.
+    /// The producer sequence number that this publisher gives to its first message.
     pub first_number: u64,
-    /// The point from which another run can resume. The task updates it, and the `Publisher` reads it.
+    /// The point from which a later publisher can resume this one's work. The background task updates it, and the
+    /// `Publisher` reads it.
     pub point: Arc<Mutex<ResumePoint>>,
     /// The latest refusal because a room or disk is full. The task clears it once a message is answered, and the
     /// `Publisher` reads it.
@@ -61,8 +62,8 @@ pub(super) struct PublishTask<P: Platform> {
     room: RoomId,
     shard: GroupId,
     producer: Producer,
-    /// The producer's opening time by the nodes' clocks, in milliseconds since the Unix epoch. It is set when the first
-    /// request is sent.
+    /// The time at which the producer id was first used, in milliseconds since the Unix epoch by the nodes' clocks.
+    /// `None` until the first request is sent.
     opened_ms: Option<u64>,
     /// The time at which the producer's first request was sent, by this machine's monotonic clock.
     first_sent_at: Duration,
@@ -183,8 +184,9 @@ impl<P: Platform> PublishTask<P> {
         }
     }
 
-    /// Switches to a new producer after a long silence, because the nodes may have forgotten the current one. If the
-    /// task found that out only later, after a lost answer, nobody could tell whether the message was stored.
+    /// Switches to a new producer id after a long time without publishing, because the nodes may have forgotten the
+    /// current id. Waiting for the nodes to say so is unsafe: if an answer were lost first, nobody could tell whether
+    /// its message was stored.
     fn replace_producer_if_expired(&mut self, now: Duration) {
         let silence = now.saturating_sub(self.last_activity_at);
         let is_doubted = self.producer.remembered_for.is_some_and(|remembered_for| silence > remembered_for / 2);
@@ -347,7 +349,7 @@ impl<P: Platform> PublishTask<P> {
         self.stream.as_ref().filter(|_| self.window.requests_in_flight() > 0)
     }
 
-    /// Returns the time at which the requests in flight are sent to another node, unless this node responds before.
+    /// Returns the time at which the requests in flight are resent to another node if the current node stays silent.
     fn silence_deadline(&self) -> Option<Duration> {
         self.busy_stream().map(|stream| stream.watch.silent_at(self.last_activity_at, self.core.config.answer_timeout))
     }

@@ -19,7 +19,8 @@ use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Platf
 unary!(read look_up_ids, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
 
 impl<P: Platform> Client<P> {
-    /// Looks up at most 256 message ids in a room. The cluster must have `BATCH_IDS_LEVEL`.
+    /// Looks up what a room remembers about up to 256 message ids. The cluster's feature level must be at least
+    /// `BATCH_IDS_LEVEL`.
     async fn find_ids(&self, room: &v1::Room, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
         let find_ids = ids.into_iter().map(|id| *id.0).collect();
         let request = v1::PublishRequest { room_id: room.room_id.clone(), find_ids, ..Default::default() };
@@ -110,7 +111,8 @@ impl<P: Platform> RoomPublisher<P> {
     }
 }
 
-/// Returns the sequences of the first `count` messages under an id, or only that of `first` if the nodes list none.
+/// Returns the sequences of the first `count` messages that the nodes have `found` under one message id. If they list
+/// none, returns only the sequence in the acknowledgement `first`.
 fn duplicate_sequences(found: &FoundId, first: &Ack, count: usize) -> Vec<u64> {
     if found.runs.is_empty() { vec![first.sequence.0] } else { listed_sequences(found, count) }
 }
@@ -125,7 +127,7 @@ pub(crate) struct StoredMessages<'a, P: Platform> {
     publisher: &'a RoomPublisher<P>,
     sealer: Option<Sealer<P>>,
     page_size: u32,
-    /// The sequences that `page` covers.
+    /// The range of room sequences that was read into the cache `page`.
     covered: Range<u64>,
     page: Vec<Received>,
 }

@@ -17,18 +17,20 @@ use crate::{Client, Error, ErrorCode};
 /// producer.
 pub(super) const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// The result of searching a room for the messages that a producer stored in an earlier run.
+/// The result of searching a room for the messages that an earlier publisher stored under the same producer id.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct EarlierRun {
-    /// How many of the producer's numbers were used up by refusals, and so belong to no stored message.
+    /// Number of the producer's messages that the nodes rejected. Each used up a producer sequence number, but was not
+    /// stored.
     pub refused: u64,
     /// The last stored message.
     pub last: Option<Seen>,
 }
 
 impl<P: Platform> Client<P> {
-    /// Searches the room for the messages of a producer's earlier run. `next` is the producer's next number, and the
-    /// search goes back no further than the log time `since_ms`.
+    /// Searches the room backwards for the messages that an earlier publisher stored under `producer`. `next` is that
+    /// producer's next sequence number. The search stops at messages stored before `since_ms`, in Unix milliseconds by
+    /// the cluster's clock.
     pub(super) async fn find_earlier_run(
         &self,
         room: &v1::Room,

@@ -29,7 +29,7 @@ pub(super) struct EphemeralTask<P: Platform> {
     producer: ProducerId,
     timeout: Duration,
     inbox: Inbox,
-    /// Number of the next message.
+    /// The producer sequence number of the next message.
     next_number: u64,
 }
 
@@ -110,7 +110,8 @@ impl<P: Platform> EphemeralTask<P> {
         }
     }
 
-    /// Sends a request once. An error comes with the counter that identifies the sign-in whose token the attempt used.
+    /// Sends a request once. An error comes with the number of the sign-in whose token was used, so that the caller can
+    /// tell whether that token has been replaced since.
     async fn try_send_once(
         &self,
         failover: &mut Failover,
@@ -156,7 +157,7 @@ fn outcome_unknown(why: &dyn std::fmt::Display) -> Error {
     ))
 }
 
-/// Resolves the receipt of each message of a batch with its outcome in `response`.
+/// Gives each message of `batch` its acknowledgement or error from `response`, which wakes the caller that awaits it.
 fn resolve_receipts(batch: Vec<QueuedMessage>, response: &PublishResponse) {
     let each = |outcome: &unibus_proto::v1::PublishOutcome| {
         let (count, became) = (outcome.count as usize, outcome.outcome.clone());

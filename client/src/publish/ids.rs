@@ -16,7 +16,7 @@ use crate::e2e::digest::{ContentHash, hash_messages};
 use crate::message::outgoing::Outgoing;
 use crate::{Ack, Error, ErrorCode, Message, MessageId, Platform, PublisherBuilder, RoomPublisher};
 
-/// Maximum number of attempts to publish under a key while other programs publish under the same key.
+/// Maximum number of attempts to publish under an idempotency key while other programs compete for the same key.
 const KEY_CONFLICT_ATTEMPTS_MAX: usize = 8;
 
 impl<P: Platform> RoomPublisher<P> {
@@ -109,8 +109,8 @@ impl<P: Platform> RoomPublisher<P> {
         await_all_stored(answers.map_err(into_batch_error)?).await
     }
 
-    /// Publishes the message that names a file, under an id. The body holds a random key and so differs each time,
-    /// which is why the nodes compare the hash `content` instead.
+    /// Publishes the message that names a file, with `id` for deduplication. The nodes compare duplicates by the file's
+    /// hash `content`, because the message's body holds a random key and so differs each time.
     pub(crate) async fn send_file(&self, id: MessageId, content: &ContentHash, message: Message) -> Result<Ack, Error> {
         let _running = self.begin_call(1).await;
         let id = match id.producer() {

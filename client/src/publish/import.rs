@@ -44,7 +44,8 @@ impl<P: Platform> Unibus<P> {
 }
 
 impl<P: Platform> Importer<P> {
-    /// Number of messages and parts that earlier runs have published. The caller must leave them out.
+    /// Returns the number of messages and file parts that earlier imports with the same name have published. The caller
+    /// must skip that many.
     ///
     /// ```no_run
     /// # async fn tour(importer: unibus_client::Importer) -> Result<(), Box<dyn std::error::Error>> {

@@ -35,7 +35,8 @@ pub(super) struct QueuedMessage {
     pub permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
 }
 
-/// An amount of queued content. It is reached as soon as either the number of messages or the number of bytes is.
+/// A number of queued messages and a number of queued bytes at which a publisher's task acts. Reaching either one is
+/// enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FlushThreshold {
     pub messages: usize,
@@ -57,7 +58,7 @@ pub(super) struct Inbox(Arc<Mutex<CommandQueue>>);
 
 #[derive(Default)]
 struct CommandQueue {
-    /// The queued commands. The window bounds their number, because each message holds a permit.
+    /// The queued commands. Their number is bounded by the publisher's limit on unanswered messages.
     commands: VecDeque<Command>,
     messages: usize,
     bytes: usize,
@@ -143,8 +144,8 @@ impl Inbox {
         Some(command)
     }
 
-    /// Waits until `threshold` is reached; a flush always reaches it. Returns false once the publisher is gone and the
-    /// queue is empty.
+    /// Waits until the queued messages reach `threshold`, or a flush command is queued. Returns false once the
+    /// publisher is dropped and the queue is empty.
     pub async fn wait(&self, threshold: FlushThreshold) -> bool {
         poll_fn(|task| {
             let mut queue = lock(&self.0);

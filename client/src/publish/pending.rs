@@ -11,7 +11,7 @@ use unibus_proto::id::ProducerId;
 use crate::message::ack::AckFuture;
 use crate::{Ack, Error};
 
-/// Minimum number of remembered answers at which the resolved ones are pruned.
+/// Number of tracked acknowledgement futures below which the completed ones are not yet removed.
 const PRUNE_THRESHOLD_MIN: usize = 64;
 
 /// Tracks the publishes of a client that may be unanswered, so that `Unibus::close` can wait for them.
@@ -28,9 +28,9 @@ pub(crate) struct PendingPublishes {
 #[derive(Default)]
 struct LastAnswers {
     by_producer: BTreeMap<ProducerId, Shared<AckFuture>>,
-    /// Number of answers at which the resolved ones are removed.
+    /// Number of tracked acknowledgement futures at which the completed ones are next removed.
     prune_at: usize,
-    /// The first failure that no caller had seen when its answer was removed or settled.
+    /// The first publish error that no caller had awaited. It is kept so that `Unibus::close` can report it.
     unseen_failure: Option<Error>,
 }
 
@@ -40,7 +40,8 @@ impl PendingPublishes {
         self.calls.read().await
     }
 
-    /// Remembers the last of a publisher's answers, even if the caller drops it, and returns the answers.
+    /// Keeps a handle to the last future in `answers`, so that `Unibus::close` can await it even if the caller drops
+    /// it. Returns all the futures for the caller to use.
     pub fn track(&self, producer: ProducerId, mut answers: Vec<AckFuture>) -> Vec<AckFuture> {
         let Some(last) = answers.pop().map(FutureExt::shared) else { return answers };
         let mut known = self.answers.lock();

@@ -38,7 +38,7 @@ pub struct PublisherBuilder<P: Platform> {
     looked_up_room: Option<Box<v1::Room>>,
     producer_id: Option<ProducerId>,
     remembered_for: Option<Duration>,
-    /// The earlier run to continue.
+    /// The point at which an interrupted publisher stopped, if the new publisher continues its work.
     resume_from: Option<ResumePoint>,
     continues_run: bool,
     /// Upper bound on the age of the producer that is continued; `None` if its age is unknown.
@@ -109,7 +109,8 @@ impl<P: Platform> PublisherBuilder<P> {
         self.producer_id(point.producer).kept(PRODUCER_LIFETIME).go_on()
     }
 
-    /// Limits the search for the messages of an earlier run to those that are at most `time` old.
+    /// Limits how far back the room is searched for messages that were published earlier under the same producer id: to
+    /// messages that are at most `time` old.
     pub(crate) fn opened_within(mut self, time: Duration) -> Self {
         self.opened_within = Some(time);
         self
@@ -260,10 +261,10 @@ pub struct Publisher {
     pub(super) timeout: Duration,
     pub(super) window: WindowHandle,
     queue: SealingQueue,
-    /// The stage that encrypts the messages; `None` if they are sent as they are.
+    /// The handle to the background task that encrypts the messages; `None` if they are sent unencrypted.
     pub(super) sealing: Option<SealingStage>,
-    /// Holds the first error among the messages whose callers do not wait for each answer. In an encrypted room, that
-    /// failure stops the later ones.
+    /// Holds the first error among the messages that were submitted without waiting for each acknowledgement. In an
+    /// encrypted room, no further such message is sent after that error.
     pub(crate) series: Series,
     /// State that the older API in `compat` keeps for this publisher, such as its encryption task.
     pub(crate) compat_state: Singletons,
@@ -280,18 +281,19 @@ impl Publisher {
         self.resume_point().producer
     }
 
-    /// The point from which another run with the same messages can continue.
+    /// Returns the point from which a later publisher with the same messages can continue if this one is interrupted.
     pub fn resume_point(&self) -> ResumePoint {
         *self.point.lock()
     }
 
-    /// Number of messages that earlier runs have published, if this one [continues](PublisherBuilder::go_on) after
-    /// them.
+    /// Returns the number of messages that earlier publishers have published under the same producer id, if this
+    /// publisher [continues](PublisherBuilder::go_on) after them.
     pub fn published_before(&self) -> u64 {
         self.published_before
     }
 
-    /// The last message that an earlier run has stored in an encrypted room.
+    /// Returns the metadata of the last message that an earlier publisher with the same producer id stored in an
+    /// encrypted room.
     pub(crate) fn last_earlier_message(&self) -> Option<&Seen> {
         self.last_earlier_message.as_ref()
     }
@@ -311,8 +313,8 @@ impl Publisher {
         self.enqueue(message).await?.await
     }
 
-    /// Sends a message and returns the future of its answer. Waits only while the window is full. Messages are
-    /// stored, or sent, in the order of these calls.
+    /// Sends a message and returns the future of its acknowledgement. Waits only while too many messages are
+    /// unacknowledged. Messages are stored, or sent, in the order of these calls.
     pub async fn enqueue(&self, message: impl Into<Message>) -> Result<Receipt, Error> {
         let message = Outgoing::from(message.into());
         match &self.sealing {
@@ -345,8 +347,8 @@ impl Publisher {
         Ok(answers)
     }
 
-    /// Sends messages, and returns once no later message can overtake them. An encrypted message may have to be sealed
-    /// again, so with `sealing` the call waits until all are stored.
+    /// Sends messages, and returns once no later message can overtake them. With the encryption task `sealing`, the
+    /// call waits until all are stored, because a change of members may require encrypting them again.
     pub(crate) async fn enqueue_in_order(
         &self,
         sealing: Option<&SealingStage>,

@@ -11,16 +11,18 @@ use crate::message::outgoing::Outgoing;
 use crate::transport::trace;
 use crate::{Ack, Error, Receipt};
 
-/// Maximum number of queued messages: twice the publisher's window, so that the next ones are ready when it has space.
+/// Maximum number of messages in the encryption queue. It is twice the number that a publisher may have unacknowledged,
+/// so that the next messages are ready in time.
 const MESSAGES_MAX: u32 = 2 * PRODUCER_WINDOW as u32;
-/// Maximum total size in bytes of the queued messages: twice the publisher's window.
+/// Maximum total size in bytes of the messages in the encryption queue: twice what a publisher may have unacknowledged.
 const BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
 /// Maximum number of messages in a chunk, which is a group of messages that enter the queue together.
 const CHUNK_MESSAGES_MAX: usize = PRODUCER_WINDOW as usize / 2;
 /// Total size in bytes after which a chunk of messages ends.
 const CHUNK_BYTES_MAX: usize = BATCH_BYTES_MAX;
 
-/// Links messages so that none of them is sent after an earlier one has failed. It holds the first error.
+/// The first error among a series of messages. The messages share it, so that none is sent after an earlier one has
+/// failed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Series(Arc<OnceLock<Error>>);
 
@@ -31,10 +33,12 @@ impl Series {
     }
 }
 
-/// A message for an encrypted room. It is kept until it is acknowledged, because it may have to be sealed again.
+/// A message for an encrypted room. It is kept until it is acknowledged, because a change of members may require
+/// encrypting it again.
 pub(super) struct PendingMessage {
     pub plaintext: Outgoing,
-    /// How often the nodes have refused the message because it was encrypted for former readers.
+    /// Number of times that the nodes have refused the message because the room's readers had changed since its
+    /// encryption.
     pub refusals: u32,
     pub series: Series,
     done: oneshot::Sender<Result<Ack, Error>>,
@@ -43,7 +47,8 @@ pub(super) struct PendingMessage {
 }
 
 impl PendingMessage {
-    /// Resolves the message's receipt. An error also stops the later messages of its series.
+    /// Passes the acknowledgement or error to the caller that awaits this message. An error also stops the later
+    /// messages of the same [`Series`].
     pub fn finish(self, answer: Result<Ack, Error>) {
         if let Err(error) = &answer {
             self.series.0.get_or_init(|| error.clone());
@@ -52,12 +57,12 @@ impl PendingMessage {
     }
 }
 
-/// A handle for sending messages to a running sealing task. The task ends once every clone is dropped and every message
-/// has its answer.
+/// A handle for passing messages to the background task that encrypts and sends them. The task ends once every clone is
+/// dropped and every message has its answer.
 #[derive(Clone, Debug)]
 pub(crate) struct SealingStage(pub(super) mpsc::UnboundedSender<Vec<PendingMessage>>);
 
-/// Limits the number and the bytes of the unanswered messages that a publisher has handed to its sealing stage.
+/// Limits the number and total size of the unanswered messages that a publisher has handed to its encryption task.
 #[derive(Debug)]
 pub(super) struct SealingQueue {
     count_permits: Arc<Semaphore>,
@@ -74,7 +79,8 @@ impl Default for SealingQueue {
 }
 
 impl SealingQueue {
-    /// Queues messages for `stage`, and waits while the queue is full. If one message is invalid, none is queued.
+    /// Queues messages for the encryption task `stage`, and waits while the queue is full. If one message is invalid,
+    /// none is queued.
     pub async fn push(
         &self,
         stage: &SealingStage,
@@ -119,7 +125,8 @@ impl SealingQueue {
     }
 }
 
-/// Returns the number of messages and of bytes in the first chunk of `messages`.
+/// Returns the count and the total bytes of the leading `messages` that enter the encryption queue together, as one
+/// chunk.
 fn measure_first_chunk(messages: &[Outgoing]) -> (usize, usize) {
     let mut count = 0;
     let mut bytes = 0;

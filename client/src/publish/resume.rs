@@ -17,7 +17,7 @@ use crate::transport::link::LONG_ROUND_TRIP;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
-/// Time for the tasks of a connection to write a small request to the socket.
+/// Time that is allowed for a connection's background tasks to write a small request to the socket.
 const SOCKET_WRITE_TIME: Duration = Duration::from_millis(3);
 
 /// Identifies a run of a publisher, so that a later run with the same messages can
@@ -28,19 +28,19 @@ pub struct ResumePoint {
     pub(super) producer: ProducerId,
     /// The time at which the producer was opened, by the nodes' clocks, in milliseconds since the Unix epoch.
     pub(super) opened_ms: u64,
-    /// Number of messages that were answered under the run's previous producers.
+    /// Number of messages that were answered under the producer ids that the publisher used before its current one.
     pub(super) before: u64,
 }
 
 impl ResumePoint {
-    /// The producer that numbers the messages.
+    /// Returns the producer id under which the publisher numbers its messages.
     #[doc(hidden)]
     pub fn producer(&self) -> ProducerId {
         self.producer
     }
 
-    /// Returns the number of messages that the run has published if the producer's next number is `next`. Numbers begin
-    /// at 1.
+    /// Returns the number of messages that the publisher has published under all its producer ids, given `next`, the
+    /// current producer's next sequence number. These numbers begin at 1.
     pub(super) fn published_count(&self, next: u64) -> u64 {
         self.before + next - 1
     }

@@ -16,7 +16,8 @@ use crate::e2e::{KeyringSession, RoomSealer, SEAL_ATTEMPTS_MAX, members_changed_
 use crate::transport::{retries, trace};
 use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
 
-/// Maximum number of messages that are sealed in a row before the task passes on the answers that have arrived.
+/// Maximum number of messages that are encrypted in a row before the task passes arrived acknowledgements to the
+/// callers.
 const SEAL_BATCH_SIZE: usize = 64;
 
 impl SealingStage {
@@ -44,10 +45,10 @@ struct SealingTask<P: Platform> {
     sealer: RoomSealer<P>,
     /// Whether the room stores its messages.
     is_stored: bool,
-    /// The publisher's timeout, which also applies to the calls that sealing needs.
+    /// The publisher's timeout, which also applies to the calls to the nodes that encryption needs.
     timeout: Duration,
     window: WindowHandle,
-    /// Messages that are not sealed yet, in order.
+    /// Messages that wait to be encrypted, in order.
     waiting: VecDeque<PendingMessage>,
     /// Encrypted messages that were sent and have no answer yet. All were encrypted in `session`.
     in_flight: VecDeque<InFlightMessage>,
@@ -89,7 +90,7 @@ impl<P: Platform> SealingTask<P> {
         }
     }
 
-    /// Seals and sends the next waiting messages. An error applies to all messages that still wait.
+    /// Encrypts and sends the next waiting messages. An error applies to all messages that still wait.
     async fn send_batch(&mut self) -> Result<(), Error> {
         while let Some(answer) = self.in_flight.front_mut().and_then(|oldest| (&mut oldest.receipt).now_or_never()) {
             self.handle_answer(answer).await;
@@ -124,8 +125,8 @@ impl<P: Platform> SealingTask<P> {
         self.sealer.sealer.client().core.deadline_for_step(self.timeout)
     }
 
-    /// Takes the next waiting message that may still be sent. Earlier ones fail, because their series has failed or
-    /// they were refused too often.
+    /// Takes the next waiting message that may still be sent. On the way, it fails each message that follows a failed
+    /// one of its [`Series`], or that the nodes have refused too often because the members changed.
     fn next_message(&mut self) -> Option<PendingMessage> {
         loop {
             let message = self.waiting.pop_front()?;
@@ -139,8 +140,8 @@ impl<P: Platform> SealingTask<P> {
         }
     }
 
-    /// Waits for the messages in flight, and then begins a new encryption session. A room that sends its keys to each
-    /// device in letters, instead of using a keyring, is left without a session.
+    /// Waits for the messages in flight, and then begins a new encryption session. No session is begun here for a room
+    /// that sends its keys to each device separately, as a forward-secret room does.
     async fn replace_session(&mut self, now_ms: u64) -> Result<(), Error> {
         // Messages of the new session could overtake those in flight, which nodes may still refuse.
         while let Some(oldest) = self.in_flight.front_mut() {
@@ -154,8 +155,8 @@ impl<P: Platform> SealingTask<P> {
         Ok(())
     }
 
-    /// Passes on the answer to the oldest message in flight. If that message was encrypted for former readers, so were
-    /// the later ones, and all of them go back to the front of the queue.
+    /// Passes the nodes' answer to the caller of the oldest message in flight. If the nodes refused that message
+    /// because the room's readers have changed, all messages in flight are queued to be encrypted again instead.
     async fn handle_answer(&mut self, mut answer: Result<Ack, Error>) {
         let mut refused = Vec::new();
         while let Some(InFlightMessage { mut message, index, .. }) = self.in_flight.pop_front() {

@@ -29,7 +29,8 @@ impl fmt::Debug for Signer {
 }
 
 impl Signer {
-    /// Creates a signer with a new random run id. The client must have signed in.
+    /// Creates a signer with a new random id (the run id), which all its signatures carry. The client must have signed
+    /// in.
     pub fn new<P: Platform>(client: &Client<P>, room: RoomId) -> Self {
         let cluster = client.cluster_id();
         let platform = client.core.platform.clone();

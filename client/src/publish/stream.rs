@@ -36,13 +36,14 @@ pub(super) enum StreamReply {
 #[derive(Clone)]
 pub(super) struct PublishStream {
     pub node: Arc<str>,
-    /// The counter that identifies the sign-in whose token opened the stream.
+    /// The number of the client's sign-in whose token opened the stream. It shows whether the token has been replaced
+    /// since.
     pub generation: u64,
     /// The time after which publishers should switch to a stream with a fresh token, because nodes check the token with
     /// each request.
     pub renew_at: Duration,
     pub watch: CallWatchdog,
-    /// The requests to write to the stream. The publishers' windows bound their number.
+    /// The requests to write to the stream. Each publisher's limit on unanswered messages bounds their number.
     requests: mpsc::UnboundedSender<PublishRequest>,
     routes: Arc<Mutex<ReplyRoutes>>,
     /// Dropped with the last clone, which makes the reading task close the stream even if the node sends nothing.
@@ -128,8 +129,8 @@ impl<P: Platform> Core<P> {
         self.shared()
     }
 
-    /// Returns the publish stream to a node, and opens one if none is usable. An error comes with the counter that
-    /// identifies the sign-in that was used.
+    /// Returns the publish stream to a node, and opens one if none is usable. An error comes with the number of the
+    /// sign-in whose token was used, so that the caller can tell whether that token has been replaced since.
     pub(super) fn publish_stream<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<PublishStream, (u64, Error)>> {
         Box::pin(async move {
             let slot = self.publish_streams().slot(&node.address);

@@ -21,12 +21,13 @@ const REQUESTS_MAX: usize = 8;
 /// Number of requests per round trip that may be sent without being full, on a high-latency connection. A message then
 /// waits 3 % of the round trip on average.
 const PACED_REQUESTS_PER_ROUND_TRIP: u32 = 16;
-/// Maximum number of requests in flight on a high-latency connection: the paced ones, and 8 MiB of full ones.
+/// Maximum number of publish requests in flight on a high-latency connection. It allows the partly filled requests of
+/// one round trip, plus 8 MiB of full ones.
 const LONG_PATH_REQUESTS_MAX: usize = 48;
 /// Minimum number of messages or bytes for which a request is sent while one other request is in flight.
 const SECOND_REQUEST_MIN: FlushThreshold = FlushThreshold { messages: 8, bytes: 16 << 10 };
-/// Round-trip time from which a second request is sent at once, because waiting for an answer would add noticeable
-/// latency.
+/// If the round-trip time is at least this long, a second publish request is sent without waiting for the first one's
+/// answer, because waiting would add noticeable latency.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// The number of messages or bytes that fills a request. While two or more requests are in flight, only full ones are
 /// sent.
@@ -70,10 +71,11 @@ struct SentRequest {
     at: Duration,
     /// The time at which the previous request was sent.
     previous_sent_at: Duration,
-    /// Number of the first unanswered message when the request was sent. All earlier messages precede the request in
-    /// the log.
+    /// The producer sequence number of the oldest unanswered message when this request was sent. All messages with
+    /// lower numbers precede this request in the Raft log.
     first_unanswered: u64,
-    /// True if the request's messages are being sent again, so that only final answers to this request still count.
+    /// True if this request's messages are being resent in another request. A late answer to this request then counts
+    /// only if it settles a message for good.
     is_superseded: bool,
 }
 
@@ -92,14 +94,14 @@ pub(super) struct Batch {
 pub(super) enum NextAction {
     /// Continue with the next messages.
     Continue,
-    /// Send again from the current start of the window.
+    /// Resend all unanswered messages, beginning with the oldest.
     Resend(Error),
     /// Wait, choose a node, and send again.
     Retry(Error),
     /// Continue as a new producer: the nodes have forgotten this one, and no unanswered message can have been stored.
     Reopen,
-    /// The nodes refused the producer's first message because of its opening time. It is sent again with a corrected
-    /// time, unless the publisher fails.
+    /// The nodes refused the producer's first message because the producer's start time is too old or in the future.
+    /// The message is resent with a corrected time, unless the publisher fails.
     NotOpened(Error),
     /// Fail the publisher, because nothing more can be sent.
     Fatal(Error),
@@ -107,12 +109,12 @@ pub(super) enum NextAction {
 
 /// The unanswered messages of a producer, with consecutive numbers, and the requests that carry them.
 pub(super) struct Window {
-    /// The producer's number for the message in the first slot.
+    /// The producer sequence number of the oldest message in the window.
     first: u64,
-    /// Number of the next message to send.
+    /// The producer sequence number of the next message to send.
     next_to_send: u64,
-    /// Number of messages that the nodes refused because they were encrypted for former members. Each of them is stored
-    /// under a later number.
+    /// Number of messages that the nodes refused because the room's members had changed since their encryption. Each is
+    /// encrypted again and resent under a later producer sequence number.
     resealed_count: u64,
     slots: VecDeque<MessageSlot>,
     sent: BTreeMap<u64, SentRequest>,
@@ -152,17 +154,18 @@ impl Window {
         self.slots.is_empty()
     }
 
-    /// Number of the first message without an answer.
+    /// Returns the producer sequence number of the oldest message whose caller has no answer yet.
     pub fn first_number(&self) -> u64 {
         self.first
     }
 
-    /// Returns how many of the caller's messages are answered. One that was sealed and sent again counts once.
+    /// Returns how many of the caller's messages are answered. A message that was encrypted again and resent counts
+    /// once.
     pub fn answered_count(&self) -> u64 {
         self.first - 1 - self.resealed_count
     }
 
-    /// Returns the number that the next pushed message will get.
+    /// Returns the producer sequence number that the next pushed message will get.
     pub fn end_number(&self) -> u64 {
         self.first + self.slots.len() as u64
     }
@@ -184,7 +187,8 @@ impl Window {
         self.slots.get_mut(usize::try_from(number.checked_sub(self.first)?).ok()?)
     }
 
-    /// Returns the first number, the end number (exclusive) and the size in bytes of the next request's messages.
+    /// Returns the producer sequence numbers at which the next request's messages begin and end (exclusive), and their
+    /// total size in bytes.
     fn next_batch_extent(&self) -> (u64, u64, usize) {
         let waiting = |number: &u64| self.slots[(number - self.first) as usize].result.is_none();
         let start = (self.next_to_send..self.end_number()).find(waiting).unwrap_or(self.end_number());
@@ -201,9 +205,9 @@ impl Window {
         (start, end, bytes)
     }
 
-    /// Decides whether the next request waits for more messages after the answer to `sent`, which it does if messages
-    /// arrive steadily. It waits for at most one message more than `sent` carried, because a caller with a fixed number
-    /// of messages in flight sends that many again, and no more.
+    /// Decides, after the answer to `sent`, whether the next request waits briefly for more messages. It waits only if
+    /// messages arrive steadily, and for at most one message more than `sent` carried. A caller that keeps a fixed
+    /// number of messages in flight would send no more than that.
     fn decide_linger(&self, sent: &SentRequest, now: Duration) -> Option<Linger> {
         let waiting = self.end_number() - self.next_to_send;
         let came = u128::from(sent.count + waiting) * STEADY_INTERVAL.as_nanos();
@@ -428,18 +432,20 @@ impl Window {
         NextAction::Fatal(error)
     }
 
-    /// Number of the first message without a known answer.
+    /// Returns the producer sequence number of the oldest message that the nodes have not answered.
     fn first_unanswered(&self) -> u64 {
         self.first + self.slots.iter().take_while(|slot| slot.result.is_some()).count() as u64
     }
 
-    /// Returns whether an attempt to send one of the messages had no answer.
+    /// Returns whether any message may be stored without the publisher knowing, because an attempt to send it got no
+    /// answer.
     pub fn any_maybe_stored(&self) -> bool {
         self.slots.iter().any(|slot| slot.maybe_stored)
     }
 
-    /// Returns whether the messages can move to a new producer because none can have been stored under its number. Each
-    /// attempt was or will be refused, since only number 1 opens a producer.
+    /// Returns whether the unanswered messages can be resent under a new producer id without creating duplicates. That
+    /// holds if no attempt has an unknown outcome and none carries the producer sequence number 1: the nodes refuse all
+    /// other numbers from a producer that they have forgotten.
     fn can_reopen(&self) -> bool {
         self.first_unanswered() > 1 && self.slots.iter().all(|slot| !slot.maybe_stored && slot.result.is_none())
     }
@@ -457,7 +463,8 @@ impl Window {
         }
     }
 
-    /// Passes the known answers at the front of the window to their receipts, in order, and frees their slots.
+    /// Passes the results of the oldest messages to their callers, in order, up to the first message without an answer,
+    /// and removes those messages from the window.
     fn deliver_results(&mut self) {
         while self.slots.front().is_some_and(|slot| slot.result.is_some()) {
             let Some(MessageSlot { push, result: Some(result), .. }) = self.slots.pop_front() else { return };
@@ -486,7 +493,8 @@ impl Window {
     }
 }
 
-/// Returns whether a refusal with this code uses up the message's number, because the log records the refusal.
+/// Returns whether a message that is refused with this code still uses up its producer sequence number, which it does
+/// if the Raft log records the refusal.
 fn refusal_consumes_number(code: ErrorCode) -> bool {
     code.retry() == Retry::Never || matches!(code, ErrorCode::EpochStale | ErrorCode::OutOfRange)
 }

@@ -14,7 +14,7 @@ use crate::{Client, Error, ErrorCode, Item, Received, Start};
 
 /// Maximum number of entries that one step of a search reads.
 const SEARCH_BATCH_SIZE: u64 = 256;
-/// Pause before a node that lags is asked again.
+/// Pause before messages are requested again from a node that has not replicated them yet.
 const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The metadata of a stored message, which is visible without decrypting it.

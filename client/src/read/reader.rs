@@ -21,14 +21,16 @@ use crate::{
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Page {
-    /// The messages in order. A message that cannot be decrypted has a refusal and an empty body.
+    /// The messages in order. A message that cannot be decrypted has an empty body, and comes with the reason (its
+    /// refusal).
     pub messages: Vec<Opened>,
     /// The sequence at which the next page begins.
     pub next: Sequence,
-    /// The position of the first sequence that the page covers. Its room, and the restore of the cluster that it names,
-    /// apply to all messages of the page.
+    /// The position of the first sequence that the page covers. A position also names a room and the cluster's last
+    /// restore, and these two are the same for all messages of the page.
     pub first: Position,
-    /// True if no message lay beyond the page in its direction. If this is false, the next page may still be empty.
+    /// True if the room had no further message in the direction of reading. If this is false, the next page may still
+    /// be empty.
     pub at_end: bool,
 }
 
@@ -59,7 +61,7 @@ impl Page {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Entry {
-    /// A message. If it cannot be decrypted, it has a refusal and an empty body.
+    /// A message. If it cannot be decrypted, it has an empty body, and comes with the reason (its refusal).
     Message(Box<Opened>),
     /// A change of the room's members or policy. Its signature may not have been verified.
     Roster(Box<RosterChange>),

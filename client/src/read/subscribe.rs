@@ -206,8 +206,8 @@ const BATCH_ITEMS_MAX: usize = 512;
 /// Total size of message bodies in bytes after which no more items are received for one batch.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// The result of decrypting one batch, or of saving which messages were seen. It also hands back the `Opener` that was
-/// borrowed for that.
+/// The result of a subscription's step that decrypts a batch of messages or saves which messages were seen. It also
+/// hands back the decryptor (`Opener`) that the step has borrowed.
 struct DecryptStepResult<P: Platform> {
     opener: Opener<P>,
     opened: Vec<(Item, Option<Refusal>)>,
@@ -298,7 +298,8 @@ impl<P: Platform> Messages<P> {
         }
     }
 
-    /// Returns the message or the error that an item stands for, and `None` for all other items.
+    /// Converts an item of the subscription into what [`next`](Self::next) returns: a decrypted message or an error.
+    /// Returns `None` for other items, such as a change of members.
     fn item_to_message_result(&self, item: Result<(Item, Option<Refusal>), Error>) -> Option<Result<Received, Error>> {
         match item {
             Ok((Item::Message(message), None)) => Some(Ok(message)),

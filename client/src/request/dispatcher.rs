@@ -26,17 +26,18 @@ use super::serve::{ServiceSender, Settings};
 use crate::transport::platform::Platform;
 use crate::{Error, Message, Received};
 
-/// Maximum run time of a handler that counts as quick. Behind a slower one, searching for a free replier is faster than
-/// waiting.
+/// Maximum run time of a request handler that counts as quick. If a handler is slower, a requester does better to
+/// search for a free replier than to queue behind that handler.
 const QUICK_HANDLER_MAX: Duration = Duration::from_millis(10);
 /// Maximum time for which a request that was sent without an offer waits for a free handler before it is refused. It
 /// limits the delay behind a handler that turns out to be slow.
 const HOLD_TIME_MAX: Duration = Duration::from_millis(100);
-/// Number of waiting direct requests that a service may handle before it offers a handler to a requester that is
-/// searching for one. Each offer leaves a handler idle for a round trip.
+/// Number of queued requests, sent directly to this service, that it may handle before it offers a handler to a
+/// requester that is still searching for a replier. Offers are rationed because each leaves a handler idle for a round
+/// trip.
 const HELD_QUESTIONS_PER_OFFER: u32 = 8;
-/// While direct requests wait for a handler, one in this many answers does not invite another direct request, so that
-/// requesters search and find idle repliers.
+/// An answer normally invites its requester to send the next request directly to this service. While such requests are
+/// queueing, one in this many answers omits the invitation, so that requesters search and find idle repliers.
 const ANSWERS_PER_SKIPPED_INVITATION: u32 = 32;
 /// Extra time for which a stopping service waits for a direct request that was sent just before the permission to send
 /// it expired.
@@ -50,20 +51,22 @@ const REQUESTER_SILENCE_MAX: Duration = Duration::from_millis(1_500);
 /// turn, serving them in order would waste every offer. This way, only 4 % of the time is wasted.
 const NEWEST_FIRST_PERIOD: Duration = Duration::from_secs(5);
 
-/// Tracks until when the services of a client have invited direct requests. A program must wait that long before it
-/// ends.
+/// Tracks the time until which requesters are allowed to send requests directly to this client's services. A program
+/// must not end before that time, or those requests would go unanswered.
 #[derive(Default)]
 pub(crate) struct InvitationWindow(Mutex<InvitationState>);
 
 #[derive(Default)]
 struct InvitationState {
-    /// Number of calls of [`InvitationWindow::end`]. A service invites only during the round in which it began.
+    /// Number of calls of [`InvitationWindow::end`] so far. A service may invite direct requests only while this number
+    /// is the same as when the service began.
     round: u64,
     until: Duration,
 }
 
 impl InvitationWindow {
-    /// Records an invitation that lasts until `until`. Returns false, and records nothing, if `round` is over.
+    /// Records that a requester may send a request directly until the time `until`. Returns false, and records nothing,
+    /// if [`end`](Self::end) was called since the service read `round`.
     fn add(&self, round: u64, until: Duration) -> bool {
         let mut state = self.0.lock();
         if state.round == round {
@@ -72,8 +75,8 @@ impl InvitationWindow {
         state.round == round
     }
 
-    /// Stops the running services from sending invitations. Returns the time until which direct questions may still
-    /// arrive.
+    /// Stops the running services from inviting requesters to send them requests directly. Returns the time until which
+    /// such requests may still arrive.
     pub fn end(&self) -> Duration {
         let mut state = self.0.lock();
         state.round += 1;
@@ -95,7 +98,8 @@ struct HandlerResult {
     run_time: Duration,
 }
 
-/// A request that was sent to this service without an offer. It waits for a free handler, and may still be refused.
+/// A request that was sent directly to this service, which had reserved no handler for it. It waits for a free handler,
+/// and may still be refused.
 struct HeldQuestion {
     id: RequestId,
     question: Received,
@@ -116,7 +120,8 @@ pub(super) struct Dispatcher<P: Platform> {
     requests_left: u64,
     is_stopping: bool,
     failure: Option<Error>,
-    /// The time until which a request may still arrive from a requester that got an invitation or a now expired offer.
+    /// The time until which a request may still arrive, from a requester that was invited to send one directly or whose
+    /// offer of a handler has expired.
     questions_expected_until: Duration,
 
     waiting_requests: WaitingRequests,
@@ -131,7 +136,8 @@ pub(super) struct Dispatcher<P: Platform> {
 
     /// Accepted requests whose answer is not published yet.
     accepted: BTreeSet<RequestId>,
-    /// Accepted requests whose handler has not started. A request waits here if it arrived after its offer had expired.
+    /// Accepted requests whose handler has not started. A request waits here if it arrived after the reservation of its
+    /// handler had expired.
     queue: VecDeque<(RequestId, Received)>,
     refused: RefusedRequests,
     answers: AnswerCache,
@@ -268,7 +274,8 @@ impl<P: Platform> Dispatcher<P> {
         }
     }
 
-    /// Gives each free handler to a held direct question, or offers it to a waiting requester.
+    /// Gives each free handler to a queued request that was sent directly, or offers it to a requester that is
+    /// searching for a replier.
     fn assign_handlers(&mut self, now: Duration) {
         while !self.is_stopping
             && self.handlers.len() + self.queue.len() + self.open_offers.len() < self.parallel
@@ -385,7 +392,8 @@ impl<P: Platform> Dispatcher<P> {
         }));
     }
 
-    /// Decides from the current load whether the next answer invites a direct request.
+    /// Decides from the current load whether the next answer invites its requester to send another request directly to
+    /// this service.
     fn should_invite_next(&mut self) -> bool {
         if self.held.is_empty() {
             return self.was_last_handler_quick || self.waiting_requests.waiting.is_empty();
@@ -410,8 +418,8 @@ impl<P: Platform> Dispatcher<P> {
     }
 }
 
-/// Owns a dispatcher. Dropping the guard cancels the handlers, and starts refusing the questions of invited requesters
-/// in the background. Those would otherwise wait until their timeout.
+/// Owns a service's dispatcher. Dropping the guard cancels the handlers, and starts a background task that refuses the
+/// requests that are still sent directly to the service. Their requesters would otherwise wait until their timeout.
 pub(super) struct DispatcherGuard<P: Platform> {
     dispatcher: Option<Box<Dispatcher<P>>>,
     cleanup_sender: Option<oneshot::Sender<Box<Dispatcher<P>>>>,
@@ -449,7 +457,8 @@ impl<P: Platform> Drop for DispatcherGuard<P> {
 /// The requests whose requesters have asked for a free replier and wait for an offer.
 #[derive(Default)]
 struct WaitingRequests {
-    /// The waiting requests in the order of their first ask, each with the time of its latest ask.
+    /// The requests that wait for a replier, in the order of their arrival, each with the time at which its requester
+    /// last asked.
     waiting: VecDeque<(RequestId, Duration)>,
     newest_first_until: Duration,
 }
@@ -479,8 +488,8 @@ impl WaitingRequests {
     }
 }
 
-/// The requests that the service has refused. A delayed copy of one must not run, because another replier may have its
-/// question by now.
+/// The requests that the service has refused. A delayed copy of one must not run, because another replier may be
+/// handling that request by now.
 #[derive(Default)]
 struct RefusedRequests {
     ids: BTreeSet<RequestId>,

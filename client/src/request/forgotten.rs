@@ -8,14 +8,15 @@ use std::mem::take;
 
 use unibus_proto::id::{RequestId, RequesterId};
 
-/// Maximum number of requesters in each of the two generations that are kept. Both together take a few MiB.
+/// Maximum number of requesters in each of the two maps, a newer and an older one, that summarize a replier's old
+/// requests. Both together take a few MiB.
 const REQUESTERS_KEPT: usize = 65_536;
-/// Highest value that is treated as a counter. A larger one comes from a random id: counting that far takes three years
-/// at 10,000 requests a second.
+/// Highest value in a request id that is treated as the requester's request counter. A larger value must come from a
+/// random id, since counting that far takes three years at 10,000 requests a second.
 const COUNTER_MAX: u64 = 1 << 40;
 
-/// Summarizes the requests that a replier no longer remembers by id, as the highest such counter of each recent
-/// requester.
+/// A summary of the requests that a replier has finished but no longer remembers one by one. Request ids count up, so
+/// it keeps only the highest such counter of each recent requester.
 #[derive(Default)]
 pub(crate) struct ForgottenRequests {
     current: BTreeMap<RequesterId, u64>,

@@ -25,17 +25,20 @@ use crate::transport::link::CallWatchdog;
 use crate::transport::platform::{Platform, random, timeout};
 use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace};
 
-/// Time without a request after which a channel is closed. In a stored room, an open channel receives all messages.
+/// Time without a request after which a requester closes its publisher and subscription for a room. In a stored room,
+/// an open subscription receives all messages.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval at which a channel checks whether it is still needed, and whether its room has gained a consumer.
+/// Interval at which a requester checks whether it still needs its publisher and subscription for a room, and whether
+/// the room has gained a consumer.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of devices with unreadable requests that a listener remembers.
 const UNREADABLE_DEVICES_MAX: usize = 1_024;
 
 type OpeningChannel<P> = BoxFuture<'static, Result<Arc<RequestChannel<P>>, Error>>;
 
-/// The request channels of a bus and its clones, by room. Only a channel's task and its requests own it, so it ends
-/// with the runtime at the latest.
+/// The request channels of a bus and its clones: for each room, the publisher and subscription that requests share.
+/// Only a channel's own task and its running requests keep the channel alive, so it ends with the runtime at the
+/// latest.
 pub(crate) struct RequestChannels<P: Platform> {
     open: Mutex<BTreeMap<RoomId, Weak<RequestChannel<P>>>>,
     /// The channels that are being opened. Each opens in a task of its own, so that it outlasts the requests that wait
@@ -56,7 +59,7 @@ struct RequestChannel<P: Platform> {
 
 #[derive(Default)]
 struct ChannelState {
-    /// The counter in the latest request id.
+    /// The counter that makes this channel's request ids unique, as it was used in the latest id.
     counter: u64,
     waiting: BTreeMap<RequestId, mpsc::UnboundedSender<ProtocolMessage>>,
     /// Observes the download progress of the subscription's current stream.

@@ -42,31 +42,33 @@ use crate::{Ack, Client, Error, ErrorCode, Message, Received};
 /// The first and the longest pause before a requester asks again for a free replier. Each pause is twice the previous
 /// one, and the expected travel time of an answer is added.
 const ASK_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
-/// The first and the longest pause before a question is repeated. The pauses grow as for `ASK_BACKOFF`.
+/// The first and the longest pause before an unanswered request is sent again to its replier. Each pause is twice the
+/// previous one, and the expected travel time of an answer is added.
 const QUESTION_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Time for which a replier's offer to handle a request is valid. A requester that has not taken it by then has taken
 /// another one, or is gone.
 pub(crate) const OFFER_LIFETIME: Duration = Duration::from_millis(200);
-/// Time for which a requester may send its next request directly to the replier that has invited it. It counts from the
-/// previous question, so a delayed reply cannot extend it.
+/// Time for which a requester may send its next request directly to a replier that has invited it to, without searching
+/// for a free one. The time counts from the previous request, so a delayed reply cannot extend it.
 pub(crate) const INVITATION_LIFETIME: Duration = Duration::from_secs(1);
-/// Maximum number of invitations, each good for one direct request to a replier, that a requester keeps. Each of its
-/// concurrent requests leaves one.
+/// Maximum number of invitations that a requester keeps. An invitation comes with an answer, and allows one request to
+/// be sent directly to that replier, so concurrent requests collect one each.
 const INVITATIONS_MAX: usize = 256;
-/// Shortest request timeout with which a question is sent directly. A refusal must arrive in time, or a busy replier
-/// would cause `OUTCOME_UNKNOWN`.
+/// Minimum timeout of a request that is sent directly to a replier, without searching for a free one. A busy replier's
+/// refusal must arrive in time, or the request would end with `OUTCOME_UNKNOWN`.
 const DIRECT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Travel time of a message and its answer, as a multiple of the latency of one publish. Each of the two goes up to a
 /// node, between nodes, and down to a client.
 const TRAVEL_TIME_FACTOR: u32 = 4;
-/// Upper limit of the estimated travel time, which allows 300 ms for each hop. A slower publish was large, or met a
-/// failover.
+/// Upper limit of the estimated time from sending a message to receiving its answer. It allows 300 ms for each hop. A
+/// higher estimate would stem from a large message or a failover.
 const TRAVEL_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of waiting requests that a replier remembers. A requester that was forgotten asks again.
 pub(crate) const WAITING_REQUESTS_MAX: usize = 256;
 /// Number of recent answers that a replier keeps in full, in order to repeat them.
 const ANSWERS_KEPT: usize = 32;
-/// Number of requests that a replier remembers as answered or refused. Older requests are [`ForgottenRequests`].
+/// Number of requests that a replier remembers by id as answered or refused. Older requests are only summarized, in
+/// [`ForgottenRequests`].
 pub(crate) const FINISHED_REQUESTS_KEPT: usize = 65_536;
 
 /// A received message of the request protocol: its kind, the id of its request, and the message itself.
@@ -123,8 +125,8 @@ pub(crate) struct AnswerCache {
 }
 
 impl AnswerCache {
-    /// Creates the store for a replier with `parallel` handlers. It keeps that many additional answers, because all of
-    /// theirs may be lost at once.
+    /// Creates the cache of answers for a replier with `parallel` handlers. The cache keeps one additional answer per
+    /// handler, because the answers of all handlers may be lost at once.
     pub fn for_handlers(parallel: usize) -> Self {
         Self { extra_answers_kept: parallel.min(FINISHED_REQUESTS_KEPT), ..Self::default() }
     }
@@ -173,7 +175,8 @@ pub(crate) fn ignore_transient(sent: Result<Ack, Error>) -> Result<(), Error> {
     }
 }
 
-/// The replier to which a question is sent, because it has made an offer or an invitation.
+/// The replier to which a request is sent, because that replier has offered to handle it or has allowed a direct
+/// request.
 struct Addressee {
     user: Arc<str>,
     device: DeviceId,
@@ -204,7 +207,8 @@ impl Invitations {
         self.0.lock().is_empty()
     }
 
-    /// Drops all invitations, because a replier may have lost its access.
+    /// Forgets all repliers that have allowed a direct request, because one of them may have lost its access to the
+    /// room.
     pub fn clear(&self) {
         self.0.lock().clear();
     }
@@ -214,8 +218,8 @@ impl Invitations {
     }
 }
 
-/// The way in which a request sends and receives its messages. The room's publisher and subscription may be exclusive,
-/// or shared with other requests.
+/// The means by which a requester sends and receives the messages of one request. The publisher and subscription behind
+/// it may belong to that requester alone, or be shared with other requests.
 pub(crate) trait RequestTransport {
     type Platform: Platform;
 

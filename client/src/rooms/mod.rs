@@ -21,8 +21,8 @@ use crate::{CreatedRoom, Error, ErrorCode, Platform, RoomSettings};
 pub struct AddedMember {
     /// The sequence from which the user is a member.
     pub sequence: Sequence,
-    /// The keys of earlier messages that the member was given, or `None` if the room does not share its history.
-    /// After an error the user is a member all the same, and [`Unibus::share_history`] tries again.
+    /// The result of giving the new member the keys of earlier messages; `Ok(None)` if the room does not share its
+    /// history. After an error the user is a member all the same, and [`Unibus::share_history`] tries again.
     pub history: Result<Option<GivenHistory>, Error>,
 }
 

@@ -12,10 +12,12 @@ use super::{Change, Entry, RoomState, StateError};
 use crate::e2e::ValueRank;
 use crate::{Error, Platform};
 
-/// The fractions of the maximum history lifetime that are tried in turn, down to one second. Nodes do not report how
-/// far back a room's changes reach.
+/// Divisors that shorten the period for which a key's past changes are requested, from the longest time that a room
+/// keeps changes down to one second. They are tried in turn, because nodes do not report how far back a room's changes
+/// reach.
 const HISTORY_SPAN_DIVISORS: [u32; 6] = [1, 2, 6, 30, 360, 3_600];
-/// Number of revisions per millisecond: a change's revision is at least its time in milliseconds multiplied by this.
+/// Factor that converts a time in milliseconds to a revision. A change's revision is at least its time multiplied by
+/// this factor.
 const REVISIONS_PER_MS: u64 = 1_000;
 
 /// One page of a listing of keys, locks or schedules.
@@ -96,7 +98,8 @@ impl<P: Platform> RoomState<P> {
         Ok(History { changes: Vec::new(), since_ms: Some(now_ms) })
     }
 
-    /// Returns the current position of the room's state, from a linearizable read of `key`.
+    /// Returns the current position in the sequence of changes to the room's keys, locks and schedules. The position
+    /// comes from a linearizable read of `key`.
     async fn fetch_current_position(&self, key: &str) -> Result<u64, Error> {
         let request =
             GetStateRequest { room_id: self.inner.room.to_bytes(), kind: StateKind::Key.into(), name: key.into() };

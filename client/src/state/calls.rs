@@ -24,7 +24,8 @@ unary!(wait watch_state, StateServiceClient, watch_state, v1::WatchStateRequest,
 unary!(renew_lock, StateServiceClient, renew_lock, v1::RenewLockRequest, v1::RenewLockResponse);
 unary!(read find_missing_wraps, StateServiceClient, find_missing_wraps, v1::FindMissingWrapsRequest, v1::FindMissingWrapsResponse);
 
-/// The writer ids of a client that have no write in flight, each with the number of its last write.
+/// A client's pool of writer ids that have no write in flight, each with the serial number of its last write. The nodes
+/// recognize a retried write of a key, lock or schedule by that id and number.
 #[derive(Default)]
 struct IdleWriters(Mutex<Vec<([u8; 8], u64)>>);
 
@@ -76,8 +77,8 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// Sends a write under an idle writer id, so that retries apply it at most once. The id of a cancelled write is not
-    /// used again.
+    /// Sends a write of a key, lock or schedule. The write carries a writer id that no other write is using, by which
+    /// the nodes apply it at most once despite retries. The id of a cancelled write is not used again.
     pub(crate) async fn write_state(
         &self,
         target: &Target,

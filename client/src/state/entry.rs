@@ -43,7 +43,8 @@ impl Entry {
         }
     }
 
-    /// Creates an entry from one that a backup has stored for a plaintext room. Nothing is verified.
+    /// Converts a key, lock or schedule of a plaintext room from the form in which a backup stores it. Nothing is
+    /// verified.
     #[doc(hidden)]
     pub fn of_plaintext(room: &Subject, stored: StateEntry) -> Self {
         let body = stored.content.as_ref().map(|content| content.body.clone()).unwrap_or_default();

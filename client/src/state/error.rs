@@ -104,7 +104,8 @@ impl From<Unreadable> for StateError {
     }
 }
 
-/// Failed conditions and locks become `SEQUENCE_MISMATCH`, with the current revision in `expected`.
+/// Converts a `StateError` into the general error type. A failed condition or lock becomes `SEQUENCE_MISMATCH`, with
+/// the current revision in `expected`.
 impl From<StateError> for Error {
     fn from(error: StateError) -> Self {
         let mismatch = |expected| Self { expected, ..Self::new(ErrorCode::SequenceMismatch, error.to_string()) };

@@ -258,8 +258,8 @@ impl<P: Platform> RoomState<P> {
         }
     }
 
-    /// Makes this device accept values that are older than those it has seen, as is needed after a restore. This also
-    /// applies to running programs that use the same key store.
+    /// Resets the rollback protection, so that this device accepts values older than those it has seen. That is needed
+    /// after a restore of the cluster. The reset also applies to running programs that use the same key store.
     pub async fn accept_older(&self) -> Result<(), Error> {
         match &self.inner.seals {
             Some(seals) => self.inner.bases.forget(seals.sealer()).await,
@@ -306,8 +306,9 @@ impl<P: Platform> RoomState<P> {
         Ok(Entry::new(self.subject(), stored, value))
     }
 
-    /// Reloads the record of the newest values that this device has seen, if another program has reset it. Returns a
-    /// counter that rises with each reset. See [`HighestBases::refresh`].
+    /// Reloads the rollback protection if another program has reset it. That protection is this device's record of the
+    /// newest version that it has seen of each key. Returns a counter that rises with each reset. See
+    /// [`HighestBases::refresh`].
     async fn refresh_rollback_protection(&self) -> Result<u64, Error> {
         match &self.inner.seals {
             Some(seals) => self.inner.bases.refresh(seals.sealer()).await,

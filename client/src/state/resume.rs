@@ -6,8 +6,8 @@ use unibus_proto::v1::timetable::Times;
 use super::{Entry, RoomState, StateError, When, Write, Written};
 use crate::{Error, ErrorCode, Handover, Platform};
 
-/// Maximum difference in milliseconds between the time at which a schedule is signed and its start. Readers tolerate
-/// the same difference for its messages.
+/// Maximum difference in milliseconds between the time at which a schedule is signed and the time from which it may
+/// fire. Readers tolerate the same clock skew when they verify the schedule's messages.
 pub(super) const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
 
 impl<P: Platform> RoomState<P> {

@@ -11,7 +11,8 @@ use super::{Entry, RoomState, StateError};
 use crate::e2e::{Refusal, ValueRank};
 use crate::{Error, ErrorCode, Platform, TokioPlatform};
 
-/// Time for which one call waits for changes. It is shorter than the silence after which a call is abandoned.
+/// Time for which one call of a watch waits for changes. It is shorter than the time after which the client gives up on
+/// a silent node.
 pub(super) const WATCH_WAIT: Duration = Duration::from_secs(2);
 /// Pause before a watch tries again after a call has timed out in an outage.
 const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
@@ -19,8 +20,8 @@ const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
 /// read.
 const SNAPSHOT_ATTEMPTS_MAX: u32 = 8;
 
-/// Maximum number of missing keyrings that a watch keeps checking for. A member shares all its keyrings at once, so a
-/// few suffice.
+/// Maximum number of missing decryption secrets (keyrings) whose arrival a watch keeps checking for. A member shares
+/// all its keyrings at once, so checking a few suffices.
 const MISSING_KEYRINGS_MAX: usize = 8;
 
 /// Entries as they were at one moment.
@@ -76,12 +77,14 @@ pub struct Watch<P: Platform = TokioPlatform> {
     state: RoomState<P>,
     kind: StateKind,
     prefix: String,
-    /// The position after the changes in `fetched`; `None` if a snapshot comes next.
+    /// The position in the room's sequence of state changes up to which the watch has fetched; `None` if the watch must
+    /// read a snapshot next.
     position: Option<u64>,
     fetched: VecDeque<StateEntry>,
     /// For each key, the oldest version that its next value may have. An older value is refused as a rollback.
     oldest_allowed_versions: BTreeMap<String, ValueRank>,
-    /// For each keyring that this device lacked, an entry that was delivered as unreadable for that reason.
+    /// For each decryption secret (keyring) that this device lacked, one entry that the watch delivered as unreadable
+    /// for that reason.
     missing_keyrings: BTreeMap<Bytes, StateEntry>,
     /// The number of resets that the rollback protection had when `oldest_allowed_versions` was loaded from it. A
     /// program resets it in order to accept older values.
@@ -177,7 +180,8 @@ impl<P: Platform> Watch<P> {
         Ok(entry)
     }
 
-    /// Returns whether this device has since received a keyring whose absence made a delivered entry unreadable.
+    /// Returns whether this device has received a decryption secret (keyring) for lack of which the watch delivered an
+    /// entry as unreadable.
     async fn has_received_keyring(&self) -> Result<bool, Error> {
         for stored in self.missing_keyrings.values() {
             if !self.state.open_entry(stored.clone(), ValueRank::default()).await?.is_refused_as(Refusal::KeyPending) {

@@ -76,8 +76,8 @@ impl When {
     }
 }
 
-/// Describes a timetable in a text that is the same for a repeated put. The text omits what may depend on the moment of
-/// the put: the length of a delay, and the offsets of a time zone.
+/// Describes a schedule's times in a text that stays the same when the write of the schedule is repeated. The text
+/// omits what may depend on the moment of writing: the length of a delay, and the offsets of a time zone.
 pub(super) fn stable_description(timetable: &Timetable) -> String {
     match &timetable.times {
         None | Some(Times::AfterMs(_)) => "after".into(),

@@ -26,7 +26,8 @@ pub struct Write<P: Platform = TokioPlatform> {
     state: RoomState<P>,
     request: WriteStateRequest,
     terms: StateTerms,
-    /// The caller's headers. They move into `terms` once a reply position in them is checked.
+    /// The headers that the caller has set for a schedule's messages. They move into `terms`, the part that is sent,
+    /// once the position in a reply header has been checked.
     headers: Vec<Header>,
     /// The new value; `None` deletes the entry.
     body: Option<Bytes>,
@@ -105,8 +106,9 @@ impl<P: Platform> Write<P> {
         self
     }
 
-    /// Checks the reply position in the headers, and replaces it with a plain sequence. That is safe because a later
-    /// restore that keeps the schedule also keeps the messages before it.
+    /// If a header says which message the scheduled message replies to, checks that no restore has lost that message,
+    /// and replaces its position with a plain sequence. That is safe because a later restore that keeps the schedule
+    /// also keeps the messages before it.
     async fn resolve_reply_header(&mut self) -> Result<(), Error> {
         let mut message = Message { headers: std::mem::take(&mut self.headers), body: Bytes::new() };
         Box::pin(self.state.inner.client.check_reply(self.state.room_id(), &message)).await?;

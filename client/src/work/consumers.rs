@@ -40,7 +40,7 @@ impl ConsumerSetup {
     }
 }
 
-/// The numbers of a consumer's unfinished jobs.
+/// Counts of a consumer's unfinished jobs, by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backlog {

@@ -17,7 +17,7 @@ use crate::e2e::Refusal;
 use crate::transport::retries;
 use crate::{Error, ErrorCode, Platform, Received, TokioPlatform, in_same_trace};
 
-/// Maximum number of deferred messages that wait for [`Jobs::take_deferred`].
+/// Maximum number of undecryptable messages that are remembered until the program calls [`Jobs::take_deferred`].
 const DEFERRED_MESSAGES_MAX: usize = 100;
 
 /// A handle from [`Worker::jobs`](super::Worker::jobs), with which a program pulls the jobs of a consumer. Clones share
@@ -184,8 +184,8 @@ impl<P: Platform> Jobs<P> {
         Ok(Vec::new())
     }
 
-    /// Converts a delivery into a leased job. A deferred message is recorded for `take_deferred` instead, and yields
-    /// `None`.
+    /// Converts a delivery into a leased job. Returns `None` for a message that could not be decrypted, and records
+    /// that message for `take_deferred`.
     fn lease_or_note_deferred(&self, delivery: Delivery<P>) -> Option<LeasedJob<P>> {
         match delivery {
             Delivery::Job(job, lease) => Some(LeasedJob { job, lease }),

@@ -116,8 +116,8 @@ impl<P: Platform> Lease<P> {
         self.batch.deadlines.lock().insert(self.sequence, source.platform().now().saturating_add(source.job_timeout));
     }
 
-    /// Ends the renewals, and waits for one that is in flight. A renewal that arrived after the job's result would
-    /// replace the retry delay with the ack wait.
+    /// Stops renewing the lease, and waits for a renewal that is in flight. If that renewal reached the nodes after the
+    /// job's failure, the job would be retried after a full lease duration instead of its retry delay.
     async fn end(self) -> Arc<LeaseBatch<P>> {
         let batch = self.batch.clone();
         drop(self);
@@ -185,8 +185,8 @@ async fn end_renewals<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<LeaseBa
     Some((last?, sequences))
 }
 
-/// Gives back messages whose keys are missing, to be delivered again after `delay`. Returns the ranges of sequences
-/// that the consumer has set aside instead.
+/// Gives back messages whose decryption keys are missing, to be delivered again after `delay`. Returns the ranges of
+/// sequences that the consumer skips instead, because its user was not a member then.
 pub(super) async fn defer_unreadable<P: Platform>(
     leases: Vec<Lease<P>>,
     delay: Duration,

@@ -28,7 +28,8 @@ pub enum Notice {
         /// The check that the message has failed.
         refusal: Refusal,
     },
-    /// This device refuses a whole room. Its jobs stay with the consumer, and the worker tries again after 30 seconds.
+    /// This device refuses to read a whole room, for the reason in `error`. The room's jobs stay with the consumer, and
+    /// the worker tries again after 30 seconds.
     #[non_exhaustive]
     Parked {
         /// The subject of the room.

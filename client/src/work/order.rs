@@ -15,7 +15,8 @@ use crate::Received;
 /// Length of the first pause while another worker holds earlier jobs. It is short because that worker may be pausing
 /// too.
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
-/// Maximum length of the pause. The pause doubles each time, because each attempt costs two log entries.
+/// Maximum pause of an in-order worker while another worker holds earlier jobs. The pause doubles up to this limit,
+/// because each attempt costs two Raft log entries.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// What a worker with `in_order` knows about which job may begin next.
@@ -26,7 +27,7 @@ pub(super) struct JobOrder {
     /// Set if the last check found a job behind unfinished messages that no worker held: the job's room and sequence,
     /// and the sequence of the first such message.
     last_blocked: Option<(RoomId, Sequence, u64)>,
-    /// The last pause, or zero if a job has had its turn since.
+    /// The length of the last pause for another worker's earlier jobs; zero if this worker has begun a job since.
     pause: Duration,
 }
 

@@ -26,8 +26,8 @@ use crate::transport::platform::timeout;
 use crate::transport::trace;
 use crate::{Error, Platform, Received, in_same_trace};
 
-/// Maximum time for which a finished job waits, so that it can be acknowledged together with others. It is a few
-/// commits long.
+/// Maximum time for which a finished job waits, so that it can be acknowledged together with others. A few Raft commits
+/// take about this long.
 const ACK_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time for which prefetched jobs wait for a handler. They are then released, because other workers may be
 /// idle.
@@ -43,7 +43,7 @@ enum Completion<P: Platform> {
     Settled(usize, Result<Vec<WorkerEvent>, Error>),
     /// The messages of a cancelled fetch have gone back to the consumer.
     CancelledFetchReleased,
-    /// The consumers of the first queued job's room were listed, in order to check whether that job has its turn.
+    /// The room's consumers were listed, so that an in-order worker can check whether its first queued job may begin.
     TurnChecked(Result<Vec<Consumer>, Error>),
     /// The pause of an ordered worker is over.
     PauseEnded,
@@ -71,8 +71,8 @@ struct WorkerLoop<P: Platform> {
     unsettled_jobs: usize,
     /// Number of deliveries that are left until the worker ends.
     deliveries_left: u64,
-    /// Number of additional jobs that the next fetch asks for. It adapts to the time that has passed since
-    /// `fetched_at`.
+    /// Number of jobs that the next fetch asks for beyond those for the free handlers. It grows if the worker finished
+    /// the last batch quickly, and shrinks otherwise.
     prefetch: usize,
     fetched_at: Option<Duration>,
     /// Number of unreadable messages in a row. A fetch asks for at least as many, in order to get past them in a few
@@ -80,8 +80,8 @@ struct WorkerLoop<P: Platform> {
     unreadable_in_a_row: usize,
     /// Number of jobs that the worker keeps from its current fetch. Any further ones are released.
     jobs_wanted: usize,
-    /// True if the last fetch began while no job was unsettled. Only then does an empty answer mean that no job is
-    /// ready, because settling a job can make the next one of its key ready.
+    /// True if the worker held no unfinished job when its last fetch began. Only then does an empty response mean that
+    /// no job is ready, because finishing a job can unblock the next one with the same ordering key.
     was_idle_at_last_fetch: bool,
     /// True if `until_empty` is set, the last fetch found nothing, and no job was settled since.
     found_nothing: bool,
@@ -91,7 +91,7 @@ struct WorkerLoop<P: Platform> {
     /// yields a job.
     parked: Option<(Arc<str>, Error)>,
     is_draining: bool,
-    /// The first error, which is returned after draining.
+    /// The first error, which the worker returns once its running handlers have finished.
     error: Option<Error>,
 }
 
@@ -299,8 +299,8 @@ impl<P: Platform> WorkerLoop<P> {
         self.release_jobs(surplus);
     }
 
-    /// Takes the next job from the queue if a handler is free. Deferred messages are reported in their turn, so that
-    /// the program sees all deliveries in order.
+    /// Takes the next job from the queue if a handler is free. Undecryptable messages ahead of that job are reported
+    /// first, so that the program sees all deliveries in order.
     fn next_job(&mut self) -> Option<(Job, Lease<P>)> {
         while self.running_handlers < self.settings.parallel {
             let has_turn = match self.queue.front()? {

@@ -22,14 +22,15 @@ use crate::e2e::{Opener, Refusal};
 use crate::transport::platform::timeout;
 use crate::{Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Position, Received, RoomKey, RoomsConsumer};
 
-/// Maximum wait of one fetch. A wait in the rooms of a filter can outlive its caller by this time.
+/// Maximum time for which one fetch waits for jobs. With a wildcard filter, the wait can continue this long after its
+/// caller is gone.
 pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
 /// Pause before a call that the cluster could not answer is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum wait of one fetch for jobs that the consumer's rate limit holds back. It is short because another worker may
 /// take the last of them.
 const THROTTLED_WAIT: Duration = Duration::from_secs(1);
-/// Minimum interval between two notices about the missed jobs of a room, which may lose some every second.
+/// Minimum interval between two warnings that a room has deleted unfinished jobs, which may happen every second.
 const MISSED_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of notices that wait for the program: twice the number of messages in a full fetch.
 const NOTICES_MAX: usize = 512;
@@ -55,12 +56,14 @@ pub(super) struct JobSource<P: Platform> {
     waits_out_outages: AtomicBool,
     /// The last known delivery limit of the consumer in each room.
     deliveries_max: parking_lot::Mutex<BTreeMap<RoomId, u32>>,
-    /// The sequences of the newest jobs that were decrypted. They are checked only in a worker for one room.
+    /// The sequences of the newest jobs that this device has decrypted. A worker for a single room uses them to check
+    /// that it acknowledges only jobs that it could read.
     readable: parking_lot::Mutex<BTreeSet<Sequence>>,
     notices: parking_lot::Mutex<VecDeque<Notice>>,
     /// The rooms that this device refuses, each with the time at which it is tried again.
     parked: parking_lot::Mutex<BTreeMap<Arc<str>, (RoomId, Duration)>>,
-    /// The number of missed jobs that was last reported for a room, and the time of that notice.
+    /// For each room, the number of jobs deleted unfinished that was last reported to the program, and the time of that
+    /// report.
     missed: parking_lot::Mutex<BTreeMap<Arc<str>, (u64, Duration)>>,
 }
 
@@ -80,7 +83,8 @@ pub(super) enum Delivery<P: Platform> {
     Deferred(Received, Refusal),
 }
 
-/// A message after decryption. If that has failed, the body is empty and the refusal gives the reason.
+/// A message after an attempt to decrypt it. If the attempt has failed, the body is empty and the `Refusal` gives the
+/// reason.
 type Opened = (Received, Option<Refusal>);
 
 pub(super) async fn open_message<P: Platform>(opener: &mut Opener<P>, message: Received) -> Result<Opened, Error> {

@@ -18,11 +18,12 @@ use super::{JobOutcome, Notice};
 use crate::e2e::{Outlook, Refusal};
 use crate::{Error, Platform, Received};
 
-/// Delay before a deferred message is delivered again, and before a parked room is tried again.
+/// Delay before an undecryptable message is delivered again, and before a worker retries a room that it has refused to
+/// read.
 const DEFER_DELAY: Duration = Duration::from_secs(30);
 
-/// Gives the unreadable messages of one fetch back to their consumer, by the rules above. Returns the sequences of
-/// those that wait for their keys.
+/// Gives the undecryptable messages of one fetch back to their consumer, as this module's documentation describes.
+/// Returns the sequences of the messages that will be delivered again because their keys are missing.
 pub(super) async fn settle_unreadable<P: Platform>(
     source: &JobSource<P>,
     unreadable: Vec<(Received, Refusal, Lease<P>)>,

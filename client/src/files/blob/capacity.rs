@@ -7,14 +7,16 @@ use unibus_proto::v1::{Room, RoomPolicy};
 
 use crate::{Error, ErrorCode};
 
-/// Upper bound on the overhead of one entry in bytes: its sender, its numbers, and a part's authentication tag.
+/// Upper bound on the bytes that a stored message or file part takes beyond its content: for the sender, the sequence
+/// numbers, and a part's authentication tag.
 const ENTRY_OVERHEAD_BYTES: u64 = 192;
 /// Upper bound on the size in bytes of the message that names a file, without the name: its header, key and hash.
 const FILE_MESSAGE_BYTES: u64 = 160;
 /// Upper bound on the bytes that encryption or a signature adds to the message that names a file.
 const ENCRYPTION_OVERHEAD_BYTES: u64 = 2 << 10;
 
-/// Returns whether a room keeps all parts of a file of `size` bytes, together with the message that names it.
+/// Returns whether a room's retention limits can hold all parts of a file of `size` bytes, together with the message
+/// that announces the file.
 pub(super) fn fits_retention(policy: RoomPolicy, name: &str, size: u64) -> bool {
     if unibus_machine::mutants::is("upload-refused-late") {
         return true;

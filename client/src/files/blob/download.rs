@@ -14,12 +14,12 @@ use crate::transport::platform::Platform;
 use crate::transport::trace;
 use crate::{Client, Error};
 
-/// Number of calls among which the parts in flight are divided, so that the connection stays busy while one call is
-/// replaced.
+/// Number of concurrent calls over which a file's download is spread, so that the connection stays busy between the end
+/// of one call and the start of the next.
 const PARALLEL_CALLS: usize = 8;
 /// Maximum number of parts in flight on a low-latency connection, where more would only cost memory.
 const SHORT_PATH_PARTS_MAX: usize = 8;
-/// Pause before a node that lags is asked again.
+/// Pause before file parts are requested again from a node that has not replicated them yet.
 const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) struct Download<P: Platform> {
@@ -101,7 +101,7 @@ impl<P: Platform> Download<P> {
     }
 }
 
-/// Fetches all parts of a run, and returns them with the time that this took.
+/// Fetches the consecutive file parts that `run` describes, and returns them with the duration of the download.
 async fn fetch_part_run<P: Platform>(
     client: Client<P>,
     room: RoomKey,
@@ -127,7 +127,8 @@ async fn fetch_part_run<P: Platform>(
     Ok((parts, platform.now() - begun))
 }
 
-/// Returns the deliveries that are the next parts of `run`, and advances `run` past them. It stops at any other entry.
+/// Returns the bodies of the leading `deliveries` that are the next file parts in the range `run`, and removes those
+/// parts from `run`. Stops at the first delivery that is anything else.
 fn take_parts(run: &mut PartRun, deliveries: Vec<Delivery>) -> Vec<Bytes> {
     let mut parts = Vec::new();
     for Delivery { sequence, entry, .. } in deliveries.into_iter().take(run.count as usize) {

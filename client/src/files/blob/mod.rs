@@ -27,8 +27,8 @@ use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
 use download::Download;
 use spool::Spool;
 
-/// Maximum number of parts that wait for their acknowledgements: 8 MiB. The publisher decides how many of them are in
-/// flight.
+/// Maximum number of uploaded file parts that may be unacknowledged, which amounts to 8 MiB. The publisher may hold
+/// some of them back before it sends them.
 const UNACKED_PARTS_MAX: usize = 32;
 
 /// Encrypts or decrypts the parts of a blob in order, and hashes the ciphertext. The nonce of a part includes its

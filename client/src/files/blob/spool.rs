@@ -7,9 +7,11 @@ use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 
-/// Size in bytes of the largest file that is spooled. A larger one might fill the temporary directory.
+/// Size in bytes of the largest file that is buffered locally before its upload. A larger one might fill the temporary
+/// directory.
 pub(super) const BYTES_MAX: u64 = 4 << 30;
-/// Number of parts that stay in memory: 8 MiB, as much as an upload has in flight.
+/// Number of a buffered file's parts that stay in memory before the rest go to a temporary file. They amount to 8 MiB,
+/// as much as an upload has in flight.
 const PARTS_IN_MEMORY: usize = 32;
 
 /// A queue of parts that is first filled and then emptied. The first parts stay in memory, and the rest go into an

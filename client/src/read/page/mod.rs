@@ -98,7 +98,8 @@ impl PageQuery {
     }
 }
 
-/// A page as the nodes store it: the messages and roster changes from `first` up to, but not including, `next`.
+/// A page of a room before decryption: its messages and membership changes from `first` up to, but not including,
+/// `next`.
 pub(crate) struct StoredPage {
     pub room: v1::Room,
     pub first: Position,

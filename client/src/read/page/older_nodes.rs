@@ -53,7 +53,8 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Reads from `start` until a forward page is full, or a backward page has reached its `boundary`.
+    /// Reads a page of messages through a subscription that begins at `start`. A forward query reads until the page is
+    /// full, and a backward query reads up to the sequence `boundary`.
     async fn read_page_from_subscription(
         &self,
         room: &Room,

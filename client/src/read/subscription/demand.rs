@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
-/// Factor by which the limit on entries grows whenever a stream ends before the page is full, as happens when entries
-/// are not messages.
+/// Factor by which a page read raises the number of room entries that it requests, each time they held too few messages
+/// to fill the page. Entries can also be file parts or membership changes.
 const ENTRIES_GROWTH_FACTOR: u32 = 4;
 
 /// Tracks how many messages a reader still wants, in order to limit the entries that each stream requests.
@@ -32,8 +32,8 @@ impl MessageDemand {
         self.messages = self.messages.saturating_sub(1);
     }
 
-    /// Records that a stream has ended before the room's head. Returns true if the stream has made progress, which
-    /// means that it ended at its limit and not because the node lags.
+    /// Records that a stream has ended at `positions`, before the room's newest entry. Returns true if the positions
+    /// have advanced, which means that the stream reached its limit on entries, and not that the node lags.
     pub fn note_stream_end(&mut self, positions: BTreeMap<RoomId, Sequence>) -> bool {
         if positions == self.last_end_positions {
             return false;

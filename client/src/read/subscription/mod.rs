@@ -86,9 +86,10 @@ impl Start {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[doc(hidden)]
 pub struct SubscribeOptions {
-    /// End when each room's head at the moment of subscribing has been delivered.
+    /// If true, the subscription ends once it has delivered everything that each room held at the moment of
+    /// subscribing.
     pub until_end: bool,
-    /// Use only this node, by name or address; no failover.
+    /// The name or address of the only node to use. If set, the subscription does not fail over to another node.
     pub pin: Option<String>,
     /// The next sequence in rooms that were read before, from [`Subscription::positions`].
     pub resume: BTreeMap<RoomId, Sequence>,
@@ -176,7 +177,8 @@ impl<P: Platform> Client<P> {
         .await
     }
 
-    /// Subscribes to the new messages of a room that `selector` selects for one requester or replier.
+    /// Subscribes to a room's new request-reply messages. The node delivers only those meant for the requester or
+    /// replier that `selector` names.
     pub(crate) async fn subscribe_as(
         &self,
         room: &SubjectFilter,

@@ -36,14 +36,14 @@ pub(super) enum QueuedItem {
 pub(super) struct PositionTracker {
     start: Start,
     next: BTreeMap<RoomId, u64>,
-    /// Rooms that have delivered nothing yet, and that start at their earliest entry instead if retention deletes their
-    /// start.
+    /// The rooms whose start is only tentative, because they have delivered nothing yet. If retention deletes such a
+    /// start, the room is read from its earliest remaining entry instead.
     rooms_with_tentative_start: BTreeSet<RoomId>,
     /// Identifies the last restore of the cluster before the positions were read. It is 0 if there was none, and `None`
     /// until a node has responded.
     pub history: Option<u64>,
-    /// The lowest sequence that was read in each room after each restore of the cluster. A later restore may lose
-    /// everything that was stored since that restore.
+    /// The lowest sequence that the subscription has read, keyed by room and by the number that identifies a restore of
+    /// the cluster. It is kept because a later restore may lose everything that was stored since that restore.
     restored_from: BTreeMap<(RoomId, u64), u64>,
     /// The subjects of the rooms that delivered something.
     subjects: BTreeMap<RoomId, Arc<str>>,
@@ -100,8 +100,9 @@ impl PositionTracker {
         !self.rooms_with_tentative_start.is_empty()
     }
 
-    /// If the room's tentative start is below `floor`, makes the room start at its earliest entry, which stays valid
-    /// however fast retention advances. Returns whether it did so.
+    /// Makes a room start at its earliest remaining entry if its start was tentative and lies below `floor`, the oldest
+    /// sequence that retention keeps. The new start stays valid however fast retention deletes. Returns whether the
+    /// start has changed.
     pub fn drop_start_below(&mut self, room: RoomId, floor: u64) -> bool {
         let is_dropped =
             self.next.get(&room).is_some_and(|&next| next < floor) && self.rooms_with_tentative_start.remove(&room);

@@ -19,23 +19,25 @@ use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// Target download time of one answer. It is long compared with a round trip, and short compared with the default ack
-/// wait.
+/// Target time for downloading the response to one fetch. It is long compared with a round trip, and short compared
+/// with the default time that a worker has to acknowledge a job.
 const DOWNLOAD_TIME: Duration = Duration::from_secs(2);
 /// Answer size in bytes on a high-latency connection whose rate is unknown: `DOWNLOAD_TIME` at 1 Mbit/s. It is also the
 /// smallest size that is requested.
 const INITIAL_ANSWER_BYTES: u32 = 256 << 10;
-/// Number of lease renewals per ack wait. With three, one may be late without harm.
+/// Number of times that a job's lease is renewed within the lease's duration (the ack wait). With three, one renewal
+/// may be late without harm.
 const RENEWALS_PER_ACK_WAIT: u64 = 3;
 
 impl<P: Platform> Consumer<P> {
-    /// Returns the interval at which leases are renewed, based on the ack wait that the last answer reported.
+    /// Returns the interval at which leases on jobs are renewed, based on the lease duration (ack wait) that the last
+    /// fetch reported.
     pub(crate) fn renewal_interval(&self) -> Duration {
         Duration::from_millis(self.ack_wait_ms.load(Ordering::Relaxed) / RENEWALS_PER_ACK_WAIT)
     }
 
-    /// Sends one fetch, and retries it until a node answers. After a slow download it sets `confirm` in the answer,
-    /// because confirming the messages restarts their ack wait.
+    /// Sends one fetch, and retries it until a node responds. After a slow download it sets `confirm` in the response,
+    /// so that the caller confirms receipt of the messages, which restarts their leases.
     pub(super) async fn fetch_once(&self, request: v1::FetchRequest) -> Result<v1::FetchResponse, Error> {
         let renewal = v1::AckRequest {
             room: request.room.clone(),

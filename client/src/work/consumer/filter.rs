@@ -19,7 +19,7 @@ unary!(wait change_filter, WorkServiceClient, change_filter, v1::ChangeFilterReq
 unary!(read list_filters, WorkServiceClient, list_filters, v1::ListFiltersRequest, v1::ListFiltersResponse);
 unary!(wait find_work, WorkServiceClient, find_work, v1::FindWorkRequest, v1::FindWorkResponse);
 
-/// The changes to a consumer over a filter. The default changes nothing.
+/// The changes to make to a consumer that covers all rooms of a subject filter. The default changes nothing.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct ConsumerUpdate {
@@ -53,8 +53,9 @@ impl ConsumerUpdate {
         self
     }
 
-    /// Sets whether a work queue outside the filter also gets the consumer when the user becomes a member or an admin
-    /// there. The consumer then begins at the start of that membership. Clusters below feature level 13 ignore this.
+    /// Sets whether the consumer also extends to work queues outside its filter, when its user becomes a member or an
+    /// admin of one. In such a room, the consumer begins at the start of that membership. Clusters below feature level
+    /// 13 ignore this.
     pub fn joins_queues(mut self, joins: bool) -> Self {
         self.change.joins_queues = Some(joins);
         self
@@ -106,7 +107,8 @@ impl<P: Platform> Client<P> {
         self.change_filter(Kind::Remove, filter, name, ConsumerUpdate::default()).await
     }
 
-    /// The user's consumers over filters; none if the node is too old to know them.
+    /// Lists the user's consumers that cover a subject filter. The list is empty if the node is too old to support
+    /// them.
     #[doc(hidden)]
     pub async fn filter_consumers(&self) -> Result<Vec<v1::FilterConsumer>, Error> {
         match self.core.list_filters(&self.core.target(Target::Any), v1::ListFiltersRequest {}).await {
@@ -127,8 +129,8 @@ impl<P: Platform> Client<P> {
         }
     }
 
-    /// Waits up to `wait` for rooms in which a fetch would probably find a message, and returns them. The `parked`
-    /// rooms are left out.
+    /// Waits up to `wait` for rooms in which a fetch would probably find a message, and returns them. The rooms in
+    /// `parked`, which the worker skips for now, are left out.
     pub(crate) async fn find_work(
         &self,
         filter: &SubjectFilter,

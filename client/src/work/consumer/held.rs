@@ -4,8 +4,8 @@
 
 use std::ops::RangeInclusive;
 
-/// The ranges of sequences that a consumer handle has fetched since the cluster's last restore, and before it. The
-/// period between two restores is called a history.
+/// Records which sequences a consumer handle fetched since the cluster's last restore, and which before it. After a
+/// restore, the same sequence may name a different message.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FetchedRanges {
     current: Option<(u64, RangeInclusive<u64>)>,

@@ -64,10 +64,10 @@ pub struct Consumer<P: Platform = TokioPlatform> {
     room: RoomKey,
     /// The consumer's name as requests carry it: `user/name` if it belongs to another user.
     name: Arc<str>,
-    /// The ack wait in milliseconds that the last answer reported. Before the first answer, it is the shortest possible
-    /// one.
+    /// The duration of a lease on a job (the ack wait) in milliseconds, as the last fetch reported it. Before the first
+    /// fetch, this is the shortest possible duration.
     ack_wait_ms: Arc<AtomicU64>,
-    /// The number of missed jobs that the last answer reported.
+    /// Number of jobs that were deleted before the consumer had finished them, as the last fetch reported it.
     missed: Arc<AtomicU64>,
     fetched_ranges: Arc<Mutex<FetchedRanges>>,
 }
@@ -347,8 +347,8 @@ impl<P: Platform> Client<P> {
         self.check_level(&step, JOBS_LEVEL, "limit the rate of a consumer").await
     }
 
-    /// Checks that all nodes support partial changes: an older one would ignore the new fields and replace all
-    /// settings.
+    /// Checks that all nodes can change single settings of a consumer. An older node would replace all settings
+    /// instead.
     async fn require_partial_change_support(&self, name: &ConsumerName) -> Result<(), Error> {
         self.check_level(
             &format!("consumer {name}"),
@@ -507,8 +507,8 @@ impl<P: Platform> Consumer<P> {
         self.fetched_ranges.lock().history_of(sequence.0)
     }
 
-    /// Returns a handle whose acknowledgements name the restore `history`, so that the nodes ignore them after a later
-    /// restore.
+    /// Returns a handle whose acknowledgements carry `history`, the number that identifies the cluster's last restore
+    /// before the messages were fetched. The nodes ignore those acknowledgements after a later restore.
     pub(crate) fn in_history(self, history: Option<u64>) -> Self {
         Self { fetched_ranges: Arc::new(FetchedRanges::only_in(history).into()), ..self }
     }
@@ -545,8 +545,8 @@ impl<P: Platform> Consumer<P> {
         self.settle_with(request, failed, Outcome::Nak, delay.max(Duration::from_millis(1))).await.map(drop)
     }
 
-    /// Like [`defer`](Self::defer), for messages whose keys are missing. The consumer sets aside those that were
-    /// published while the user was not a member, and the call returns their ranges of sequences.
+    /// Like [`defer`](Self::defer), for messages whose decryption keys are missing. The consumer skips (sets aside)
+    /// those that were published while the user was not a member, and the call returns their ranges of sequences.
     pub(crate) async fn defer_unreadable(
         &self,
         held: Vec<Sequence>,
@@ -592,8 +592,8 @@ impl<P: Platform> Consumer<P> {
         self.settle_with(v1::AckRequest::default(), sequences, outcome, delay).await.map(drop)
     }
 
-    /// Settles messages with one outcome, using `request` as the template of each request. Returns the ranges of
-    /// sequences that the consumer has set aside.
+    /// Reports the same outcome for several messages, using `request` as the template of each request. Returns the
+    /// ranges of sequences that the consumer has skipped because its user was not a member then.
     async fn settle_with(
         &self,
         request: v1::AckRequest,

@@ -9,7 +9,8 @@ use super::{Consumer, Fetched};
 use crate::Error;
 use crate::transport::platform::Platform;
 
-/// Remembers the consumer and the id of a fetch until the fetch returns.
+/// Remembers the consumer and the id of a running fetch, so that the fetch's messages can be recovered if it is
+/// cancelled.
 pub(crate) struct OpenFetch<P: Platform>(Mutex<Option<(Consumer<P>, u64)>>);
 
 impl<P: Platform> Default for OpenFetch<P> {

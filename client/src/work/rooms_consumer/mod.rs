@@ -72,7 +72,8 @@ impl<P: Platform> RoomsConsumer<P> {
         retries::with_deadline(retries_end, self.fetch_except(&[], count_max, wait)).await
     }
 
-    /// Like [`fetch`](Self::fetch), but asks the nodes to leave out the `parked` rooms.
+    /// Like [`fetch`](Self::fetch), but asks the nodes to leave out the rooms in `parked`, which the worker skips for
+    /// now.
     pub(crate) async fn fetch_except(
         &mut self,
         parked: &[RoomId],

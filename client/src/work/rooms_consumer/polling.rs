@@ -32,7 +32,7 @@ pub(super) struct PollingConsumer<P: Platform> {
     /// Index of the room that is polled first next time, so that all rooms get their turn.
     next_room: usize,
     rooms_listed_at: Option<Duration>,
-    /// The oldest of the consumers, whose settings later rooms get.
+    /// The oldest of the rooms' consumers. Its settings are copied to the consumers that are created for new rooms.
     oldest: Option<v1::Consumer>,
     /// Rooms whose consumer was removed meanwhile. It is not created again, because it would redeliver everything.
     rooms_without_consumer: BTreeSet<RoomId>,
