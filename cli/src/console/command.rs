@@ -31,7 +31,7 @@ impl Command {
         profile.chain(self.words.iter().map(String::as_str))
     }
 
-    /// Converts the command to a [`CommandLine`], with which an error's remedy tells the user how to repeat it.
+    /// Converts the command to the [`CommandLine`] that error messages quote when they advise running it again.
     pub fn to_repeatable_command_line(&self, global: &Global) -> CommandLine {
         CommandLine::of(std::iter::once("unibusctl").chain(self.words_with_profile(global)).map(Into::into))
     }

@@ -33,8 +33,8 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
 /// Authenticates browsers, with secrets that are generated each time the console starts.
 pub struct Guard {
     port: u16,
-    /// The random first segment of every page's path. Cookies ignore ports, so only this path stops browsers from
-    /// sending the cookie to other local servers.
+    /// A random secret that is the first segment of every page's path. The session cookie is limited to this path.
+    /// Otherwise browsers would also send it to other servers on this machine, because cookies ignore ports.
     path_secret: String,
     cookie: String,
     form_token: String,
@@ -77,8 +77,8 @@ impl Guard {
         self.out.json_or_text("console", || json!({ "url": url }), || url.clone())
     }
 
-    /// Returns a refusal, a sign-in response or a redirect for `request`, or `None` if the request may go on to the
-    /// pages.
+    /// Checks the host, origin and session cookie of `request`. Returns `None` if the request may reach its page, and
+    /// otherwise the response to send instead: a refusal, the result of a sign-in, or a redirect.
     fn intercept_request(&self, request: &Request) -> Option<Response> {
         let headers = request.headers();
         let Some(host) = header_text(headers, "host").filter(|host| self.is_own_host(host)) else {
@@ -168,8 +168,8 @@ pub async fn authenticate_request(State(guard): State<Arc<Guard>>, request: Requ
     response
 }
 
-/// Returns whether a page of another origin may have caused `request`. The cookie does not rule that out, because a
-/// page on another port of this machine counts as the same site.
+/// Returns whether a web page of another origin may have sent `request`. A valid session cookie does not rule that out,
+/// because browsers treat a page on another port of this machine as the same site.
 fn is_cross_origin(request: &Request, host: &str) -> bool {
     let headers = request.headers();
     let is_own_origin = match headers.get(header::ORIGIN) {
@@ -180,7 +180,8 @@ fn is_cross_origin(request: &Request, host: &str) -> bool {
         || header_text(headers, "sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site))
 }
 
-/// Builds a 403 response. It is plain text, because a link to the stylesheet would reveal the cookie's secret path.
+/// Builds a 403 response with the text `why`. The response is not a styled page, because the stylesheet's URL would
+/// reveal the console's secret path prefix.
 pub fn forbidden_response(why: &str) -> Response {
     (StatusCode::FORBIDDEN, format!("{why}\n")).into_response()
 }

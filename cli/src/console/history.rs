@@ -1,14 +1,15 @@
 //! Keeps the cluster's metrics since the console started, as time series in bounded memory.
 
-/// Maximum number of points in a series. Above it, adjacent points are merged in pairs. A chart is less than twice this
-/// many pixels wide.
+/// Maximum number of points in a chart's time series. When there are more, adjacent points are merged in pairs. At this
+/// number, a point is already less than two pixels wide.
 const POINTS_MAX: usize = 360;
 
 /// A time series of one metric.
 #[derive(Clone, Default)]
 pub struct Series {
     points: Vec<Point>,
-    /// Number of times that adjacent points were merged. A full point covers `2^merges` samples.
+    /// Number of times that the series was halved by merging adjacent points. Each point averages up to `2^merges`
+    /// samples.
     merges: u32,
     latest: Option<f64>,
 }
@@ -18,7 +19,7 @@ pub struct Series {
 struct Point {
     at_ms: u64,
     samples: u32,
-    /// Number of samples that had a value; `sum` adds up their values.
+    /// Number of this point's samples in which the metric could be measured. The mean is `sum` divided by this number.
     measured_samples: u32,
     sum: f64,
 }

@@ -21,8 +21,8 @@ use crate::session::During;
 
 /// Pause between two polls of the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Throttles the listing of rooms and consumers. The pause after a listing is this many times as long as the listing
-/// took, but at least one and at most this many poll intervals.
+/// Limits the load from polling rooms and consumers: the pause after a poll is the poll's duration times this factor.
+/// The pause is at least `POLL_INTERVAL`, and at most `POLL_INTERVAL` times this factor.
 const ACTIVITY_PAUSE_FACTOR: u32 = 10;
 /// Timeout of a status request, including the search for a node that answers. After it, the cluster counts as
 /// unreachable.
@@ -48,7 +48,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns whether requests that need a majority of the nodes cannot succeed.
+    /// Returns whether the cluster is unreachable or has no quorum, according to the last status request.
     pub fn is_down(&self) -> bool {
         match (&self.failure, &self.status) {
             (Some(failure), _) => failure.exit != Exit::Denied,
@@ -83,7 +83,7 @@ impl Health {
 pub struct ChartSeries {
     /// Messages stored per second.
     pub published: Series,
-    /// Entries that the nodes deliver to clients per second.
+    /// Messages and other log entries that the nodes deliver to clients per second.
     pub delivered: Series,
     /// Messages that wait for a worker, over all consumers.
     pub backlog: Series,
@@ -131,8 +131,8 @@ impl Monitor {
         self.members.lock().iter().any(|it| it.node_id == node.node_id && it.state() == NodeState::Draining)
     }
 
-    /// Polls the cluster for ever. The status has its own loop, because it is available without a quorum and must not
-    /// wait for the listings.
+    /// Polls the cluster's status, nodes and activity for ever. Each is polled in its own loop, so that the status
+    /// stays current while the other requests wait for a quorum.
     pub async fn poll_cluster(&self, client: &Client) {
         tokio::join!(self.observe_status(client), self.observe_members(client), self.observe_activity(client));
     }

@@ -16,7 +16,7 @@ use super::command::Command;
 use super::state::Console;
 use crate::base::exit::{Failure, Result};
 
-/// Name of the query parameter with the key of a finished submission. The page shows that submission's result.
+/// Name of the query parameter that identifies a submitted form, whose result the page then shows.
 pub const RESULT_KEY_PARAMETER: &str = "done";
 
 /// A parsed HTTP request for a page of the console.
@@ -26,8 +26,8 @@ pub struct Page {
     pub console: Arc<Console>,
     /// The path below the console's root, such as `rooms/ops.log/keys`.
     pub path: String,
-    /// The id of the room that the path names, and a number that changes when the cluster is restored from a backup.
-    /// Both are read before the page is rendered, so that its forms can detect a replaced room.
+    /// Identifies the room that the page shows: its id, and a number that changes when the cluster is restored from a
+    /// backup. The page's forms include both, so that they are refused if the room has been replaced since.
     pub room: Option<(RoomId, u64)>,
     parameters: Vec<(String, String)>,
     query: Vec<(String, String)>,
@@ -59,7 +59,7 @@ impl Page {
         self.console.bus.client()
     }
 
-    /// Parses the part of the path that the route calls `{name}`.
+    /// Parses the URL path parameter that the route declares as `{name}`.
     pub fn parameter<T: FromStr<Err: Display>>(&self, name: &str) -> Result<T> {
         parse_parameter(name, find_parameter(&self.parameters, name).unwrap_or_default())
     }

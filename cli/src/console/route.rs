@@ -49,9 +49,9 @@ fn boxed_page_handler(render: RenderFn) -> MethodRouter<Arc<Console>> {
     })
 }
 
-/// Records in `page` the id of its room, and a number that changes when the cluster is restored from a backup. The
-/// page's forms then cannot act on a later room of the same name, or on other messages that reuse the sequences after a
-/// restore.
+/// Adds to `page` the id of the room that it shows, and a number that changes when the cluster is restored from a
+/// backup. The page's forms use both to detect that the room was created again, or that a restore has given its
+/// sequences to other messages.
 async fn attach_room_identity(mut page: Page) -> Result<Page> {
     let Ok(subject) = page.subject() else { return Ok(page) };
     let room = page.client().room(&subject).await.during(format!("room {subject}"))?;
@@ -59,8 +59,8 @@ async fn attach_room_identity(mut page: Page) -> Result<Page> {
     Ok(page)
 }
 
-/// Returns a failure once the monitor reports the cluster as down, checking every [`TIMEOUT_WITHOUT_QUORUM`]. Never
-/// completes otherwise.
+/// Waits until the cluster is unreachable or has no quorum, and returns the failure to show. It checks once per
+/// [`TIMEOUT_WITHOUT_QUORUM`].
 async fn wait_for_outage(page: &Page) -> Failure {
     loop {
         tokio::time::sleep(TIMEOUT_WITHOUT_QUORUM).await;

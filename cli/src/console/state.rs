@@ -20,7 +20,7 @@ pub struct Console {
     pub global: Global,
     /// Authenticates the requests of browsers.
     pub guard: Arc<Guard>,
-    /// The latest observations of the cluster.
+    /// Polls the cluster, and holds its latest health and metrics.
     pub monitor: Monitor,
     /// The forms that were submitted, and their results.
     pub submissions: Submissions,

@@ -132,8 +132,8 @@ pub fn card(heading: &str, content: Markup) -> Markup {
     html! { section.card { h2 { (heading) } (content) } }
 }
 
-/// Renders a table whose `rows` are `tr` elements. A column name that begins with `#` is aligned for numbers, as are
-/// cells of the class `number`. The column name `Actions` is visible only to screen readers.
+/// Renders a table whose `rows` are `tr` elements. A `#` before a column's name aligns its heading like the cells of
+/// the CSS class `number`. The heading `Actions` is visible only to screen readers.
 pub fn table(label: &str, columns: &[&str], rows: Markup) -> Markup {
     html! {
         // A table that is wider than the screen scrolls, also by keyboard.

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, ReadBuf};
 use unibus_proto::input::text::Decoder;
 
-/// The size of an overlong line is counted only up to this many bytes.
+/// Maximum number of bytes that are read to measure a line that is too long, so that an error can state its size.
 const OVERLONG_LINE_COUNTED_BYTES_MAX: u64 = 1 << 30;
 /// Number of bytes that are read at a time when a file is scanned for overlong lines.
 const SCAN_CHUNK_BYTES: usize = 1 << 20;
@@ -149,8 +149,8 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
     }
 }
 
-/// Finds the first line of a file that has more than `limit` bytes, and returns its number and its size. Lines are
-/// counted from the file's position, which does not change; those before `from` are ignored.
+/// Finds the first line of `file` that is longer than `limit` bytes, and returns its line number and size. Line numbers
+/// count from the file's current read position, which stays unchanged. Lines before number `from` are ignored.
 pub fn find_overlong_line(mut file: &File, limit: usize, from: u64) -> io::Result<Option<(u64, u64)>> {
     let (mut at, mut line, mut size) = (file.stream_position()?, 1, 0);
     let (mut chunk, mut decoder, mut decoded) = (vec![0; SCAN_CHUNK_BYTES], Decoder::default(), Vec::new());

@@ -11,8 +11,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::io::ioctl_fionread;
 
-/// Time for which a pipe is busy-polled before sleeping. A waiting reader has read its input by then, and polling for
-/// longer costs more than sleeping.
+/// Time for which this process checks in a busy loop whether its output pipe was read, before it sleeps between checks.
+/// A reader that is already waiting empties the pipe within this time.
 const SPIN_DURATION: Duration = Duration::from_micros(200);
 /// Longest sleep between two checks whether the pipe is empty. The sleep grows with the time already waited.
 const DRAIN_POLL_PAUSE_MAX: Duration = Duration::from_millis(50);

@@ -17,8 +17,8 @@ use crate::base::output::Output;
 use crate::terminal::args::{InputArgs, KvPutArgs, PubArgs, RequestArgs, SchedulePutArgs};
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-/// Number of bytes that `--trim` reads beyond the size limit. It exceeds the byte-order mark and line endings that
-/// trimming usually removes.
+/// Number of bytes by which the input may exceed a value's size limit with `--trim`. This leaves room for a byte-order
+/// mark and line endings, which trimming removes.
 const TRIM_ALLOWANCE_BYTES: usize = 16;
 
 /// A message body or a key's value as the command line specifies it: where to read it from, and its size limit.
@@ -36,7 +36,8 @@ enum Source<'a> {
     File(&'a Path),
     /// Standard input, because the argument is `-`.
     Stdin,
-    /// Standard input, because there is no argument. It must not be a terminal or empty.
+    /// Standard input, because the command line gives no value. Standard input must then be neither a terminal nor
+    /// empty.
     Pipe,
     /// There is no argument, and the value is empty by default.
     Empty,
@@ -176,7 +177,8 @@ fn read_error_to_failure(error: io::Error) -> Failure {
     Failure::local(error.to_string())
 }
 
-/// Returns whether standard input has data that is meant for this command, and not for a shell loop around it.
+/// Returns whether standard input has unread data for this command. Input that the command seems to share with an
+/// enclosing shell loop, such as `while read`, does not count.
 fn has_unread_input() -> bool {
     let Ok(mut stdin) = stdin_file() else { return false };
     let is_own = stdin.stream_position().map_or_else(|_| os::has_own_stdin(), |position| position == 0);

@@ -28,7 +28,7 @@ pub enum PassedAs {
     Argument,
     /// The option `--NAME`.
     Option,
-    /// Standard input. The argument `-` stands for it, at the field's position among the arguments.
+    /// The value is passed on standard input. The command has the argument `-` in the field's position.
     Input,
     /// The option `--NAME`. If the user leaves it empty, its value is the name of the uploaded file.
     FileName,

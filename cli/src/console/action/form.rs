@@ -19,8 +19,9 @@ pub const BACK_FIELD: &str = "_back";
 /// Name of the field in which the user types an object's name to confirm a destructive action.
 pub const CONFIRMATION_FIELD: &str = "_typed";
 
-/// Name of the hidden form value that identifies the room whose page offered the form. The value holds the room's
-/// subject, its id, and a number that changes when the cluster is restored from a backup.
+/// Name of the hidden form field by which the console detects that a room was replaced or restored after its page was
+/// loaded. The field holds the room's subject, its id, and a number that changes when the cluster is restored from a
+/// backup.
 pub const ROOM_FIELD: &str = "_room";
 
 /// The form of an action, with the values that a page has filled in.
@@ -32,7 +33,7 @@ pub struct Form<'a> {
 }
 
 impl Action {
-    /// Creates this action's form for `page`. On a room's page, the form records which room the page showed.
+    /// Creates this action's form for `page`. On a room's page, the form gets a hidden field that identifies the room.
     pub fn form_for<'a>(&'static self, page: &'a Page) -> Form<'a> {
         let form = Form { action: self, page, values: Values::default(), back: page.url() };
         match (page.subject(), page.room) {
@@ -67,8 +68,8 @@ impl Form<'_> {
         Self { back, ..self }
     }
 
-    /// Renders a page's main button, which has the action's label and opens the form. The form's values are part of the
-    /// button's URL, so they must be neither large nor secret.
+    /// Renders a page's main button, which opens the form. The form's values become part of the button's URL, so they
+    /// must be neither large nor secret.
     pub fn primary_button(&self) -> Markup {
         self.render_button_link(self.action.label, "button primary")
     }
@@ -193,7 +194,7 @@ impl Form<'_> {
     }
 }
 
-/// Turns the consequence in a confirmation prompt into the sentence "If you continue: …".
+/// Formats `words`, which describe an action's effect, as the sentence "If you continue: …".
 fn consequence_sentence(words: &str) -> String {
     format!("If you continue: {}.", words.trim_end_matches('.'))
 }

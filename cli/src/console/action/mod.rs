@@ -25,11 +25,11 @@ use super::page::Page;
 use crate::base::exit::{Failure, Result};
 use crate::operations::{Context, Summary};
 
-/// The option `--plan`, which limits a command to the changes that its dry run has shown.
+/// The form field for the option `--plan`. Its value identifies the changes that a dry run has shown, and the command
+/// then makes only those changes.
 pub const PLAN: Field = Field::option("plan", "Plan");
 
-/// A function that checks the values that a page put into a form against the cluster's current state, and fails if they
-/// are outdated.
+/// A function that fails if a submitted form is outdated, because the cluster has changed since its page was loaded.
 type VerifyFn = for<'a> fn(&'a Page, &'a Values) -> BoxFuture<'a, Result<()>>;
 
 /// A function that runs an action's operation with the values of its form.
@@ -52,11 +52,11 @@ pub struct Action {
     pub run: RunFn,
     /// Whether the action reads, changes or destroys data.
     pub effect: Effect,
-    /// Replaces a relative value, such as `latest` or `7d`, with an absolute one, so that the user confirms exactly
-    /// what the preview showed.
+    /// A function that replaces a relative form value, such as `latest` or `7d`, with a fixed sequence or time. The
+    /// action then does exactly what the user has confirmed, even if time passes in between.
     pub pin: Option<fn(&mut Values, &Room)>,
-    /// Validates the values before the user is asked to confirm. It rejects malformed values, and values that would not
-    /// have the effect that the form describes.
+    /// A function that validates the form's values before the user is asked to confirm. It rejects malformed values,
+    /// and values that would not have the effect that the form describes.
     pub check: Option<fn(&Values) -> Result<()>>,
     /// Rejects the submission if the object that the action targets has changed since the page was loaded.
     pub verify: Option<VerifyFn>,
@@ -65,8 +65,8 @@ pub struct Action {
     /// Whether the console does a dry run before it asks for confirmation. The dry run's output is shown above the
     /// question, and the id of its planned changes is stored in the field [`PLAN`].
     pub has_dry_run: bool,
-    /// Returns the link to the page to show after success. Without it, the browser returns to the page that offered the
-    /// action.
+    /// A function that returns the link to the page to show after the action has succeeded. If `None`, the browser
+    /// returns to the page that offered the action.
     pub next: Option<fn(&Values) -> String>,
     /// Whether the output contains message bodies, values or secrets. If so, `--no-bodies` forbids the action.
     pub shows_bodies: bool,

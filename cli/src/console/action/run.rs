@@ -41,8 +41,8 @@ impl Outcome {
     }
 }
 
-/// The [`Dialog`] of an operation that a browser has started. The console cannot prompt during an HTTP request, so a
-/// question aborts the operation, and the next submission carries the answer.
+/// Collects an operation's messages and its confirmation question for display in a browser. The console cannot prompt
+/// during an HTTP request, so a question aborts the operation. The user answers by submitting the form again.
 struct BrowserDialog {
     command: CommandLine,
     typed_name: Option<String>,
@@ -77,7 +77,8 @@ fn build_browser_context(page: &Page, command: &Command, typed_name: Option<Stri
 }
 
 impl Page {
-    /// Returns a context for running a read-only operation. The operation's messages are discarded.
+    /// Returns the context (client, credentials and options) in which a page can run a read-only CLI operation. The
+    /// operation's progress messages and warnings are discarded.
     pub fn context(&self) -> Context {
         build_browser_context(self, &Command::default(), None).0
     }
@@ -85,7 +86,7 @@ impl Page {
 
 impl Action {
     /// Runs the operation on a separate thread, which continues to the end even if the returned future is dropped.
-    /// `typed` is the name that the user has entered as confirmation.
+    /// `typed_name` is the name that the user has entered as confirmation.
     pub(super) fn start(
         &self,
         page: &Page,

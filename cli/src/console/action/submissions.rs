@@ -9,26 +9,30 @@ use parking_lot::Mutex;
 
 use super::Outcome;
 
-/// Number of recent submissions whose output is kept. For older ones, the console remembers only that they have run.
+/// Number of recent form submissions whose output is kept. For older ones, the console remembers only that they have
+/// run.
 const RESULTS_MAX: usize = 32;
 
 type SharedRun = Shared<BoxFuture<'static, Arc<Outcome>>>;
 
-/// The submitted forms and their outcomes. Each has a key that is derived from the form's id and content.
+/// Remembers the submitted forms and their outcomes, so that submitting a form twice does not repeat its action.
 #[derive(Default)]
 pub struct Submissions(Mutex<SubmissionTable>);
 
 #[derive(Default)]
 struct SubmissionTable {
-    /// The run of each submission by its key. The value is `None` once the output has been discarded.
+    /// The running or finished action of each submitted form, by the submission's key. The value is `None` once the
+    /// action's output has been discarded.
     by_key: BTreeMap<String, Option<SharedRun>>,
     /// The keys of the submissions whose output is still kept, oldest first.
     recent: VecDeque<String>,
 }
 
 impl Submissions {
-    /// Calls `start` and waits for the outcome. If the submission `key` is running or may have had an effect, returns
-    /// the outcome of that earlier run instead, or `None` if its output has been discarded.
+    /// Runs the action of the submitted form `key` by calling `start`, and returns its outcome.
+    ///
+    /// If the same form is already running, or has run and may have had an effect, `start` is not called. The result is
+    /// then the earlier outcome, or `None` if that outcome has been discarded.
     pub async fn run_once<F>(&self, key: &str, start: impl FnOnce() -> F) -> Option<Arc<Outcome>>
     where
         F: Future<Output = Outcome> + Send + 'static,

@@ -166,15 +166,15 @@ impl<'a> Submission<'a> {
 }
 
 impl Form<'_> {
-    /// Returns the action's confirmation question if the page has already supplied every field, so that the user has
-    /// nothing else to enter.
+    /// Returns the confirmation question to show at once, for a form in which the page has already fixed every value.
+    /// Returns `None` if the user still has fields to fill in, or if the action has no such question.
     fn question_without_input(&self) -> Option<Question> {
         let is_complete = self.action.fields.iter().all(|field| self.values.fixed_value(field.name).is_some());
         self.action.confirm.filter(|_| is_complete).map(|ask| ask(&self.values))
     }
 }
 
-/// Returns whether a link leads to a page below the console's root.
+/// Returns whether `link` is a relative link to one of the console's own pages.
 fn is_own_page(link: &str) -> bool {
     let first_segment = link.split(['/', '?']).next().unwrap_or_default();
     !first_segment.is_empty()
@@ -182,7 +182,7 @@ fn is_own_page(link: &str) -> bool {
         && link.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#')
 }
 
-/// Returns the key that identifies a submission. Submitting the same form with other values gives a different key.
+/// Returns a hash of the form's id and values, by which the console recognises a form that is submitted twice.
 fn submission_key(id: &str, form: &Form<'_>, typed_name: Option<&str>) -> String {
     let words = form.values.command(form.action, false).words;
     let input = form.action.fields.iter().find(|field| field.passed_as == PassedAs::Input);

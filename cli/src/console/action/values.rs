@@ -90,8 +90,8 @@ impl Values {
         self.texts.get(name).map_or("", String::as_str)
     }
 
-    /// Builds the `unibusctl` command that is equivalent to `action` with these values. With `placeholders`, a missing
-    /// required value appears as the field's name in capitals.
+    /// Builds the `unibusctl` command that is equivalent to `action` with these values. If `placeholders` is set, a
+    /// missing required value appears as the field's name in capitals.
     pub(super) fn command(&self, action: &Action, placeholders: bool) -> Command {
         let mut arguments = Vec::new();
         let mut options = Vec::new();
@@ -136,8 +136,8 @@ impl Values {
         Command { words, has_input }
     }
 
-    /// Copies an uploaded text file into the text of its field, so that the confirmation form can resubmit the content.
-    /// Browsers do not upload a file a second time.
+    /// Stores the content of an uploaded text file as an ordinary form value. The confirmation form can then submit the
+    /// content again, which is needed because browsers do not upload a file a second time.
     pub(super) fn keep_file_as_text(&mut self, action: &Action) {
         let field = action.fields.iter().find(|field| field.control == Control::File);
         let content = self.file.as_ref().and_then(|(_, content)| text::decode(content).ok());

@@ -20,7 +20,7 @@ use crate::operations::agents;
 use crate::operations::answers;
 use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER};
 
-/// Number of agents per page. It is small because each agent takes several requests.
+/// Number of agents per page. It is small because showing one agent needs several requests to the cluster.
 const PAGE_SIZE: usize = 24;
 
 const CREATE_AGENT: Action = Action {

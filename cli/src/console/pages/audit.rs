@@ -17,7 +17,7 @@ use crate::session::During;
 const PAGE_SIZE: u32 = 50;
 /// Number of digits of a device id that a table row shows. The tooltip has the whole id.
 const DEVICE_ID_DIGITS_SHOWN: usize = 8;
-/// The query parameter with the sequence of the page's newest entry.
+/// Name of the query parameter that holds the sequence of the newest audit log entry to show.
 const LAST_ENTRY_PARAMETER: &str = "until";
 
 const VERIFY_AUDIT_CHAIN: Action = Action {

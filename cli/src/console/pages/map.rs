@@ -12,7 +12,7 @@ use crate::operations::cluster::status::{self, is_ready};
 /// Centre of the ellipse on which the nodes are drawn, in SVG user units.
 const CENTRE: (f64, f64) = (200.0, 125.0);
 const RADII: (f64, f64) = (160.0, 95.0);
-/// A link is drawn as a warning once it loses this many packets per thousand.
+/// Packet loss, per thousand packets, from which the connection between two nodes is drawn in the warning colour.
 const LOSS_WARNING_PER_THOUSAND: u32 = 10;
 
 /// Returns the colour and the label for a node's state: unreachable, ready or not ready.

@@ -24,8 +24,8 @@ const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(4));
 /// A command that `unibusctl` sends to the watchdog of a user's program.
 #[derive(Serialize, Deserialize)]
 pub enum WatchdogCommand {
-    /// Starts the program. The command is not among the watchdog's arguments, so that `pgrep -f` finds it only once.
-    /// The variables are for the program alone.
+    /// Starts the program `name` with `arguments`, and with `variables` added to its environment only. The command line
+    /// is sent here, not as the watchdog's arguments, so that `pgrep -f` does not match the watchdog too.
     Start { name: String, arguments: Vec<String>, variables: BTreeMap<String, Vec<u8>> },
     /// Closes the program's standard input, because all input has been written.
     EndInput,
@@ -58,8 +58,8 @@ pub enum WatchdogEvent {
 pub struct Streams {
     /// The read end of the pipe that is the program's standard input.
     pub stdin: OwnedFd,
-    /// The write end of the input's pipe. The watchdog keeps it open until [`WatchdogCommand::EndInput`], so that the
-    /// program cannot mistake the death of `unibusctl` for the end of its input.
+    /// The write end of the pipe that is the program's standard input. The watchdog keeps it open until
+    /// [`WatchdogCommand::EndInput`], so that the program does not see a normal end of input if `unibusctl` dies.
     pub stdin_writer: OwnedFd,
     /// The descriptor to which the program writes its standard output.
     pub stdout: OwnedFd,
@@ -83,7 +83,8 @@ impl Channel {
         Ok((Self::of(near)?, far.into()))
     }
 
-    /// Takes the watchdog's end from standard input, and receives the streams.
+    /// Opens the watchdog's end of the socket, which is its standard input, and receives the program's standard streams
+    /// over it.
     pub fn accept() -> io::Result<(Self, Streams)> {
         let socket = BlockingStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];

@@ -10,7 +10,8 @@ use unibus_proto::v1::Header;
 /// Prefix of the environment variables that hold message headers. It keeps publishers from setting variables such as
 /// `PATH`.
 const HEADER_PREFIX: &str = "UNIBUS_HEADER_";
-/// The environment variables that only some messages set, apart from those for headers.
+/// Names of the environment variables that a message's handler gets only for some messages. The variables for headers
+/// are not listed.
 const OPTIONAL_VARIABLES: [&str; 5] =
     ["UNIBUS_SEQUENCE", "UNIBUS_POSITION", "UNIBUS_DELIVERIES", "UNIBUS_FILE", "UNIBUS_RETRY_FILE"];
 
@@ -45,9 +46,8 @@ impl Environment {
     }
 }
 
-/// Maps each header to an environment variable. For a repeated header, the last value wins. A header is left out if its
-/// value contains NUL, which a variable cannot hold, or if another header name maps to the same variable and could pose
-/// as it.
+/// Converts message headers to environment variables. For a repeated header, the last value wins. A header is left out
+/// if its value contains a NUL byte, or if a header with a different name would set the same variable.
 fn header_variables(headers: &[Header]) -> BTreeMap<String, String> {
     let last_values: BTreeMap<_, _> = headers.iter().map(|header| (&header.name, &header.value)).collect();
     let mut candidates = BTreeMap::<_, Vec<_>>::new();

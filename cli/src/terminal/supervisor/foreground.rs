@@ -52,7 +52,8 @@ impl ForwardedSignals {
         signal
     }
 
-    /// Consumes the signals that have arrived while no command was running, and remembers what they ask for.
+    /// Consumes the signals that arrived while no command was running. A request to stop or a SIGHUP among them is
+    /// recorded.
     pub fn drain(&mut self) {
         while self.next().now_or_never().is_some() {}
     }
@@ -73,8 +74,8 @@ pub struct ForegroundCommand {
     process: Process,
     /// Time between SIGTERM and SIGKILL for the processes that the command leaves behind.
     grace: Duration,
-    /// The child processes that this process already had before the command started. `None` if this process cannot
-    /// adopt orphans.
+    /// The child processes that existed before the command started, and that must survive when the command's orphans
+    /// are killed. `None` if this process cannot adopt orphans.
     earlier_children: Option<Vec<Pid>>,
 }
 
@@ -90,8 +91,8 @@ impl ForegroundCommand {
         Ok(Self { process, grace, earlier_children })
     }
 
-    /// Waits for the end of the command, and then stops the processes that it has left behind. Signals are passed on
-    /// until no process is left. Cancel safe, so the caller can follow a lock or values meanwhile.
+    /// Waits for the command to exit, and then stops its remaining background processes. Signals are forwarded until no
+    /// process is left. Cancel safe.
     pub async fn wait(&mut self, signals: &mut ForwardedSignals) -> CommandEnd {
         while !self.has_ended() {
             tokio::select! {
@@ -154,8 +155,8 @@ impl ForegroundCommand {
     }
 }
 
-/// Kills the orphans that this process has adopted after a watchdog was killed, one generation after another. The
-/// processes in `earlier_children` are spared.
+/// Kills all child processes except `earlier_children`, and then their descendants. This cleans up the command's
+/// processes, which this process adopts if their watchdog is killed.
 fn kill_orphans(earlier_children: &[Pid]) {
     while let Some(orphan) = os::children().into_iter().find(|child| !earlier_children.contains(child)) {
         if kill_process(orphan, Signal::KILL).is_err() {

@@ -55,8 +55,8 @@ pub struct Handler {
     command: Vec<String>,
     /// Time between SIGTERM and SIGKILL. If it is zero, no SIGTERM is sent.
     grace: Duration,
-    /// Signals that the worker is ending, so that the processes that finished commands have left in the background are
-    /// stopped. Each command that has left some holds a receiver.
+    /// Announces that the worker is ending. Each finished command that still has background processes listens for this,
+    /// and then stops those processes.
     is_ending: watch::Sender<bool>,
 }
 
@@ -103,9 +103,9 @@ pub struct HandlerRun<'a> {
 }
 
 impl HandlerRun<'_> {
-    /// Writes `input` to the command, and waits until it exits, or stops it after `time_limit`. If reading the input
-    /// fails, the command is killed before it can mistake a part for the whole. An error says why there is no exit
-    /// status.
+    /// Writes `input` to the command's standard input, and returns its exit status. A command that exceeds `time_limit`
+    /// is stopped. If `input` cannot be read to its end, the command is killed, so that it does not process truncated
+    /// input. The error says why there is no exit status.
     ///
     /// Processes that the command leaves in the background keep running until the handler ends.
     pub async fn finish(self, input: Input, time_limit: Duration) -> Result<ExitStatus, String> {

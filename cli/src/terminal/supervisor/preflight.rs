@@ -19,8 +19,8 @@ use crate::base::{os, output};
 const DEFAULT_PATH: &str = "/usr/local/bin:/bin:/usr/bin";
 /// Number of bytes at the start of a script that Linux searches for the name of the interpreter.
 const SHEBANG_BYTES: u64 = 256;
-/// Bytes of the system's limit on arguments and variables that are reserved for the paths of the program and its
-/// interpreter, and for variables that a shell adds.
+/// Safety margin in bytes when a command is checked against the system's size limit for arguments and environment
+/// variables. It covers the paths of the program and its interpreter, and variables that a shell adds.
 const ARGUMENT_RESERVE_BYTES: usize = 8 << 10;
 
 /// Fails if the program or its interpreter is missing, if the program is incomplete, or if the variables are too large.
@@ -91,9 +91,10 @@ fn shebang_interpreters(head: &[u8]) -> Vec<String> {
     }
 }
 
-/// Checks that the arguments and variables fit the system's size limit, which depends on the system and on `ulimit -s`.
-/// Both share that limit, so the check starts this executable with filler arguments of the same sizes, which reveal no
-/// values.
+/// Fails if the command's arguments and environment variables together exceed the system's size limit.
+///
+/// The limit depends on the system and on `ulimit -s`, so it is tested by starting this executable with dummy arguments
+/// of the same sizes. The real values are not used, because they may be secret.
 fn check_argument_size_limit(command: &[String], variables: &Variables) -> Result<()> {
     let sizes = || variables.iter().map(|(name, value)| name.len() + 1 + value.len());
     let fillers =

@@ -23,7 +23,8 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 /// Number of bytes read from a pipe at a time, which is a pipe's usual capacity.
 const READ_CHUNK_BYTES: usize = 64 << 10;
 
-/// Creates an output relay for each program, and tracks whether any relay still has output to print.
+/// Captures the output of programs that run in parallel, so that it is printed without interleaving. It creates one
+/// [`Relay`] per program, and tracks whether any output is still unprinted.
 #[derive(Default)]
 pub struct Relays {
     /// A lock by which `flush` waits for pending output: each relayed stream holds a read guard until its program's
@@ -42,7 +43,8 @@ struct RelayedStream {
 }
 
 impl Relays {
-    /// Returns a relay, and the outputs to start its program with.
+    /// Creates a relay that captures one program's output. Returns it with the pipes to use as the program's standard
+    /// output and standard error.
     pub async fn open(&self) -> io::Result<(Relay, Outputs)> {
         let (out, stdout) = self.open_stream(OutputBuffer::Stdout(SpooledTempFile::new(MEMORY_BYTES_MAX))).await?;
         let (err, stderr) = self.open_stream(OutputBuffer::StderrLine(Vec::new())).await?;
@@ -74,8 +76,8 @@ impl Relay {
     }
 }
 
-/// Relays one output stream of a program until `ended` fires, and sends the result to `report`. It then keeps relaying
-/// for the processes that the program has left in the background.
+/// Captures and prints one output stream of a program until `ended` fires, and sends the result to `report`. It then
+/// continues with the output of the program's remaining background processes.
 async fn relay_stream(
     mut pipe: pipe::Receiver,
     mut held: OutputBuffer,
@@ -92,7 +94,8 @@ async fn relay_stream(
     }
 }
 
-/// Reads a pipe until it is closed, or until `ended` completes and the pipe's content is read. Then prints the rest.
+/// Copies a program's output from `pipe` into the buffer `held`, and finally prints the buffer. Stops when the pipe is
+/// closed or, after reading what the pipe still holds, when `ended` completes.
 async fn copy_output_until(pipe: &mut pipe::Receiver, held: &mut OutputBuffer, ended: impl Future) -> io::Result<()> {
     let mut ended = std::pin::pin!(ended);
     let mut piece = vec![0; READ_CHUNK_BYTES];

@@ -22,15 +22,16 @@ use super::channel::{Channel, Streams, WatchdogCommand, WatchdogEvent};
 use crate::base::os;
 use crate::base::stop::Signals;
 
-/// The name of the process. It differs from `unibusctl`, so that `killall -9 unibusctl` spares the watchdogs.
+/// The process name of a watchdog. It differs from `unibusctl`, so that `killall -9 unibusctl` spares the watchdogs.
 pub const NAME: &str = "unibus-watchdog";
 /// The only command-line argument of a watchdog, which makes this executable run as one.
 pub const ARGUMENT: &str = "--internal-watchdog";
-/// Interval between checks whether a process group is empty, because no signal reports that. It is far shorter than the
-/// time after which the system would reuse the group's id.
+/// Interval at which the watchdog checks whether the program's process group still has processes; no signal reports
+/// that. The interval is short enough that the system will not reuse the group's id in between.
 const GROUP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs this process as a watchdog.
+/// Runs this process as a watchdog, which starts a user's program for `unibusctl` and makes sure that its processes
+/// end.
 pub fn main() -> ExitCode {
     os::set_process_name(NAME);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -123,7 +124,7 @@ enum KillScope {
     Descendants,
     /// The processes in the program's own process group.
     Group,
-    /// Only the program: in a process group of its own, it could not read from the terminal.
+    /// Only the program itself. It gets no process group of its own, because it could then not read from the terminal.
     Program,
 }
 
@@ -193,8 +194,8 @@ impl ProcessTree {
         }
     }
 
-    /// Kills one generation after another: the children of a killed child become children of the watchdog. Only the
-    /// watchdog waits for its children, so their ids cannot pass to other processes meanwhile.
+    /// Kills all descendants of the watchdog, by killing its children repeatedly: it adopts the children of each killed
+    /// child. This cannot hit an unrelated process, because a child's id is not reused until the watchdog reaps it.
     fn kill_descendants(&mut self) {
         while !self.has_ended {
             for child in os::children() {

@@ -246,8 +246,8 @@ pub const DROP: Action = Action {
         }))
     })
 };
-/// Drops several dead letters. The form lists their sequences, so that a message that fails after the page was loaded
-/// is not dropped unseen.
+/// The action that discards several dead letters. Its form names each one by its sequence, so that it cannot discard a
+/// message that became a dead letter after the page was loaded.
 pub const DROP_ALL: Action = Action {
     name: "dead-drop-all",
     label: "Drop dead letters",
@@ -274,8 +274,8 @@ fn parse_consumer_selection(cx: &Context, values: &Values) -> Result<ConsumerSel
     })
 }
 
-/// Runs `operation` on the consumers that a form selects, and collects one line of output per room. If a room fails,
-/// the lines of the finished rooms are still shown.
+/// Runs `operation` on the consumers that a form selects, and collects one line of output per room. If the operation
+/// fails in one room, the output for the earlier rooms is still shown.
 async fn run_in_rooms(
     cx: &Context,
     values: &Values,

@@ -13,8 +13,8 @@ use crate::console::page::{Page, View};
 use crate::console::ui::{self, Tone};
 use crate::operations::consumers::{of_owner, pick, with_workers};
 
-/// Name of the query parameter that marks a live refresh. Its value is the number of dead letters when the page was
-/// loaded. A refresh does not read the dead letters' messages again, because each can be 1 MiB.
+/// Name of the query parameter that a consumer's page sends when it refreshes itself. The value is the number of dead
+/// letters when the page was loaded. Such a refresh does not fetch their bodies again, because each can be 1 MiB.
 const SHOWN_DEAD_LETTERS_QUERY_KEY: &str = "listed";
 
 pub(super) async fn consumer_page(page: Page) -> Result<View> {

@@ -21,8 +21,8 @@ use crate::session::During;
 
 /// Number of dead letters per page.
 const PAGE_SIZE: usize = 20;
-/// Number of messages that each reader fetches one after another. Four concurrent readers shorten the wait, and hold at
-/// most four bodies in memory.
+/// Number of dead letters that each of a page's four concurrent readers fetches, one at a time. Using four readers
+/// shortens the wait, and keeps at most four message bodies in memory.
 const MESSAGES_PER_READER: usize = PAGE_SIZE / 4;
 /// Maximum number of dead letters that one action drops. The action's URL and command list every sequence.
 const DROP_BATCH_MAX: usize = 200;

@@ -22,8 +22,8 @@ use crate::session::During;
 pub const CREATED_FIELD: &str = "_created";
 /// Name of the hidden form value that is set if the consumer is defined on a subject filter instead of one room.
 pub const OVER_FILTER_FIELD: &str = "_filter";
-/// Name of the hidden form value that holds the latest failure time among the form's dead letters, by which a newer
-/// failure is detected.
+/// Name of the hidden form field that holds the time of the most recent failure among the listed dead letters. The form
+/// is refused if one of them has been retried and has failed again since.
 pub const FAILED_AT_FIELD: &str = "_failed";
 
 /// Fails if the form's consumer was replaced, or one of its dead letters has failed again, since the page was loaded.
@@ -31,8 +31,8 @@ pub fn verify_unchanged<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a,
     check_consumer_unchanged(page, values).boxed()
 }
 
-/// Fails if a room that the form selects already has a consumer of that name, whose position `consumer put` would
-/// change.
+/// Fails if the user already has a consumer with the form's name in one of the selected rooms. Without this check,
+/// creating the consumer could change the position of the existing one.
 pub fn verify_name_unused<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
     let look = async {
         // The operation itself reports an invalid subject or name.
@@ -74,7 +74,8 @@ async fn check_consumer_unchanged(page: &Page, values: &Values) -> Result<()> {
     }
 }
 
-/// Returns the first of `sequences` that is a dead letter whose last failure was after `time_ms`.
+/// Returns the sequence of the first dead letter among `sequences` that last failed after `time_ms` (Unix
+/// milliseconds), or `None` if there is none.
 async fn find_letter_failed_after(
     client: &Client,
     (subject, name): (&Subject, &ConsumerName),

@@ -14,7 +14,7 @@ use crate::console::ui::{self, Tone};
 use crate::operations::envelope::Envelope;
 use crate::operations::stored;
 
-/// Renders the conversation, or one of its threads.
+/// Renders the page that shows a room's messages as a chat: either all of them, or those of one thread.
 pub async fn conversation_page(page: Page) -> Result<View> {
     let room = ViewedRoom::of(&page).await?;
     let thread = page.query("thread");
@@ -132,8 +132,8 @@ fn render_message_composer(page: &Page, room: &ViewedRoom, answered: Option<&Ope
     }
 }
 
-/// Formats headers as values of `pub --header`, one per line. Returns `None` if the form would alter a value: for
-/// example, a line break in a thread name that another user chose would add a header to this user's message.
+/// Formats `headers` for a form field, one `pub --header` value per line. Returns `None` if a header would not survive
+/// that format unchanged. For example, a line break in another user's thread name would inject an extra header.
 fn format_header_lines(headers: &[Header]) -> Option<String> {
     let line = |Header { name, value }: &Header| {
         (value.trim() == value && !value.contains(char::is_control)).then(|| format!("{name}:{value}"))

@@ -2,7 +2,7 @@
 
 use serde::de::IgnoredAny;
 
-/// Maximum number of bytes that are shown of a text. Browsers are slow to lay out more.
+/// Maximum number of bytes of a text body that a page shows. Browsers are slow to lay out longer texts.
 const TEXT_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of body bytes that a hex dump shows. Each byte takes about five characters.
 const HEX_BYTES_MAX: usize = 64 << 10;
@@ -60,7 +60,8 @@ fn is_json_structure(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// Indents valid JSON. Parsing it into values would round large numbers, sort keys and drop repeated ones.
+/// Indents valid JSON text without parsing it into values, which would round large numbers, sort keys and drop repeated
+/// keys.
 fn indent_json(json: &str) -> Formatted {
     let mut text = String::new();
     let mut depth = 0_usize;

@@ -14,8 +14,8 @@ use crate::operations::envelope::{Envelope, OUTCOME_FAILED, OUTCOME_LATER, outco
 
 /// Maximum number of characters of a body that a row shows: about one line on a wide screen.
 const PREVIEW_CHARACTERS_MAX: usize = 160;
-/// Maximum number of characters shown of a message in a conversation, or of an ephemeral message, which has no page of
-/// its own.
+/// Maximum number of characters of a body that are shown in the conversation view. The limit also applies to messages
+/// of ephemeral rooms, which have no detail page that could show more.
 const TEXT_CHARACTERS_MAX: usize = 4_000;
 /// Maximum number of characters shown of a header value, a thread name or a file name.
 const NAME_CHARACTERS_MAX: usize = 80;
@@ -39,7 +39,7 @@ pub fn render_table(rows: &[Markup]) -> Markup {
     html! { div.messages { (ui::table("Messages", &["#Sequence", "Time", "Sender", "Message"], rows)) } }
 }
 
-/// Renders a message as a row of the [`render_table`]. If a search `excerpt` is given, it is shown instead of the body.
+/// Renders a message as a row of the message table. If a search `excerpt` is given, it is shown instead of the body.
 pub fn list_row(page: &Page, message: &Received, refusal: Option<Refusal>, excerpt: Option<Markup>) -> Markup {
     let file = message.blob();
     let (characters_max, headers_max) =

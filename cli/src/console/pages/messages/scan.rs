@@ -15,10 +15,11 @@ pub const ROWS_MAX: usize = 50;
 /// Time limit for scanning a room during one page request. A search then returns the rows that it has found so far, so
 /// that the user sees progress.
 const SLICE_TIME_LIMIT: Duration = Duration::from_secs(1);
-/// Maximum number of messages that a search reads per request. Larger requests would not be noticeably faster.
+/// Maximum number of messages that a search fetches from the cluster at a time. Larger batches would not be noticeably
+/// faster.
 const READ_BATCH_MAX: usize = 4_096;
 
-/// The rendered messages of a range of sequences, from `from` up to but not including `to`.
+/// The table rows for the messages whose sequences lie in `from..to`.
 pub struct ScannedRange {
     /// The rendered messages, newest first.
     pub rows: Vec<Markup>,

@@ -28,7 +28,7 @@ enum Scope {
     Files,
 }
 
-/// Each scope with its value in URLs and its label.
+/// The parts of a message that can be searched, each with its value in URLs and its label in the search form.
 const SCOPES: [(Scope, &str, &str); 5] = [
     (Scope::All, "", "Content and headers"),
     (Scope::Content, "content", "Content"),
@@ -92,8 +92,8 @@ impl Query {
     }
 }
 
-/// Converts `text` to lower case one character at a time, so that a substring converts the same way as it does within
-/// the whole text.
+/// Converts `text` to lower case one character at a time. Unlike with `str::to_lowercase`, the result for a character
+/// does not depend on its neighbours, so a search text converts like the text that contains it.
 fn lower_case(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_lowercase();

@@ -32,21 +32,23 @@ use crate::base::exit::{Failure, Result};
 use crate::console::page::{Page, link};
 use crate::console::{route, ui};
 
-/// The value of the query parameter `as` that requests conversation entries instead of list rows.
+/// The value of the query parameter `as` with which a browser asks for new messages in chat layout, not as table rows.
 pub const CONVERSATION_MODE: &str = "conversation";
-/// Maximum number of rows that the browser keeps on a page, and so also the maximum per event.
+/// Maximum number of message rows in one server-sent event. The browser keeps no more than this on a page.
 const ROWS_MAX: usize = 1_000;
-/// Maximum size in bytes of the rows in one event. It bounds a browser tab's memory when messages are long.
+/// Maximum size in bytes of the message rows in one server-sent event. It bounds a browser tab's memory when messages
+/// are long.
 const EVENT_BYTES_MAX: usize = 1 << 20;
-/// Base pause after an event with rows. `PAUSE_PER_ROW` is added for each row, so that the browser has time for layout.
+/// Minimum pause after new message rows were sent to the browser, which needs time to lay them out. `PAUSE_PER_ROW` is
+/// added for each row.
 const EVENT_PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_PER_ROW: Duration = Duration::from_micros(900);
 /// Interval between checks that the user can still read the room. A subscription does not end by itself when the room
 /// is removed or the user leaves it.
 const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Renders the status badge and the Pause button of a live tail that starts after the room's newest entry. They are
-/// hidden until the page's script runs.
+/// Renders the status badge and the Pause button for the live display of a room's new messages. Both stay hidden until
+/// the page's script runs.
 pub fn render_controls(room: &ViewedRoom, query: &[(&str, &str)]) -> Result<Markup> {
     let id = RoomId::from_bytes(&room.info.room_id).map_err(|error| Failure::local(error.to_string()))?;
     Ok(html! {
@@ -125,7 +127,8 @@ impl Tail {
         }
     }
 
-    /// Sends the rows of new messages, with a pause after each event.
+    /// Sends new messages to the browser as batches of HTML rows, with a pause after each batch. Returns only on an
+    /// error.
     async fn relay_messages(&self, messages: &mut Messages) -> std::result::Result<Infallible, Error> {
         let mut batch = RowBatch::default();
         let mut pause = pin!(sleep(Duration::ZERO));
@@ -158,7 +161,8 @@ impl Tail {
         }
     }
 
-    /// Reports whether the cluster answers, and fails once the user can no longer read the room.
+    /// Looks up the room periodically, and tells the browser whether the cluster answers. Fails once the user can no
+    /// longer read the room.
     async fn watch_room_access(&self) -> std::result::Result<Infallible, Error> {
         loop {
             sleep(ACCESS_CHECK_INTERVAL).await;
@@ -170,19 +174,21 @@ impl Tail {
         }
     }
 
-    /// Sends an event. JSON has no line breaks, so a message can neither end the event nor begin another.
+    /// Sends a server-sent event to the browser. `data` is encoded as one line of JSON, so the text of a message cannot
+    /// end the event or inject another.
     async fn send_event(&self, event: &str, data: Value) {
         // If the browser has left, `run` ends.
         drop(self.events.send(format!("event: {event}\ndata: {data}\n\n")).await);
     }
 }
 
-/// The rendered rows that wait for the next event. If there are too many, the oldest ones are dropped.
+/// The rendered message rows that have not yet been sent to the browser. If there are too many, the oldest ones are
+/// dropped.
 #[derive(Default)]
 struct RowBatch {
     rows: VecDeque<String>,
     bytes: usize,
-    /// Number of earlier rows that were dropped.
+    /// Number of older rows that were dropped because the batch was full.
     skipped: u64,
 }
 

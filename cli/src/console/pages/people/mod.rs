@@ -18,7 +18,7 @@ use crate::session::During;
 
 /// Maximum number of rows on one page of a list.
 const ROWS_MAX: usize = 50;
-/// Maximum number of concurrent requests with which a page fills its rows.
+/// Maximum number of concurrent requests to the cluster while a page fetches the details for its table rows.
 const CONCURRENT_REQUESTS_MAX: usize = 8;
 
 /// The actions on users and their rights.

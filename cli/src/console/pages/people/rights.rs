@@ -121,7 +121,8 @@ pub async fn fetch_user_grants(client: &Client, user: &User, handle: &Handle) ->
     Ok(found)
 }
 
-/// Renders one page of grants as a table. A grant has a Remove button if `may_remove` returns true for its principal.
+/// Renders one page of grants as a table. A grant has a Remove button if `may_remove` returns true for the user or role
+/// that holds it.
 pub fn render_grants_table(
     page: &Page,
     found: &[PrincipalGrants],
@@ -181,7 +182,8 @@ fn render_right_check_form(page: &Page, may_manage: bool) -> Markup {
     }
 }
 
-/// Checks the right that the query parameters name, and renders the answer with the rule that decides it.
+/// Checks whether a user has the right that the page's query parameters name. Renders the answer, and the rule that
+/// decides it.
 async fn check_right_and_render(page: &Page) -> Result<Markup> {
     let Some(subject) = page.parse_query::<Subject>("subject")? else {
         return Ok(html! { p.help { "The answer names the rule that decides. The room does not have to exist." } });

@@ -10,8 +10,8 @@ use crate::console::page::Page;
 use crate::operations::people::{invitation, user};
 use crate::session::During;
 
-/// Name of the hidden form value that records what the page showed, such as a key's fingerprint. The submission is
-/// refused if that has changed.
+/// Name of the hidden form field that holds a value which the user has seen on the page, such as a key's fingerprint.
+/// The form is refused if the cluster has a different value by the time it is submitted.
 pub const SHOWN_STATE_FIELD: &str = "_shown";
 
 /// Fails unless the user has the key whose fingerprint the page has shown.
@@ -35,8 +35,8 @@ pub fn verify_invitation_unchanged<'a>(page: &'a Page, values: &'a Values) -> Bo
     compare.boxed()
 }
 
-/// Fails if the plaintext policy's exceptions have changed since the page was loaded. The form holds them separated by
-/// spaces.
+/// Fails if the list of exceptions to the ban on plaintext rooms has changed since the page was loaded. The form holds
+/// the earlier list, separated by spaces.
 pub fn verify_exceptions_unchanged<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<()>> {
     let compare = async {
         let policy = page.client().policy().await.during("read the policy")?;

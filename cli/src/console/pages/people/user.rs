@@ -215,8 +215,8 @@ fn devices_table(page: &Page, user: &User, devices: &[Device], is_me: bool) -> M
     }
 }
 
-/// Renders the rooms of which `handle` is a member. Each request searches one page of the rooms that the signed-in user
-/// may read.
+/// Renders the rooms of which the user `handle` is a member. One call examines only one page of the rooms that the
+/// signed-in user may read; the query parameter `rooms` selects that page.
 async fn render_user_rooms(page: &Page, handle: &Handle) -> Result<Markup> {
     let client = page.client();
     let token = page.query("rooms").unwrap_or_default();

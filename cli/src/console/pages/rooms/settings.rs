@@ -123,8 +123,8 @@ pub(super) fn parse_retention(values: &Values) -> Result<RetentionChange> {
     })
 }
 
-/// Rewrites the form's `field` so that its meaning cannot change: `latest` becomes a sequence, and a relative time
-/// becomes an absolute one.
+/// Replaces a relative position in the form's `field` with an absolute one: `latest` becomes a sequence, and a time
+/// such as `7d` becomes a timestamp.
 pub fn make_position_absolute(values: &mut Values, field: &str, room: &Room) {
     let pinned = match place::any(values.get(field)) {
         Ok(Place::Latest) => (room.head + 1).to_string(),

@@ -115,8 +115,8 @@ impl<'a> ViewedKey<'a> {
         Ok(Self { page, state, name, entry })
     }
 
-    /// Creates the form of `action` for this key. The action is conditional on the current revision, and the form
-    /// suggests the current time to live.
+    /// Creates the form of `action` for this key. The action succeeds only if the key still has the revision that the
+    /// page shows. The key's current time to live is filled in.
     fn conditional_form(&self, action: &'static Action) -> Form<'a> {
         let revision = self.entry.as_ref().map_or(0, |entry| entry.revision);
         let form = action.form_for(self.page).with("subject", self.state.subject()).with("key", self.name);
@@ -213,7 +213,8 @@ pub async fn key_page(page: Page) -> Result<View> {
     Ok(View::of_room(subject, body).actions(actions).command(&words))
 }
 
-/// Answers with the exact bytes of a value, as a file that browsers save and do not run.
+/// Responds with the exact bytes of a key's value, as a download that browsers save instead of displaying or running
+/// it.
 pub async fn download_value(page: Page) -> Response {
     build_value_download(&page).await.unwrap_or_else(|failure| route::error_page(&page, &failure))
 }

@@ -21,7 +21,7 @@ pub struct Listing<'a> {
     kind: StateKind,
     /// The subject of the listed room.
     pub subject: Subject,
-    /// False for an ephemeral room, which cannot have entries.
+    /// Whether the room stores its data. False for an ephemeral room, which cannot have keys, locks or schedules.
     pub is_stored: bool,
     /// The entries in ascending order of name.
     pub entries: Vec<Entry>,

@@ -15,7 +15,7 @@ use crate::console::ui::{self, Tone};
 use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::During;
 
-/// Number of rooms per page. Each room takes three requests.
+/// Number of rooms per page. Counting one room's keys, locks and schedules needs three requests to the cluster.
 const ROOMS_MAX: u32 = 50;
 /// Maximum number of rooms whose entries are counted concurrently. Each response can be 2 MiB.
 const CONCURRENT_REQUESTS_MAX: usize = 8;

@@ -118,8 +118,8 @@ async fn rotate_certificates(args: &CertRotateArgs, client: &Client, out: Output
     }
 }
 
-/// Fails if the plan folder lists another host for a node than the cluster does. Certificates for that outdated host
-/// would lock clients out of the node.
+/// Fails if a node's host in the folder `plan` (written by `unibus-node plan`) differs from the host that the cluster
+/// reports. Clients would reject a certificate that is issued for the outdated host.
 fn require_current_hosts<'a>(plan: &Path, nodes: impl Iterator<Item = &'a NodeInfo>) -> Result<()> {
     let planned = signer::read_inventory(plan)?.nodes;
     let host = |address| address::split(address).map(|(host, _)| host);
@@ -141,8 +141,8 @@ fn require_current_hosts<'a>(plan: &Path, nodes: impl Iterator<Item = &'a NodeIn
     Ok(())
 }
 
-/// Adds the plan's certificate authorities to the file `ca`, provided that it already trusts one of them. The nodes'
-/// new certificates may come from any of them, so this program would otherwise be locked out.
+/// Adds new certificate authorities from the folder `plan` to the client's CA file `ca`, so that this program accepts
+/// the nodes' renewed certificates. Does nothing unless the file already has one of the folder's authorities.
 fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
     let trusted = read_pem(ca)?;
     let (known, new): (Vec<String>, Vec<String>) =
@@ -159,8 +159,8 @@ fn trust_new_authorities(plan: &Path, ca: &Path, out: Output) -> Result<()> {
     Ok(())
 }
 
-/// Removes the cluster's certificate authorities that the plan has retired from the file `ca`, which new bundles and
-/// invitations copy. Other certificates in the file stay.
+/// Removes from the client's CA file `ca` those of the cluster's certificate authorities that the folder `plan` no
+/// longer lists. New credential bundles and invitations would otherwise inherit them. Unrelated certificates stay.
 fn drop_retired_authorities(plan: &Path, ca: &Path, cluster: ClusterId, out: Output) -> Result<()> {
     let decode = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).ok();
     let current: Vec<_> = read_client_authorities(plan)?.iter().filter_map(|pem| decode(pem)).collect();
@@ -186,8 +186,8 @@ fn drop_retired_authorities(plan: &Path, ca: &Path, cluster: ClusterId, out: Out
     Ok(())
 }
 
-/// Reads the PEM certificates of the authorities that clients trust from the plan folder, which `unibus-node plan` has
-/// written.
+/// Returns the PEM certificates of the certificate authorities that clients should trust. They are read from the folder
+/// `plan`, which `unibus-node plan` has written.
 fn read_client_authorities(plan: &Path) -> Result<Vec<String>> {
     let dir = plan.join("ca");
     let names = fs::read_dir(&dir).map_err(|error| file_error(&dir, error))?;

@@ -66,8 +66,8 @@ impl Verdict {
     }
 }
 
-/// Maximum number of times that a check starts over because a concurrent check of this device has removed their shared
-/// room.
+/// Maximum number of times that `check` starts over because another `check` on the same device has removed the test
+/// room that both use.
 const RESTARTS_MAX: u32 = 8;
 
 /// Runs `check`, and returns the exit code.
@@ -223,7 +223,8 @@ async fn ensure_room_with_retention(client: &Client, room: CheckRoom) -> Result<
     Ok(subject)
 }
 
-/// Subscribes from now on, and waits until the subscription is live.
+/// Subscribes to the new messages of the room `subject`, and waits until the node confirms that the subscription is
+/// active.
 pub async fn subscribe_until_live(bus: &Unibus, subject: &Subject) -> Result<Messages> {
     let mut messages = bus.subscribe(subject.as_str()).await?;
     loop {

@@ -237,8 +237,9 @@ impl LoopCheck {
     }
 }
 
-/// Rates a run. It is critical if a message was lost, duplicated, reordered or failed, or if none was acknowledged.
-/// Otherwise the longest gap between acknowledgements decides.
+/// Returns the verdict of a continuous check. It is critical if a message was lost, duplicated, reordered or could not
+/// be published, or if none was acknowledged. Otherwise the longest gap between acknowledgements is compared with
+/// `warn` and `critical`.
 fn verdict_of_run(counts: &Counts, lost: u64, warn: Duration, critical: Duration) -> Verdict {
     let broken = lost + counts.duplicates + counts.out_of_order + counts.failed > 0 || counts.acked == 0;
     if broken { Verdict::Critical } else { Verdict::of(counts.longest_gap, warn, critical) }
@@ -279,8 +280,8 @@ fn result_json(counts: &Counts, lost: u64, failovers: u64, took: Duration, verdi
     })
 }
 
-/// Forwards the numbers of this run's messages to `inbox`. It runs as a separate task, so that a silent stream is
-/// noticed even while the main loop is busy.
+/// Reads the test messages of the check `run` from a subscription, and sends their numbers to `inbox`. This is a
+/// separate task, so that a stalled subscription is noticed even while the main loop is busy.
 async fn forward_received_numbers(
     mut messages: Messages,
     run: String,

@@ -93,8 +93,8 @@ async fn admit_host(token: &JoinToken, args: &JoinTokenArgs, client: &Client, ou
     }
 }
 
-/// Returns the ids under which nodes run that have taken a spare identity after losing their disk. The new host needs
-/// these ids to reach those nodes, and the plan folder does not record which spares are in use.
+/// Returns the ids of the spare identities that are in use. A node takes such an identity to rejoin after losing its
+/// disk. A joining host needs these ids to reach those nodes, and only the cluster knows them.
 async fn fetch_spare_ids_in_use(args: &JoinTokenArgs, client: &Client) -> Result<Vec<String>> {
     let members = client.topology().await.during("answer the new host")?.nodes;
     let spares = signer::read_inventory(&args.plan)?.nodes.into_iter().flat_map(|node| node.spares);
@@ -124,7 +124,8 @@ async fn resend_answer_for(duration: Duration, answer: Letter, token: &JoinToken
     Ok(())
 }
 
-/// Resends `answer` to the host until the host runs as a node and asks to join the cluster.
+/// Keeps sending `answer`, the reply with the new host's certificates, until that host runs as a node and asks to join
+/// the cluster.
 async fn wait_for_node_to_start(
     answer: Letter,
     token: &JoinToken,

@@ -20,7 +20,8 @@ use crate::terminal::args::{Global, NodeMoveArgs};
 
 /// Maximum time to wait for a node to load a new certificate. A node checks for new files every two seconds.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout of the check that precedes a node's move. The node may be unable to answer until the move is recorded.
+/// Timeout for asking a node, before its address is changed, whether it accepts new certificates. A timeout is no
+/// error, because the node may be unable to answer until the cluster knows its new address.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -167,8 +168,8 @@ fn client_host(node: &PlannedNode) -> &str {
     split_host_and_port(&node.client).0
 }
 
-/// Returns `former` with its new addresses. The peer address moves to the new client host too, unless the node has a
-/// separate host for its peers.
+/// Returns the node `former` with its new client and peer addresses. If both addresses had the same host and no new
+/// peer host is given, the peer address follows the new client host.
 fn with_new_addresses(former: &PlannedNode, hosts: &NewHosts, args: &NodeMoveArgs) -> PlannedNode {
     let (former_host, client_port) = split_host_and_port(&former.client);
     let (former_peer_host, peer_port) = split_host_and_port(&former.peer);
@@ -182,8 +183,8 @@ fn with_new_addresses(former: &PlannedNode, hosts: &NewHosts, args: &NodeMoveArg
     node
 }
 
-/// Fails if the node does not accept certificates from this command, because the move would then lock clients out of
-/// it.
+/// Fails if the node refuses to have its certificates renewed over the network. Without a certificate for its new host,
+/// clients could not connect to it after the move.
 async fn require_renewable_certificate(node: &PlannedNode, client: &Client) -> Result<()> {
     match tokio::time::timeout(PREFLIGHT_TIMEOUT, client.renew_certificates(&node.client, Vec::new())).await {
         Ok(Err(error)) if error.code == ErrorCode::Invalid => {

@@ -51,9 +51,10 @@ pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<
     Ok(())
 }
 
-/// Returns the most recent node record for each name. Removed nodes are included, because a node that was removed when
-/// the cluster was recovered from one survivor rejoins under a spare identity. The cluster ignores spares for other
-/// removed nodes.
+/// Returns the most recent record for each node name, including those of removed nodes.
+///
+/// Recovering a cluster from one surviving node removes the others, and they need spare identities to rejoin. The
+/// cluster ignores spare identities for nodes that were removed in any other way.
 fn latest_record_per_name(mut nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
     nodes.retain(|node| node.state() != NodeState::Waiting && node.replaced_by == 0);
     nodes.sort_by_key(|node| (is_member(node), node.node_id));
@@ -61,8 +62,8 @@ fn latest_record_per_name(mut nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
     by_name.into_values().collect()
 }
 
-/// Returns the spare identities to register, for each node that has some in the plan folder. Fails if the plan is
-/// outdated, belongs to another cluster, or has no spares.
+/// Returns each node's spare identities (for rejoining after the loss of a disk), as listed in the folder that
+/// `unibus-node plan` has written. Fails if that folder is outdated, belongs to another cluster, or lists no spares.
 fn spares_to_register(
     client: &Client,
     inventory: &signer::PlanInventory,
@@ -95,9 +96,10 @@ fn spares_to_register(
     Ok(lists)
 }
 
-/// Builds the list of spare identities to register for `node`. To the cluster, an empty list means that the node is not
-/// meant to have spares. So if `expects_spares` is set and `spares` is empty, the list gets the node's current id,
-/// which counts as a used spare.
+/// Builds the list of spare identities (for rejoining after the loss of a disk) to register for `node`.
+///
+/// If `spares` is empty although `expects_spares` is set, the list gets the node's current id as an already used spare.
+/// The cluster then knows that the node has run out of spares; an empty list would mean that it needs none.
 fn build_spare_list(node: &NodeInfo, mut spares: Vec<Spare>, expects_spares: bool) -> NodeSpares {
     if spares.is_empty() && expects_spares {
         spares.push(Spare { node_id: node.node_id, ..Spare::default() });

@@ -53,7 +53,7 @@ pub async fn run(probe: &CheckCommand, global: &Global, out: Output) -> Result<V
     Ok(verdict)
 }
 
-/// Returns the name of the JSON schema of a probe's output.
+/// Returns the name of the JSON schema that describes the output of the `check` subcommand `probe`.
 pub fn json_schema_name(probe: &CheckCommand) -> &'static str {
     match probe {
         CheckCommand::Room { .. } => "check_room",
@@ -230,8 +230,8 @@ async fn check_consumer(
     Ok(found)
 }
 
-/// Picks the consumer called `name` that belongs to `user`. Without `user`, picks the one of the caller `own`, or else
-/// the only one of that name.
+/// Picks from `all` the consumer called `name` that belongs to `user`. If `user` is `None`, it prefers the consumer of
+/// the signed-in user `own`, and otherwise takes the only consumer with that name.
 fn choose_consumer(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, own: &str) -> Result<Consumer> {
     // Earlier versions list only the caller's consumers, and leave the user empty.
     let user_of = |consumer: &Consumer| if consumer.user.is_empty() { own.into() } else { consumer.user.clone() };

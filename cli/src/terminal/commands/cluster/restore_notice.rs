@@ -21,8 +21,8 @@ use crate::terminal::args::{CertSignRestoreArgs, Global};
 
 const STEP: &str = "sign the notice of the restore";
 
-/// Signs a notice that states in which period the cluster's last restore has lost changes, and stores it on the nodes.
-/// Devices need the notice to accept that loss.
+/// Runs `cert sign-restore`: signs a notice of the period whose changes were lost when the cluster was restored from a
+/// backup, and stores the notice on the nodes. Devices need this notice to accept that the changes are gone.
 pub async fn sign_restore_notice(args: &CertSignRestoreArgs, global: &Global, out: Output) -> Result<()> {
     signer::require_plan_folder(&args.plan)?;
     // The period goes by the clock of this machine, so that no node can widen it.

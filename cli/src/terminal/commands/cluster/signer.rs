@@ -15,10 +15,11 @@ use unibus_proto::v1::{NodeAdmission, NodeApplication, Spare};
 use crate::base::exit::{Failure, Result};
 
 const SIGNER_PROGRAM: &str = "unibus-node";
-/// Path of the file that lists the nodes, relative to the plan folder.
+/// Path of the file that lists the nodes, relative to the folder that `unibus-node plan` has written.
 const NODES_FILE: &str = "ca/nodes.toml";
 
-/// Fails if `plan` is not a plan folder. Commands call this before they request anything from the cluster.
+/// Fails unless `plan` is a folder that `unibus-node plan` has written. Commands call this before they request anything
+/// from the cluster.
 pub fn require_plan_folder(plan: &Path) -> Result<()> {
     if plan.join(NODES_FILE).exists() {
         return Ok(());
@@ -62,11 +63,11 @@ impl PlannedNode {
 pub struct PlanInventory {
     /// The cluster's id.
     pub cluster: String,
-    /// The plan's nodes, except those that another node has replaced.
+    /// The cluster's nodes, except those that another node has replaced.
     pub nodes: Vec<PlannedNode>,
 }
 
-/// Reads the list of nodes and their spares from the plan folder.
+/// Reads the cluster's id, its nodes and their spare identities from the folder that `unibus-node plan` has written.
 pub fn read_inventory(plan: &Path) -> Result<PlanInventory> {
     #[derive(Deserialize)]
     struct NodesFile {
@@ -99,14 +100,15 @@ pub fn read_inventory(plan: &Path) -> Result<PlanInventory> {
     Ok(PlanInventory { cluster: file.cluster, nodes: file.node })
 }
 
-/// Records the new addresses of a node in the plan.
+/// Saves the new addresses of `node` in the folder `plan`, which `unibus-node plan` has written.
 pub async fn record_move(plan: &Path, node: &PlannedNode) -> Result<()> {
     run_admit_subcommand("update the plan", plan, &["--moved", &node.name, &node.peer, &node.client], &[])
         .await
         .map(drop)
 }
 
-/// Signs the keys in a node's `application` with the plan's certificate authorities, and returns the certificates.
+/// Issues certificates for the public keys in a node's `application`, using the certificate authorities in the folder
+/// `plan`.
 pub async fn sign_node_keys(plan: &Path, options: &[&str], application: &NodeApplication) -> Result<NodeAdmission> {
     let admission = run_admit_subcommand("sign the keys", plan, options, &application.encode_to_vec()).await?;
     NodeAdmission::decode(&*admission).map_err(|_| {

@@ -55,8 +55,8 @@ async fn fetch_status(client: &Client) -> Result<GetStatusResponse> {
     client.status(None).await.during("status")
 }
 
-/// Prints the plaintext rooms that the policy forbids but that existed before it. Prints nothing unless the user is an
-/// admin and the cluster is healthy.
+/// Prints the plaintext rooms that were created before the cluster's policy forbade them. Prints nothing unless the
+/// user is an admin and the cluster is healthy.
 async fn report_plaintext_rooms(client: &Client, status: &GetStatusResponse, out: Output) {
     let Some(forbidding) = restrictive_policy(status).filter(|_| !out.json && is_healthy(status)) else { return };
     if let Ok(Ok(subjects)) = tokio::time::timeout(ROOM_LIST_TIMEOUT, policy::rooms_violating(client, forbidding)).await

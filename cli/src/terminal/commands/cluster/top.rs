@@ -82,7 +82,8 @@ async fn sample_and_display(client: &Client, args: &TopArgs, out: Output) -> Res
     }
 }
 
-/// Draws `frame` over the previous one. It does not clear the screen first, because that would flicker.
+/// Redraws the screen of `top` with the measurements in `frame`. It overwrites the old text without clearing the screen
+/// first, which would flicker.
 fn draw_frame(frame: &Frame, args: &TopArgs, out: Output) -> Result<()> {
     let height = tcgetwinsize(std::io::stdout()).map_or(0, |size| usize::from(size.ws_row));
     let height = if height == 0 { usize::MAX } else { height };
@@ -165,7 +166,7 @@ fn render_screen(frame: &Frame, count: usize, width: Option<u16>) -> String {
     text
 }
 
-/// Prints the tables once: on a terminal as a screen, in a pipe as records that begin with their kind.
+/// Prints the tables of `top` once. In a pipe, each row is a line whose first field names the kind of row.
 fn print_frame(frame: &Frame, count: usize, out: Output) -> Result<()> {
     if out.out_tty {
         return out.line(&render_screen(frame, count, terminal_width()));

@@ -38,9 +38,9 @@ use crate::terminal::supervisor::environment::Environment;
 use crate::terminal::supervisor::handler::{self, Handler, Input, Outputs};
 use crate::terminal::supervisor::relay::Relays;
 
-/// Number of messages that are fetched ahead of the one being printed, which makes batches of 128.
+/// Number of messages that `consume` fetches in advance while it prints one. Together they make a batch of 128.
 const PREFETCH_MESSAGES: usize = 127;
-/// Time that a pipe's reader still gets to read the current message after a stop was requested.
+/// After `consume` was asked to stop, the program that reads its output has this long to read the current message.
 const SHUTDOWN_WRITE_GRACE: Duration = Duration::from_secs(1);
 
 /// The result of handling one job. `Ok` acknowledges the job, and an error tells the worker what to do with it instead.
@@ -112,7 +112,7 @@ fn build_worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<ConsumeRun>) -> Wor
     if args.until_empty { worker.until_empty().fail_on_outage() } else { worker }
 }
 
-/// The reason why this program, rather than the user, ends the worker.
+/// The error because of which `consume` stops its worker before the user asks it to.
 enum AbortReason {
     /// The reader of standard output is gone.
     OutputClosed,
@@ -133,8 +133,8 @@ struct ConsumeRun {
     stop: ShutdownSignal,
     reader: Option<Reader>,
     sink: tokio::sync::Mutex<Sink>,
-    /// Relays the output of commands that run in parallel. `None` if only one runs at a time, because it then writes
-    /// directly to this process's streams.
+    /// Buffers the output of commands that run in parallel, so that it is not interleaved. `None` if only one command
+    /// runs at a time, which then writes directly to this process's streams.
     relays: Option<Relays>,
     tally: Mutex<OutcomeCounts>,
     aborted: SetOnce<AbortReason>,
@@ -192,8 +192,8 @@ impl ConsumeRun {
         }
     }
 
-    /// Tells the worker to stop, and records `reason` unless one is already set. A handler that returns the resulting
-    /// error releases its job to another worker.
+    /// Tells the worker to stop, and records `reason` unless one is already set. Returns the error with which the
+    /// current job is handed back, so that another worker can take it.
     fn abort(&self, reason: AbortReason) -> JobError {
         drop(self.aborted.set(reason));
         JobError::shutdown()
@@ -440,7 +440,8 @@ impl ConsumeRun {
         self.out.hint(format!("sequence {sequence} failed ({reason}), {delivery} of {deliveries_max}: {became}"));
     }
 
-    /// Fails if the consumer still has unfinished messages in one of `rooms`, although none can be delivered now.
+    /// Fails if the consumer has unfinished messages in one of `rooms`, such as messages that wait for a retry or that
+    /// other workers hold. Call it once no message is ready for delivery.
     async fn require_all_finished(&self, rooms: &SubjectFilter) -> Result<()> {
         if let Some(subject) = rooms.as_subject() {
             return self.require_all_finished_in(&subject).await;

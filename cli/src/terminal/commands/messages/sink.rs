@@ -71,8 +71,8 @@ pub struct Sink {
     messages: u64,
     bytes: u64,
     last_sequence: Option<u64>,
-    /// The position (a reference that stays unique after a restore) of the next message to write. Only JSON output
-    /// includes it.
+    /// The position of the next message to write, which only JSON output shows. Unlike a sequence, a position is not
+    /// reused after the cluster is restored from a backup.
     position: Option<Position>,
     undecryptable: SkippedMessages,
     files: SkippedMessages,
@@ -130,7 +130,8 @@ impl Sink {
         self.style.terminator_after(last_byte)
     }
 
-    /// Sets the position (a reference that stays unique after a restore) that JSON output shows for the next message.
+    /// Sets the position that JSON output shows for the next message. Unlike a sequence, a position is not reused after
+    /// the cluster is restored from a backup.
     pub fn set_position(&mut self, position: Option<Position>) {
         self.position = position;
     }
@@ -235,8 +236,8 @@ impl Sink {
         Some(failure.remedy(format!("unibusctl explain {subject} {sequence}")))
     }
 
-    /// Returns a hint if `--raw` or `--lines` has skipped files. Their messages only describe the files, and lack the
-    /// content.
+    /// Returns a hint for the user if `--raw` or `--lines` has skipped messages that refer to uploaded files. Such a
+    /// message does not contain the file's content.
     pub fn skipped_files_hint(&self) -> Option<String> {
         let (subject, sequence) = self.files.first.as_ref()?;
         let files = count(self.files.count, "file");
@@ -301,7 +302,7 @@ fn write_item(writer: &mut impl Write, item: &Item, position: Option<Position>, 
     }
 }
 
-/// Describes a roster event in words, such as "added bob as member", without naming who made the change.
+/// Describes a change of a room's members or settings, such as "added bob as member", without naming who made it.
 pub fn describe_roster_event(event: &RosterEvent) -> String {
     let (user, role) = (&event.subject_user, role_name(event.role()));
     match event.op() {

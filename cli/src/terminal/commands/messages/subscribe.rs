@@ -98,8 +98,8 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
     }
 }
 
-/// Warns if `--from` names exactly the first message that was lost when the cluster was restored. The subscription
-/// itself reports only losses that begin before its start position.
+/// Warns if the message that `--from` names is the first one that the cluster lost in a restore from a backup. The
+/// subscription does not report this case, only losses that begin before its start.
 async fn warn_of_lost_start(client: &Client, args: &SubArgs, out: Output) -> std::result::Result<(), Error> {
     let (Some(StartAt::Message(first)), Some(subject)) = (args.from, args.filter.as_subject()) else { return Ok(()) };
     match client.resolve(subject, first).await {
@@ -152,7 +152,8 @@ struct SubscriptionPrinter {
     outage_reporter: OutageReporter,
     /// If set, messages stored at this time or later are omitted. In milliseconds since the Unix epoch.
     until_ms: Option<u64>,
-    /// Maximum number of messages to print per room. Any further ones were stored while the subscription was starting.
+    /// Maximum number of messages to print per room. A room can deliver more if messages were published while the
+    /// subscription was starting.
     per_room_max: Option<u64>,
 }
 

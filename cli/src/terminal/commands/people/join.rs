@@ -156,8 +156,8 @@ fn to_join_failure(error: Error) -> Failure {
     if may_pass { failure.remedy(RETRY_REMEDY) } else { failure }
 }
 
-/// Saves a new profile without changing which profile commands use. A single existing profile was selected implicitly,
-/// so it is now selected explicitly.
+/// Saves a new profile, and keeps the default profile as it was. If the default was implied by being the only profile,
+/// it is now selected explicitly.
 fn save_profile(profiles: &ProfileStore, name: &str, profile: &Profile) -> Result<()> {
     let before = profiles.choose_name(None)?;
     profiles.save(name, profile)?;

@@ -95,8 +95,8 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
     print_handover(&done, out).map(|()| Exit::Done.number())
 }
 
-/// Returns those `rooms` that the caller administers and in which `to` would not get the keys to all unfinished jobs of
-/// `from`.
+/// Returns the encrypted `rooms` in which the user `to` could not decrypt some unfinished jobs of the user `from` after
+/// taking them over. Only rooms that the caller administers are examined.
 async fn rooms_with_unreadable_jobs(
     client: &Client,
     rooms: &[Dependency],
@@ -118,8 +118,8 @@ async fn rooms_with_unreadable_jobs(
     Ok(found)
 }
 
-/// Adds to `done.left` each of `rooms` in which the readmitted `user` has unfinished jobs that the new key cannot
-/// decrypt.
+/// Finds the `rooms` in which `user` has unfinished jobs that the user's new key cannot decrypt, and records them in
+/// `done` as rooms that need further action.
 pub async fn record_unreadable_jobs(
     client: &Client,
     rooms: &[Dependency],
@@ -244,8 +244,8 @@ fn load_identity(user: &Handle, file: &Path) -> Result<Identity> {
     Ok(identity)
 }
 
-/// Saves the caller's root of trust beside the `file` of a user's new `identity`, and signs the user's schedules again
-/// with that identity.
+/// Signs a user's schedules again with the user's new `identity`, so that they keep firing. It first saves the caller's
+/// root of trust next to the identity's `file`.
 async fn resume_schedules_as(client: &Client, identity: Identity, file: &Path, done: &mut Handover) -> Result<()> {
     if let Some(root) = client.root() {
         root.save_beside(file).map_err(|error| Failure::local(format!("save the root: {error}")))?;
@@ -297,8 +297,8 @@ async fn readmit_with_new_key(client: &Client, card: &PublicCard) -> Result<Hand
     Ok(done)
 }
 
-/// Converts the error of an operation on many rooms to a failure. A transient error counts as partly done, with the
-/// advice to repeat the command.
+/// Converts the error of an operation on many rooms to a failure. After a transient error, the failure says that the
+/// command is partly done and should be run again.
 fn with_retry_remedy(done: std::result::Result<Handover, Error>, step: &str) -> Result<Handover> {
     match &done {
         Err(error) if error.is_transient() => done
@@ -358,7 +358,7 @@ fn handover_json(done: &Handover) -> Value {
     })
 }
 
-/// Prints the result of a hand-over. Fails as partly done if some rooms are unfinished.
+/// Prints the result of transferring a user's rooms to a successor or to a new key. Fails if some rooms are unfinished.
 pub fn print_handover(done: &Handover, out: Output) -> Result<()> {
     if out.json {
         out.object("handover", handover_json(done))?;
@@ -366,8 +366,8 @@ pub fn print_handover(done: &Handover, out: Output) -> Result<()> {
     print_handover_summary(done, out)
 }
 
-/// Prints the summary of a hand-over without JSON, which the command has already printed. Fails if some rooms are
-/// unfinished.
+/// Prints the text summary of transferring a user's rooms, for commands that print their own JSON. Fails if some rooms
+/// are unfinished.
 fn print_handover_summary(done: &Handover, out: Output) -> Result<()> {
     out.summary(&succession::handover_summary(done))?;
     succession::check_none_left(done)

@@ -58,8 +58,8 @@ pub async fn admin_warning(client: &Client, room: &Room) -> Option<AdminWarning>
     RoomSettings::new(RoomPolicy::default()).takes_spare_admin(&subject).then_some(AdminWarning::OnlyAdmin)
 }
 
-/// Formats the caller's role in `room` for a table. "only admin" appears only on a terminal, so scripts see the plain
-/// role.
+/// Formats the caller's role in `room` for a table. The remark "only admin" is added only on a terminal, so that
+/// scripts get just the role's name.
 pub fn role_text(room: &Room, mark: Option<AdminWarning>, out: Output) -> String {
     match mark {
         Some(AdminWarning::ReplacedKey) => "replaced key".into(),

@@ -260,9 +260,10 @@ async fn print_room_info(client: &Client, subject: &Subject, out: Output) -> Res
     out.table(&FIELD_VALUE_COLUMNS, &rows)
 }
 
-/// Lists the devices whose client does not support keyrings (the room's stored encryption secrets), so that publishers
-/// must send each session key to them individually, as a "letter". Returns `None` if the room has no keyrings, the
-/// caller is no member, or the lookup fails.
+/// Lists the members' devices whose client cannot use keyrings (the room's encryption secrets as stored on the nodes).
+/// Publishers must send each session key to each of these devices separately.
+///
+/// Returns `None` if the room has no keyrings, the caller is no member, or the lookup fails.
 async fn list_devices_without_keyrings(
     client: &Client,
     subject: &Subject,

@@ -41,8 +41,8 @@ pub fn value_as_base64(entry: &Entry) -> Value {
     entry.value().ok().map(|value| BASE64.encode(value)).into()
 }
 
-/// Formats an entry's value on one line, or the reason why it cannot be read. A trailing newline is made visible only
-/// on a terminal, because a script would take the escape for part of the value.
+/// Formats the value of a key, lock or schedule on one line, or the reason why it cannot be read. A trailing newline is
+/// shown as an escape only on a terminal, because a script would mistake the escape for data.
 pub fn value_text(entry: &Entry, out: Output) -> String {
     match entry.value() {
         Ok(value) if out.out_tty => match std::str::from_utf8(value) {

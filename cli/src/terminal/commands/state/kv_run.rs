@@ -73,7 +73,7 @@ struct SupervisedCommand<'a> {
     signals: ForwardedSignals,
     /// The newest usable environment variables, with which the command should run.
     wanted: Variables,
-    /// The variables with which the command is still running. Set only while it is being stopped for a restart.
+    /// The old environment variables of a command that is being stopped for a restart. `None` at all other times.
     outdated_variables: Option<Variables>,
     /// The last reported reason why the newest values cannot be used. It is kept so that it is reported only once.
     last_failure: Option<Failure>,
@@ -173,8 +173,8 @@ impl SupervisedCommand<'_> {
         Ok(())
     }
 
-    /// Starts the command with the newest variables, or with the `earlier` ones if the system refuses only the new
-    /// ones.
+    /// Starts the command with the newest environment variables. If that fails, starts it with the `earlier` ones, and
+    /// reports the failure.
     async fn start(&mut self, earlier: &Variables) -> Result<()> {
         let KvRunArgs { command, grace, .. } = self.args;
         self.command = match ForegroundCommand::start(command, &self.wanted, *grace).await {
@@ -239,9 +239,9 @@ struct VariableWatch<'a> {
     only: &'a [String],
     step: String,
     entries: BTreeMap<String, Entry>,
-    /// When the pending changes will be reported. `None` if there are none.
+    /// The time at which the changes collected so far are passed on as new variables. `None` if no change is pending.
     report_at: Option<Instant>,
-    /// When the variables will be reported again even without a change, to retry a failed restart.
+    /// The time at which the variables are passed on again even if unchanged, so that a failed restart is retried.
     retry_at: Option<Instant>,
     /// The earliest time at which the watch continues after an error.
     resume_at: Instant,
@@ -289,9 +289,11 @@ impl<'a> VariableWatch<'a> {
         Ok(())
     }
 
-    /// Switches to a new room that has replaced the watched one under the same subject, and returns whether it did.
-    /// Fails if a plaintext room has replaced an encrypted one. Does not switch while the new room is still being
-    /// filled, as by `backup extract`.
+    /// Checks whether the watched room was removed and created again and, if so, watches the new room. Returns whether
+    /// it has switched.
+    ///
+    /// It does not switch while keys are still being added to the new room, as by `backup extract`. It fails if a
+    /// plaintext room has replaced an encrypted one.
     async fn switch_to_recreated_room(&mut self) -> std::result::Result<bool, Error> {
         let Ok(new) = state_of(self.client, self.state.subject()).await else { return Ok(false) };
         if new.room_id() == self.state.room_id() {

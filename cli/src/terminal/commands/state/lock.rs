@@ -35,7 +35,7 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     Ok(Exit::Done.number())
 }
 
-/// Signs in, and opens the state of a lock's room.
+/// Signs in, and returns the handle for the keys, locks and schedules of the room `subject`.
 async fn open_lock_room(subject: &Subject, global: &Global, out: Output) -> Result<RoomState> {
     locks::open(&Session::open(global, out)?.client, subject).await
 }

@@ -13,13 +13,15 @@ use crate::terminal::context;
 use crate::terminal::supervisor::foreground::{ForegroundCommand, ForwardedSignals};
 use crate::terminal::supervisor::{CommandEnd, Variables};
 
-/// Fraction of the lock's time to live, as a divisor, that the command gets for stopping if the lock cannot be renewed.
-/// A renewal is sent after a third of the time to live, so even with the shortest one it has three seconds to succeed.
+/// If a lock cannot be renewed, its command is asked to stop when the time to live divided by this number remains.
+///
+/// Renewal starts after a third of the time to live. That leaves it half of the time to live, at least three seconds.
 const TTL_TO_GRACE_PERIOD_DIVISOR: u32 = 6;
-/// Grace period for a command whose lock is already lost. It also limits the wait for the lock's release after a
-/// signal.
+/// Time between SIGTERM and SIGKILL for a command whose lock is already lost. It is also the timeout for releasing the
+/// lock after a signal.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Interval at which the watchdog is told how much longer the lock is certain to be held.
+/// Interval at which the lock's remaining time is sent to the watchdog process, which kills the command when that time
+/// runs out.
 const DEADLINE_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Acquires the lock, runs the command and releases the lock.
@@ -98,8 +100,8 @@ async fn acquire_lock(state: &RoomState, place: &LockPlace, args: &LockArgs, out
     })
 }
 
-/// Runs the command until it exits, or stops it once only `notice` remains of the lock's time. None of its processes is
-/// left afterwards.
+/// Waits for the command to exit, and stops it early if the lock has at most `notice` left before it expires. All of
+/// the command's processes have ended when this returns.
 async fn supervise_while_locked(
     mut command: ForegroundCommand,
     lock: &Lock,

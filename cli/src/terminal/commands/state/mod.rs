@@ -21,8 +21,8 @@ async fn open(subject: &Subject, global: &Global, out: Output) -> Result<RoomSta
     state_of(&Session::open(global, out)?.client, subject).await
 }
 
-/// Fails if `unreadable` has any entry, which is a value that this device cannot read. The failure marks the command as
-/// partly done.
+/// Fails unless `unreadable`, the list of values that this device cannot read, is empty. The failure marks the command
+/// as partly done.
 fn require_readable(unreadable: impl IntoIterator<Item = Unreadable>) -> Result<()> {
     let mut unreadable = unreadable.into_iter();
     let Some(first) = unreadable.next() else { return Ok(()) };

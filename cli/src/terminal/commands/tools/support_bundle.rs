@@ -228,7 +228,8 @@ impl SupportBundle {
         }
     }
 
-    /// Writes the archive; returns the names of its parts, and what is missing.
+    /// Writes the support bundle to `file` as an archive. Returns the names of the included files, and descriptions of
+    /// what could not be collected.
     fn write(mut self, folder: &str, file: File) -> io::Result<(Vec<String>, Vec<String>)> {
         if !self.missing.is_empty() {
             self.parts.push(("missing.txt".into(), self.missing.join("\n") + "\n"));

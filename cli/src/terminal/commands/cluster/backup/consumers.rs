@@ -22,8 +22,9 @@ pub fn qualified_name(consumer: &SavedConsumer) -> String {
     format!("{}/{}", consumer.user, consumer.name)
 }
 
-/// Creates the saved consumers in the room `copy` in a paused state, and returns those whose positions must still be
-/// restored. A consumer that a worker has already created there is replaced only if the room `is_empty`.
+/// Creates the backup's consumers, paused, in the new room `copy`. Returns those whose positions must still be
+/// restored. If a worker has already created one of them there, it is replaced only if `is_empty` says that the room
+/// has no messages.
 pub async fn create_paused<'a>(
     client: &Client,
     saved: &'a SavedRoom,
@@ -76,13 +77,14 @@ pub async fn restore_positions(
 #[derive(Default)]
 struct SequenceMapping {
     copied: SequenceMap,
-    /// Sequences of the messages in the new room that are not copies: running programs published them during the copy.
+    /// Sequences of the messages that other programs published to the new room while the backup was being copied into
+    /// it.
     foreign_sequences: Vec<u64>,
 }
 
 impl SequenceMapping {
-    /// Builds the mapping by reading the new room alongside the backup, because earlier runs may have copied some of
-    /// the messages.
+    /// Builds the mapping by matching the messages of the new room `copy` with those of the backup. The room must be
+    /// read, because an earlier, interrupted `backup extract` may have copied some of them.
     async fn read(client: &Client, saved: &SavedRoom, unreadable: &BTreeSet<u64>, copy: RoomId) -> Result<Self> {
         let mut places = Self::default();
         let mut page = VecDeque::new();
@@ -117,8 +119,9 @@ impl SequenceMapping {
         Ok(places)
     }
 
-    /// Returns `consumer` with its sequences translated to those of the new room. Messages of other publishers before
-    /// its new position become waiting jobs.
+    /// Returns `consumer` with its sequences translated to those of the new room. If other programs have published
+    /// messages there before the consumer's new position, those are added as waiting jobs, so that they are not
+    /// skipped.
     fn translate_consumer(&self, consumer: &SavedConsumer) -> SavedConsumer {
         let next_sequence = self.copied.last_below(consumer.next_sequence).map_or(0, |(_, new)| new + 1);
         let copied = consumer.jobs.iter().filter_map(|job| {

@@ -115,7 +115,8 @@ impl From<Failure> for FetchError {
     }
 }
 
-/// Returns a function that converts a write error into a failure with the remedy for this kind of destination.
+/// Returns a function that converts an error from writing the backup into a failure, with advice that fits the
+/// destination (a folder or standard output).
 fn write_error_mapper(place: &BackupDestination) -> impl Fn(BackupError) -> FetchError + use<> {
     let remedy = match place {
         BackupDestination::Folder(_) => "then run the same command again; data that was already downloaded is kept",

@@ -43,13 +43,13 @@ use crate::terminal::args::{BackupExtractArgs, Global};
 pub const ORIGIN_HEADERS: OriginHeaders =
     OriginHeaders { from: "unibus-restored-from", user: "unibus-restored-user", time: "unibus-restored-time" };
 
-/// Maximum number of messages that are decrypted and encrypted again as one batch. Keys are saved and synced once per
-/// batch.
+/// Maximum number of messages that are decrypted from the backup and encrypted for the new room as one batch.
+/// Encryption keys are saved and synced to disk once per batch.
 const BATCH_MESSAGES_MAX: usize = 256;
 /// A batch is full once its bodies have this many bytes.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of acknowledgements that may be pending after a batch. The publisher itself has fewer messages in
-/// flight.
+/// Maximum number of copied messages whose acknowledgements may still be uncollected when the next batch begins. This
+/// exceeds the publisher's own limit on messages in flight.
 const PENDING_ACKS_MAX: usize = 1_024;
 /// Maximum number of names that one warning lists.
 const LISTED_NAMES_MAX: usize = 20;
@@ -155,8 +155,9 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     print_extract_result(args, counts, &if args.with_members { members } else { Members::default() }, &omissions, out)
 }
 
-/// Returns the path of the empty marker file which records that the room `copy` has received this backup's keys,
-/// schedules and consumers. The room itself does not show whether an entry was deleted or never copied.
+/// Returns the path of an empty file whose existence means that this backup's keys, schedules and consumers were
+/// already copied to the room `copy`. A repeated run needs it to tell an item that was deleted since from one that was
+/// never copied.
 fn completion_marker_path(saved: &SavedRoom, copy: RoomId) -> Option<PathBuf> {
     let revision = saved.state.iter().map(|entry| entry.revision).max().unwrap_or_default();
     Some(data_dir()?.join("extracted").join(format!("{copy}-{}-{}-{revision}", saved.id, saved.row.next_sequence)))
@@ -201,7 +202,8 @@ async fn read_members_and_state(
     }
 }
 
-/// Lets users with a publish grant write to the copy, if the saved room did.
+/// Allows guests (non-members with a publish grant) to publish to the room `new`, if the room in the backup allowed
+/// them.
 async fn admit_guests(client: &Client, saved: &SavedRoom, new: &Subject) -> Result<()> {
     let step = format!("admit guests to {new}");
     if saved.keys.takes_guests(client.cluster_id()) && !client.room(new).await.during(&step)?.guests {
@@ -215,12 +217,14 @@ async fn admit_guests(client: &Client, saved: &SavedRoom, new: &Subject) -> Resu
 pub struct Omissions {
     /// The names of the omitted items, grouped by kind of item and reason.
     names: BTreeMap<(&'static str, &'static str), Vec<String>>,
-    /// Names of the repeating schedules that were due since the backup. Those occurrences are skipped.
+    /// Names of the repeating schedules that should have fired since the backup was taken. The missed messages are not
+    /// published.
     pub skipped_schedules: Vec<String>,
 }
 
 impl Omissions {
-    /// Records that the item `name` of the kind `noun` is omitted. In the warning, `why` follows the noun.
+    /// Records that the item `name` is not copied. `noun` is its kind, and `why` completes the warning, as in "left out
+    /// 1 consumer whose user is missing".
     pub fn note(&mut self, noun: &'static str, why: &'static str, name: &str) {
         self.names.entry((noun, why)).or_default().push(name.into());
     }
@@ -267,9 +271,9 @@ impl Omissions {
     }
 }
 
-/// Returns the name under which the copies are published, by which the cluster recognises messages that an earlier run
-/// has stored. The name depends on which messages are skipped, because a run that skips other ones numbers its messages
-/// differently and must not continue this run.
+/// Returns the producer name under which the copied messages are published. The cluster deduplicates by this name and
+/// each message's number, so a repeated `backup extract` continues where the last one stopped. Skipping other
+/// `unreadable` messages would shift the numbers, and therefore gives another name.
 fn producer_name(saved: &SavedRoom, unreadable: &BTreeSet<u64>) -> String {
     let name = format!("extract {} {}", saved.id, saved.row.floor);
     if unreadable.is_empty() {
@@ -427,8 +431,10 @@ fn destination_conflict_error(new: &Subject, found: &str) -> Failure {
     .remedy("choose another room with --as, or remove the existing one: unibusctl room remove ROOM")
 }
 
-/// Checks whether an earlier run has already copied all messages, for the case that the nodes no longer remember that
-/// run. Returns that run's counts if the new room has all messages, and `None` if it has no messages. Fails otherwise.
+/// Checks whether an earlier `backup extract` has already copied all messages to the room `new`. This is needed once
+/// the nodes have forgotten that run's deduplication state.
+///
+/// Returns the earlier run's counts if the copy is complete, and `None` if the room has no messages. Fails otherwise.
 async fn find_completed_copy(
     client: &Client,
     new: &Subject,
@@ -469,8 +475,8 @@ async fn find_completed_copy(
 const FULL_RESTORE_REMEDY: &str =
     "restore the whole backup as a separate cluster: unibus-node restore DIR --hosts cluster.toml";
 
-/// Decrypts all messages of an encrypted room as a trial, before anything is published. Returns the sequences of the
-/// unreadable ones if `may_be_skipped` is set, and otherwise fails if there are any.
+/// Tries to decrypt every message of the backup's room before anything is copied, and returns the sequences of those
+/// that this device cannot read. Fails if there are any, unless `may_be_skipped` is set.
 async fn find_unreadable_sequences(client: &Client, saved: &SavedRoom, may_be_skipped: bool) -> Result<BTreeSet<u64>> {
     let reader = bus(client.clone())?.reader().with_saved_keys(saved.keys.clone());
     let mut unreadable = BTreeSet::new();
@@ -566,7 +572,8 @@ struct ExtractCounts {
     stored: u64,
     /// Messages that an earlier run had already stored.
     already_stored: u64,
-    /// Messages copied without the origin headers, which would have exceeded the limits on headers.
+    /// Number of messages that were copied without the headers that name their origin, because adding those would have
+    /// exceeded the header limits.
     without_origin_headers: u64,
     /// Messages that are not copied because they have a time to live.
     skipped_with_ttl: u64,
@@ -574,9 +581,9 @@ struct ExtractCounts {
     erased: u64,
     /// Messages that are not copied because this device cannot decrypt them.
     unreadable: u64,
-    /// Message ids that the saved room remembered for deduplication. They are not copied.
+    /// Number of message ids that the room in the backup remembered for deduplication. These ids are not copied.
     message_ids: u64,
-    /// Files that this run has copied without their content.
+    /// Number of messages that refer to an uploaded file and were copied without the file's content.
     files_without_content: u64,
     /// Keys that this run has restored.
     keys: u64,
@@ -594,15 +601,16 @@ struct MessageCopier {
     /// Decrypts the saved messages, if the saved room is encrypted.
     reader: Option<Reader>,
     batch: DecryptionBatch,
-    /// Pending acknowledgements, oldest first. For a file part, the entry also has the part's sequence in the backup.
+    /// The acknowledgements that are still awaited, oldest first. For a part of an uploaded file, the first element is
+    /// the part's sequence in the backup.
     pending_acks: VecDeque<(Option<u64>, AckFuture)>,
     parts: SequenceMap,
-    /// Number of entries that earlier runs have already stored.
+    /// Number of messages and file parts that earlier, interrupted runs of `backup extract` have already copied.
     entries_stored_before: u64,
     /// Sequences that changes of members or settings occupy in the new room. Empty unless an earlier run has stored
     /// entries.
     roster: Vec<u64>,
-    /// Whether the new room also has entries that no run of this command has stored.
+    /// Whether the new room also has entries that did not come from `backup extract`, such as other users' messages.
     has_foreign_entries: bool,
     counts: ExtractCounts,
 }
@@ -725,7 +733,8 @@ impl MessageCopier {
     }
 }
 
-/// Returns the sequences of a room's roster events, and the sequence of its newest entry.
+/// Returns the sequences at which a room's members or settings were changed, and the sequence of the room's newest
+/// entry.
 async fn fetch_roster_sequences_and_head(
     client: &Client,
     room: &Subject,
@@ -746,8 +755,8 @@ async fn fetch_whole_roster(client: &Client, room: &Subject) -> std::result::Res
     }
 }
 
-/// Returns the sequence that the `number`-th published entry, counting from 1, has in a room. Changes of members and
-/// settings also take sequences; `roster` lists those, and they are skipped.
+/// Returns the sequence at which a room has stored its `number`-th message or file part, counting from 1. `roster`
+/// lists the sequences that are taken by changes of members or settings instead.
 fn sequence_of_entry(number: u64, roster: &[u64]) -> u64 {
     roster.iter().fold(number - 1, |place, event| if *event <= place { place + 1 } else { place })
 }

@@ -50,7 +50,7 @@ impl Members {
     }
 
     /// Adds the eligible members to the room `new`, and shares its history with them. Safe to repeat: a user who
-    /// already appears in the room's roster `events` is not added again.
+    /// already appears in `events`, the room's membership changes, is not added again.
     pub async fn add(&mut self, client: &Client, new: &Subject, events: &[RosterEvent]) -> Result<()> {
         let sealer = sealer(client.clone())?;
         let present = client.members(new).await.during(format!("list the members of {new}"))?;

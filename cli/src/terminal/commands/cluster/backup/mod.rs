@@ -40,7 +40,8 @@ fn is_standard_stream(dir: &Path) -> bool {
     dir.as_os_str() == "-"
 }
 
-/// Returns whether `path` may be an archive written by `backup create -`, that is, any file except a `.backup` record.
+/// Returns whether `path` may be a backup archive, as written by `backup create -`. That holds for any file whose name
+/// does not end in `.backup`.
 fn is_archive(path: &Path) -> bool {
     path.is_file() && path.extension().is_none_or(|extension| extension != "backup")
 }

@@ -6,7 +6,7 @@ use unibus_proto::v1::PartRun;
 #[derive(Debug, Default)]
 pub struct SequenceMap(Vec<MappedRun>);
 
-/// A run of entries whose sequences are consecutive in both rooms.
+/// A range of entries that have consecutive sequences both in the original room and in its copy.
 #[derive(Clone, Copy, Debug)]
 struct MappedRun {
     from: u64,

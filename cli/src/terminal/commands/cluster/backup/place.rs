@@ -75,8 +75,8 @@ impl BackupDestination {
         Ok(Self::Pipe(BackupWriter::new(File::from(opened), "standard output", now_ms() / 1_000)))
     }
 
-    /// Fails if the destination is a folder whose newest backup comes from another cluster than the new backup
-    /// `record`.
+    /// Fails if the destination folder holds backups of another cluster. It compares the folder's newest backup with
+    /// `record`, the description of the new one.
     pub fn require_same_cluster(&self, record: &BackupRecord) -> Result<()> {
         let Self::Folder(Folder { backups, .. }) = self else { return Ok(()) };
         let Ok((_, newest)) = backups.load(None) else { return Ok(()) };
@@ -88,8 +88,8 @@ impl BackupDestination {
         Err(Failure::local(why).remedy("name another folder"))
     }
 
-    /// Returns whether the destination has an intact copy of the file `sum`. A file that is still being verified and
-    /// synced in the background counts too: if that fails, the next `finish` or `save` reports the error.
+    /// Returns whether the destination already has an intact file with the hash and length in `sum`. A file that is
+    /// still being verified in the background counts as intact; if it is not, the next `finish` or `save` fails.
     pub fn has(&self, sum: FileSum) -> bool {
         match self {
             Self::Folder(folder) => {
@@ -136,7 +136,7 @@ impl BackupDestination {
         }
     }
 
-    /// Writes the backup's record under `name`, which completes the backup.
+    /// Completes the backup by writing `record`, the description of its contents, under `name`.
     pub fn save(&mut self, name: &str, record: &BackupRecord) -> std::result::Result<(), BackupError> {
         match self {
             Self::Folder(folder) => {
@@ -157,8 +157,8 @@ impl Folder {
         Ok(folder)
     }
 
-    /// Verifies every file in the folder. This runs before the cluster takes a snapshot, because a node keeps a
-    /// snapshot only while it is being downloaded.
+    /// Verifies the checksum of every file in the backup folder. Call it before requesting a snapshot, because the node
+    /// would discard a snapshot that is left idle during this check.
     async fn verify_existing_files(&mut self, out: Output) -> Result<()> {
         let files = self.backups.stored()?;
         let total: u64 = files.iter().map(|file| file.length).sum();

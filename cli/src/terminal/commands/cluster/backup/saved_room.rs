@@ -298,8 +298,9 @@ impl<'a> Snapshot<'a> {
         Ok(found.into_iter().map(|(_, file)| file).collect())
     }
 
-    /// Returns the offset at which a segment file's records end, or `None` if its footer shows that it has no entries
-    /// of `room`. The segment that was open during the backup has no footer, so it always counts.
+    /// Returns the byte offset at which the records of a log segment file end, or `None` if the file's footer shows
+    /// that it has no entries of `room`. The segment that was still being written has no footer, so it never gives
+    /// `None`.
     fn find_records_end(&self, file: &SnapshotSegment, path: &Path, room: RoomId) -> Result<Option<u64>> {
         if !file.sealed {
             return Ok(Some(file.length));

@@ -18,11 +18,12 @@ use crate::operations::people::device::devices;
 use crate::operations::state::state_of;
 use crate::session::During;
 
-/// Maximum number of concurrent writes. With them, a distant client does not wait a round trip for each key.
+/// Maximum number of keys or schedules that are written concurrently, so that a distant client does not wait a round
+/// trip for each.
 const CONCURRENT_WRITES_MAX: usize = 32;
 
-/// Returns the entries to copy, and records the others in `omissions`. `may_fire` returns whether a schedule's author
-/// may still publish.
+/// Returns those of a backup's keys and schedules that can be copied to the new room, and records all other `entries`
+/// in `omissions`. `may_fire` returns whether a schedule's author may still publish.
 pub fn select_entries_to_copy(
     mut entries: Vec<Entry>,
     may_fire: impl Fn(&Entry) -> bool,

@@ -13,8 +13,8 @@ use crate::base::random::fill;
 /// Maximum number of bytes that are read from the file. Any valid delay is shorter.
 const BYTES_MAX: u64 = 64;
 
-/// The unguessable path to which a job's command may write its retry delay. Only the command creates the file, so other
-/// jobs need no writable disk. Dropping this value deletes the file.
+/// A file with a random name, in which a job's command can state how long to wait before the job is retried. The file
+/// exists only if the command creates it, so other jobs need no writable disk. Dropping this value deletes the file.
 pub struct RetryFile(PathBuf);
 
 impl RetryFile {

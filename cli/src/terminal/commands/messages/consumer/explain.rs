@@ -18,7 +18,7 @@ use crate::operations::explain::Explanation;
 use crate::operations::stored;
 use crate::session::{During, bus};
 
-/// Prints the state that a message has in a consumer, and what the user can do to change it.
+/// Prints how far a consumer has got with one message, such as waiting or finished, and what the user can do about it.
 pub async fn explain(
     client: &Client,
     (subject, name): (&Subject, &ConsumerName),
@@ -72,7 +72,7 @@ async fn explain_why_unreadable(client: &Client, subject: &Subject, sequence: u6
     Some(Explanation::of(&bus, &opened, step).await.ok()?.words)
 }
 
-/// Returns whether a consumer would still deliver an entry in this state, if it were a job.
+/// Returns whether a message in the delivery state `state` is still waiting to be delivered to a worker.
 fn is_still_deliverable(state: State) -> bool {
     matches!(state, State::New | State::Waiting | State::BehindKey)
 }
@@ -155,8 +155,8 @@ fn explain_state(found: &ExplainDeliveryResponse, sequence: u64, named: &str) ->
     }
 }
 
-/// Explains what holds up a consumer's deliveries, such as a pause or a limit. `is_new` says whether the message in
-/// question was never delivered, to which more limits apply.
+/// Explains why a consumer is not delivering a message, such as a pause or a limit. `is_new` means that the message has
+/// never been delivered; more limits apply to a first delivery than to a retry.
 fn delivery_obstacle(consumer: &Consumer, is_new: bool, named: &str) -> Option<String> {
     let unacked_max = consumer.settings.unwrap_or_default().unacked_max;
     if consumer.paused {

@@ -14,7 +14,7 @@ use crate::terminal::confirm_loss;
 
 const STEP: &str = "certify users";
 
-/// The outcome of certifying the users who lacked a certificate.
+/// The outcome of issuing certificates, which vouch for users' keys, to the users who lacked one.
 #[derive(Default)]
 pub struct CertifiedUsers {
     /// Names of the users who were certified.
@@ -89,8 +89,8 @@ pub async fn certify_uncertified_users(
     Ok(users)
 }
 
-/// Validates a certificate that a node proposes, and keeps only the fields that the user is shown. Rejects text with
-/// which a node could disguise those fields on a terminal.
+/// Validates the unsigned user certificate that a node proposes, and drops all fields that the admin does not see
+/// before signing. Rejects malformed names, keys and filters, with which a node could fake what the terminal shows.
 fn validate_proposed_certificate(reported: UserCertificate) -> Result<(Handle, UserCertificate)> {
     let UserCertificate { user, key_fingerprint, is_admin, creates, .. } = reported;
     let has_filters = creates.iter().all(|filter| filter.parse::<SubjectFilter>().is_ok());

@@ -44,17 +44,19 @@ pub async fn certify_rooms(args: &TrustRoomArgs, global: &Global, out: Output) -
 
 /// The caller's rooms, and which of them the caller trusted before `trust init` ran.
 pub struct PriorTrust<'a> {
-    /// A client that trusts the root key that the credentials had before `trust init`, if they had one.
+    /// A client with the root of trust that the caller's credentials had before `trust init`, if any.
     client: &'a Client,
     rooms: Vec<Subject>,
-    /// The rooms whose membership history this device had already remembered (pinned). Empty if the credentials already
-    /// had a root of trust, because a person's device also pins rooms that services rightly refuse.
+    /// The rooms whose membership history this device had verified and saved (pinned) before `trust init`.
+    ///
+    /// Empty if the credentials already had a root of trust. A pin then proves nothing, because a person's device also
+    /// pins rooms that services rightly refuse.
     pinned: Vec<Subject>,
 }
 
 impl<'a> PriorTrust<'a> {
-    /// Lists the caller's rooms, and records which of them this device already remembers (has pinned). Call it before
-    /// any step that opens a room, because opening pins the room.
+    /// Lists the caller's rooms, and notes for which of them this device has already saved (pinned) the membership
+    /// history. Call it before any room is opened, because opening a room pins it.
     pub async fn read(client: &'a Client) -> Result<Self> {
         let mut listed = client.list_rooms(None).await.during("list your rooms")?;
         listed.retain(|room| !is_scratch_room(&room.subject));
@@ -69,9 +71,9 @@ impl<'a> PriorTrust<'a> {
         Ok(Self { client, rooms, pinned })
     }
 
-    /// Offers to certify each room that services would refuse even after the users have been certified, and returns the
-    /// subjects of the certified rooms. Skips rooms that were created by the `uncertified` users, who must be certified
-    /// first.
+    /// Asks the caller to certify the rooms that services would refuse because no certified user has created them.
+    /// Returns the subjects of the rooms that were certified. Skips the rooms of `uncertified` users, who must be
+    /// certified first.
     pub async fn offer_room_certificates(
         self,
         bus: &Unibus,
@@ -115,7 +117,7 @@ impl<'a> PriorTrust<'a> {
     }
 }
 
-/// Returns the creation records of those `rooms` that need a certificate before services accept them.
+/// Finds those `rooms` that services refuse until an admin certifies them, and returns who created each and when.
 pub async fn rooms_needing_certificate(client: &Client, rooms: Vec<Subject>) -> Result<Vec<RoomCreation>> {
     let mut creations = Vec::new();
     for subject in rooms {
@@ -141,8 +143,8 @@ pub async fn sign_room_certificates(client: &Client, creations: &[RoomCreation],
     Ok(subjects)
 }
 
-/// Prints a room's creator and members. Returns false if the caller may not see the members, in which case they were
-/// not verified against what this device remembers of the room.
+/// Prints a room's creator and members. Returns true if the members were verified, and false if the caller may not see
+/// them.
 async fn print_creator_and_members(bus: &Unibus, creation: &RoomCreation, out: Output) -> Result<bool> {
     let RoomCreation { subject, creator, policy, .. } = creation;
     let kind = if policy.encrypt { "encrypted" } else { "plaintext" };

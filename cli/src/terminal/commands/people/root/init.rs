@@ -162,8 +162,8 @@ impl RootCreation<'_> {
         Ok(root)
     }
 
-    /// Fails unless `root` may become the cluster's root of trust. Replacing the `earlier` roots needs `--replace`, and
-    /// the key of an earlier root must not gain new rights.
+    /// Fails unless `root` may become the cluster's root of trust. For example, replacing one of the `earlier` roots
+    /// requires `--replace`, and a revoked root cannot be used again.
     fn validate_new_root(&self, root: Root, earlier: &[Root]) -> Result<()> {
         let client = &self.cx.client;
         let is_revoked = |user: &User| sha256(&user.user_key) == root.0 && user.status() == UserStatus::Revoked;
@@ -238,8 +238,9 @@ impl RootCreation<'_> {
         Err(Failure::local(message).remedy("choose another file with --out, or move the existing file away"))
     }
 
-    /// Generates a root's credential bundle with new keys, under the first unused name of `recovery`, `recovery-2` and
-    /// so on. The bundle pins no rooms, because it may lie unused for years.
+    /// Generates the credentials of a new root of trust. Its user gets the first unused name of `recovery`,
+    /// `recovery-2` and so on. The credentials include no room membership histories, because they may lie unused for
+    /// years.
     fn generate_root_bundle(&self) -> CredentialBundle {
         let mut name = ROOT_USER_NAME.to_owned();
         let mut number = 1;
@@ -257,8 +258,8 @@ impl RootCreation<'_> {
     }
 }
 
-/// Warns about the rooms whose only working admin is the `root` that is about to be revoked. This is only a warning,
-/// because it must not delay replacing a leaked root.
+/// Warns about the rooms that will have no working admin once the user `root` is revoked. It never fails, because
+/// nothing may delay the replacement of a leaked root key.
 async fn warn_of_last_admin(cx: &Context, root: &Handle) {
     let mut rooms = try_list(cx, root).await.unwrap_or_default();
     rooms.retain(|room| room.role() == RoomRole::Admin && room.other_admins.is_empty());

@@ -13,17 +13,17 @@ use crate::session::During;
 use crate::terminal::args::Global;
 use crate::terminal::confirm_loss;
 
-/// The outcome of offering to add the spare admin to the caller's rooms.
+/// The outcome of offering to add the root of trust's user to the caller's rooms, as a second ("spare") admin.
 #[derive(Default)]
 pub struct SpareAdminOutcome {
-    /// Subjects of the rooms to which the spare admin was added.
+    /// Subjects of the rooms to which the root of trust's user was added as a second admin.
     pub added: Vec<String>,
-    /// Whether adding the spare admin, or sharing the keys with it, failed in any confirmed room.
+    /// Whether adding the second admin, or sharing a room's keys with that admin, failed in any room.
     pub has_failed: bool,
 }
 
-/// Lists the caller's rooms that lack the spare admin (the root's user, as a second admin), and adds it if the caller
-/// agrees.
+/// Offers to add the root of trust's user as a second ("spare") admin to the caller's rooms that lack that user. Lists
+/// those rooms, and changes them if the caller agrees.
 pub async fn offer_spare_admin(
     bus: &Unibus,
     root: &Certified,

@@ -16,9 +16,9 @@ use crate::operations::people::{device, user};
 use crate::session::{During, bus};
 use crate::terminal::commands::people::{root, succession};
 
-/// Generates a new user key for the service, and saves it as a keeper (the secret that admins hold for rotations). The
-/// cluster does not know the key yet. The function first asks for confirmation, and prepares the service's rooms for
-/// the change.
+/// Generates and saves a new keeper: the credentials that hold a service's user key, with which admins issue its
+/// secrets. Before that, it asks for confirmation and prepares the service's rooms for the new key. The key is not yet
+/// registered with the cluster.
 pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> {
     let Rotation { cx, args, keeper_file, .. } = rotation;
     let client = &cx.client;
@@ -81,8 +81,9 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
     Ok(keeper)
 }
 
-/// Returns the rooms that the service accepts only because its own key created them, and that need a certificate once
-/// the key changes. Returns none after a leak: a thief may have created some, so a person must certify each.
+/// Returns the rooms that the service created with its old key, and that it will accept under the new key only if an
+/// admin certifies them. With `--leaked` the list is empty: a thief may have created some of them, so a person must
+/// review each.
 async fn self_created_rooms(rotation: &Rotation<'_>, rooms: &[Dependency]) -> Result<Vec<RoomCreation>> {
     let client = &rotation.cx.client;
     let Some((earlier, _)) = &rotation.old_identity else { return Ok(Vec::new()) };
@@ -96,8 +97,8 @@ async fn self_created_rooms(rotation: &Rotation<'_>, rooms: &[Dependency]) -> Re
     Ok(created)
 }
 
-/// Generates the identity that holds the service's new user key (its keeper), with the same device kind as the user's
-/// devices. If the user is an agent whose identity is not on this machine, the caller becomes its owner.
+/// Generates an identity with a new user key for the service or agent. Admins keep this identity to issue later
+/// secrets. For an agent whose old identity is not on this machine, the caller becomes the owner.
 async fn generate_keeper(rotation: &Rotation<'_>) -> Result<Identity> {
     let client = &rotation.cx.client;
     let name = &rotation.args.name;
@@ -136,8 +137,8 @@ pub async fn sign_in_with_old_secret(rotation: &Rotation<'_>) -> Result<Option<U
     }
 }
 
-/// Returns the rooms to which the service must be readmitted with its new key. An agent's answer rooms are left out,
-/// because answers move to new rooms automatically.
+/// Returns the rooms to which the service must be added again with its new key. The rooms that carry an agent's answers
+/// are left out, because new ones replace them automatically.
 async fn rooms_to_rejoin(rotation: &Rotation<'_>) -> Result<Vec<Dependency>> {
     let mut rooms = rotation.cx.client.dependencies(&rotation.args.name).await.during("list its rooms")?;
     let is_for_answers = |subject: &str| subject.starts_with("agent.") && subject.split('.').nth(2) == Some("to");

@@ -28,7 +28,7 @@ use crate::terminal::commands::messages::sink::describe_roster_event;
 /// Maximum number of characters of a schedule's body that the confirmation shows.
 const BODY_PREVIEW_CHARACTERS: usize = 200;
 
-/// Where a rotation writes the new secret.
+/// The place to which `service rotate` writes the service's new secret.
 enum SecretDestination {
     Print,
     Bundle(PathBuf),
@@ -108,8 +108,8 @@ fn require_usable_keeper(keeper: &CredentialBundle, path: &Path, user: &User) ->
     Ok(())
 }
 
-/// Fails unless the `saved` identity is the service's newest device. Otherwise the rotation may have been interrupted
-/// before it saved the new secret, and must not be finished.
+/// Fails unless the identity `saved` belongs to the service's newest device. This keeps `--finish` from retiring the
+/// old secrets after a rotation that was interrupted before it saved the new one.
 async fn require_newest_secret_saved(client: &Client, keeper: &CredentialBundle, saved: &Identity) -> Result<()> {
     let newest = bundle::keeper(client, keeper)?.current().await.during("look up the newest device")?.device_id();
     let found = saved.device_id();
@@ -141,8 +141,8 @@ async fn retire_earlier_secrets(cx: &Context, keeper: &CredentialBundle, out: Ou
     out.summary(&summary).map(|()| summary.exit)
 }
 
-/// Chooses where to write the new secret, and loads the old identity and its trust file if they are here. Refuses to
-/// overwrite a file that is not this service's bundle.
+/// Chooses where to write the service's new secret, and loads its old identity and trust file if they are on this
+/// machine. Refuses to overwrite a file that does not hold this service's credentials.
 fn choose_secret_destination(
     args: &ServiceRotateArgs,
     output: Option<PathBuf>,
@@ -226,8 +226,8 @@ impl Rotation<'_> {
         self.print_rotation_result(&bundle, &ended, overlaps, was_dead, &left)
     }
 
-    /// Returns the trust file for the new secret: that of `keeper`, plus the remembered rooms, keys and rules of the
-    /// identity that is being replaced.
+    /// Returns the trust data (verified rooms, user keys and rules) for the service's new secret. It merges the data in
+    /// `keeper`, the credentials from which admins issue secrets, with that of the identity being replaced.
     fn merged_trust(&self, keeper: &CredentialBundle) -> Result<Trust> {
         let mut trust = bundle::trust_of(keeper)?;
         if let Some((_, earlier)) = &self.old_identity {
@@ -249,8 +249,8 @@ impl Rotation<'_> {
         }
     }
 
-    /// Warns about the rooms that the new bundle cannot use as before. After a leak, also lists the roster changes made
-    /// in the service's name.
+    /// Warns about the rooms that the service cannot use as before with its new credentials. With `--leaked`, it also
+    /// lists the changes of members and settings that were made in the service's name.
     async fn warn_about_rooms(&self, service: &Unibus, bundle: &CredentialBundle, rooms: &[Room]) -> Result<()> {
         let name = self.args.name.as_str();
         for room in rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings) {
@@ -283,8 +283,8 @@ impl Rotation<'_> {
         Ok(())
     }
 
-    /// Lists the service's schedules and, after confirmation, signs them with the new secret. Returns a message for
-    /// each schedule or room that still needs attention.
+    /// Lists the service's schedules and, after confirmation, signs them again with its new secret. Returns a
+    /// description of each schedule or room that the user must still attend to.
     async fn sign_schedules(&self, service: &Unibus, rooms: &[Room]) -> Vec<String> {
         let name = self.args.name.as_str();
         let mut left = Vec::new();
@@ -374,7 +374,8 @@ impl Rotation<'_> {
     }
 }
 
-/// Returns the schedules that `service` has written in `room`, each with the handle of the room's state.
+/// Returns the schedules that `service` has created in `room`, each with the `RoomState` through which it can be
+/// changed.
 async fn list_service_schedules(service: &Unibus, room: &Room) -> Result<Vec<(RoomState, Entry)>> {
     let step = format!("list the schedules of {}", room.subject);
     match service.client().has_state(room, StateKind::Schedule).await {

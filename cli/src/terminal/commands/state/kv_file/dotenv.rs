@@ -10,7 +10,7 @@ const WRAPPED_BASE64_ERROR: &str = "this looks like the end of a base64 value th
     put that whole value in quotes, or this line's value if it is a key of its own";
 /// The line length at which `openssl` wraps base64. Other programs write longer lines.
 const BASE64_WRAP_COLUMN: usize = 64;
-/// Minimum length at which a name with an empty value is suspected to be the last line of a base64 secret.
+/// A `.env` line `NAME=` whose name has at least this many characters may really be the last line of a base64 secret.
 const SECRET_CHARS_MIN: usize = 19;
 const INVALID_NAME_ERROR: &str = "expected a name of ASCII letters, digits, `_`, `.` and `-`";
 
@@ -76,8 +76,8 @@ fn describe_syntax_error(code: DiagnosticCode) -> &'static str {
     }
 }
 
-/// Returns whether `NAME=` could be the last line of a base64 value. An all-uppercase name is far more likely a
-/// variable.
+/// Returns whether the `.env` line `NAME=` could be the last line of a wrapped base64 value, with `=` as its padding. A
+/// name in capitals is taken to be a variable.
 fn could_end_base64(name: &str) -> bool {
     name.len() % 4 == 3 && name.chars().all(|c| c.is_ascii_alphanumeric()) && name.contains(char::is_lowercase)
 }

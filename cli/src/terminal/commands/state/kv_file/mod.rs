@@ -27,8 +27,8 @@ use crate::terminal::value::is_stdin_redirected;
 
 /// Maximum size of an imported file, which is parsed in memory.
 const FILE_BYTES_MAX: usize = 16 << 20;
-/// Number of keys that are written concurrently. A typical file fits in one batch, so that `kv run` restarts its
-/// command only once.
+/// Number of keys that `kv import` writes concurrently. A typical file fits in one batch, so a program that `kv run`
+/// restarts on changes is restarted only once.
 const BATCH_SIZE: usize = 64;
 /// Name of the JSON schema of the output of `kv export --json`.
 const EXPORT_SCHEMA: &str = "keys_exported";

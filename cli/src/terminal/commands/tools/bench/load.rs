@@ -115,8 +115,8 @@ impl LoadPlan {
         self.stopped.load(Ordering::Relaxed) || self.send_until.is_some_and(|end| now >= end)
     }
 
-    /// Returns whether another message may be sent at `now`. If the run is limited by a count, this uses up one
-    /// message.
+    /// Returns whether the benchmark may send another message at `now`. If a number of messages was set, each
+    /// successful call after the warm-up counts against it.
     pub fn claim_message(&self, now: Instant) -> bool {
         if self.is_over(now) {
             return false;
@@ -211,8 +211,8 @@ async fn run_closed_loop(publisher: Sender, plan: Arc<LoadPlan>) -> Result<Measu
     }
 }
 
-/// Returns the send times, relative to the start, of the publisher with index `place`. All `count` publishers take
-/// turns to reach `rate` together.
+/// Returns when publisher number `place` sends its messages, as offsets from the start of the benchmark. The `count`
+/// publishers take turns, so that together they send `rate` messages per second.
 fn send_times(place: u64, count: usize, rate: NonZeroU32) -> impl Iterator<Item = Duration> {
     (place..).step_by(count).map(move |n| due_after(n, rate))
 }

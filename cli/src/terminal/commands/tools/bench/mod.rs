@@ -200,7 +200,8 @@ fn unique_room_name() -> String {
     format!("bench.{:x}", Timestamp::now().as_nanosecond())
 }
 
-/// Returns the command's result once the report is printed. A failure counts as partly done if something was measured.
+/// Returns the result with which a benchmark command ends: its `failure`, an interruption, or success. A failure is
+/// marked as partly done if `measured_something` is set.
 fn run_outcome(failure: Option<Failure>, measured_something: bool, was_interrupted: bool) -> Result<()> {
     match failure {
         Some(failure) if measured_something => Err(failure.partly().during("bench")),
@@ -226,8 +227,8 @@ fn show_progress(plan: Arc<LoadPlan>, out: Output) -> ProgressLine {
     show_counter_spinner("acknowledged", phase, out)
 }
 
-/// Shows a spinner with the phase and the count that `now` returns, and the count's rate. `what` names the counted
-/// thing.
+/// Shows a spinner with a benchmark's progress on a terminal. `now` returns the name of the current phase and a
+/// counter, which is shown with its rate per second. `what` labels the counter, such as "acknowledged".
 fn show_counter_spinner(
     what: &'static str,
     now: impl Fn() -> (&'static str, u64) + Send + 'static,

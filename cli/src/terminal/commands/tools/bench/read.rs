@@ -23,7 +23,7 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_PER_NODE: usize = 48;
 const _: () = assert!(CONNECTIONS_PER_NODE < CONNECTIONS_PER_USER_MAX, "one is left for publishers");
 
-/// Creates a client for each of `count` subscribers, and returns it with the node to which it is pinned. The nodes are
+/// Creates `count` clients that each connect to only one node, and returns each client with its node. The nodes are
 /// assigned round-robin.
 pub fn create_pinned_clients<'a>(
     global: &Global,
@@ -93,8 +93,8 @@ impl Subscribers {
         Ok(Self { subscriptions, received, node_names: join_node_names(nodes, count) })
     }
 
-    /// Starts a task for each subscriber, with its own clone of the observer `note`. The tasks read until they have the
-    /// number of messages given to [`RunningSubscribers::finish`].
+    /// Starts a reading task for each subscriber, which passes every message to its own clone of the observer `note`.
+    /// The tasks run until they have received as many messages as [`RunningSubscribers::finish`] expects.
     pub fn start<N: MessageObserver>(self, note: &N) -> RunningSubscribers<N> {
         let (expected, _) = watch::channel(u64::MAX);
         let mut tasks = JoinSet::new();

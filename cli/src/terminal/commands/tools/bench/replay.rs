@@ -68,8 +68,8 @@ pub async fn run(args: &BenchReplayArgs, global: &Global, out: Output) -> Result
     printed
 }
 
-/// Returns the nodes to read from: only `asked_for` if it is given, even if the cluster reports another address for it,
-/// or else all.
+/// Returns the node whose name or address is `asked_for`, or `all` nodes if that is `None`. If no node matches,
+/// `asked_for` is used as an address anyway.
 fn nodes_to_read_from(all: Vec<NodeEndpoint>, asked_for: Option<&String>) -> Vec<NodeEndpoint> {
     let Some(asked_for) = asked_for else { return all };
     let known = all.into_iter().find(|node| node.name == *asked_for || node.client_address == *asked_for);
@@ -77,8 +77,8 @@ fn nodes_to_read_from(all: Vec<NodeEndpoint>, asked_for: Option<&String>) -> Vec
     vec![known.unwrap_or_else(alias)]
 }
 
-/// Returns a failure unless every subscriber has read each of the `filled` messages once. Without `filled`, nothing is
-/// checked.
+/// Returns a failure unless `read`, the total over all `subscribers`, means that each has read all `filled` messages
+/// once. Checks nothing if the number of stored messages, `filled`, is unknown.
 fn check_all_read(filled: Option<u64>, subscribers: u32, read: u64) -> Option<Failure> {
     let expected = filled? * u64::from(subscribers);
     let message = format!(

@@ -85,8 +85,8 @@ fn find_node_address(nodes: &[NodeEndpoint], name: &str) -> Result<String> {
     })
 }
 
-/// Creates `count` SDK handles that connect to the `chosen` node. If none is chosen, several handles are spread over
-/// all nodes.
+/// Creates `count` SDK clients that connect to the node addresses in `chosen`. If `chosen` is empty and `count` exceeds
+/// 1, the clients are distributed round-robin over `nodes`.
 fn create_sdk_handles(global: &Global, chosen: &[String], nodes: &[NodeEndpoint], count: u32) -> Result<Vec<Unibus>> {
     let pins: Vec<Vec<String>> = match chosen.is_empty() && count > 1 {
         true => nodes.iter().map(|node| vec![node.client_address.clone()]).collect(),

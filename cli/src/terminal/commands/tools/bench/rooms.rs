@@ -43,8 +43,8 @@ pub async fn run(args: &BenchRoomsArgs, global: &Global, out: Output) -> Result<
     build_report(args, &name, &rooms, &users).print(&args.earlier, out)
 }
 
-/// Returns one client for each of the `parallel` concurrent requests. A node limits the requests per connection, so the
-/// clients share a connection only up to that limit.
+/// Returns `parallel` clients, one for each concurrent request. As many of them share a connection as a node's limit on
+/// requests per connection allows.
 async fn create_clients(parallel: u32, global: &Global, out: Output) -> Result<Vec<Client>> {
     let mut clients = vec![super::connect(global, out).await?];
     while clients.len() < parallel as usize {
