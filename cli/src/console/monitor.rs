@@ -23,7 +23,7 @@ use crate::session::During;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Limits the load from polling rooms and consumers: the pause after a poll is the poll's duration times this factor.
 /// The pause is at least `POLL_INTERVAL`, and at most `POLL_INTERVAL` times this factor.
-const ACTIVITY_PAUSE_FACTOR: u32 = 10;
+const ACTIVITY_POLL_PAUSE_FACTOR: u32 = 10;
 /// Timeout of a status request, including the search for a node that answers. After it, the cluster counts as
 /// unreachable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
@@ -210,8 +210,8 @@ impl Monitor {
             let mut pause = POLL_INTERVAL;
             if let Some(value) = frame {
                 *self.activity.lock() = Some(Arc::new(Observed { at_ms, value }));
-                pause = (began.elapsed() * ACTIVITY_PAUSE_FACTOR)
-                    .clamp(POLL_INTERVAL, POLL_INTERVAL * ACTIVITY_PAUSE_FACTOR);
+                pause = (began.elapsed() * ACTIVITY_POLL_PAUSE_FACTOR)
+                    .clamp(POLL_INTERVAL, POLL_INTERVAL * ACTIVITY_POLL_PAUSE_FACTOR);
             }
             before = sample;
             tokio::time::sleep(pause).await;

@@ -13,7 +13,7 @@ use rustix::io::ioctl_fionread;
 
 /// Time for which this process checks in a busy loop whether its output pipe was read, before it sleeps between checks.
 /// A reader that is already waiting empties the pipe within this time.
-const SPIN_DURATION: Duration = Duration::from_micros(200);
+const BUSY_POLL_DURATION: Duration = Duration::from_micros(200);
 /// Longest sleep between two checks whether the pipe is empty. The sleep grows with the time already waited.
 const DRAIN_POLL_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Interval between checks whether a pipe's reader has exited. It is short because a user may be waiting for the
@@ -84,7 +84,7 @@ impl Reader {
                 return Ok(false);
             }
             let waited = begun.elapsed();
-            if waited < SPIN_DURATION {
+            if waited < BUSY_POLL_DURATION {
                 std::thread::yield_now();
             } else {
                 tokio::time::sleep((waited / 8).min(DRAIN_POLL_PAUSE_MAX)).await;

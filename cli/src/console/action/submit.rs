@@ -48,7 +48,7 @@ async fn show_form(Extension(actions): Extension<Actions>, page: Page) -> Respon
     let texts = page.query_pairs().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     match Submission::new(&actions, &page, Values { texts, ..Values::default() }) {
         Ok(Submission { form, .. }) => {
-            respond_with_form(&form, StatusCode::OK, html! {}, form.question_without_input().as_ref())
+            respond_with_form(&form, StatusCode::OK, html! {}, form.immediate_confirmation_question().as_ref())
         }
         Err(failure) => route::error_page(&page, &failure),
     }
@@ -159,7 +159,7 @@ impl<'a> Submission<'a> {
             action.ok_or_else(|| Failure::named("NOT_FOUND", format!("the console has no action {name:?}")))?;
         let [token, id, typed_name, back] =
             [TOKEN_FIELD, ID_FIELD, CONFIRMATION_FIELD, BACK_FIELD].map(|name| values.texts.remove(name));
-        let back = back.filter(|back| is_own_page(back)).unwrap_or_else(|| "overview".into());
+        let back = back.filter(|back| is_console_link(back)).unwrap_or_else(|| "overview".into());
         let form = Form { action, page, values, back };
         Ok(Self { form, token: token.unwrap_or_default(), id: id.unwrap_or_default(), typed_name })
     }
@@ -168,14 +168,14 @@ impl<'a> Submission<'a> {
 impl Form<'_> {
     /// Returns the confirmation question to show at once, for a form in which the page has already fixed every value.
     /// Returns `None` if the user still has fields to fill in, or if the action has no such question.
-    fn question_without_input(&self) -> Option<Question> {
+    fn immediate_confirmation_question(&self) -> Option<Question> {
         let is_complete = self.action.fields.iter().all(|field| self.values.fixed_value(field.name).is_some());
         self.action.confirm.filter(|_| is_complete).map(|ask| ask(&self.values))
     }
 }
 
 /// Returns whether `link` is a relative link to one of the console's own pages.
-fn is_own_page(link: &str) -> bool {
+fn is_console_link(link: &str) -> bool {
     let first_segment = link.split(['/', '?']).next().unwrap_or_default();
     !first_segment.is_empty()
         && first_segment.bytes().all(|byte| byte.is_ascii_lowercase())
@@ -272,8 +272,8 @@ mod tests {
 
     #[test]
     fn only_pages_of_the_console_are_returned_to() {
-        assert!(["rooms", "rooms/a.b/key?name=%2F"].into_iter().all(is_own_page));
+        assert!(["rooms", "rooms/a.b/key?name=%2F"].into_iter().all(is_console_link));
         let others = ["", "//example.org", "https://example.org", "javascript:x", "../x", "rooms\r\nx: y"];
-        assert!(!others.into_iter().any(is_own_page));
+        assert!(!others.into_iter().any(is_console_link));
     }
 }

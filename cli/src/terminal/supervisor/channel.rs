@@ -19,7 +19,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 
 /// Size in bytes of the socket control message that passes the four file descriptors of [`Streams`].
-const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(4));
+const CONTROL_MESSAGE_BYTES: usize = rustix::cmsg_space!(ScmRights(4));
 
 /// A command that `unibusctl` sends to the watchdog of a user's program.
 #[derive(Serialize, Deserialize)]
@@ -76,7 +76,7 @@ impl Channel {
         let (near, far) = BlockingStream::pair()?;
         let Streams { stdin, stdin_writer, stdout, stderr } = streams;
         let descriptors = [stdin, stdin_writer, stdout, stderr].map(AsFd::as_fd);
-        let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+        let mut space = [MaybeUninit::uninit(); CONTROL_MESSAGE_BYTES];
         let mut control = SendAncillaryBuffer::new(&mut space);
         assert!(control.push(SendAncillaryMessage::ScmRights(&descriptors)), "the buffer fits the descriptors");
         sendmsg(&near, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
@@ -87,7 +87,7 @@ impl Channel {
     /// over it.
     pub fn accept() -> io::Result<(Self, Streams)> {
         let socket = BlockingStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-        let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+        let mut space = [MaybeUninit::uninit(); CONTROL_MESSAGE_BYTES];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         recvmsg(&socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
         let descriptors: Vec<OwnedFd> = match control.drain().next() {

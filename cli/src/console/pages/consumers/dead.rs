@@ -87,7 +87,7 @@ async fn read_and_render_rows(
     let mut rows = Vec::new();
     for dead in dead {
         let content = match letters.read(dead.sequence).await {
-            Ok(Some(letter)) => render_letter_preview(page, &letter),
+            Ok(Some(letter)) => render_dead_letter_preview(page, &letter),
             Ok(None) => html! { span.muted { "It has expired or was erased, and can only be dropped." } },
             Err(error) if error.is_transient() => return Err(error.into()),
             // A device that cannot decrypt the message still needs the failure reason and the buttons.
@@ -98,7 +98,7 @@ async fn read_and_render_rows(
     Ok(html! { @for row in rows { (row) } })
 }
 
-fn render_letter_preview(page: &Page, letter: &DeadLetter) -> Markup {
+fn render_dead_letter_preview(page: &Page, letter: &DeadLetter) -> Markup {
     let message = &letter.message;
     html! {
         @if let Some(refusal) = letter.refusal {

@@ -68,7 +68,7 @@ async fn check_consumer_unchanged(page: &Page, values: &Values) -> Result<()> {
 
     let Ok(failed_ms) = values.get(FAILED_AT_FIELD).parse() else { return Ok(()) };
     let sequences = values.get("sequence").lines().filter_map(|line| line.trim().parse().ok()).collect();
-    match find_letter_failed_after(&client, (&subject, &name), &sequences, failed_ms).await? {
+    match find_dead_letter_failed_after(&client, (&subject, &name), &sequences, failed_ms).await? {
         Some(sequence) => Err(outdated_form_error(&format!("message {sequence} was retried and has failed again"))),
         None => Ok(()),
     }
@@ -76,7 +76,7 @@ async fn check_consumer_unchanged(page: &Page, values: &Values) -> Result<()> {
 
 /// Returns the sequence of the first dead letter among `sequences` that last failed after `time_ms` (Unix
 /// milliseconds), or `None` if there is none.
-async fn find_letter_failed_after(
+async fn find_dead_letter_failed_after(
     client: &Client,
     (subject, name): (&Subject, &ConsumerName),
     sequences: &BTreeSet<u64>,

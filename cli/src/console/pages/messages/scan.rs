@@ -14,7 +14,7 @@ use crate::session::During;
 pub const ROWS_MAX: usize = 50;
 /// Time limit for scanning a room during one page request. A search then returns the rows that it has found so far, so
 /// that the user sees progress.
-const SLICE_TIME_LIMIT: Duration = Duration::from_secs(1);
+const SCAN_TIME_LIMIT: Duration = Duration::from_secs(1);
 /// Maximum number of messages that a search fetches from the cluster at a time. Larger batches would not be noticeably
 /// faster.
 const READ_BATCH_MAX: usize = 4_096;
@@ -32,7 +32,7 @@ pub struct ScannedRange {
 }
 
 /// Reads one page of messages backwards, from the sequence `before` or from the room's end. Messages for which `render`
-/// returns `None` are left out. Stops early at [`SLICE_TIME_LIMIT`].
+/// returns `None` are left out. Stops early at [`SCAN_TIME_LIMIT`].
 pub async fn read_backwards(
     bus: &Unibus,
     room: &ViewedRoom,
@@ -48,7 +48,7 @@ pub async fn read_backwards(
     let mut count = ROWS_MAX + 1;
     let begun = Instant::now();
 
-    while slice.has_older && slice.rows.len() < ROWS_MAX && begun.elapsed() < SLICE_TIME_LIMIT {
+    while slice.has_older && slice.rows.len() < ROWS_MAX && begun.elapsed() < SCAN_TIME_LIMIT {
         let page = reader.page(room.subject.as_str(), start, count).await.during(&step)?;
         for opened in page.messages.iter().rev() {
             if slice.rows.len() == ROWS_MAX {

@@ -21,7 +21,7 @@ const STEP: &str = "register the spares";
 pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<()> {
     // Withdrawing is urgent after a leak, and the plan may be offline.
     let inventory = (args.newest != Some(0)).then(|| signer::read_inventory(&args.plan)).transpose()?;
-    let nodes = latest_record_per_name(client.list_nodes().await.during(STEP)?.nodes);
+    let nodes = latest_node_per_name(client.list_nodes().await.during(STEP)?.nodes);
     let lists = match &inventory {
         Some(inventory) => spares_to_register(client, inventory, &nodes, args)?,
         // A node that a recovery has removed must remain able to get new spares.
@@ -55,7 +55,7 @@ pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<
 ///
 /// Recovering a cluster from one surviving node removes the others, and they need spare identities to rejoin. The
 /// cluster ignores spare identities for nodes that were removed in any other way.
-fn latest_record_per_name(mut nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
+fn latest_node_per_name(mut nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
     nodes.retain(|node| node.state() != NodeState::Waiting && node.replaced_by == 0);
     nodes.sort_by_key(|node| (is_member(node), node.node_id));
     let by_name: BTreeMap<_, _> = nodes.into_iter().map(|node| (node.name.clone(), node)).collect();

@@ -49,7 +49,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
             _ => subscribe.start(range.start),
         };
         let messages = subscribe.await.during(&step)?;
-        warn_of_lost_start(&client, args, out).await.during(&step)?;
+        warn_if_start_message_lost(&client, args, out).await.during(&step)?;
         Ok::<_, Failure>((range, messages))
     };
     let (range, messages) = tokio::select! {
@@ -100,7 +100,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
 
 /// Warns if the message that `--from` names is the first one that the cluster lost in a restore from a backup. The
 /// subscription does not report this case, only losses that begin before its start.
-async fn warn_of_lost_start(client: &Client, args: &SubArgs, out: Output) -> std::result::Result<(), Error> {
+async fn warn_if_start_message_lost(client: &Client, args: &SubArgs, out: Output) -> std::result::Result<(), Error> {
     let (Some(StartAt::Message(first)), Some(subject)) = (args.from, args.filter.as_subject()) else { return Ok(()) };
     match client.resolve(subject, first).await {
         Err(error) if error.cut() == Some(first.sequence()) => out.warn_of_cut(&error.message),

@@ -56,7 +56,7 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
     if client.user(caller).await.during(&step)?.role() != UserRole::Admin {
         out.hint(format!("note: you see only your own rooms; an admin of the cluster sees all that depend on {user}"));
     }
-    let outside = Box::pin(rooms_with_unreadable_jobs(client, &rooms, user, to)).await?;
+    let outside = Box::pin(find_rooms_with_unreadable_jobs(client, &rooms, user, to)).await?;
     for room in outside.iter().filter(|_| args.dry_run || args.all_history) {
         out.notify(format!("note: the jobs of {room} need --all-history, with which {to} reads all its messages"));
     }
@@ -97,7 +97,7 @@ pub async fn hand_over(args: &HandOverArgs, global: &Global, out: Output) -> Res
 
 /// Returns the encrypted `rooms` in which the user `to` could not decrypt some unfinished jobs of the user `from` after
 /// taking them over. Only rooms that the caller administers are examined.
-async fn rooms_with_unreadable_jobs(
+async fn find_rooms_with_unreadable_jobs(
     client: &Client,
     rooms: &[Dependency],
     from: &Handle,
@@ -126,7 +126,7 @@ pub async fn record_unreadable_jobs(
     user: &Handle,
     done: &mut Handover,
 ) -> Result<()> {
-    for room in Box::pin(rooms_with_unreadable_jobs(client, rooms, user, user)).await? {
+    for room in Box::pin(find_rooms_with_unreadable_jobs(client, rooms, user, user)).await? {
         let message = format!(
             "{user} has unfinished jobs from outside its membership, which a new key cannot read. Before its workers start, \
              let it read all messages of the room, unless you just did: unibusctl room member share {room} {user} --all-history"

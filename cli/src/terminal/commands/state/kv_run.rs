@@ -304,7 +304,7 @@ impl<'a> VariableWatch<'a> {
                            `kv run` again";
             return Err(Error::new(ErrorCode::NotEncrypted, message));
         }
-        if !self.entries.is_empty() && !self.is_filled(&new).await {
+        if !self.entries.is_empty() && !self.seems_fully_populated(&new).await {
             return Ok(false);
         }
         self.watch = new.watch(self.prefix);
@@ -314,7 +314,7 @@ impl<'a> VariableWatch<'a> {
 
     /// Returns whether a new room seems completely filled: it has keys with the prefix, and their number has not grown
     /// after a short pause.
-    async fn is_filled(&self, state: &RoomState) -> bool {
+    async fn seems_fully_populated(&self, state: &RoomState) -> bool {
         let count = || async { state.list(self.prefix).await.map_or(0, |snapshot| snapshot.entries.len()) };
         let before = count().await;
         sleep(2 * DEBOUNCE_DELAY).await;

@@ -23,7 +23,7 @@ const ATTEMPTS_MAX: u32 = 4;
 /// Number of files that are requested in advance, so that the node always has something to send.
 const PREFETCH_FILES: usize = 8;
 /// Timeout for telling the cluster that the backup is complete. It is long enough for a failover.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+const COMPLETION_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `backup create`: downloads a backup of the cluster to a folder or to standard output. In a folder, it then
 /// removes the old backups that the `--keep` options do not retain.
@@ -75,7 +75,7 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
             out.hint(format!("next: unibusctl backup verify {}", args.dir.display()));
         }
     }
-    if !matches!(tokio::time::timeout(RECORD_TIMEOUT, client.record_backup(&record)).await, Ok(Ok(()))) {
+    if !matches!(tokio::time::timeout(COMPLETION_REPORT_TIMEOUT, client.record_backup(&record)).await, Ok(Ok(()))) {
         out.notify("warning: the backup is complete, but the cluster could not record it; `unibusctl status` may call it overdue");
     }
     Ok(())

@@ -4,11 +4,11 @@ use unibus_proto::v1::PartRun;
 
 /// A map from the sequences of entries in one room to the sequences of their copies in another room.
 #[derive(Debug, Default)]
-pub struct SequenceMap(Vec<MappedRun>);
+pub struct SequenceMap(Vec<MappedRange>);
 
 /// A range of entries that have consecutive sequences both in the original room and in its copy.
 #[derive(Clone, Copy, Debug)]
-struct MappedRun {
+struct MappedRange {
     from: u64,
     to: u64,
     count: u64,
@@ -19,7 +19,7 @@ impl SequenceMap {
     pub fn push(&mut self, from: u64, to: u64) {
         match self.0.last_mut() {
             Some(last) if last.from + last.count == from && last.to + last.count == to => last.count += 1,
-            _ => self.0.push(MappedRun { from, to, count: 1 }),
+            _ => self.0.push(MappedRange { from, to, count: 1 }),
         }
     }
 

@@ -33,7 +33,7 @@ pub async fn explain(
         true => ("absent", format!("the room ends at sequence {head}")),
         false
             if is_still_deliverable(found.state())
-                && !is_job_at_sequence(client, subject, sequence).await.during(&step)? =>
+                && !is_message_at_sequence(client, subject, sequence).await.during(&step)? =>
         {
             (
                 "done",
@@ -77,7 +77,7 @@ fn is_still_deliverable(state: State) -> bool {
     matches!(state, State::New | State::Waiting | State::BehindKey)
 }
 
-async fn is_job_at_sequence(client: &Client, subject: &Subject, sequence: u64) -> std::result::Result<bool, Error> {
+async fn is_message_at_sequence(client: &Client, subject: &Subject, sequence: u64) -> std::result::Result<bool, Error> {
     let found = client.fetch(subject, sequence, 1).await?.deliveries;
     Ok(found.iter().any(|delivery| matches!(delivery.entry, Some(Entry::Message(_)))))
 }

@@ -59,7 +59,7 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
         }
         entrusted.extend(subject.parse::<Subject>().ok().filter(|_| is_own || is_adopted).map(|it| (it, is_adopted)));
     }
-    let created = Box::pin(self_created_rooms(rotation, &rooms)).await?;
+    let created = Box::pin(rooms_created_with_old_key(rotation, &rooms)).await?;
     for creation in &created {
         consequence += &format!("; you certify its room {}, which all services then accept", creation.subject);
     }
@@ -84,7 +84,7 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
 /// Returns the rooms that the service created with its old key, and that it will accept under the new key only if an
 /// admin certifies them. With `--leaked` the list is empty: a thief may have created some of them, so a person must
 /// review each.
-async fn self_created_rooms(rotation: &Rotation<'_>, rooms: &[Dependency]) -> Result<Vec<RoomCreation>> {
+async fn rooms_created_with_old_key(rotation: &Rotation<'_>, rooms: &[Dependency]) -> Result<Vec<RoomCreation>> {
     let client = &rotation.cx.client;
     let Some((earlier, _)) = &rotation.old_identity else { return Ok(Vec::new()) };
     let key = earlier.user_key.as_bytes();

@@ -11,7 +11,7 @@ const WRAPPED_BASE64_ERROR: &str = "this looks like the end of a base64 value th
 /// The line length at which `openssl` wraps base64. Other programs write longer lines.
 const BASE64_WRAP_COLUMN: usize = 64;
 /// A `.env` line `NAME=` whose name has at least this many characters may really be the last line of a base64 secret.
-const SECRET_CHARS_MIN: usize = 19;
+const BASE64_TAIL_CHARS_MIN: usize = 19;
 const INVALID_NAME_ERROR: &str = "expected a name of ASCII letters, digits, `_`, `.` and `-`";
 
 /// Parses a `.env` file, and prepends `prefix` to each name. The last assignment to a name wins. An error names the
@@ -33,7 +33,7 @@ pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
         let value = require_same_value_in_both_dialects(entry, node_entries.next()).map_err(in_line)?;
         // The end of a secret must not become a name, which is never encrypted.
         let is_bare = matches!(entry.quote(), Quote::None);
-        let is_suspect = follows_full_line || entry.key().len() >= SECRET_CHARS_MIN;
+        let is_suspect = follows_full_line || entry.key().len() >= BASE64_TAIL_CHARS_MIN;
         if is_bare && (value == "=" || (value.is_empty() && is_suspect && could_end_base64(entry.key()))) {
             return Err(in_line(WRAPPED_BASE64_ERROR.into()));
         }
