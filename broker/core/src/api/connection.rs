@@ -155,7 +155,7 @@ impl Connection {
         now.saturating_sub(*self.0.first_server_stream_at.get_or_init(|| now))
     }
 
-    /// Returns the record of the consumers for which this connection has requested jobs.
+    /// Returns the record of the consumers from which the client on this connection has requested jobs.
     pub(super) fn presence(&self) -> &Arc<Presence> {
         &self.0.presence
     }
@@ -170,7 +170,9 @@ impl Connection {
         self.0.is_signed_in.load(Ordering::Acquire)
     }
 
-    /// Records a request of a signed-in user; the first one counts the connection towards that user.
+    /// Records that a signed-in user has sent a request on this connection. The user's first request adds the
+    /// connection to that user's number of connections. Fails if the user has too many connections, or the connection
+    /// too many users.
     pub fn used_by(&self, user: &Handle) -> Outcome<()> {
         let mut users = self.0.users.lock();
         if users.contains(user) {

@@ -181,8 +181,8 @@ impl<E: Env> PublishStream<E> {
 }
 
 impl<E: Env> Drop for PublishStream<E> {
-    /// If a request that releases a producer arrived together with the end of the connection, queues it anyway. A
-    /// program that exits does not wait for the answer.
+    /// Queues the next unread request if it releases a producer and has already arrived. A publisher that exits sends
+    /// such a request and disconnects without waiting for the answer.
     fn drop(&mut self) {
         if self.may_read_request()
             && let Some(Some(Ok(request))) = self.requests.next().now_or_never()
@@ -194,7 +194,8 @@ impl<E: Env> Drop for PublishStream<E> {
     }
 }
 
-/// Authenticates, checks and queues a publish request. This may wait for a read barrier.
+/// Authenticates and checks a publish request, and queues it for the log. The check may wait until this node has caught
+/// up with a leader.
 async fn admit_publish_request<E: Env>(
     service: Service<E>,
     caller: Caller,
@@ -219,8 +220,8 @@ async fn admit_publish_request<E: Env>(
     AdmittedRequest { tag, room, sent, renewed_caller, outcome }
 }
 
-/// Forgets rooms without open requests. Otherwise a client that names a new room in each request would fill the
-/// memory.
+/// Removes the rooms whose publish requests have all been answered, once the map is large. Otherwise a client that
+/// names a new room in each request would fill the memory.
 fn forget_answered_rooms(last_answer_by_room: &mut BTreeMap<RoomId, oneshot::Receiver<()>>) {
     if last_answer_by_room.len() > 2 * UNANSWERED_REQUESTS_MAX {
         last_answer_by_room.retain(|_, answered| answered.try_recv() == Err(TryRecvError::Empty));

@@ -18,7 +18,7 @@ pub(super) struct ProducerOrder(BTreeMap<(Bytes, Bytes), ProducerProgress>);
 #[derive(Default)]
 struct ProducerProgress {
     unanswered: usize,
-    /// Number of unanswered requests that open the producer, that is, that start at message number 1.
+    /// Number of this producer's unanswered publish requests that start at message number 1, and so open the producer.
     unanswered_openings: usize,
     /// True if the request that starts the producer at message number 1 was rejected.
     is_refused: bool,
@@ -48,8 +48,10 @@ impl ProducerOrder {
         UnansweredRequest { producer, opens_producer, follows_opening }
     }
 
-    /// Rewrites the rejections in a response whose request has overtaken an earlier one, so that they name the right
-    /// message number to resend from. A producer's responses must be passed in the order of their requests.
+    /// Corrects the rejections in a publish response if its request was processed before an earlier request of the same
+    /// producer. The rejections then name the right message number from which to resend.
+    ///
+    /// A producer's responses must be passed in the order of their requests.
     pub fn correct_response(&mut self, sent: &UnansweredRequest, answer: &mut PublishResponse) {
         let Some(progress) = self.0.get_mut(&sent.producer) else { return };
         for became in &mut answer.outcomes {

@@ -83,9 +83,11 @@ impl http_body::Body for ObservedBody {
 pub(super) enum ResponseKind {
     /// A response with a single message. Progress frames are sent until that message is ready.
     Unary,
-    /// A stream of responses to a stream of requests. Progress frames are sent while a request is arriving or
-    /// unanswered. The headers are never sent early, because no first message would tell the caller that the stream is
-    /// open.
+    /// A stream of responses to a stream of requests.
+    ///
+    /// Progress frames, which show that the call is alive, are sent while a request is arriving or unanswered. The
+    /// response headers are not sent ahead of the handler's result, because they are the caller's only sign that the
+    /// stream was accepted.
     AnswerStream,
     /// A server stream, such as a subscription. Progress frames are sent for as long as it is open.
     ServerStream,
@@ -95,7 +97,7 @@ pub(super) enum ResponseKind {
 /// and one packet.
 pub(super) struct ProgressSchedule<E: Env> {
     measured_at: InstantOf<E>,
-    /// Time that had passed since the start of the schedule at the instant `measured_at`.
+    /// How long the schedule of progress frames had been running at the instant `measured_at`.
     age: Duration,
 }
 

@@ -79,7 +79,7 @@ impl Bundle {
         self.0.insert(path, content.into());
     }
 
-    /// The names of the nodes whose folders the bundle holds.
+    /// Returns the names of the nodes whose configuration and keys the bundle contains.
     pub fn names(&self) -> Vec<&str> {
         self.0.keys().filter_map(|path| path.to_str()?.strip_suffix("/node.toml")).collect()
     }

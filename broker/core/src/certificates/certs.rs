@@ -105,8 +105,9 @@ impl Authority {
         Self::mint_marked(cluster, purpose, now, &[])
     }
 
-    /// Like [`mint`](Self::mint), but also records `restores`, if there are any, as a
-    /// [mark](unibus_proto::restore::mark) in the authority's certificate.
+    /// Creates a self-signed certificate authority like [`mint`](Self::mint). If `restores` has any ids of cluster
+    /// restores, the certificate lists them in a [URI](unibus_proto::restore::mark) among its subject alternative
+    /// names.
     #[doc(hidden)]
     pub fn mint_marked(
         cluster: ClusterId,

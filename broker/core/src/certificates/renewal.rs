@@ -220,8 +220,9 @@ impl CertificateSource {
         if staged_path(&self.paths()[0]).exists() { Ok(()) } else { self.commit_staged_files() }
     }
 
-    /// Checks that an authority that the node already trusts has signed the new certificate, as the right to renew
-    /// certificates does not include the choice of authorities.
+    /// Checks that a renewed peer certificate was signed by an authority that the node already trusts, and that it
+    /// vouches for the new CA files. The right to renew certificates must not allow a caller to introduce other
+    /// authorities.
     fn check_trusted_issuer(&self, cluster: ClusterId, peer: &Material, renewed: &Self) -> Result<(), String> {
         let trusted = tls::load_chain(&self.dir.join(&self.files.peer_ca)).map_err(|error| error.to_string())?;
         tls::check_peer(peer, &trusted).map_err(|error| {
@@ -287,7 +288,8 @@ pub struct InUse {
     source: Arc<OnceLock<CertificateSource>>,
     is_bundled: Arc<OnceLock<bool>>,
     sign_key: Arc<RwLock<Option<SigningKey>>>,
-    /// The new keys of both ports for which signing requests were last returned. The lock also serializes renewals.
+    /// The new keys of the peer port and the client port, which wait for their certificates during a renewal. The lock
+    /// also serializes renewals.
     pending_new_keys: Arc<Mutex<Option<[KeyPair; 2]>>>,
 }
 
@@ -302,7 +304,7 @@ impl InUse {
         self.source.get()
     }
 
-    /// Returns true if the files are in a bundle, which the node cannot change.
+    /// Returns true if the certificate files are inside a node bundle, a secret file that the node cannot change.
     #[doc(hidden)]
     pub fn is_bundled(&self) -> bool {
         self.is_bundled.get() == Some(&true)
@@ -325,7 +327,7 @@ impl InUse {
         self.sign_key.read().clone()
     }
 
-    /// Derives the key for countersigning tokens from the certificates in use.
+    /// Derives the key with which this node signs sign-in tokens from the peer port's private key, and stores it.
     #[doc(hidden)]
     pub fn derive_sign_key(&self, certificates: &Certificates) {
         *self.sign_key.write() = Some(certificates.sign_key());

@@ -26,8 +26,8 @@ pub struct Place<E: Env> {
 pub struct Lost {
     /// The time at which the backup began, in milliseconds since the Unix epoch.
     pub backup_ms: u64,
-    /// An upper bound for the revision numbers of the lost changes to keys, locks and schedules; 0 if the current time
-    /// already gives such a bound.
+    /// An upper bound for the revisions that keys, locks and schedules reached after the backup; 0 if the time of the
+    /// restore is itself such a bound.
     pub revisions_from: u64,
 }
 
@@ -44,8 +44,8 @@ pub async fn fill<E: Env>(
     fill_at(None, plan, places, config, snapshots, lost, sign).await
 }
 
-/// Like [`fill`], but `history` can give the time of the restore in Unix milliseconds, which also identifies the
-/// restore.
+/// Fills the nodes' data directories from a backup, like [`fill`]. If `history` is set, it replaces the current time as
+/// the time of the restore, in Unix milliseconds. That time is also the id of the restore.
 #[doc(hidden)]
 pub async fn fill_at<E: Env>(
     history: Option<u64>,

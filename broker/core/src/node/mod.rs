@@ -117,8 +117,9 @@ impl<E: Env> Node<E> {
         Box::pin(Self::open(env, config, sign_key, None)).await
     }
 
-    /// Like [`start`](Self::start), for a node from a bundle. `env`, `config.node` and `sign_key` belong to the id from
-    /// [`choose_identity`]; the rest of `config` is that of the planned node.
+    /// Starts a node that runs from a node bundle, like [`start`](Self::start). `env`, `config.node` and `sign_key`
+    /// must be those of the node id that [`choose_identity`] has returned. The rest of `config` is as originally
+    /// planned.
     pub async fn start_with(
         env: E,
         config: NodeConfig,

@@ -12,8 +12,8 @@ use unibus_raft_store::env::Instant;
 /// Time without a leader after which this node is taken out of service. A dead leader is noticed after up to 1.5 s, the
 /// next one is elected within 1 to 2 s, and the loss of a majority must be reported within 5 s.
 const LEADERLESS_DURATION_MAX: Duration = Duration::from_millis(2_500);
-/// A replica is behind when it has not applied an entry that others committed this long ago. Under load every
-/// follower lags by less.
+/// A replica counts as behind if it still has not applied an entry that was committed this long ago. The normal lag of
+/// a follower under load is shorter.
 pub(super) const LAG_MAX: Duration = Duration::from_secs(5);
 /// A replica that is behind is reported as not catching up once it has applied no entry for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
@@ -31,21 +31,22 @@ pub enum Doubt {
     Behind,
 }
 
-/// One observation of a replica.
+/// The progress and condition of this node's replica of a Raft group, as seen by one periodic health check.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen {
     /// Index of the last log entry that this node has applied.
     pub applied: u64,
     /// Highest log index that any reachable peer reports as committed.
     pub committed: u64,
-    /// The current reason to doubt the replica.
+    /// The reason to suspect that the replica is out of date; `None` if this check found none.
     pub doubt: Option<Doubt>,
 }
 
 /// The reason why a replica does not count as up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// The reason to doubt the replica; `None` if there is none, but no read barrier has succeeded yet.
+    /// The reason to suspect that the replica is out of date; `None` if it merely has not been confirmed as up to date
+    /// since the node started.
     pub doubt: Option<Doubt>,
     /// Number of committed entries that this node has not applied.
     pub missing: u64,
@@ -61,7 +62,8 @@ pub struct ReplicaHealth<I> {
     observed_at: I,
     /// Time at which the replica was last known to be up to date; `None` before the first successful read barrier.
     up_to_date_at: Option<I>,
-    /// The reason to doubt the replica that has come up since it was last known to be up to date.
+    /// The reason to suspect that the replica is out of date, if one has come up since it was last known to be up to
+    /// date.
     doubt: Option<Doubt>,
     /// True if the latest observation gave a reason to doubt the replica.
     is_doubted: bool,
@@ -122,8 +124,8 @@ impl<I: Instant> ReplicaHealth<I> {
         }
     }
 
-    /// Returns true if a read barrier should be tried: the replica is not proven to be up to date, and the latest
-    /// observation gave no reason for doubt.
+    /// Returns true if the node should ask the leader to confirm that this replica is up to date (a read barrier). That
+    /// is the case if the replica is unconfirmed, and the latest health check found no problem.
     pub fn needs_proof(&self) -> bool {
         !self.is_doubted && (self.doubt.is_some() || self.up_to_date_at.is_none())
     }

@@ -41,8 +41,8 @@ const ELECTION_STORM_THRESHOLD: usize = 5;
 const ELECTION_STORM_WINDOW: Duration = Duration::from_secs(20);
 /// A period of too frequent elections counts as over after this long without an election.
 const ELECTION_STORM_COOLDOWN: Duration = Duration::from_secs(6);
-/// A follower's silence is reported rounded down to a multiple of this, because a status that hardly changes compresses
-/// well.
+/// The time for which a follower has not answered is rounded down to a multiple of this many milliseconds in status
+/// reports. The reports then change rarely, and compress well.
 const SILENCE_RESOLUTION_MS: u64 = 500;
 
 /// The node's readiness and disk usage, which [`watch`](Self::watch) keeps up to date.
@@ -272,8 +272,11 @@ impl<E: Env> NodeVitals<E> {
         Seen { applied: group.applied_index(), committed, doubt }
     }
 
-    /// Returns the reason to doubt this node's replica that follows from the leader's status. Leaders of earlier
-    /// versions do not report which followers answer, so their followers are never found to be cut off.
+    /// Checks the status that a group's leader has reported for signs that this node's replica is out of date: the
+    /// leader has become a candidate, or gets no answers from this node.
+    ///
+    /// Leaders of earlier versions do not report which followers answer, so their followers are never found to be cut
+    /// off.
     fn doubt_from_leader_status(&self, leaders: &ReplicaStatus, allowance: Duration) -> Option<Doubt> {
         let own = |follower: &&FollowerStatus| follower.node_id == self.node.0;
         let silent_ms = leaders.followers.iter().find(own).map_or(0, |it| it.silent_ms);

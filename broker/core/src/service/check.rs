@@ -65,8 +65,8 @@ pub(super) fn parse_page_token<T: std::str::FromStr>(token: &str) -> Outcome<Opt
     token.parse().map(Some).map_err(wrong)
 }
 
-/// Checks the size of a publish request as a whole. Single messages are checked by `apply`, where a bad one uses up
-/// its number and the rest of its batch is stored.
+/// Checks the total size of a publish request. The state machine checks the individual messages later: it rejects a bad
+/// message, which still consumes its producer sequence number, and stores the rest of the batch.
 pub(super) fn validate_publish_size(request: &PublishRequest) -> Outcome<()> {
     let count = request.messages.len();
     if count == 0 || count > BATCH_MESSAGES_MAX {

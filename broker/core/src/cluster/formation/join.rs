@@ -25,8 +25,8 @@ use crate::cluster::healing::{INQUIRY_INTERVAL, PeerSearch};
 use crate::cluster::members::{Members, join};
 
 impl<E: Env> Formation<E> {
-    /// Joins an existing cluster, and returns when this node votes in every group. `search` is set if the node runs
-    /// from a bundle.
+    /// Joins an existing cluster, and returns when this node votes in every Raft group. `search` finds the other nodes,
+    /// and is set if this node runs from a node bundle.
     pub(crate) async fn run_join(
         &self,
         groups: &[Group<E>],
@@ -53,7 +53,8 @@ impl<E: Env> Formation<E> {
         Ok(())
     }
 
-    /// Asks the cluster repeatedly to admit this node as a spare, until the leader of meta has done so.
+    /// Asks the cluster repeatedly to admit this node under a spare identity (a new node id after a lost disk), until
+    /// the leader of the metadata group has done so.
     async fn request_admission_as_spare(
         &self,
         search: &PeerSearch<E>,
@@ -124,8 +125,8 @@ impl<E: Env> Formation<E> {
         Ok(())
     }
 
-    /// Waits briefly for the next of `answers`. Returns `None` if none arrives, so that the caller can check whether
-    /// the log has admitted this node meanwhile.
+    /// Waits briefly for the next answer to this node's join requests. Returns `None` if none arrives, so that the
+    /// caller can check whether the cluster has admitted this node meanwhile.
     async fn next_answer<T: Send>(&self, answers: &mut FuturesUnordered<impl Future<Output = T> + Send>) -> Option<T> {
         if answers.is_empty() {
             sleep::<E>(POLL_INTERVAL).await;

@@ -59,7 +59,7 @@ pub enum FormationError {
         /// The node that reported that the cluster already exists.
         formed_by: NodeId,
     },
-    /// The node was started with a different plan than the one with which its data directory was first used.
+    /// The node's cluster plan (its list of nodes and shards) has changed since its data directory was first used.
     #[error(
         "data directory {}: this directory was first used with another plan, that is, with a different [cluster] \
          section in node.toml. Start the node with its original node.toml. If the original cluster never formed, you \
@@ -91,8 +91,7 @@ pub struct Formation<E: Env> {
     promise_write_lock: Mutex<()>,
     promise: RwLock<Option<Promise>>,
     waiting_for: RwLock<Option<String>>,
-    /// A description of what the node waits for while the cluster has no user, normally the first admin from this
-    /// node's bundle; otherwise `None`.
+    /// Describes why the cluster's first admin has not been added yet; `None` if this node is not waiting for that.
     first_admin_wait: RwLock<Option<String>>,
 }
 
@@ -109,8 +108,9 @@ impl<E: Env> Formation<E> {
         Self::load_as(env, dir, identity, plan, join, false).await
     }
 
-    /// Like [`load`](Self::load), but skips the comparison of plans if `is_spare`, because a spare's bundle may change
-    /// while it joins.
+    /// Loads this node's progress in forming the cluster, like [`load`](Self::load). If `is_spare` is true, the node
+    /// replaces one that has lost its disk. A changed plan is then accepted, because the node bundle may change while
+    /// the node joins.
     pub(crate) async fn load_as(
         env: E,
         dir: PathBuf,
@@ -211,7 +211,8 @@ impl<E: Env> Formation<E> {
         }
     }
 
-    /// Writes the planned nodes and their directory ids to the registry of nodes in meta. Retries until that succeeds.
+    /// Writes the planned nodes and the ids of their data directories to the cluster's metadata. Retries until that
+    /// succeeds.
     async fn register_planned_nodes(&self, shards: &Shards<E>, members: &BTreeMap<NodeId, DirectoryId>) {
         let mut nodes = self.plan.planned_nodes();
         for node in &mut nodes {
@@ -253,8 +254,10 @@ impl<E: Env> Formation<E> {
         self.confirm_membership(shards).await
     }
 
-    /// Returns true if this node leads meta, and meta's members are the nodes of the plan. This node then registers
-    /// them itself, because the initializer may have stopped for good before doing so. Registering twice is harmless.
+    /// Returns true if this node leads the metadata group, and that group's members are exactly the planned nodes.
+    ///
+    /// This node then registers the nodes itself, because the node that began to form the cluster may have stopped for
+    /// good before doing so. Registering twice is harmless.
     fn leads_planned_members(&self, shards: &Shards<E>) -> bool {
         let members: BTreeMap<_, _> = shards.meta().members().collect();
         let is_own = members.get(&self.identity.node) == Some(&self.identity.directory);
@@ -278,9 +281,10 @@ impl<E: Env> Formation<E> {
         Ok(())
     }
 
-    /// Asks the other nodes, and fails if a cluster has formed without this node. Otherwise returns what hinders the
-    /// formation, if anything: a peer refuses because its settings differ, or the node that initializes the cluster and
-    /// another node do not hear each other.
+    /// Asks the other nodes whether a cluster has formed without this node, and fails if so.
+    ///
+    /// Otherwise returns a description of what prevents the cluster from forming, if anything. Either a peer's settings
+    /// differ, or the node that initializes the cluster and another node cannot reach each other.
     async fn check_not_formed_without_us(&self) -> Result<Option<String>, FormationError> {
         let mut refused = None;
         let mut silent = None;
@@ -395,14 +399,15 @@ impl<E: Env> Formation<E> {
     }
 }
 
-/// Returns true if `plan` differs from the one with which the data directory `dir` was first used.
+/// Returns true if the cluster's layout in `plan` has changed since the data directory `dir` was first used.
 #[doc(hidden)]
 pub async fn is_edited<E: Env>(env: &E, dir: &Path, plan: &Plan) -> bool {
     // The node's start reports a promise that cannot be read.
     Promise::load(env, dir).await.is_ok_and(|promise| promise.is_some_and(|it| it.plan_hash != plan.hash()))
 }
 
-/// Returns true if this node has applied the command that registers the cluster, and knows the Raft membership of meta.
+/// Returns true if this node has applied the command that registers the cluster, and knows the members of the metadata
+/// group.
 fn is_cluster_registered<E: Env>(shards: &Shards<E>) -> bool {
     shards.meta().view(|machine| machine.cluster().is_some()) && shards.meta().is_initialized()
 }

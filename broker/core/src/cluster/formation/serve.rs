@@ -48,7 +48,7 @@ impl<E: Env> Formation<E> {
         }
     }
 
-    /// Returns how far this node has got in forming a cluster, according to its promise file.
+    /// Returns how far this node has got in forming a cluster, as recorded in its data directory.
     pub(crate) fn stage(&self) -> Stage {
         match self.promise() {
             _ if self.join => Stage::Formed,

@@ -20,12 +20,13 @@ use crate::cluster::members::decide::has_live_majority;
 use crate::cluster::members::{Members, id_of, state};
 use crate::shard::Shards;
 
-/// Minimum silence of a node before a spare replaces it. It outlasts an election or a restart, so that a second
-/// process with the same name does not displace a node that has its data.
+/// Minimum time for which a node must have been unreachable before a node with a blank disk may replace it. The time
+/// outlasts an election or a restart, so that a second process with the same name does not displace a node that still
+/// has its data.
 pub const SILENCE_MIN: Duration = Duration::from_secs(10);
 
-/// Answers one inquiry from `peer`, whose data directory has the id `directory`. `stage` is this node's own progress in
-/// forming the cluster.
+/// Answers `peer`, which asks for the state of the cluster, or for a new node id because it has lost its disk.
+/// `directory` is the id of the peer's data directory, and `stage` is this node's own progress in forming the cluster.
 pub(crate) async fn serve<E: Env>(
     members: &Members<E>,
     shards: &Shards<E>,
@@ -63,7 +64,8 @@ pub(crate) async fn serve<E: Env>(
     }
 }
 
-/// Returns the up-to-date registry of nodes; `None` unless this node leads meta and a majority confirms that.
+/// Returns the up-to-date list of registered nodes; `None` unless this node leads the metadata group and a majority
+/// confirms that.
 async fn node_rows_if_meta_leader<E: Env>(shards: &Shards<E>) -> Option<Vec<NodeRow>> {
     if !shards.meta().is_leader() {
         return None;
@@ -75,8 +77,8 @@ async fn node_rows_if_meta_leader<E: Env>(shards: &Shards<E>) -> Option<Vec<Node
     Some(shards.meta().view(|machine| machine.node_rows())).filter(|rows| !rows.is_empty())
 }
 
-/// Returns the id of the spare identity that the inquiring blank node may take. The error describes what the node must
-/// wait for.
+/// Chooses the unused node id (a spare identity) under which a node that has lost its disk may rejoin. The error
+/// describes what that node must wait for.
 fn choose_spare<E: Env>(
     shards: &Shards<E>,
     rows: &[NodeRow],
@@ -134,8 +136,8 @@ async fn admit_spare<E: Env>(
     Ok(())
 }
 
-/// Returns the registry row of the node `name` if a spare may replace that node now. The error describes what the spare
-/// must wait for.
+/// Returns the registered node called `name`, if a node with a blank disk may replace it now. The error describes what
+/// the replacement must wait for.
 fn find_replaceable_node<'a, E: Env>(
     shards: &Shards<E>,
     rows: &'a [NodeRow],

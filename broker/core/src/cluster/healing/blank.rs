@@ -33,7 +33,8 @@ pub(crate) struct BlankNode<'a, E: Env> {
 }
 
 impl<E: Env> BlankNode<'_, E> {
-    /// Waits until the node may take an id, and reports each new reason for waiting. Cancel safe.
+    /// Waits until this node, whose data directory is blank, may start, and returns the node id to start under. Calls
+    /// `waiting` with each new reason for the wait. Cancel safe.
     pub async fn choose_id(&self, waiting: &(dyn Fn(String) + Send + Sync)) -> NodeId {
         tokio::select! {
             biased;

@@ -24,17 +24,18 @@ pub(crate) use search::{INQUIRY_INTERVAL, PeerSearch};
 
 use crate::cluster::plan::{Plan, PlanNode};
 
-/// What a node from a bundle needs beside the plan: the spare identities, the first admin, and the deadline for forming
-/// a cluster. It contains no secrets.
+/// The settings that a node bundle adds to the cluster's plan: the spare node ids for replacing lost disks, the first
+/// admin, and the deadline for forming a cluster. They contain no secrets.
 #[derive(Clone, Debug, Default)]
 pub struct Provisions {
-    /// The spare identities of all nodes, including used ones, ordered by id. Each has the name and addresses of its
-    /// node.
+    /// The spare identities of all nodes, including used ones, ordered by id. A spare is a new id under which a node
+    /// rejoins after losing its disk, and has that node's name and addresses.
     pub spares: Vec<PlanNode>,
-    /// The first admin, who is added if the cluster has no user yet. The spares are registered together with this
-    /// admin.
+    /// The first admin, who is added if the cluster has no user yet. The nodes' spare identities are registered in the
+    /// same step.
     pub admin: Option<FirstAdmin>,
-    /// The time until which a blank node may form a cluster, in milliseconds since the Unix epoch; 0 = never.
+    /// The time until which nodes with empty data directories may form a new cluster, in milliseconds since the Unix
+    /// epoch; 0 if they may never do so.
     pub form_until_ms: u64,
 }
 
@@ -48,16 +49,16 @@ pub struct FirstAdmin {
 }
 
 impl Provisions {
-    /// Returns the peer address for every node id, planned or spare, under which the other nodes may run. `own` is this
-    /// node's planned id or one of its spares.
+    /// Returns the peer addresses of the other nodes, by node id. Each node is listed under its planned id and under
+    /// all its spare ids. `own` is any id of this node.
     pub fn addresses(&self, plan: &Plan, own: NodeId) -> BTreeMap<NodeId, String> {
         let name = self.name_of(plan, own);
         let others = plan.nodes.iter().chain(&self.spares).filter(|node| node.name != name);
         others.map(|node| (node.id, node.peer_address.clone())).collect()
     }
 
-    /// Returns a copy of `plan` in which the spare identity `own` replaces its planned node; `None` if `own` is not a
-    /// spare.
+    /// Returns a copy of `plan` for a node that runs under the spare id `own`: the spare takes the place of the node's
+    /// original entry. Returns `None` if `own` is not a spare id.
     pub(crate) fn plan_of_spare(&self, plan: &Plan, own: NodeId) -> Option<Plan> {
         let spare = self.spares.iter().find(|spare| spare.id == own)?;
         let mut plan = plan.clone();

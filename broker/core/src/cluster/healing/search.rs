@@ -26,11 +26,12 @@ use crate::cluster::plan::{Plan, PlanNode};
 /// Pause between two rounds of asking the other nodes for the state of the cluster. It limits their load, because each
 /// attempt under a wrong node id costs the peer a handshake.
 pub(crate) const INQUIRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Delay before the next possible id of a node is tried. It is long enough for many handshakes on a local network.
+/// Delay between connection attempts to the different ids under which a peer may be running. It is long enough for many
+/// handshakes on a local network.
 const NEXT_ID_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time by which a peer that is down delays the start of this node.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval at which a node that hears no other member checks whether they run under new ids.
+/// Interval at which a node that reaches no peer checks whether the peers have rejoined under new node ids.
 const ISOLATED_SEARCH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The advice that error messages give for a cluster without a majority.
@@ -38,7 +39,8 @@ pub(super) const NO_MAJORITY_REMEDY: &str = "Start the nodes that are down, or p
     lost for good, run `unibus-node recover` on a node that still has its data, or restore a backup with `unibus-node \
     restore`";
 
-/// Finds the other nodes of a bundle, whichever of their ids they currently run under, and sends them inquiries.
+/// Finds the other nodes and asks them for the state of the cluster. A node gets a new id when it loses its disk, so
+/// the search tries all ids that the node bundle lists for it.
 pub(crate) struct PeerSearch<E: Env> {
     pub(super) env: E,
     pub(super) identity: Identity,
@@ -121,8 +123,10 @@ impl<E: Env> PeerSearch<E> {
         addresses
     }
 
-    /// Returns the id under which each planned node currently runs, or its planned id if it does not answer. The store
-    /// needs these ids before it can read the registry, to repair its log and to detect an old copy of its directory.
+    /// Returns the id under which each planned node currently runs, or its planned id if it does not answer.
+    ///
+    /// The store needs these ids before it can read the list of nodes from its own data. It uses them to repair its
+    /// log, and to detect that its data directory is an old copy.
     pub async fn current_ids(&self, plan: &Plan) -> Vec<NodeId> {
         let mut contacts = self.possible_ids_by_name(&Registry::default());
         let mut searches = Vec::new();
@@ -161,8 +165,9 @@ impl<E: Env> PeerSearch<E> {
         answers
     }
 
-    /// Asks the other nodes for the registry whenever this node hears no member, because they may all have new ids, or
-    /// this node may have been replaced. Skips that while the node is still forming its cluster. Never returns.
+    /// Periodically asks the other nodes for the cluster's list of nodes while this node reaches no peer. The peers may
+    /// all have new ids, or this node may have been replaced. Does not ask while this node is still forming its
+    /// cluster. Never returns.
     pub async fn refresh_registry_while_isolated(&self, members: &Members<E>, peers: &Peers<E>, join: bool) {
         loop {
             sleep::<E>(ISOLATED_SEARCH_INTERVAL).await;
@@ -234,7 +239,7 @@ impl InquiryAnswers {
     }
 }
 
-/// Returns true if the node `name` has left, and has no spares with which it could return.
+/// Returns true if the node `name` was removed from the cluster, and has no spare id under which it could return.
 fn is_removed_without_spares(Registry { nodes, .. }: &Registry, name: &str) -> bool {
     let mut named = nodes.iter().filter(|row| row.node.as_ref().is_some_and(|node| node.name == name)).peekable();
     named.peek().is_some() && named.all(|row| has_left(nodes, row) && !row.expects_spares)
@@ -247,7 +252,8 @@ pub async fn is_blank<E: Env>(env: &E, identity: &Identity, peer: NodeId) -> boo
         .is_ok_and(|response| response.stage() == Stage::Blank)
 }
 
-/// Sends an inquiry to the first of `ids` that answers.
+/// Asks one peer for the state of the cluster. `ids` are the node ids under which the peer may be running, and the
+/// first one that accepts a connection is used.
 async fn send_inquiry<E: Env>(
     env: &E,
     identity: &Identity,

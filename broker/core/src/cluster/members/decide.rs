@@ -28,7 +28,8 @@ pub enum Decision {
     Wait(String),
 }
 
-/// The membership that every group should have according to the registry: the nodes that stay, and those that leave.
+/// The target membership of every Raft group, according to the cluster's list of nodes: the nodes that stay, and those
+/// that leave.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
     members: BTreeMap<NodeId, DirectoryId>,
@@ -63,8 +64,8 @@ impl Wanted {
     }
 }
 
-/// Returns the node that replaces the leaving node of `row`. If that replacement is leaving too, follows the chain of
-/// replacements.
+/// Returns the node that replaces the node in `row`, which is leaving the cluster. If the replacement is leaving too,
+/// follows the chain of replacements.
 fn find_replacement_node(rows: &BTreeMap<NodeId, &NodeRow>, row: &NodeRow) -> Option<NodeId> {
     let mut next = row.replaced_by;
     for _ in 0..rows.len() {

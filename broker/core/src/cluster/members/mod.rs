@@ -38,14 +38,15 @@ pub struct Members<E: Env> {
     store: Store<E>,
     meta: Group<E>,
     planned: Vec<PlannedNode>,
-    /// The addresses of all ids that the other nodes have in this node's bundle.
+    /// The peer addresses of the other nodes from this node's bundle, under each node id that they may use.
     bundled_addresses: BTreeMap<NodeId, String>,
-    /// The newest registry received from another node.
+    /// The newest list of the cluster's nodes that another node has sent.
     registry_from_peers: RwLock<Registry>,
     join_requests: Mutex<JoinRequests<E>>,
     /// The reason why this node no longer takes part in the cluster; `None` while it does.
     removal_reason: RwLock<Option<String>>,
-    /// Descriptions of the pending membership changes, and of what they wait for. Only the leader of meta has any.
+    /// Descriptions of the pending membership changes, and of what they wait for. The list is empty unless this node
+    /// leads the metadata group.
     pending_changes: RwLock<Vec<String>>,
 }
 
@@ -78,14 +79,14 @@ impl<E: Env> Members<E> {
         })
     }
 
-    /// Sets the addresses of the node ids in the bundle, so that this node can connect to them even while its registry
-    /// lacks them.
+    /// Sets the other nodes' addresses from the node bundle, so that this node can connect to node ids that it does not
+    /// yet know as members.
     pub(crate) fn with_bundled_addresses(self, bundled_addresses: BTreeMap<NodeId, String>) -> Self {
         Self { bundled_addresses, ..self }
     }
 
-    /// Returns the newest registry of nodes that this node knows, from meta or from a peer. Its version is 0 while none
-    /// is known.
+    /// Returns the newest list of the cluster's nodes that this node knows, from its own metadata or from a peer. The
+    /// list's version is 0 while none is known.
     pub fn registry(&self) -> Registry {
         let told = self.registry_from_peers.read();
         let version = self.meta.view(|machine| machine.nodes_version());
@@ -112,7 +113,7 @@ impl<E: Env> Members<E> {
         }
     }
 
-    /// Returns the state that the registry prescribes for `node`; `None` if the node is not registered.
+    /// Returns the target state of `node`, such as voting or draining; `None` if the node is not registered.
     pub fn state_of(&self, node: NodeId) -> Option<NodeState> {
         self.registry().nodes.iter().find(|row| id_of(row) == node).map(state)
     }
@@ -165,19 +166,21 @@ impl<E: Env> Members<E> {
         }
     }
 
-    /// The reason why this node no longer takes part: it was removed, has an older copy of its directory, or has
-    /// committed other entries than the others.
+    /// Returns the reason why this node no longer takes part in the cluster; `None` while it does. The node may have
+    /// been removed, its data directory may be an old copy, or its committed log may differ from that of the other
+    /// nodes.
     pub fn removed(&self) -> Option<String> {
         self.removal_reason.read().clone()
     }
 
-    /// Returns descriptions of the pending membership changes, and of what they wait for. Only the leader of meta has
-    /// any.
+    /// Returns descriptions of the pending membership changes, and of what they wait for. The list is empty unless this
+    /// node leads the metadata group.
     pub fn moving(&self) -> Vec<String> {
         self.pending_changes.read().clone()
     }
 
-    /// Returns true if this node runs from a bundle that has other nodes.
+    /// Returns true if this node was started from a node bundle (one file with all nodes' settings and keys) that lists
+    /// other nodes too.
     pub(crate) fn is_bundled(&self) -> bool {
         !self.bundled_addresses.is_empty()
     }
@@ -197,7 +200,7 @@ pub fn id_of(row: &NodeRow) -> NodeId {
     NodeId(row.node.as_ref().map_or(0, |node| node.node_id))
 }
 
-/// Returns the state that a registry row prescribes for its node. An unspecified state means `Voter`.
+/// Returns the target state of the node in `row`, such as voting or draining. An unspecified state means `Voter`.
 pub fn state(row: &NodeRow) -> NodeState {
     match row.state() {
         NodeState::Unspecified => NodeState::Voter,

@@ -36,7 +36,8 @@ const MEMBERSHIP_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// the group.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes the groups' memberships match the registry of nodes, whenever this node leads meta. Never returns.
+/// Makes the members of each Raft group match the cluster's list of nodes, whenever this node leads the metadata group.
+/// Never returns.
 pub async fn run<E: Env>(members: Arc<Members<E>>, service: Service<E>) {
     let mut told: Option<(InstantOf<E>, Vec<String>)> = None;
     loop {
@@ -55,7 +56,8 @@ pub async fn run<E: Env>(members: Arc<Members<E>>, service: Service<E>) {
     }
 }
 
-/// Takes one step in each group that needs one; returns descriptions of the remaining work.
+/// Makes one membership change in each Raft group whose members differ from the cluster's list of nodes. Returns
+/// descriptions of the remaining work.
 async fn reconcile_once<E: Env>(members: &Members<E>, shards: &Shards<E>) -> Vec<String> {
     let meta = shards.meta();
     if meta.leader() != Some(shards.node()) || members.registry().version == 0 || is_reconciled_locally(members, shards)
@@ -140,8 +142,8 @@ impl<E: Env> Shards<E> {
         others.chain([self.node()]).collect()
     }
 
-    /// Returns the leader of a group, if it is known. A new node may lead meta before it joins the group, and then
-    /// learns the group's leader only from its peers.
+    /// Returns the leader of `group`, if it is known. Falls back on the peers' reports, because a new node may lead the
+    /// metadata group before it has joined `group`.
     fn find_group_leader(&self, group: GroupId, alive: &BTreeSet<NodeId>) -> Option<NodeId> {
         let own = self.group(group).ok().and_then(|replica| replica.leader());
         own.or_else(|| {

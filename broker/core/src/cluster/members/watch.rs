@@ -13,10 +13,11 @@ use unibus_raft_store::obstacle::{Cause, Refusal};
 use super::{Members, has_left, id_of, removal_message};
 use crate::service::Service;
 
-/// Interval at which the registry is checked: a removed node is cut off within this time.
+/// Interval at which the cluster's list of nodes is checked for changes. A removed node is disconnected within this
+/// time.
 const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Watches the registry until this node must no longer take part; returns the reason.
+/// Follows the changes to the cluster's list of nodes until this node must leave the cluster, and returns the reason.
 pub async fn run<E: Env>(env: E, members: Arc<Members<E>>, service: Service<E>) -> String {
     let (mut version, mut own) = (None, None);
     loop {
@@ -54,8 +55,8 @@ fn update_peers<E: Env>(env: &E, members: &Members<E>, service: &Service<E>) {
     env.net().set_peers(addresses);
 }
 
-/// Returns the reason why this node is no longer a member; `None` if it still is. The reason comes from the registry,
-/// or from a peer's refusal, which reports only permanent removals.
+/// Returns the reason why this node is no longer a member of the cluster; `None` if it still is. The node learns of its
+/// removal from the list of nodes, or from a peer that refuses its connection. Peers report only permanent removals.
 fn find_removal_reason<E: Env>(members: &Members<E>, service: &Service<E>, state: Option<NodeState>) -> Option<String> {
     let own = members.identity.node;
     let peers = service.shards().peers();

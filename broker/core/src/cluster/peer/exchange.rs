@@ -45,7 +45,8 @@ struct ExchangeCallbacks {
     urgent: Box<dyn Fn() -> Urgent + Send + Sync>,
 }
 
-/// State that is sent to the peers at once when it changes, and not only with the next exchange.
+/// The part of this node's status whose changes are sent to the peers at once, instead of with the next periodic
+/// report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Urgent {
     /// How much free disk space this node has.
@@ -80,7 +81,8 @@ struct PeerObservations<E: Env> {
     /// The peer's wall clock from its last answer to this node. It is more reliable than a clock in the peer's own
     /// requests, which may have been delayed for any time.
     measured_clock: Option<Reading>,
-    /// The time that most clocks agree on, as the peer reported it together with `clock`; see [`Exchange::agreed_ms`].
+    /// The peer's estimate of the time on which most nodes' clocks agree, in Unix milliseconds, at the moment of the
+    /// reading `clock`; see [`Exchange::agreed_ms`].
     agreed_ms: Option<u64>,
     status: Option<NodeStatus>,
 }
@@ -245,7 +247,8 @@ impl<E: Env> Peers<E> {
         SILENCE_MAX + distance::allowance(distance::round_trip(&self.inner.env, node))
     }
 
-    /// The last time at which a peer answered an exchange, which shows that both directions work.
+    /// Returns the time at which the peer `node` last answered this node's status message. An answer shows that the
+    /// link works in both directions.
     pub fn answered_at(&self, node: NodeId) -> Option<InstantOf<E>> {
         self.peer(node)?.lock_observations().last_answer_at
     }
@@ -310,8 +313,8 @@ impl<E: Env> Peers<E> {
         self.peer(node).map(|peer| peer.link.clone())
     }
 
-    /// Records the status that a peer sent in a request of its own. The peer's clock is taken from it only if there is
-    /// no recent reading, because this node's own exchanges measure that clock better.
+    /// Records a status message that the peer `node` has sent on its own initiative. The clock in the message is used
+    /// only if there is no recent reading, because the peer's answers to this node's requests give a more exact one.
     pub fn heard_from(&self, node: NodeId, said: Exchange) {
         let Some(peer) = self.peer(node) else { return };
         if let Some(callbacks) = self.inner.callbacks.get() {
@@ -345,7 +348,7 @@ impl<E: Env> Peers<E> {
         heard.status.as_ref().map(|status| status.disk_full.clone()).filter(|why| !why.is_empty())
     }
 
-    /// The peers whose disks have no space for entries, from their last status.
+    /// Returns the peers whose last status says that their disks are too full to store Raft log entries.
     pub fn refusing_entries(&self) -> BTreeSet<NodeId> {
         let peers = self.inner.peers.read();
         let refuses =
@@ -358,7 +361,8 @@ impl<E: Env> Peers<E> {
         self.all_peers().iter().filter(|peer| self.is_reachable(peer.link.peer())).count()
     }
 
-    /// A peer's current wall clock; `None` if it was not read recently, as it may have been set since.
+    /// Estimates a peer's current wall clock, in Unix milliseconds. Returns `None` if there is no recent reading,
+    /// because the clock may have been changed since.
     pub fn clock_of(&self, node: NodeId) -> Option<u64> {
         let clock = self.peer(node)?.lock_observations().clock?;
         self.extrapolate_if_recent(node, clock)
@@ -390,7 +394,8 @@ impl<E: Env> Peers<E> {
         (clock.age(since_boot) <= self.silence_max(node)).then(|| clock.carried_to(since_boot))
     }
 
-    /// A peer's last status, with this node's own measurements; `None` for a node that is not a peer.
+    /// Returns the last status that a peer has reported, with its reachability, round-trip time and clock offset as
+    /// this node measures them; `None` if `node` is not a peer.
     pub fn status_of(&self, node: NodeId) -> Option<NodeStatus> {
         let peer = self.peer(node)?;
         let clock = self.inner.env.clock();

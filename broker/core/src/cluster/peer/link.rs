@@ -131,7 +131,8 @@ impl Link {
         self.peer
     }
 
-    /// Sends a request and waits for its answer, at most for `patience` plus the allowance for the peer's distance.
+    /// Sends a request to the peer and waits for its answer. The timeout is `patience` plus extra time for the network
+    /// latency to that peer.
     pub async fn request<E: Env>(&self, request: Request, patience: Duration) -> Result<Response, LinkError> {
         let (answer, answered) = oneshot::channel();
         let id = self.register_request(answer)?;

@@ -46,7 +46,8 @@ struct GroupLease {
 struct LeaseState {
     /// Start of the lease, as time since boot. This node has applied everything that the group committed before then.
     held_since: Option<Duration>,
-    /// Number of times that the lease was obtained while it was not held. If the epoch has changed, there was a gap.
+    /// Number of times that the lease was obtained anew rather than extended. A change of this number shows that the
+    /// lease had expired in between.
     epoch: u64,
     /// Time at which a caller last checked whether the lease is held.
     checked_at: Option<Duration>,
@@ -65,8 +66,8 @@ impl LeaseState {
         self.held_since.map_or(Duration::ZERO, |since| LEASE.saturating_sub(now.saturating_sub(since)))
     }
 
-    /// Renews the lease after a successful read barrier that was requested at `begun`. Returns true if the lease holds
-    /// at `now`.
+    /// Extends the lease, because this node has applied everything that its group committed before `begun`. Returns
+    /// true if the lease is valid at `now`. Both times are durations since boot.
     fn record_renewal(&mut self, begun: Duration, now: Duration) -> bool {
         self.epoch += u64::from(!self.holds(now));
         self.held_since = Some(self.held_since.map_or(begun, |since| since.max(begun)));
@@ -85,7 +86,8 @@ impl LeaseState {
     }
 }
 
-/// A guard that keeps one group's lease renewed until the guard is dropped.
+/// A guard that keeps this node's lease for one Raft group renewed until the guard is dropped. The lease lets the node
+/// check access to ephemeral rooms without asking the leader.
 pub struct LeaseUse<E: Env> {
     leases: Arc<Leases<E>>,
     group: GroupId,
@@ -93,7 +95,7 @@ pub struct LeaseUse<E: Env> {
 }
 
 impl<E: Env> LeaseUse<E> {
-    /// Returns true if the lease has held without a break since this use of it began.
+    /// Returns true if this node has held the lease without interruption since this guard was created.
     pub fn holds(&self) -> bool {
         let state = self.leases.state(self.group);
         state.holds(self.leases.now()) && state.epoch == self.epoch
@@ -125,7 +127,8 @@ impl<E: Env> Leases<E> {
         leases
     }
 
-    /// Returns true if this node holds the lease of `group`. Each call also keeps the lease renewed for a while.
+    /// Returns true if this node holds the lease of `group`, and so may check access against its local replica. Each
+    /// call also keeps the lease renewed for a while.
     pub fn holds(&self, group: GroupId) -> bool {
         let now = self.now();
         let mut state = self.state(group);
@@ -148,7 +151,8 @@ impl<E: Env> Leases<E> {
         LeaseUse { leases: Arc::clone(self), group, epoch }
     }
 
-    /// Obtains the lease of a group with a read barrier. Returns at once if this node already holds the lease.
+    /// Obtains the lease that lets this node check access against its local replica of `group`, by catching up with the
+    /// group's leader. Returns at once if this node already holds the lease.
     pub async fn obtain(&self, shards: &Shards<E>, group: GroupId) -> Result<(), Failure> {
         if self.holds(group) {
             return Ok(());

@@ -21,7 +21,8 @@ use unibus_raft_store::env::{Env, timeout};
 use crate::delivery::fanout::{Burst, Mailbox};
 use crate::failure::Failure;
 
-/// Maximum number of room ids in one frame, which then has 180 KiB.
+/// Maximum number of room ids in one update that tells a peer which rooms have subscribers here. A full update has 180
+/// KiB.
 const ROOMS_PER_FRAME: usize = 10_000;
 /// Timeout for the other nodes to confirm which rooms have subscribers on this node.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,15 +56,16 @@ struct PeerUpdates {
     wake: mpsc::Sender<()>,
     /// The changes that were not sent yet: true if the room now has listeners, and false if it has lost them.
     changes: BTreeMap<RoomId, bool>,
-    /// True if the next frame starts a full list of rooms, which replaces everything sent before.
+    /// True if the next update to the peer must start a full list of the rooms with listeners, which replaces all
+    /// earlier updates.
     needs_full_list: bool,
-    /// Version number of the last frame that was sent.
+    /// Version number of the last update that was sent to the peer. Each update increments it.
     version: u64,
     confirmed_version: u64,
     confirmation_waiters: Vec<(u64, oneshot::Sender<()>)>,
 }
 
-/// A mailbox's registration as a listener of a room. Dropping it removes the listener.
+/// The registration of a subscription's queue for the messages of an ephemeral room. Dropping it ends the registration.
 pub struct Listener {
     listeners: Arc<Listeners>,
     room: RoomId,
@@ -235,7 +237,7 @@ impl PeerUpdates {
         frame
     }
 
-    /// Returns the version of the frame that will carry the last of the pending changes.
+    /// Returns the version number that the updates to the peer will have reached once all pending changes are sent.
     fn last_version(&self) -> u64 {
         self.version + self.changes.len().div_ceil(ROOMS_PER_FRAME) as u64
     }

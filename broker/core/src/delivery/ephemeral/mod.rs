@@ -58,16 +58,16 @@ struct EphemeralInner<E: Env> {
     stop_signal: Semaphore,
 }
 
-/// A subscription's registration for the messages of an ephemeral room, with the leases that it needs. Dropping it ends
-/// the registration.
+/// A subscription's registration for the messages of an ephemeral room. It also keeps up this node's permission to
+/// check the subscriber's access locally (its leases). Dropping it ends the registration.
 pub struct Listening<E: Env> {
     _listener: Listener,
     leases: [LeaseUse<E>; 3],
 }
 
 impl<E: Env> Listening<E> {
-    /// Returns true if this node has been allowed to check the subscriber's access locally, by holding the leases,
-    /// without a break since the listening began.
+    /// Returns true if this node's permission to check the subscriber's access locally (its leases) has never expired
+    /// since this registration began.
     pub fn holds(&self) -> bool {
         self.leases.iter().all(LeaseUse::holds)
     }
@@ -103,8 +103,8 @@ impl<E: Env> Ephemeral<E> {
         self.inner.stop_signal.close();
     }
 
-    /// Waits until this node may check a user's access to the rooms of `shard` against its local replicas. Returns at
-    /// once if the node holds the necessary leases, and otherwise after a read barrier in each group that lacks one.
+    /// Waits until this node may check a user's access to the rooms of `shard` against its local replicas. That
+    /// permission is a lease per Raft group. For each missing lease, the node first catches up with the group's leader.
     pub async fn obtain(&self, shard: GroupId, user: &Handle) -> Result<(), Failure> {
         let groups = self.groups_deciding_access(shard, user);
         if groups.into_iter().all(|group| self.inner.leases.holds(group)) {
@@ -114,8 +114,8 @@ impl<E: Env> Ephemeral<E> {
         futures::future::try_join_all(obtained).await.map(drop)
     }
 
-    /// Builds the failure for when this node lacks a lease that it needs to serve the ephemeral rooms of `shard` to
-    /// `user`.
+    /// Builds the error for `user` when this node cannot serve the ephemeral rooms of `shard`, because it is not known
+    /// to be up to date enough to check access (it lacks a lease).
     pub fn refusal(&self, shard: GroupId, user: &Handle) -> Failure {
         let lapsed =
             self.groups_deciding_access(shard, user).into_iter().find(|&group| !self.inner.leases.holds(group));
@@ -166,8 +166,8 @@ impl<E: Env> Ephemeral<E> {
         true
     }
 
-    /// Returns the groups whose state decides a user's access to the rooms of `shard`: that shard has the members, meta
-    /// has the users, and the user's own shard has the devices. Duplicates are harmless.
+    /// Returns the Raft groups that decide a user's access to the rooms of `shard`: that shard stores the members, the
+    /// metadata group the users, and the user's own shard the devices. The result may name a group twice.
     fn groups_deciding_access(&self, shard: GroupId, user: &Handle) -> [GroupId; 3] {
         [shard, GroupId::META, self.inner.shards.of_user(user)]
     }

@@ -25,7 +25,8 @@ pub struct Entries {
     /// Time since boot at which this node learned that the entries were committed; `None` if they were read from the
     /// segment files.
     pub committed: Option<Duration>,
-    /// Log time, in milliseconds, of the earliest expiry among the messages; 0 if no message has a time to live.
+    /// The time at which the first of these messages expires, in Unix milliseconds on the clock of the Raft log; 0 if
+    /// no message has a time to live.
     pub expires_ms: u64,
 }
 

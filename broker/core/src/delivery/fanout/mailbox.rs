@@ -63,7 +63,8 @@ pub struct Mailbox {
 
 #[derive(Default)]
 struct MailboxState {
-    /// All items except ephemeral messages, each with its arrival number, which orders it against `ephemeral`.
+    /// The queued items other than ephemeral messages. Each has an arrival number, by which this queue and `ephemeral`
+    /// are merged in order of arrival.
     queue: VecDeque<(u64, Item)>,
     bytes: usize,
     ephemeral: VecDeque<(u64, Burst)>,
@@ -84,8 +85,8 @@ impl Mailbox {
         (Arc::new(Self { state: Mutex::default(), wake }), woken)
     }
 
-    /// Adds an item. Entries are ignored unless their room is [live](Self::set_live). When the queue is full, all
-    /// queued entries are dropped, and their rooms are no longer live.
+    /// Adds an item to the subscription's queue. A room's entries are ignored unless [`set_live`](Self::set_live) was
+    /// called for that room. When the queue is full, all queued entries are dropped, and their rooms are ignored again.
     pub fn push(&self, item: Item) {
         self.state().push(item);
         self.wake.try_send(()).ok();
@@ -178,7 +179,7 @@ impl MailboxState {
         Some((place, burst))
     }
 
-    /// Removes and returns the oldest item of the two queues.
+    /// Removes and returns the item that arrived first, whether it is an ephemeral message or another item.
     fn pop(&mut self) -> Option<Item> {
         let place = |front: Option<u64>| front.unwrap_or(u64::MAX);
         let other = place(self.queue.front().map(|(place, _)| *place));

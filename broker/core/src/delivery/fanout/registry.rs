@@ -54,12 +54,13 @@ impl Registry {
         Self { waits, ..Self::default() }
     }
 
-    /// The calls that wait for changes of keys, locks and schedules.
+    /// Returns the table of the watch calls on this node, which wait for changes of keys, locks and schedules.
     pub fn watchers(&self) -> &Watchers {
         &self.watchers
     }
 
-    /// Adds a subscription of `user` that follows no room yet.
+    /// Registers a new subscription of `user`, which receives no room until `follow` is called. Fails if the node has
+    /// too many subscriptions.
     pub fn register(
         self: &Arc<Self>,
         user: &Handle,

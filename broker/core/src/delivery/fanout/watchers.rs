@@ -21,7 +21,8 @@ struct WatchCalls {
 struct WatchCall {
     kind: StateKind,
     prefix: String,
-    /// Revision up to which none of the notified changes matches this call, so that the call need not read them.
+    /// Revision up to which the room's changes are known not to concern this watch call, so that the call need not read
+    /// them.
     skipped_revision: u64,
     /// Dropping this sender wakes the call; `None` once the call has been woken.
     wake: Option<oneshot::Sender<()>>,
@@ -53,8 +54,8 @@ impl Watchers {
         self.0.lock().waiting.len()
     }
 
-    /// Notifies the watch calls of a room of a change. Wakes those whose kind and prefix match, and lets the others
-    /// skip it.
+    /// Tells the watch calls on `room` that the key, lock or schedule `name` has changed at `revision`. Wakes the calls
+    /// whose kind and prefix match. The other calls record that they need not read this revision.
     pub(super) fn notify_of_change(&self, room: RoomId, kind: StateKind, name: &str, revision: u64) {
         let mut calls = self.0.lock();
         let of_room = calls.waiting.range_mut((room, 0)..=(room, u64::MAX)).map(|(_, call)| call);

@@ -83,17 +83,19 @@ struct Finding {
     remedy: String,
 }
 
-/// The state that all requests for the list "Needs attention" share, mainly the cached survey.
+/// The state that all requests for the list of problems "Needs attention" share. It mainly caches the last scan of the
+/// rooms and users.
 #[derive(Default)]
 pub(super) struct AttentionState {
     cached_survey: Mutex<Option<Arc<Survey>>>,
-    /// A lock that is held while a survey runs, so that only one runs at a time.
+    /// A lock that is held while the rooms and users are scanned for problems, so that only one scan runs at a time.
     survey_lock: Arc<tokio::sync::Mutex<()>>,
     is_development: AtomicBool,
 }
 
 impl<E: Env> Service<E> {
-    /// Marks this node as one of `unibus-node dev`, whose cluster needs neither backups nor a root.
+    /// Marks this node as a development node (`unibus-node dev`), so that it does not warn about missing backups or a
+    /// missing root of trust.
     pub fn set_development(&self) {
         self.inner.attention.is_development.store(true, Ordering::Relaxed);
     }

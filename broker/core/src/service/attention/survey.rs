@@ -18,17 +18,17 @@ use crate::service::{Outcome, Service};
 
 /// Number of rooms or users that a survey examines before it yields to other tasks.
 const SCAN_BATCH_SIZE: usize = 32;
-/// Maximum number of findings of one kind that a survey keeps; it counts the others.
+/// Maximum number of problems of one kind that a scan of the rooms and users keeps. Further problems are only counted.
 const FINDINGS_PER_KIND_MAX: u64 = 1_000;
-/// A survey is cached for one second per this many examined objects, so that surveys take only a few percent of one
-/// core.
+/// The result of a scan for problems is cached for one second per this many scanned objects, so that scans take only a
+/// few percent of one core.
 const OBJECTS_PER_CACHED_SECOND: u64 = 1_000;
 /// A consumer without a worker is reported once its oldest job has waited this long, which allows for a worker's
 /// restart.
 const NO_WORKER_WARNING_MS: u64 = 60_000;
 /// A room appears under "Needs attention" once it uses this percentage of its quota.
 const QUOTA_WARNING_PERCENT: u64 = 90;
-/// Time limit for reading the time of a job from a segment, which may be under repair.
+/// Timeout for reading a job's timestamp from a segment file. The read can block while that file is being repaired.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The result of one scan of all rooms and users for problems that need attention.
@@ -180,7 +180,8 @@ impl<E: Env> Service<E> {
         Ok(())
     }
 
-    /// Returns one finding for each reason for which schedules of a room are suspended, or will be when they are due.
+    /// Reports a room's schedules that are suspended, or will be suspended when they are due. Returns one finding per
+    /// reason for suspension.
     fn stopped_schedule_findings(
         &self,
         room: &SurveyedRoom,

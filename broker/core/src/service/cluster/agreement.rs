@@ -26,12 +26,13 @@ enum StateComparison {
     OtherStateWins,
     /// Voters differ, and no state has a majority.
     Undecided,
-    /// Too few voters answer to detect a difference. The last report of a peer that is down is no reason to stop.
+    /// Too few voters have answered to show a difference. This node keeps running, even if a peer that is now down last
+    /// reported a different state.
     Unknown,
 }
 
-/// The groups whose replicas differ without a majority for any state, each with the time since when, and a description
-/// of the difference.
+/// The Raft groups whose replicas disagree while no state has a majority. Each has the time at which that was first
+/// seen, and a description of the difference.
 type UndecidedGroups<E> = BTreeMap<GroupId, (InstantOf<E>, String)>;
 
 impl<E: Env> Service<E> {

@@ -26,7 +26,8 @@ use unibus_raft_store::mutants;
 use super::pace::BackupThrottle;
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Maximum number of backups that a node sends at the same time. Each may keep files on disk that are no longer in use.
+/// Maximum number of backups that a node sends at the same time. Each running backup may prevent obsolete files from
+/// being deleted.
 pub(in crate::service) const CONCURRENT_BACKUPS_MAX: usize = 2;
 /// A backup is aborted when its client neither requests nor accepts data for this long.
 const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,8 +35,8 @@ const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const BUFFERED_PARTS_MAX: usize = 4;
 /// Maximum number of read barriers that a backup tries in a group without a leader. Each attempt takes 2 s.
 const READ_BARRIER_ATTEMPTS_MAX: u32 = 5;
-/// Maximum time that a backup waits for deleted messages to be wiped from the segments. A backup that contains some is
-/// better than none.
+/// Maximum time that a backup waits for the bytes of deleted messages to be removed from the segment files. The backup
+/// then proceeds, because a backup with some deleted messages is better than none.
 const WIPE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause before a backup retries a read barrier, or checks again whether a wipe is done.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -98,7 +99,7 @@ impl<E: Env> Service<E> {
         Ok(RecordBackupResponse {})
     }
 
-    /// Refuses users who are neither admins nor have the right to back up, as far as this node knows.
+    /// Fails unless the caller is an admin or has the right to back up, according to this node's copy of the metadata.
     fn check_may_back_up(&self, caller: &Caller) -> Outcome<()> {
         let Caller::User { handle, .. } = caller else { return Ok(()) };
         let standing = self.shards().meta().view(|machine| machine.standing(handle));
