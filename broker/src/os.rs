@@ -20,7 +20,7 @@ mod linux {
 
     /// A clock that never goes back, and also runs while the machine is suspended.
     pub(crate) const BOOT_CLOCK: ClockId = ClockId::Boottime;
-    /// Size of `sun_path` in unix(7).
+    /// Size in bytes of the field that holds a Unix socket's path (`sun_path` in unix(7)).
     pub(crate) const SUN_PATH_BYTES: usize = 108;
 
     /// Opens `file` again for writes that bypass the page cache; `None` if its file system does not allow that.
@@ -39,8 +39,9 @@ mod linux {
         }
     }
 
-    /// Starts to write a range to the disk, without waiting. This replaces `sync_file_range`, which has no safe binding:
-    /// dirty pages are queued for writing and stay, clean pages may be evicted.
+    /// Starts to write a byte range of `file` to the disk, without waiting. The range's dirty pages are queued for
+    /// writing and stay cached, while its clean pages may be evicted. This stands in for `sync_file_range`, which has
+    /// no safe Rust binding.
     pub(crate) fn start_writeback(file: &File, offset: u64, len: u64) -> io::Result<()> {
         Ok(rustix::fs::fadvise(file, offset, NonZeroU64::new(len), Advice::DontNeed)?)
     }

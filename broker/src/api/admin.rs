@@ -34,7 +34,8 @@ pub trait Probe: Send + Sync + 'static {
     fn not_ready(&self) -> Vec<String>;
     /// Collects the node's current measurements for `/metrics`.
     fn sample(&self) -> BoxFuture<'_, Sample>;
-    /// Returns the list "Needs attention" of `unibusctl status`, whose totals `/metrics` exports.
+    /// Returns the problems that `unibusctl status` lists under "Needs attention". `/metrics` exports their number by
+    /// kind.
     fn attention(&self) -> BoxFuture<'_, ListAttentionResponse> {
         Box::pin(async { ListAttentionResponse::default() })
     }
@@ -43,7 +44,8 @@ pub trait Probe: Send + Sync + 'static {
 /// The reason that `/readyz` gives while the node is starting and has no [`Probe`] yet.
 pub(crate) const STARTING_REASON: &str = "starting: reading the data directory";
 
-/// A shared slot for a node's [`Probe`]. Until the slot is filled, the admin port reports that the node is starting.
+/// A shared slot that holds a node's [`Probe`], the source of its readiness and metrics. Until the slot is filled, the
+/// admin port reports that the node is starting.
 #[derive(Clone, Default)]
 pub struct Probed {
     probe: Arc<OnceLock<Box<dyn Probe>>>,
@@ -51,7 +53,8 @@ pub struct Probed {
 }
 
 impl Probed {
-    /// Fills the slot. Call it after the node has started and checked its readiness once. Later calls have no effect.
+    /// Stores the `probe` from which the admin port reads readiness and metrics. Call it after the node has started and
+    /// checked its readiness once. Later calls have no effect.
     pub fn set(&self, probe: impl Probe) {
         drop(self.probe.set(Box::new(probe)));
     }

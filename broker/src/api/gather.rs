@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Maximum number of bytes that are buffered, which is the size of one TLS record.
+/// Maximum number of bytes that are buffered to combine small writes. It is the size of one TLS record.
 const BUFFER_BYTES_MAX: usize = 16 << 10;
 
 /// A stream that coalesces small writes. A flush yields to the other ready tasks, and writes the buffer only once they

@@ -36,7 +36,8 @@ const ACCEPT_QUEUE_MAX: usize = 16;
 /// Pause after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// An open local socket; its file is deleted on drop.
+/// The listening Unix socket in a node's data directory, through which local commands reach the node. Its file is
+/// deleted on drop.
 pub struct LocalSocket {
     listener: UnixListener,
     path: PathBuf,

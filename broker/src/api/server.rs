@@ -37,8 +37,9 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(3600);
 const CONNECTION_AGE_GRACE: Duration = Duration::from_secs(60);
 const PENDING_RESETS_MAX: usize = 20;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent TLS handshakes, each of which costs a signature. The limit is far above the number of
-/// connections that one address may open, so that an address with stalled handshakes does not block others.
+/// Maximum number of concurrent TLS handshakes, each of which costs the node a signature. The limit is far above the
+/// number of connections that one IP address may have before signing in, so that one address cannot block others with
+/// stalled handshakes.
 const HANDSHAKES_MAX: usize = 4 * NOT_SIGNED_IN_MAX;
 /// Time within which a client must sign in on a new connection. HTTP/2 has no such limit, not even for its preface.
 const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(15);

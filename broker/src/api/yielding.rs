@@ -11,7 +11,8 @@ use std::task::{Context, Poll, ready};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// Number of bytes after which the reader yields to other tasks: one typical sign-in request, or 60 pings.
+/// Number of bytes read from a connection after which its task yields to other tasks. One typical sign-in request, or
+/// 60 pings, have about this size.
 const YIELD_AFTER_BYTES: usize = 1 << 10;
 
 /// The state of a reader that lets the other tasks run after every [`YIELD_AFTER_BYTES`].

@@ -20,8 +20,8 @@ use crate::setup::plan::{Ledger, Plan};
 /// is left in a deployment must expire before the cluster holds valuable data.
 const FORM_UNTIL_AHEAD_MAX: SignedDuration = SignedDuration::from_hours(24);
 
-/// Maximum length of a path on Linux. A longer `--bundle` value is probably an encoded bundle, which no error may
-/// quote.
+/// Maximum length in bytes of a path on Linux. A longer `--bundle` value is probably the secret bundle itself instead
+/// of its path, so no error message may quote it.
 const PATH_BYTES_MAX: usize = 4_096;
 
 /// Returns the path of `node.toml` inside `bundle` for the node `name`. Without a name, it uses the bundle's only node,
@@ -111,8 +111,8 @@ impl BundleContents {
         Ok(provisions)
     }
 
-    /// Returns the configuration with which the `planned` node runs under `id`, which must be its own id or that of one
-    /// of its spares.
+    /// Returns the configuration of the node `planned` for running under the node id `id`. That id must be the node's
+    /// original one, or that of a spare identity that it takes after losing its disk.
     pub fn config_for_identity(&self, planned: &NodeFile, id: NodeId) -> Result<NodeFile, String> {
         if id.0 == planned.node_id {
             return Ok(planned.clone());
@@ -136,8 +136,8 @@ impl BundleContents {
         Ok(file)
     }
 
-    /// Returns the remedy for a data directory that belongs to the unexpected node `id`. No remedy deletes data,
-    /// because the bundle may be the wrong one, in which case all nodes would get the same advice.
+    /// Returns advice for the operator when the data directory belongs to the unexpected node `id`. The advice is never
+    /// to delete data: if the wrong node bundle was deployed, every node would give that advice.
     fn remedy_for_unexpected_id(&self, id: NodeId) -> String {
         match self.ledger.name_of(id) {
             Some(name) => format!("it is the directory of {name}, so check --name and the data directory"),
@@ -181,8 +181,9 @@ pub(super) fn require_node_of_cluster(found: Identity, data_dir: &Path, cluster:
     ))
 }
 
-/// Adapts `file` to the identity stored in the node's data directory, which may be a spare. If `config` is not in a
-/// bundle, returns `file` unchanged.
+/// Returns the configuration `file` with the node id and keys of the identity that is stored in the node's data
+/// directory. After a disk loss, that may be a spare identity. If the path `config` is not in a node bundle, returns
+/// `file` unchanged.
 pub(super) async fn with_stored_identity(config: &Path, file: NodeFile) -> Result<NodeFile, String> {
     if bundle::containing(config).is_none() {
         return Ok(file);

@@ -49,8 +49,8 @@ fn is_data_dir_locked(data_dir: &Path) -> bool {
     lock.is_ok_and(|lock| rustix::fs::flock(lock, FlockOperation::NonBlockingLockExclusive).is_err())
 }
 
-/// Checks that the nodes' host names resolve and that this node's ports can be bound, and returns the problems. If the
-/// node already `runs`, ports that are in use are assumed to be its own.
+/// Checks that the nodes' host names resolve and that this node's ports can be bound, and returns the problems. `runs`
+/// says that the node is already running; ports that are in use are then assumed to be its own.
 pub fn check_surroundings(resolved: &Resolved, runs: bool) -> Vec<String> {
     let mut problems = Vec::new();
     for node in &resolved.plan.nodes {

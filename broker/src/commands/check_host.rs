@@ -39,8 +39,8 @@ const MEMORY_FAIL_BELOW: u64 = GIB / 4;
 /// this limit.
 const OPEN_FILES_NEEDED: u64 = 65_536;
 
-/// File systems that lose their files or do not fsync like a local disk: the magic number from statfs(2), and the
-/// warning to print.
+/// File systems that are unfit for a node's data, because they do not keep files or do not fsync like a local disk.
+/// Each entry has the magic number from statfs(2), and the warning to print.
 const UNSUITABLE_FILE_SYSTEMS: [(u64, &str); 4] = [
     (0x0102_1994, "tmpfs, which is kept in memory: a reboot loses all data"),
     (0x6969, "NFS: whether fsync reaches a disk depends on the server"),

@@ -15,15 +15,16 @@ use crate::env::OfflineEnv;
 use crate::setup::plan::create_dir;
 use crate::setup::resolve::Resolved;
 
-/// The folder in the data directory that holds the archive's files until they are complete and checked.
+/// Name of the folder in the data directory into which `restore --fill` unpacks an archive. The files stay there until
+/// they are complete and checked.
 const UNPACKING_DIR: &str = "fill.unpacking";
 /// Name to which the folder with the unpacked archive is renamed once its files are complete and checked. This rename
 /// is the commit point of `restore --fill`.
 const UNPACKED_DIR: &str = "fill.unpacked";
 /// Size of a block of a tar archive. Two blocks of zeros end the archive.
 const TAR_BLOCK_BYTES: usize = 512;
-/// Maximum age of restored data, in hours. A blank node cannot know whether it has already run from that data, and old
-/// data is most likely left over from a completed restore.
+/// Maximum age in hours of the data that `restore --fill` accepts. Older data is most likely left over from an earlier
+/// restore, and a node with an empty data directory cannot know whether it has already run from it.
 const ARCHIVE_AGE_MAX_HOURS: u64 = 24;
 
 /// Fills the node's data directory from a tar archive; the path `-` means standard input.

@@ -32,10 +32,12 @@ const POLL_PAUSE: Duration = Duration::from_millis(500);
 /// Time limit for a node's answer: three round trips of 300 ms, and the 3 s that TCP needs for two lost packets
 /// of its handshake, with a margin.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
-/// Time after which `join` gives up if no node reports that the command that created the token is still running.
+/// Time for which `join` waits for a sign that the admin's command that created the join token is still running. That
+/// command must admit the new node, so `join` then gives up.
 const TOKEN_CREATOR_TIMEOUT: Duration = Duration::from_secs(30);
-/// The files that the token's creator sends, in the order in which they are written. `node.toml` comes last, because
-/// its presence marks the folder as complete.
+/// The configuration and certificate files that a joining node receives from the admin's command that created its join
+/// token, in the order in which they are written. `node.toml` comes last, because its presence marks the folder as
+/// complete.
 const FOLDER_FILES: [&str; 7] =
     ["peer-ca.crt", "client-ca.crt", "peer.crt", "client.crt", "unibus-node.service", "README.txt", "node.toml"];
 

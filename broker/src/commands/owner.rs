@@ -27,8 +27,9 @@ struct Owner {
 }
 
 impl Owner {
-    /// Returns the user to switch to: the owner of the node's keys, if this process is root and that owner is not. For
-    /// a bundle that root owns and shares with a group, the owner of the data directory counts instead.
+    /// Returns the system user that owns the node's keys, if this process runs as root and should switch to that user.
+    /// Returns `None` if the process is not root or the owner is. For a node bundle that root owns and shares with a
+    /// group, the owner of the data directory counts instead.
     fn find_non_root(config: &Path, file: &NodeFile) -> Option<Self> {
         let key = fs::metadata(bundle::on_disk(&relative_to_config(config, &file.tls.sign_key))).ok()?;
         let is_mounted = key.uid() == 0 && key.mode() & GROUP_READ_BIT != 0 && bundle::containing(config).is_some();
@@ -88,7 +89,8 @@ pub(super) fn switch_user_for_writing(config: &Path, file: &NodeFile) -> Result<
     owner.switch_user()
 }
 
-/// Refuses to write as root into the data directory of a user who cannot read the bundle.
+/// Fails if this process is root and would write into a data directory that belongs to a user who cannot read the node
+/// bundle.
 fn check_root_may_write(config: &Path, file: &NodeFile) -> Result<(), String> {
     let Some(bundle) = bundle::containing(config).filter(|_| geteuid().is_root()) else { return Ok(()) };
     let data = fs::metadata(file.data_dir.join(LOCK)).or_else(|_| fs::metadata(&file.data_dir));
@@ -103,7 +105,7 @@ fn check_root_may_write(config: &Path, file: &NodeFile) -> Result<(), String> {
     }
 }
 
-/// Checks that a data directory holds no file of another user that this user cannot write.
+/// Fails if the data directory contains a file that the current system user neither owns nor may write.
 pub(super) fn check_data_dir_ownership(data_dir: &Path) -> Result<(), String> {
     let user = geteuid().as_raw();
     let Some((path, owner)) = find_unwritable_file(data_dir, user) else { return Ok(()) };

@@ -202,8 +202,8 @@ pub(super) fn print_firewall_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanN
     }
 }
 
-/// Returns the instructions to print after the renewal step `what`. Their order ensures that clients trust new
-/// authorities before those issue any certificate.
+/// Returns the instructions for the operator after the certificate renewal step `what`. They are ordered so that
+/// clients trust a new certificate authority before it issues any certificate.
 fn steps_after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>, bundle: Option<&Path>) -> String {
     let out = out.display();
     let flag = format_bundle_flag(bundle);

@@ -44,8 +44,8 @@ pub struct Answer {
 pub(super) enum Target {
     /// The node whose `node.toml` is named on the command line.
     Config(PathBuf),
-    /// A node selected through a bundle or the environment. Such a node keeps running if its files are damaged, so the
-    /// probe tolerates that too.
+    /// A node that was selected through a node bundle or the environment. The probe tolerates damaged configuration
+    /// files here, because the node itself keeps running with them.
     Deployed {
         /// The path of `node.toml`, or the reason why the bundle cannot be used.
         config: Result<PathBuf, String>,

@@ -62,8 +62,8 @@ pub fn main_with_version(version: &str) -> ExitCode {
     }
 }
 
-/// Parses the command line. Also returns the matches of the innermost subcommand, which hold the options that [`Cli`]
-/// has no fields for.
+/// Parses the command line. Also returns clap's raw arguments of the innermost subcommand, from which the options that
+/// [`Cli`] has no fields for are read.
 fn parse_command_line() -> Result<(Cli, ArgMatches), clap::Error> {
     let mut matches = Cli::command().try_get_matches()?;
     let cli = Cli::from_arg_matches(&matches)?;

@@ -88,8 +88,8 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     Ok(())
 }
 
-/// Returns the instructions to print after a recovery. They replace each of the `lost` nodes, which have no spare, with
-/// a new node, numbered from `next`.
+/// Returns the instructions to print after a recovery. They tell the operator to replace each node in `lost`, the lost
+/// nodes without a spare identity, with a new node. The new nodes are numbered from `next`.
 fn describe_next_steps(lost: &[PlannedNode], some_have_spares: bool, next: u64) -> String {
     let mut steps =
         "Next: start the node (under systemd: systemctl start unibus-node), and check whether recent admin \

@@ -256,7 +256,8 @@ async fn write_restored_plan(
     draft.finish().map_err(|error| error.to_string())
 }
 
-/// Refuses to start a node with an empty data directory while its restored data still lies beside its `config` file.
+/// Fails if the node's data directory is empty while the data that `restore` wrote for the node still lies beside its
+/// `config` file. The operator must first move that data into place.
 pub(super) fn check_restored_data_moved(config: &Path, data_dir: &Path) -> Result<(), String> {
     let restored = config.with_file_name(plan::RESTORED_DIR);
     if data_dir.join(WAL_DIR).exists() || !restored.join(WAL_DIR).exists() {

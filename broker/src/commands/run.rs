@@ -37,7 +37,8 @@ use crate::setup::tls::ClientTls;
 
 /// Time that open requests get to finish during a shutdown, after their streams were told to end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum time for which the start waits for DNS. glibc asks the third and last name server after 10 s.
+/// Maximum time for which a starting node waits for DNS look-ups of its peers. It is just above the 10 s after which
+/// glibc asks the third and last name server.
 const DNS_TIMEOUT: Duration = Duration::from_secs(12);
 const SIGN_KEY_REGISTRATION_INTERVAL: Duration = Duration::from_secs(1);
 const HEALTH_REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -264,7 +265,8 @@ async fn report_health(serves: impl Fn() -> bool, health: HealthReporter) {
     }
 }
 
-/// Connects the admin port to the node's `probe`, once the node has checked its readiness for the first time.
+/// Makes the admin port report the node's readiness and metrics from `probe`, once the node has checked its readiness
+/// for the first time.
 async fn install_probe(probed: Probed, probe: NodeProbe) {
     probe.node.looked().await;
     probed.set(probe);

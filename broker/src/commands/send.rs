@@ -26,7 +26,7 @@ const INSTALL_SCRIPT: &str = concat!(
     r#"if [ -e /usr/lib/tmpfiles.d/unibus.conf ]; then systemd-tmpfiles --create unibus.conf; fi"'"#
 );
 
-/// Whether a host is already set up as its planned node.
+/// Whether the node that the cluster's plan assigns to a host is already installed there.
 enum HostState {
     /// The host has no node yet. The string is the version of `unibus-node` there, or empty if it is not installed.
     NotSetUp(String),

@@ -56,8 +56,9 @@ impl ConfigSources {
         Ok(LaunchConfig { resolved, admin: file.admin.clone(), user_connections, provisions: None })
     }
 
-    /// Determines the identity of a node that runs from a bundle, and loads its configuration. It uses the identity in
-    /// the data directory or, if the directory is blank, waits until the node may take one.
+    /// Determines the node id and keys of a node that runs from a node bundle, and loads the matching configuration.
+    /// The id comes from the data directory. If that directory is empty, the call waits until it is safe to use the
+    /// node's original id or a spare one.
     pub async fn determine_identity(&self, planned: LaunchConfig) -> Result<LaunchConfig, String> {
         if let Some(id) = read_stored_node_id(&planned.resolved).await? {
             return self.load_launch_config_as(id);
@@ -86,8 +87,8 @@ impl ConfigSources {
         Ok(launch)
     }
 
-    /// Waits until a node with a blank data directory may take an identity, and returns that id. Starts over whenever
-    /// the bundle changes.
+    /// Waits until a node with an empty data directory can safely use its original node id or a spare one, and returns
+    /// that id. Starts over whenever the node bundle changes.
     async fn wait_for_identity(
         &self,
         mut planned: Resolved,

@@ -16,7 +16,7 @@ use crate::setup::plan::{self, Ledger, PackOptions};
 pub(super) enum BundleSource<'a> {
     /// A plan for a new cluster, which is about to be created.
     New,
-    /// The existing plan in the output folder. The ledger is that plan's record of all nodes.
+    /// The existing plan in the output folder, given by its record of all nodes that were ever created.
     Plan(&'a Ledger),
     /// A restore of `cluster`. If `ca` is given, the restore keeps the clients' certificate authority from that folder.
     Restore { cluster: ClusterId, ca: Option<&'a Path> },

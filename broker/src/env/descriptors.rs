@@ -3,8 +3,8 @@
 use unibus_proto::limits::CONNECTIONS_MAX;
 use unibus_proto::open_files::{self, AMPLE, limit};
 
-/// Number of file descriptors that are reserved for the store and not used for connections: 64 segments for each of
-/// eight shards, plus the log and the trees.
+/// Number of file descriptors that are reserved for storage and not used for connections: 64 segment files for each of
+/// eight shards, plus the write-ahead log and the key-value database.
 const RESERVED_FOR_STORE: u64 = 768;
 
 /// Raises the soft limit on open files to the hard limit, and warns if that is too low for the maximum number of
@@ -22,7 +22,7 @@ pub fn raise_limit() {
     }
 }
 
-/// Maximum number of client connections under the current limit.
+/// Returns the maximum number of client connections that this process's limit on open files allows.
 pub fn connections_max() -> usize {
     open_files::connections_max(CONNECTIONS_MAX, RESERVED_FOR_STORE)
 }

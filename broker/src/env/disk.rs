@@ -30,8 +30,8 @@ type Job = Box<dyn FnOnce() + Send>;
 pub struct FileDisk {
     /// The threads for reads, writes without fsync, and directory operations.
     jobs: Arc<ThreadPool>,
-    /// The thread for writes with an immediate fsync, which only the write-ahead log makes. They have their own thread
-    /// so that they never queue behind writes that the kernel throttles because of too many dirty pages.
+    /// The thread for writes with an immediate fsync, which only the write-ahead log makes. A separate thread keeps
+    /// them from queueing behind other writes, which the kernel may throttle when too many pages are dirty.
     wal_jobs: Arc<ThreadPool>,
 }
 

@@ -23,7 +23,8 @@ struct TickGrid {
     step: Duration,
 }
 
-/// A sleep shorter than this is not a periodic tick, and ends at once instead of being aligned.
+/// Minimum length of a sleep whose end is rounded up, so that periodic tasks wake together. A shorter sleep ends at
+/// once.
 const ALIGNED_SLEEP_MIN: Duration = Duration::from_millis(1);
 
 static TICK_GRID: OnceLock<TickGrid> = OnceLock::new();
@@ -36,8 +37,8 @@ pub fn align_ticks(period: Duration) {
     }
 }
 
-/// Returns the time at which to wake a task that sleeps until `deadline`: the next aligned tick, or a time in the past
-/// if the sleep is very short.
+/// Returns the time at which to wake a task that sleeps until `deadline`. The deadline is rounded up to the next tick
+/// of `grid`, so that periodic tasks wake together. For a very short sleep, the result is in the past.
 fn aligned_wake_time(deadline: TokioInstant, now: TokioInstant, grid: &TickGrid) -> TokioInstant {
     match deadline.saturating_duration_since(now) < ALIGNED_SLEEP_MIN {
         true => grid.origin,
@@ -45,7 +46,7 @@ fn aligned_wake_time(deadline: TokioInstant, now: TokioInstant, grid: &TickGrid)
     }
 }
 
-/// Rounds `at` up to the next aligned tick.
+/// Rounds the time `at` up to `origin` plus a whole multiple of `step`.
 fn round_up_to_tick(at: TokioInstant, TickGrid { origin, step }: &TickGrid) -> TokioInstant {
     let after = at.saturating_duration_since(*origin);
     let steps = after.as_nanos().div_ceil(step.as_nanos());

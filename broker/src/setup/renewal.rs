@@ -11,7 +11,7 @@ use super::config::{AdminAccess, AdminSection};
 use super::tls::{self, ClientTls};
 use crate::cluster::peer::quic::QuicNet;
 
-/// Interval at which the files are checked.
+/// Interval at which the node checks its certificate and credential files for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Watches a node's certificate files, and installs new certificates on the peer port and the client port; never

@@ -58,7 +58,8 @@ pub struct Resolved {
     pub quota: Quota,
     /// Filters of the rooms for which `/metrics` reports the time since the last message.
     pub watched_rooms: Vec<SubjectFilter>,
-    /// Settings of the store, without directory and timing.
+    /// The settings of the node's storage. The data directory and the Raft timing are not filled in here, but come from
+    /// `data_dir` and `timing`.
     pub store: StoreConfig,
     /// Every configuration key with its value and origin, for `GetConfig`. [`resolve`] leaves it empty for the caller
     /// to fill.

@@ -12,12 +12,13 @@ use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 use unibus_raft_store::distance::extra_depth;
 
-/// At or above this packet loss rate, losses count as congestion even without a queue, as behind a rate limiter.
+/// Highest packet loss rate that may be put down to random loss. From this rate on, losses count as congestion even if
+/// the round-trip time has not grown, as happens behind a rate limiter.
 const RANDOM_LOSS_RATE_MAX: f64 = 0.025;
 /// Number of packets over which the loss rate is averaged.
 const LOSS_WINDOW_PACKETS: f64 = 400.0;
-/// Allowed jitter of the round-trip time. A queue has built up if the round trip exceeds its minimum by more than a
-/// sixteenth plus this jitter.
+/// Variation of the round-trip time that does not count as congestion. The path counts as congested if the round trip
+/// exceeds its minimum by more than a sixteenth of that minimum plus this jitter.
 const ROUND_TRIP_JITTER: Duration = Duration::from_millis(2);
 /// Length of a period over which the minimum round-trip time is tracked. Only the last two periods count, because
 /// routes change.
@@ -42,7 +43,7 @@ struct TolerantCubic {
 #[derive(Clone, Copy)]
 struct CongestionSignals {
     round_trip: Duration,
-    /// The shortest round trips of the current period and of the last one.
+    /// The shortest round-trip time in each of the two latest measuring periods (see [`MIN_ROUND_TRIP_PERIOD`]).
     min_round_trips: [Duration; 2],
     period_started_at: Instant,
     loss_rate: f64,

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use unibus_proto::limits::PEER_FRAME_BYTES_MAX;
 
-/// Size of the length prefix.
+/// Size in bytes of the length field that precedes each frame between nodes.
 pub const PREFIX_BYTES: usize = 4;
 
 /// The error for a frame that exceeds the size limit. The rest of its stream cannot be read.

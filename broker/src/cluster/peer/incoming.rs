@@ -58,8 +58,8 @@ impl IncomingConnections {
         open.retain(|(_, _, other)| other.stable_id() != connection.stable_id());
     }
 
-    /// Closes the connections of members that have left the cluster. Also closes those of guests that have become
-    /// members, so that they reconnect with a member's limits.
+    /// Closes the connections of nodes that have left the cluster. Also closes those of nodes that have become members
+    /// since they connected, so that they reconnect with a member's higher limits.
     pub fn close_if_membership_changed(&self, is_member: impl Fn(NodeId) -> bool) {
         let mut open = self.open.write();
         open.retain(|(peer, was_member, connection)| {

@@ -26,7 +26,8 @@ struct DnsEntry {
     /// The addresses from the last successful look-up or, if there was none, the last error. `None` until the first
     /// look-up ends.
     resolution: Option<LookupResult>,
-    /// True while a look-up runs. Each one occupies a thread, so all callers share it.
+    /// True while a DNS look-up of this name runs. A look-up occupies a thread, so concurrent callers wait for the same
+    /// one.
     is_pending: bool,
 }
 

@@ -11,10 +11,10 @@ use unibus_raft_store::env::PathStats;
 
 use super::stream::is_legacy;
 
-/// Interval at which the connections are sampled.
+/// Interval at which the round-trip times and packet losses of the connections to other nodes are sampled.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of recent samples whose minimum is reported as the round-trip time. A link that suddenly becomes congested
-/// must hit its timeouts before a longer round trip extends them.
+/// Number of recent samples whose minimum is reported as the round-trip time. Timeouts grow with the reported time, so
+/// using the minimum lets them still fire on a link that suddenly becomes congested.
 const ROUND_TRIP_SAMPLES: usize = 4;
 /// Factor by which the packet counts decay with each sample. The loss rate thus covers about two minutes, in which an
 /// idle link carries 1,000 packets.

@@ -54,8 +54,8 @@ const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 const REBIND_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of incoming streams that wait to be accepted.
 const ACCEPT_QUEUE_MAX: usize = 256;
-/// Minimum interval between refreshes of the peer addresses that the rate limiter for datagrams lets pass. Each dropped
-/// datagram triggers a refresh. The interval is far below any timeout.
+/// Minimum interval between updates of the list of peer addresses that are exempt from the rate limit on datagrams.
+/// Without it, every dropped datagram would cause an update. The interval is far below any timeout.
 const FILTER_UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 
 const CLOSE_CODE_NORMAL: VarInt = VarInt::from_u32(0);
@@ -206,8 +206,8 @@ async fn sample_paths(inner: Weak<QuicNetState>) {
     }
 }
 
-/// Refreshes the datagram filter's known addresses whenever it drops datagrams, which may come from a peer whose
-/// address has changed.
+/// Updates the list of peer addresses that are exempt from the rate limit on datagrams, whenever that limit drops a
+/// datagram. The datagram may have come from a peer whose address has changed.
 async fn refresh_filter_on_drops(inner: &QuicNetState) {
     loop {
         inner.datagram_filter.wait_for_drop().await;

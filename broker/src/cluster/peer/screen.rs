@@ -21,15 +21,16 @@ use unibus_proto::id::NodeId;
 
 use crate::api::connection::source;
 
-/// Interval at which the datagram budgets of unknown addresses are reset.
+/// Interval at which the rate limits on datagrams from addresses other than the peers' start afresh.
 const BUDGET_PERIOD: Duration = Duration::from_secs(1);
 /// Cost of one handshake datagram, which is charged to the rate limit of its source address. Other datagrams cost 1,
 /// since quinn rejects them without cryptography.
 const HANDSHAKE_COST: usize = 8;
-/// Budget of one unknown source address per [`BUDGET_PERIOD`]: about thirty handshakes, whereas a node needs two.
+/// Total cost of the datagrams that one address other than a peer's may send per [`BUDGET_PERIOD`]. It covers about
+/// thirty handshakes, whereas a node needs two.
 const SOURCE_BUDGET: usize = 128 * HANDSHAKE_COST;
-/// Budget of all unknown source addresses together per [`BUDGET_PERIOD`]. It also bounds the number of addresses that
-/// are remembered.
+/// Total cost of the datagrams that all addresses other than the peers' may send together per [`BUDGET_PERIOD`]. It
+/// also bounds the number of addresses that the rate limiter remembers.
 const TOTAL_BUDGET: usize = 8 * SOURCE_BUDGET;
 /// Minimum time between two warnings about dropped datagrams.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -106,7 +107,8 @@ impl FilterState {
         self.connected.contains(&address) || self.dialled.values().any(|dialled| dialled.contains(&address))
     }
 
-    /// Charges `cost` to the source of `address`; returns false, and charges nothing, if a budget does not cover it.
+    /// Charges a datagram's `cost` to the rate limit of its sender `address`, and to the limit shared by all unknown
+    /// senders. Returns false, and charges nothing, if either limit would be exceeded.
     fn try_spend_budget(&mut self, now: Instant, address: IpAddr, cost: usize) -> bool {
         if self.period_ends.is_none_or(|end| now >= end) {
             self.period_ends = Some(now + BUDGET_PERIOD);
@@ -137,8 +139,8 @@ impl FilterState {
     }
 }
 
-/// Returns the budget cost of a received buffer, which is never zero. The kernel may have joined several datagrams of
-/// `stride` bytes in the buffer.
+/// Returns what a received buffer costs against its sender's rate limit, which is never zero. The kernel may have
+/// joined several datagrams of `stride` bytes in the buffer.
 fn datagram_cost(bytes: &[u8], stride: usize) -> usize {
     let first_bytes = bytes.iter().step_by(stride.max(1));
     first_bytes.map(|first| if first & LONG_HEADER_BIT == 0 { 1 } else { HANDSHAKE_COST }).sum::<usize>().max(1)
@@ -157,8 +159,8 @@ pub(super) struct FilteredSocket {
 }
 
 impl AsyncUdpSocket for FilteredSocket {
-    /// Receives datagrams, and keeps reading for as long as some are dropped. During an endless flood, tokio's
-    /// cooperative budget ends the loop.
+    /// Receives the datagrams that pass the rate limit, and reads again as long as the limit drops some. During an
+    /// endless flood, tokio's cooperative scheduling makes the loop yield.
     fn poll_recv(
         &self,
         context: &mut Context<'_>,

@@ -20,11 +20,11 @@ use crate::setup::tls::{self, Material, TlsError};
 
 /// Maximum unread bytes on the connection of a node that is not a member.
 const GUEST_RECEIVE_WINDOW: u32 = 16 << 20;
-/// Maximum unread bytes on a stream: 200 Mbit/s at a round trip of 300 ms.
+/// Maximum number of unread bytes on one QUIC stream. It allows 200 Mbit/s at a round trip of 300 ms.
 const STREAM_RECEIVE_WINDOW: u32 = 8 << 20;
 const UNI_STREAMS_MAX: u32 = 8;
-/// Concurrent streams allowed per Raft group. They cover appends, snapshots and overlapping small requests, and twice
-/// as many during a leader change.
+/// Number of concurrent QUIC streams that a connection may have per Raft group. It covers appends, snapshots and
+/// overlapping small requests, even when a leader change doubles their number.
 const BIDI_STREAMS_PER_GROUP: u32 = 20;
 /// Concurrent streams allowed in addition to those of the Raft groups, for forwarding and cluster formation.
 const BIDI_STREAMS_EXTRA: u32 = 64;

@@ -76,9 +76,9 @@ impl Child {
         self.folder.join(&self.file.data_dir).join(SOCKET_NAME)
     }
 
-    /// Checks that this node is ready, that it sees all members named in `of_dev` as ready, and that it has enabled the
-    /// features that all members support. Returns the names of the cluster's members, or the reason why a condition is
-    /// not met.
+    /// Checks that this node is ready, and has enabled the features that all cluster members support. The node must
+    /// also see as ready each member in `of_dev`, the names of the nodes that `unibus-node dev` runs. Returns the names
+    /// of the cluster's members, or the reason why a check has failed.
     pub async fn check_readiness(&self, of_dev: &[String]) -> Result<Vec<String>, String> {
         probe::check_readiness(&self.file, &self.folder).await?;
         let nodes = admin_add::status(&self.socket()).await?.nodes;

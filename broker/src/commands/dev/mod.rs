@@ -39,8 +39,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which `dev` prints the nodes that it is still waiting for.
 const READY_NOTICE_DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Datagram size in bytes between `dev` nodes. Most loopback interfaces allow more, but the kernel accepts ten
-/// datagrams of this size in one call.
+/// Datagram size in bytes between the nodes of `unibus-node dev`. Most loopback interfaces allow larger datagrams, but
+/// at this size ten of them still fit into one system call.
 const LOOPBACK_MTU: u16 = 6_500;
 /// Combined size of the IPv4 and UDP headers.
 const IP_UDP_HEADER_BYTES: u16 = 28;

@@ -71,8 +71,8 @@ pub const CLUSTER_KEYS: &[&str] = &[
     "node[].admin_port",
     "node[].data_dir",
 ];
-/// Keys that the environment and flags may set: those that differ between hosts, never those that all nodes must
-/// share.
+/// The keys of `node.toml` that environment variables and flags may override. Only keys that may differ between hosts
+/// are listed, never those that all nodes must share.
 const OVERRIDABLE_KEYS: &[&str] = &[
     "data_dir",
     "log",

@@ -35,7 +35,7 @@ const MTU_MIN: u16 = 1_200;
 /// Maximum of `quic.initial_mtu`. UDP carries no larger datagrams.
 const MTU_MAX: u16 = 65_507;
 
-/// Minimum length of the admin port's bearer token, which is 128 bits in hexadecimal digits.
+/// Minimum length in bytes of the admin port's bearer token. That many hexadecimal digits hold 128 bits.
 const TOKEN_BYTES_MIN: usize = 32;
 
 /// The reason why a configuration is refused.
@@ -116,7 +116,7 @@ pub struct NodeFile {
     /// Access to the admin port from other hosts.
     #[serde(default, skip_serializing_if = "AdminSection::is_default")]
     pub admin: AdminSection,
-    /// Optional series of `/metrics`.
+    /// The `[metrics]` section, which selects optional time series for the `/metrics` endpoint.
     #[serde(default, skip_serializing_if = "MetricsSection::is_default")]
     pub metrics: MetricsSection,
     /// File sizes, rate limits and free-space thresholds of the storage.

@@ -11,8 +11,9 @@ use super::ConfigError;
 /// Minimum of the sizes and rates in `[store]`, in bytes. A smaller value is probably a mistake in the unit.
 const SETTING_BYTES_MIN: u64 = 64 << 10;
 
-/// The default of `disk_reserve_bytes` is at least the size of this many write-ahead log files. The reserve holds the
-/// next file, and the checkpoints and snapshots that are written before the oldest file can be deleted.
+/// Lower bound on the default of `disk_reserve_bytes`, as a number of write-ahead log files. The reserved disk space
+/// must hold the next such file, and the checkpoints and snapshots that are written before the oldest one can be
+/// deleted.
 const RESERVE_WAL_FILES: u64 = 2;
 /// The default of `disk_low_bytes` is at least this many times `disk_reserve_bytes`. The gap between the two gives
 /// operators time to notice the shortage.

@@ -62,8 +62,9 @@ pub(crate) fn admit_with_spares(
     })
 }
 
-/// Certifies the current keys of the node named `name`, and tells the node which authorities to trust. The
-/// certificate is for the host in the application, if it names one, and otherwise for the host in the plan.
+/// Issues new certificates for the keys in the `application` of the existing node `name`, and returns them with the
+/// certificate authorities to trust. The certificates are valid for the host name in the application or, if it has
+/// none, for the one in the plan in `out`.
 pub fn certify(application: &NodeApplication, name: &str, out: &Path) -> Result<NodeAdmission, PlanError> {
     let ledger = Ledger::load(out)?;
     let Some((_, id, host)) = ledger.hosts().find(|(known, ..)| *known == name) else {

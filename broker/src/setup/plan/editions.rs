@@ -31,8 +31,8 @@ pub(super) fn record_edition(bundle: &mut Bundle, out: &Path) -> Result<(), Plan
     replace_file(&ca.join(PLAN_EDITIONS_FILE), (editions.join("\n") + "\n").as_bytes())
 }
 
-/// Returns true if the bundle at `path` was not written by the plan whose `ca` folder is given. Returns false for an
-/// old bundle without an edition.
+/// Returns true if the node bundle at `path` was not written by the plan whose `ca` folder is given, because the plan
+/// has no record of the bundle's content hash (its edition). Returns false for an old bundle without that hash.
 pub(crate) fn has_unknown_edition(path: &Path, ca: &Path) -> Result<bool, PlanError> {
     let Ok(edition) = config::read_text(&path.join(BUNDLE_EDITION_FILE)) else { return Ok(false) };
     Ok(!read_editions(ca)?.contains(&edition))

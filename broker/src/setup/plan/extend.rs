@@ -70,13 +70,14 @@ struct LedgerNode {
     peer: String,
     client: String,
     sign_key: String,
-    /// The node's admin port. Other nodes never learn it; it is stored only to detect a list of hosts that contradicts
-    /// it.
+    /// The node's admin port. The other nodes do not need it; it is recorded only to detect a `cluster.toml` that gives
+    /// this node a different port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     admin_port: Option<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     data_dir: Option<PathBuf>,
-    /// True if another node was created to replace this one. New nodes do not need to know a replaced node.
+    /// True if another node was created to replace this one. A replaced node is left out of the configuration of new
+    /// nodes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     replaced: bool,
 }
@@ -303,8 +304,8 @@ impl Ledger {
         other.identities().all(|(id, ..)| self.is_before_restore(NodeId(id)))
     }
 
-    /// Describes a node or certificate authority that `other`, a ledger of the same cluster, has and this ledger lacks.
-    /// A ledger only grows, so any result means that this ledger is outdated.
+    /// Describes a node or certificate authority that is in `other`, another record of the same cluster's nodes, but
+    /// not in this record. Such records only grow, so any result means that this one is outdated.
     pub fn describe_missing_from(&self, other: &Self) -> Option<String> {
         let mut current = other.identities().filter(|(id, ..)| !self.is_before_restore(NodeId(*id)));
         if let Some((id, name, _)) = current.find(|identity| self.identities().all(|own| own != *identity)) {
@@ -375,8 +376,8 @@ impl Ledger {
         self.node.push(LedgerNode::new(node, host));
     }
 
-    /// Checks that a list of hosts matches the nodes in the ledger. Each host runs with the folder that it was given,
-    /// so editing the list cannot change an existing node.
+    /// Checks that the hosts in a `cluster.toml` match the nodes that the plan has recorded. A host keeps running with
+    /// the configuration that it was given, so editing the file cannot change an existing node.
     fn check_host_list(&self, cluster: &ClusterFile) -> Result<(), PlanError> {
         if cluster.shards != self.shards {
             let expected = format!("{}, because the number of shards can never change", self.shards);

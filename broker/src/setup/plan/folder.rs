@@ -201,8 +201,8 @@ impl NewNode<'_> {
     }
 }
 
-/// Returns the IP address on which a node listens if it is reached as `host`. Except on loopback, this is a wildcard
-/// address: behind 1:1 NAT, `host` is on no interface, and the plan cannot detect that.
+/// Returns the IP address on which a node listens if others reach it as `host`. Unless `host` is a loopback address,
+/// the result is the wildcard address, because behind NAT `host` may belong to none of the node's interfaces.
 fn listen_ip(host: &str) -> String {
     match host.parse::<IpAddr>() {
         Ok(address) if address.is_loopback() => address.to_string(),

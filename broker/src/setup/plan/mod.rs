@@ -300,7 +300,7 @@ impl ClusterFile {
 pub struct Tuning {
     /// Size in bytes of the largest datagram that the path between the nodes is known to carry.
     pub initial_mtu: Option<u16>,
-    /// Size in bytes at which a segment file is sealed.
+    /// Size in bytes at which a shard closes a segment file, which holds messages, and starts the next one.
     pub segment_bytes: Option<u64>,
 }
 

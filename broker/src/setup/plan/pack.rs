@@ -26,14 +26,15 @@ const SPARES_DEFAULT: u8 = 3;
 #[derive(Default)]
 pub(crate) struct PackOptions {
     pub admin: Option<PublicCard>,
-    /// Total number of spares per node. A lower number removes no existing spare, because a node may be running under
-    /// it.
+    /// Total number of spare identities per node, each of which lets the node rejoin once after losing its disk. A
+    /// lower number than before removes no existing spare, because a node may be running under it.
     pub spares: Option<u8>,
     /// If set, the bundle contains only the folder of the node with this name.
     pub only: Option<String>,
 }
 
-/// Creates the spares that the plan in `out` still lacks, and returns the plan's node bundle.
+/// Creates the spare node identities that the plan in `out` still lacks. Returns the plan's node bundle, the single
+/// secret file from which its nodes run.
 pub(crate) fn pack(out: &Path, packing: &PackOptions, rng: &impl Rng) -> Result<Bundle, PlanError> {
     let staging = Staging::within(out)?;
     let mut ledger = Ledger::load(out)?;

@@ -115,7 +115,8 @@ fn authority_file_path(ca: &Path, purpose: &str, generation: u32, ending: &str) 
     }
 }
 
-/// Returns the generations of certificate authorities that exist in the folder `ca`, in ascending order.
+/// Returns the generation numbers of the certificate authorities in the folder `ca`, in ascending order. Each
+/// replacement of the authorities begins a new generation.
 fn list_authority_generations(ca: &Path) -> Vec<u32> {
     let names = fs::read_dir(ca).into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let of = |name: String| match name.strip_prefix("client-ca.")?.strip_suffix("crt")? {

@@ -13,7 +13,8 @@ use super::{PlanError, new_sign_key};
 use crate::setup::certs::{Authority, Validity};
 use crate::setup::config::TlsFiles;
 
-/// The ledger's record of a spare identity, under which a node rejoins after losing its disk. It holds no secrets.
+/// A plan's record of a spare identity: a node id and public key under which a node rejoins after losing its disk. It
+/// holds no secrets.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Spare {
