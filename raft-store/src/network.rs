@@ -114,8 +114,8 @@ pub struct Client<E: Env> {
     vote: Option<Vote>,
     latest_heartbeat_answer: Arc<LatestAnswer<E>>,
     idle_stream: IdleStreamSlot<E>,
-    /// Number of snapshot transfers ([`GroupPeers::snapshots_sent`]) when this client last sent log entries. If it has
-    /// changed, the cached position of the follower's log is outdated.
+    /// Number of snapshot transfers ([`GroupPeers::snapshots_sent`]) when this client last took a stream for sending
+    /// log entries. If the number has changed since, that stream is not reused.
     snapshots_sent_at_last_use: u64,
 }
 

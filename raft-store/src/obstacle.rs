@@ -37,14 +37,14 @@ pub enum Refusal {
     Removed(String),
     /// The peer runs an earlier version, which does not know the purpose of the stream.
     UnknownPurpose,
-    /// The peer has committed other entries, and stays out of the cluster.
+    /// The peer has committed entries that conflict with those of other nodes, and therefore stays out of the cluster.
     Conflict,
     /// Any other reason. Nodes do not handle it specially.
     Other,
 }
 
 impl Refusal {
-    /// Decodes the refusal of a stream, or a reason for which a peer is not ready.
+    /// Classifies the text that a peer sent when it refused a stream or reported that it is not ready.
     pub fn decode(why: &str) -> Self {
         match why.strip_prefix(REMOVED) {
             Some(explanation) => Self::Removed(explanation.into()),

@@ -9,7 +9,7 @@ use crate::env::{Env, InstantOf, now, sleep};
 /// A rate limiter for bytes per second.
 pub struct RateLimiter<E: Env> {
     bytes_per_second: u64,
-    /// The time at which all bytes granted so far are within the rate, and the next caller may proceed.
+    /// The earliest time at which the next caller may proceed without exceeding the rate.
     next_allowed_at: Mutex<Option<InstantOf<E>>>,
 }
 

@@ -35,7 +35,8 @@ mod renewal;
 mod rewrite;
 mod state;
 
-/// Every replica records its state hash at each log index that is a multiple of this number.
+/// Number of log entries between two recorded hashes of a replica's state. Every replica records the hash at each index
+/// that is a multiple of this number, so that replicas can be compared.
 pub const HASH_INTERVAL: u64 = 256;
 /// Bytes added to the size of each entry's proposal when the growth of the log is measured.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
@@ -64,9 +65,9 @@ pub(crate) fn log_sync_waiter<E: Env>(log: GroupLog<E>) -> LogSynced {
     })
 }
 
-/// Returns the bytes of log between two snapshots: `log_bytes`, or more if the group's rows (`row_bytes`) are larger. A
-/// snapshot may write all rows, which should cost no more than the log did. The result is capped, because a starting
-/// node must read the log.
+/// Returns how many bytes of log a group applies between two snapshots. This is `log_bytes`, or more if the group's
+/// state (`row_bytes`) is larger, so that snapshots write no more than the log does. The result is capped, because a
+/// starting node must read the log.
 pub(crate) fn snapshot_interval(log_bytes: u64, row_bytes: u64) -> u64 {
     row_bytes.clamp(log_bytes, log_bytes.saturating_mul(SNAPSHOT_INTERVAL_FACTOR_MAX))
 }
@@ -80,8 +81,8 @@ pub struct AppliedEntry {
     pub index: u64,
     /// The events, in order.
     pub events: Vec<Event>,
-    /// True if a snapshot was installed instead of an entry applied. Any state may then have changed, and there are no
-    /// events.
+    /// True if this item stands for an installed snapshot instead of a log entry. Any part of the state may then have
+    /// changed, and there are no events.
     pub reset: bool,
 }
 
@@ -110,7 +111,8 @@ pub struct Replica<E: Env> {
     log_bytes_since_checkpoint: AtomicU64,
     /// Records the first damage that is found in the on-disk copy of the rows.
     damage: Faults,
-    /// True while the result of a segment rewrite can be neither written locally nor fetched from a peer.
+    /// True while a compacted segment file that the log calls for can be neither written locally nor fetched from a
+    /// peer.
     is_rewrite_stuck: AtomicBool,
 }
 
@@ -121,14 +123,14 @@ pub struct ReplicaConfig {
     pub snapshot_log_bytes: u64,
     /// Size in bytes at which a segment file is sealed. It must be the same on all replicas of a cluster.
     pub segment_bytes: u64,
-    /// Bytes of the newest timeline entries that are kept in memory.
+    /// Memory in bytes for caching the newest stored messages.
     pub timeline_tail_bytes: u64,
     /// Bytes of log after which a checkpoint is written.
     pub checkpoint_log_bytes: u64,
     /// Bytes of changed rows in memory that trigger a checkpoint. At twice this amount, `apply` waits for the
     /// checkpoint.
     pub overlay_bytes: usize,
-    /// Memory for rows that were read from the tree, in bytes.
+    /// Memory in bytes for caching the state machine's rows that were read from disk.
     pub row_cache_bytes: usize,
     /// The settings of the tree that stores the rows on disk.
     pub tree: TreeConfig,
@@ -279,7 +281,8 @@ impl<E: Env> Replica<E> {
         self.view(|machine| machine.rows().summed_bytes())
     }
 
-    /// Returns the bytes of dropped segment files that stay on disk only because of snapshots.
+    /// Returns the total size in bytes of the segment files that the shard no longer needs, but that cannot be deleted
+    /// until newer snapshots are built.
     pub(crate) fn reclaimable_bytes(&self) -> u64 {
         self.snapshots.reclaimable_bytes(&self.segments)
     }
@@ -305,7 +308,7 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// Returns a watcher for the counter of snapshot requests.
+    /// Returns a watcher that wakes whenever a snapshot is requested. Its value counts the requests.
     pub(crate) fn snapshot_due(&self) -> WatchReceiverOf<E, u64> {
         self.snapshot_due.subscribe()
     }
@@ -348,7 +351,7 @@ impl<E: Env> Replica<E> {
         self.read().hash
     }
 
-    /// Returns the last applied index and the state hash at that index.
+    /// Returns the last applied log index, and the hash of all the state machine's rows at that index.
     pub fn hash_now(&self) -> (u64, StateHash) {
         let mut state = self.write();
         (state.last_applied.map_or(0, |id| id.index), state.machine.rows_mut().state_hash())
@@ -360,12 +363,14 @@ impl<E: Env> Replica<E> {
         unibus_machine::Rows::put(self.write().machine.rows_mut(), vec![u8::MAX], b"spoilt".as_slice().into());
     }
 
-    /// Returns the state hash at `index`, if one was recorded there and is still remembered.
+    /// Returns the hash of all the state machine's rows at the log index `index`, if a hash was recorded there and is
+    /// still remembered.
     pub fn hash_at(&self, index: u64) -> Option<StateHash> {
         self.read().recent_hashes.iter().find(|(at, _)| *at == index).map(|(_, hash)| *hash)
     }
 
-    /// Returns the bytes of log that were applied since the log's growth last triggered a snapshot.
+    /// Returns the total size in bytes of the log entries applied since a snapshot was last requested because of the
+    /// log's size.
     pub fn log_bytes(&self) -> u64 {
         self.log_bytes.load(Ordering::Relaxed)
     }

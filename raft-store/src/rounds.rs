@@ -10,12 +10,12 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::distance::extra_depth;
 use crate::env::{Env, spawn, timeout};
 
-/// Maximum number of concurrent rounds to a distant peer. A caller waits for at most the round-trip time divided by
-/// this number before its round begins.
+/// Maximum number of shared requests (rounds) that are in flight to a distant peer at once. A caller waits for at most
+/// the round-trip time divided by this number before its request is sent.
 const CONCURRENT_ROUNDS_MAX: u32 = 6;
 
-/// Batches callers that need the same request into shared rounds. The first caller runs the rounds until nobody is
-/// waiting.
+/// Lets concurrent callers share one request to a peer. All callers that are waiting when a request is sent form one
+/// batch (a round). The first caller keeps sending requests until nobody is waiting.
 pub struct Rounds<C> {
     state: Mutex<State<C>>,
     in_flight: Arc<Semaphore>,
@@ -34,16 +34,16 @@ impl<C> Default for Rounds<C> {
 }
 
 impl<C> Rounds<C> {
-    /// Adds a caller to the next round. Returns true if nobody is running the rounds, in which case this caller must
-    /// run them.
+    /// Adds a caller to the batch that shares the next request. Returns true if no task is sending the requests, in
+    /// which case this caller must do so.
     pub fn join(&self, caller: C) -> bool {
         let mut state = self.state();
         state.waiting.push(caller);
         !std::mem::replace(&mut state.running, true)
     }
 
-    /// Removes and returns the callers for the next round, dropping those for which `waits` is false. An empty result
-    /// ends the rounds, and the next caller must start them again.
+    /// Removes and returns the callers that share the next request. Callers for which `waits` returns false have given
+    /// up, and are dropped. After an empty result the sending task must stop, and the next caller takes over.
     pub fn take(&self, waits: impl FnMut(&C) -> bool) -> Vec<C> {
         let mut state = self.state();
         state.waiting.retain(waits);

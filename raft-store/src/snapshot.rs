@@ -130,8 +130,8 @@ pub struct Snapshots<E: Env> {
     in_use: Mutex<Vec<Weak<SnapshotFiles>>>,
     /// Snapshots that are being backed up. They keep their files, but do not keep the log from being purged.
     exported: Mutex<Vec<Weak<SnapshotFiles>>>,
-    /// Records which segment files had been created before the newest snapshot. Only those may be deleted when no
-    /// snapshot lists them.
+    /// Tells which segment files had been created before the newest snapshot. Only those files are deleted when no
+    /// snapshot lists them, since newer files are still in use.
     horizon: Mutex<Horizon>,
     /// True if the newest snapshot was found damaged and has not been written again yet.
     is_damaged: AtomicBool,
@@ -178,8 +178,9 @@ impl<E: Env> Snapshots<E> {
         self.kept().iter().map(of).collect()
     }
 
-    /// Returns the index up to which the log may be purged: that of the older retained snapshot. If an even older
-    /// snapshot is being sent, returns its index, since the receiver needs the log from there.
+    /// Returns the index up to which the log may be purged. This is normally the last index of the older of the two
+    /// retained snapshots. While an even older snapshot is being sent, it is that snapshot's last index, since the
+    /// receiver needs the log from there.
     pub fn purge_bound(&self) -> Option<u64> {
         let older = {
             let kept = self.kept();
@@ -253,8 +254,9 @@ impl<E: Env> Snapshots<E> {
         Ok(installed_snapshot_handle((manifest, files, encoded), path, &self.dir, &self.segments_dir))
     }
 
-    /// Starts or resumes receiving the snapshot with the manifest `encoded`. Sealed files that are in the local
-    /// `segments` are reused. An earlier reception ends when it sees that [`offer_count`](Self::offer_count) has risen.
+    /// Starts or resumes receiving a snapshot from a peer. `encoded` is the snapshot's manifest. Completed files that
+    /// already exist in `segments` are not transferred again. If another snapshot is still being received, that
+    /// transfer is cancelled.
     pub(crate) async fn stage(&self, encoded: Bytes, segments: &Segments<E>) -> Result<Staging<E>, StoreError> {
         let _changing = self.files_lock.lock().await;
         let own = |entry: &SegmentEntry| entry.sealed && segments.sealed(entry.id) == Some(*entry);
@@ -264,16 +266,17 @@ impl<E: Env> Snapshots<E> {
         Ok(staging)
     }
 
-    /// Cancels any running reception of a snapshot, and waits for the lock that allows the next one. The returned
-    /// watcher signals later offers, including those that arrive during the wait.
+    /// Cancels any running download of a snapshot, and takes the lock that allows only one download at a time. Also
+    /// returns a watcher that wakes when a leader offers another snapshot, even if the offer came while this call
+    /// waited for the lock.
     pub(crate) async fn begin_receiving(&self) -> (WatchReceiverOf<E, u64>, tokio::sync::MutexGuard<'_, ()>) {
         self.offer_count.update(|offer_count| *offer_count += 1);
         let offer_count = self.offer_count.subscribe();
         (offer_count, self.receive_lock.lock().await)
     }
 
-    /// Returns the path that a staged segment file will have once it is installed. The file at that path may be missing
-    /// or incomplete.
+    /// Maps the path of a segment file in the staging directory, where a snapshot is received, to its final path. The
+    /// file at the final path may be missing or incomplete.
     pub(crate) fn installed_segment_path(&self, staged: &Path) -> Option<PathBuf> {
         let id = crate::segment::segment_id(&staged.file_name()?.to_string_lossy())?;
         Some(segment_path(&self.segments_dir, id))
@@ -307,7 +310,7 @@ impl<E: Env> Snapshots<E> {
     }
 
     /// Makes `data` the newest retained snapshot, and deletes the files that are no longer needed. `horizon` says how
-    /// many segment files had been created according to the snapshot's rows, or is the default if that is unknown.
+    /// many segment files the shard had created by that snapshot. Pass the default if that is unknown.
     async fn retain_as_newest(&self, data: SnapshotData, horizon: Horizon) -> Result<(), StoreError> {
         {
             let mut kept = self.kept();
@@ -390,8 +393,8 @@ pub(crate) async fn import<E: Env>(
     Box::pin(stage::commit_staged_snapshot(env, &from.encoded, &dir, &segments_dir, owner)).await.map(drop)
 }
 
-/// Reads from a snapshot's rows how many segments and rewrites the shard has had. Unlike the manifest, this also covers
-/// the newest files if they were dropped.
+/// Reads from a snapshot's rows how many segment files the shard had created, by appending or by compaction. The
+/// snapshot's manifest cannot tell this, because it omits files that were dropped.
 async fn read_horizon_from_rows(rows: &dyn RowSource) -> Result<Horizon, StoreError> {
     let first = rows.scan(None, 1).await?.pop();
     let group = first.filter(|(key, _)| key[..] == Key::Group.encode()[..]);

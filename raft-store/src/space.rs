@@ -21,8 +21,8 @@ use crate::watched::WatchReceiverOf;
 
 /// Interval between measurements of the free disk space.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between measurements while the free space is more than [`AMPLE_SPACE_BYTES`] above the threshold at which
-/// messages are refused. No disk fills that much within this interval.
+/// Interval between measurements of the free disk space while there is plenty: more than [`AMPLE_SPACE_BYTES`] beyond
+/// the threshold for refusing messages. No disk fills that much within this interval.
 const AMPLE_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const AMPLE_SPACE_BYTES: u64 = 8 << 30;
 /// Time for which the disk counts as full after a failed allocation, even if it reports free space. A quota or the
@@ -38,7 +38,7 @@ const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub struct SpaceMarks {
     /// With fewer free bytes than this, the node accepts no new messages.
     pub low_bytes: u64,
-    /// With fewer free bytes than this, the node also refuses log entries from other leaders.
+    /// With fewer free bytes than this, the node also refuses the log entries that leaders on other nodes send to it.
     pub reserve_bytes: u64,
 }
 
@@ -259,8 +259,8 @@ impl<E: Env> Space<E> {
 const OPEN_FILES_WARNING: &str = "the node has nearly reached its hard limit of open files; raise the limit to 65536 \
                                   (`ulimit -Hn`, or LimitNOFILE under systemd), and restart the node";
 const DISK_FULL_REMEDY: &str = "free space there or enlarge the disk, and the node will continue by itself";
-/// The space level improves only once free space exceeds a threshold by the threshold divided by this number. This
-/// keeps a node near a threshold from switching back and forth.
+/// Sets the margin for leaving a low-space state: free space must exceed the threshold by `threshold /
+/// HYSTERESIS_DIVISOR`. The margin keeps a node near a threshold from switching back and forth.
 const HYSTERESIS_DIVISOR: u64 = 8;
 
 impl SpaceMarks {

@@ -187,8 +187,8 @@ impl<E: Env> Store<E> {
         self.0.repair.set_peers(peers);
     }
 
-    /// Returns whether `directory` is the data directory that the meta group's membership records for `peer`, or `None`
-    /// if this node knows no membership yet.
+    /// Returns whether `directory` is the id that the cluster's membership records for `peer`'s data directory. Returns
+    /// `None` if this node knows no membership yet.
     pub fn knows_peer(&self, peer: NodeId, directory: DirectoryId) -> Option<bool> {
         let meta = self.0.groups.get(&GroupId::META)?;
         let members: BTreeMap<_, _> = meta.members().collect();
@@ -261,7 +261,8 @@ impl<E: Env> Store<E> {
         self.0.repair.serve(duplex).await.ok();
     }
 
-    /// Answers a peer that asks what this node remembers about the peer's log.
+    /// Answers a peer that asks how long its own log was when it last reported to this node. The peer uses the answer
+    /// to detect that it was started from an old copy of its data.
     async fn serve_log_queries(&self, peer: NodeId, duplex: Duplex<E::Net>) {
         let _serving = self.0.streams_in_service.read().await;
         let mut stop = self.0.stop.subscribe();

@@ -124,7 +124,8 @@ pub(crate) async fn open_eagerly<E: Env>(
     Ok((tx, rx))
 }
 
-/// The receiving half of a stream from [`open_eagerly`]. A refusal is the error of the first `recv`.
+/// The receiving half of a stream that was opened without waiting for the peer to accept it ([`open_eagerly`]). If the
+/// peer refuses the stream, the first `recv` fails.
 pub(crate) struct EagerRx<E: Env> {
     rx: <E::Net as Net>::Rx,
     /// The peer and its expected directory id. `None` once the peer has accepted the stream.

@@ -53,7 +53,7 @@ impl RowSum {
         self.bytes += (key.len() + value.len()) as u64;
     }
 
-    /// Returns the sum of the rows of `self` and `other` together.
+    /// Returns the combined hash, count and size of the two sets of rows that `self` and `other` describe.
     pub(crate) fn plus(mut self, other: Self) -> Self {
         self.hash.add(other.hash);
         self.rows += other.rows;
@@ -75,14 +75,15 @@ pub struct Tables {
     cache: Mutex<RowCache>,
     tree: CheckedRows,
     sum: RowSum,
-    /// The rows changed since `sum` was computed, each with its old value, which `sum` still includes.
+    /// The rows that have changed since the hash and totals in `sum` were last updated. Each key maps to the row's old
+    /// value, which is still counted in `sum`.
     unhashed_changes: BTreeMap<Bytes, Option<Bytes>>,
     damage: Faults,
 }
 
 impl Tables {
-    /// Creates the tables over `tree`, whose rows have the sum `sum`. Damage that is found while reading is
-    /// reported to `damage`.
+    /// Creates a state machine's row storage on top of the on-disk map `tree`. `sum` is the hash, count and size of the
+    /// map's rows. Damage that is found while reading is reported to `damage`.
     pub fn new(tree: CheckedRows, sum: RowSum, cache_bytes: usize, damage: Faults) -> Self {
         Self {
             open: Overlay::default(),
@@ -124,8 +125,8 @@ impl Tables {
         self.open.bytes()
     }
 
-    /// Freezes and returns the changed rows for a checkpoint, and starts a new overlay for further changes. Panics if
-    /// the previous checkpoint is not written yet.
+    /// Hands the rows changed in memory over to a checkpoint, which writes them to disk. Further changes are collected
+    /// separately. Panics if the previous checkpoint is not written yet.
     pub fn seal(&mut self) -> Arc<Overlay> {
         assert!(self.sealed.is_none(), "a checkpoint is finished before the next one begins");
         let sealed = Arc::new(std::mem::take(&mut self.open));
@@ -133,8 +134,8 @@ impl Tables {
         sealed
     }
 
-    /// Records that a checkpoint has written the frozen changed rows to the tree on disk. Returns those rows if they
-    /// are still shared, so that the caller can drop them without blocking readers.
+    /// Records that a checkpoint has written the rows from [`seal`](Self::seal) to disk. If another reference to those
+    /// rows still exists, returns them, so that the caller can drop them without blocking readers.
     pub fn written(&mut self) -> Option<Arc<Overlay>> {
         let (overlay, shared) = match Arc::try_unwrap(self.sealed.take()?) {
             Ok(overlay) => (Some(overlay), None),
@@ -161,8 +162,8 @@ impl Tables {
         self.open.set(key, value);
     }
 
-    /// Returns the value that `key` has apart from the newest in-memory changes, and evicts it from the cache, since a
-    /// new change is about to hide it.
+    /// Looks up `key` in the pending checkpoint, the cache and the on-disk map, ignoring newer changes in memory.
+    /// Evicts the key from the cache, since its value is about to change.
     fn take_from_lower_layers(&self, key: &[u8]) -> Option<Bytes> {
         let cached = self.cache().take(key);
         if let Some(changed) = self.sealed.as_ref().and_then(|sealed| sealed.get(key)) {

@@ -19,8 +19,10 @@ use crate::snapshot::{SnapshotData, Staging};
 const FETCH_ROUNDS_MAX: u32 = 30;
 
 impl<E: Env> Repair<E> {
-    /// Copies a peer's snapshot into a group's directories. The snapshot must reach at least the index `purged`. Returns
-    /// false if no peer has one. Segment files are not copied: they are repaired like damaged ones when they are opened.
+    /// Downloads a snapshot from a peer into a group's directories, to replace unusable local state. The snapshot must
+    /// include the log index `purged`, up to which the local log is gone. Returns false if no peer has such a snapshot.
+    ///
+    /// Segment files are not downloaded here. They are repaired like damaged ones when they are opened.
     pub async fn base(
         &self,
         owner: FileOwner,

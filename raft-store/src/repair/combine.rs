@@ -6,12 +6,12 @@ use bytes::{Bytes, BytesMut};
 use super::segment::Hash;
 use crate::file_hash::FileSum;
 
-/// Maximum number of combinations that are built for one block. `FILE_COMBINATIONS_MAX` limits those tried across
-/// blocks.
+/// Maximum number of candidates that are built for one damaged block by mixing the copies of several nodes.
+/// `FILE_COMBINATIONS_MAX` limits the combinations of candidates that are tried for the whole file.
 const BLOCK_CANDIDATES_MAX: usize = 256;
 const FILE_COMBINATIONS_MAX: usize = 4_096;
-/// Differing bytes less than this many bytes apart form one range, since they were probably damaged together, as in a
-/// sector.
+/// When copies of a block are compared, differences that lie less than this many bytes apart count as one damaged
+/// range. They were probably damaged together, as in one disk sector.
 const DAMAGE_MERGE_DISTANCE_BYTES: usize = 512;
 
 /// The possible contents of one damaged block, built by combining its copies.
@@ -23,8 +23,9 @@ pub(super) struct BlockCandidates {
 }
 
 impl BlockCandidates {
-    /// Builds all combinations of `copies`, which must have the same length. If there would be too many, uses only the
-    /// copies themselves.
+    /// Builds the candidates for the damaged block number `at`, by mixing the nodes' `copies` in every way where they
+    /// differ. If that would give too many, the copies themselves are the candidates. All copies must have the same
+    /// length.
     pub fn of(at: usize, copies: &[Bytes]) -> Self {
         let places = differing_ranges(copies);
         let count = u32::try_from(places.len()).ok().and_then(|places| copies.len().checked_pow(places));
@@ -51,7 +52,8 @@ fn differing_ranges(copies: &[Bytes]) -> Vec<std::ops::Range<usize>> {
     places
 }
 
-/// Builds one combination of the copies. Each digit of `way`, in base `copies.len()`, selects the copy for one range.
+/// Builds one candidate for a damaged block, taking each byte range in `places` from one of the `copies`. Written in
+/// base `copies.len()`, `way` has one digit per range, which selects the copy.
 fn combine_copies(copies: &[Bytes], places: &[std::ops::Range<usize>], mut way: usize) -> Bytes {
     let mut block = BytesMut::from(&copies[0][..]);
     for place in places {
@@ -61,8 +63,8 @@ fn combine_copies(copies: &[Bytes], places: &[std::ops::Range<usize>], mut way: 
     block.freeze()
 }
 
-/// Picks one candidate for each `unknown` block so that the file gets the `expected` hash. Returns the hashes of all
-/// blocks, and the chosen blocks in the order of `unknown`.
+/// Searches for the right contents of the damaged blocks in `unknown`: one candidate per block, such that the whole
+/// file has the `expected` hash. Returns the hashes of all blocks, and the chosen contents in the order of `unknown`.
 pub(super) fn choose_candidates(
     expected: FileSum,
     mut hashes: Vec<Hash>,

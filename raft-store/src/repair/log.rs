@@ -44,8 +44,8 @@ impl<E: Env> Repair<E> {
         }
     }
 
-    /// Fetches the damaged payloads that `peer` has, and writes them back. Returns true if the peer answered every
-    /// request.
+    /// Asks `peer` for intact copies of the log entries that are damaged on this node, and writes those it gets into
+    /// the write-ahead log. Returns true if the peer answered every request.
     async fn fetch_payloads_from(&self, peer: &mut Peer<E>) -> Result<bool, StoreError> {
         let wal = &self.local.wal;
         for lost in wal.lost() {
@@ -65,8 +65,8 @@ impl<E: Env> Repair<E> {
         Ok(true)
     }
 
-    /// Purges the log up to a damaged entry that no peer has. If the group's state does not reach that entry, the group
-    /// later fetches a peer's state or fails to open.
+    /// Purges the log up to and including a damaged entry that no peer can supply. If the group's saved state does not
+    /// include that entry, the group must later fetch a peer's snapshot, or it fails to open.
     async fn purge_log_through_lost_entry(&self, lost: &Lost) -> io::Result<()> {
         let Lost { group, log_id, .. } = lost;
         tracing::warn!(%group, entry = %log_id, "no other node has this damaged entry; the log now begins after it");

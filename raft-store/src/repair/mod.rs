@@ -38,7 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of repair attempts between two warnings that data is still missing.
 const ROUNDS_PER_WARNING: u32 = 30;
 
-/// Fetches intact copies of damaged data from peers, and serves the same requests from them.
+/// The node's repair service. It fetches intact copies of damaged data from peers, and answers the peers' requests for
+/// such copies.
 pub struct Repair<E: Env> {
     env: E,
     identity: Identity,
@@ -69,8 +70,8 @@ impl<E: Env> Repair<E> {
         self.local.serve(duplex).await
     }
 
-    /// Returns a watcher for the group whose state a peer has last requested. That group should build a new snapshot,
-    /// since its existing ones may be damaged or too old for the peer.
+    /// Returns a watcher whose value is the id of the group for which a peer last requested a snapshot. That group
+    /// should build a new snapshot, since its existing ones may be damaged or too old for the peer.
     pub fn asked(&self) -> WatchReceiverOf<E, Option<GroupId>> {
         self.local.asked.subscribe()
     }

@@ -18,8 +18,8 @@ use crate::file_hash::{self, BLOCK_BYTES, FileHasher, FileSum};
 use crate::segment::{SegmentEntry, segment_path, segments_dir};
 use crate::store::group_dir;
 
-/// Maximum number of blocks per segment that are reconstructed from damaged copies. Each multiplies the number of
-/// combinations.
+/// Maximum number of blocks in one segment file that are reconstructed by mixing several nodes' damaged copies. Each
+/// further block multiplies the number of combinations to try.
 const RECONSTRUCTED_BLOCKS_MAX: usize = 4;
 /// Number of segments that are repaired concurrently.
 const CONCURRENT_SEGMENT_REPAIRS: usize = 8;
@@ -30,9 +30,10 @@ const BLOCKS_PER_REQUEST_BATCH: usize = 16;
 pub(super) type Hash = [u8; 32];
 
 impl<E: Env> Repair<E> {
-    /// Repairs segments concurrently, because peers keep deleting old segments and a slow repair would never catch up.
-    /// Returns false if no peer has the missing data of one segment. The other segments are still repaired, since a
-    /// newer state usually needs them too.
+    /// Repairs the segment files `entries` from peers. Returns false if any of them has missing data that no peer can
+    /// supply. The others are still repaired, since a newer snapshot usually needs them too.
+    ///
+    /// The repairs run concurrently, because peers keep deleting old segments and a slow repair would never catch up.
     pub(crate) async fn segments(&self, group: GroupId, entries: &[SegmentEntry]) -> Result<bool, StoreError> {
         // A loop, since the compiler could not prove that a closure's future is `Send`.
         let mut repairs = Vec::with_capacity(entries.len());
@@ -105,9 +106,9 @@ impl<E: Env> Repair<E> {
         Ok(Some(wrong.len()))
     }
 
-    /// Determines the correct hash of each block of a segment, and verifies the list against the segment's hash. If
-    /// every node's list is wrong because of its own damage, tries the most frequent hash of each block. The error
-    /// contains every node's list.
+    /// Determines the correct hash of each block of a segment file. Each node reports a list of block hashes, which is
+    /// checked against the known hash of the whole file. If damage has made every list wrong, tries the hash that most
+    /// nodes report for each block. On failure, the error holds all the lists.
     async fn find_block_hashes(
         &self,
         group: GroupId,
@@ -175,8 +176,8 @@ async fn reconstruct_blocks<E: Env>(
     Some((hashes, unknown.iter().map(|block| block.at).zip(blocks).collect()))
 }
 
-/// Fetches each of the `missing` blocks from any peer whose copy has the hash in `right`. Omits blocks that no peer has
-/// intact.
+/// Fetches the `missing` blocks of a segment file from peers. A copy is accepted only if it matches the block's correct
+/// hash in `right`. Blocks that no peer has intact are left out of the result.
 async fn fetch_blocks<E: Env>(
     group: GroupId,
     entry: &SegmentEntry,

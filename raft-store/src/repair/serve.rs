@@ -31,7 +31,8 @@ pub(super) struct RepairSource<E: Env> {
     pub asked: Arc<Watched<E, Option<GroupId>>>,
 }
 
-/// The open row files, by path, that a peer may request after it has received a snapshot's manifest.
+/// The data files of the snapshots that were offered to a peer, by path. They are held open so that the peer can still
+/// fetch them after they are deleted.
 type OfferedRowFiles<E> = BTreeMap<PathBuf, <<E as Env>::Disk as Disk>::File>;
 
 impl<E: Env> RepairSource<E> {

@@ -26,10 +26,11 @@ use crate::watched::WatchReceiverOf;
 
 /// Delay before another attempt at a failed checkpoint.
 const CHECKPOINT_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
-/// Interval at which `apply`, while it waits for a checkpoint, checks whether a stuck segment rewrite blocks that
-/// checkpoint.
+/// Interval at which a replica that waits for a checkpoint checks whether the checkpoint is blocked by a compacted
+/// segment file that cannot be written.
 const STUCK_REWRITE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
-/// A snapshot divides its rows into about this many files, until the files reach their maximum size.
+/// Approximate number of files over which a snapshot spreads the state machine's rows. A large state uses more files,
+/// because a file's size is limited.
 const TARGET_ROW_FILE_COUNT: u64 = 8;
 
 /// The changed rows and the description of a checkpoint that has begun but is not written to disk yet.
@@ -39,7 +40,8 @@ pub(super) struct PendingCheckpoint {
     overlay: Arc<Overlay>,
 }
 
-/// The error when a checkpoint cannot begin because an applied segment rewrite has not been written yet.
+/// The error when a checkpoint cannot begin yet, because the log has ordered a segment file to be rewritten (compacted)
+/// and the new file is not written yet.
 struct RewritePending;
 
 /// Creates the state machine's row storage on top of the current on-disk tree, which the caller has locked.
@@ -53,7 +55,8 @@ pub(super) fn build_tables<E: Env>(
 }
 
 impl<E: Env> Replica<E> {
-    /// Writes all applied changes to the tree. Returns the tree's lock, so that the tree stays at this checkpoint.
+    /// Writes a checkpoint, which saves all applied changes in the on-disk key-value map (the tree). Returns the tree's
+    /// lock guard. The tree stays at this checkpoint while the guard is held.
     pub(crate) async fn checkpoint(&self, synced: &LogSynced) -> Result<MutexGuard<'_, Current<E>>, StoreError> {
         let (mut current, sealed) = loop {
             // The tree is not held meanwhile, since a snapshot from another node may be what ends the wait.
@@ -80,7 +83,7 @@ impl<E: Env> Replica<E> {
         Ok(current)
     }
 
-    /// Stops the node if `error` says that the tree cannot be trusted.
+    /// Stops the node if `error` says that the group's on-disk key-value map (its tree) is damaged.
     pub(super) fn report_if_tree_damaged(&self, error: &StoreError) {
         if matches!(error, StoreError::Tables { .. }) {
             self.damage.report(error.to_string());
@@ -137,7 +140,7 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// The index of the newest checkpoint.
+    /// Returns the index of the last log entry in the newest checkpoint.
     pub(crate) fn checkpoint_index(&self) -> u64 {
         *self.last_checkpoint_index.subscribe().borrow_watched()
     }
@@ -167,8 +170,8 @@ impl<E: Env> Replica<E> {
         self.snapshots.save_reusing_unchanged_files(manifest, &source, &mut current.unchanged_row_files).await
     }
 
-    /// Waits until damage is found in the tree. Then marks the tree to be discarded at the next start, and reports the
-    /// damage to `faults`.
+    /// Waits until damage is found in the group's on-disk key-value map. Then marks the map to be discarded at the next
+    /// start, and reports the damage to `faults` as a fatal error.
     pub(crate) async fn report_tree_damage_when_found(&self, faults: Faults) {
         let why = self.damage.wait().await;
         self.mark_tree_damaged().await;
@@ -183,8 +186,9 @@ impl<E: Env> Replica<E> {
         io::Error::other(why)
     }
 
-    /// Stops the node because its state is wrong. At the next start, the node takes the state from its peers if
-    /// `others_agree`, and otherwise rebuilds it from local data.
+    /// Stops the node because this replica's state is wrong. `others_agree` says that the other replicas match each
+    /// other, in which case the node takes their state at its next start. Otherwise it rebuilds the state from local
+    /// data.
     pub(crate) async fn distrust(&self, why: String, others_agree: bool) {
         if others_agree && let Err(error) = self.checkpoints.mark_diverged().await {
             tracing::error!(group = %self.owner.group, %error, "could not mark the diverged state for rebuilding");
@@ -255,8 +259,8 @@ impl TreeRowSource {
         error
     }
 
-    /// Computes the hash, count and size of the rows other than the producers'. Only a deliberately planted bug uses
-    /// this, which omits the producers' rows from a snapshot.
+    /// Computes the hash, count and size of all rows except those that track message producers. Only a bug that is
+    /// planted for tests uses this: it leaves the producers' rows out of a snapshot.
     fn sum_of_rows_kept_by_mutant(&self) -> Result<RowSum, StoreError> {
         let mut sum = RowSum::default();
         let all = self.page(None, usize::MAX)?;
@@ -283,8 +287,8 @@ impl RowSource for TreeRowSource {
         Box::pin(std::future::ready(page))
     }
 
-    /// Chooses smaller row files if snapshots are frequent, so that each snapshot rewrites little, but limits the
-    /// number of small files.
+    /// Returns the target size in bytes of a snapshot's row files. Frequent snapshots get smaller files, so that each
+    /// snapshot rewrites little, but not so small that there are too many files.
     fn end_distance(&self) -> u64 {
         let bytes = self.log_bytes.max(self.expected.bytes.next_power_of_two());
         (bytes / TARGET_ROW_FILE_COUNT).clamp(1, END_DISTANCE_BYTES)

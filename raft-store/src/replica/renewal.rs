@@ -10,14 +10,14 @@ use crate::error::StoreError;
 use crate::space::{Space, SpaceLevel};
 use crate::watched::WatchReceiverOf;
 
-/// Maximum bytes of rows that are copied to a new tree in one step. This is half of a large checkpoint, which may have
-/// to wait for the step.
+/// Maximum bytes of rows per step when an on-disk key-value map is copied into fresh files. A checkpoint may have to
+/// wait for a step, so a step is only half the size of a large checkpoint.
 const RENEWAL_STEP_BYTES_MAX: u64 = 4 << 20;
 /// Delay before a failed attempt to copy a tree into fresh files is retried. The usual cause is a full disk.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Renews the trees of a node by copying their rows. It renews one tree at a time, so that only one copy takes disk
-/// space.
+/// Copies the groups' trees (on-disk key-value maps) into fresh files, to free space or to remove deleted values. It
+/// copies one tree at a time, so that only one copy takes extra disk space.
 pub(crate) struct TreeRenewer<E: Env> {
     space: Arc<Space<E>>,
     renewal_lock: tokio::sync::Mutex<()>,
@@ -28,8 +28,9 @@ impl<E: Env> TreeRenewer<E> {
         Self { space, renewal_lock: tokio::sync::Mutex::default() }
     }
 
-    /// Removes from the files of a replica's tree all values that were deleted or overwritten before the newest
-    /// checkpoint. Fails instead of waiting if the new tree does not fit above the disk's reserve.
+    /// Removes old values from the files of a replica's on-disk key-value map, by copying the map into fresh files.
+    /// This covers all values that were deleted or overwritten before the newest checkpoint. Fails instead of waiting
+    /// if the copy would use the disk's reserved space.
     pub async fn wipe(&self, replica: &Replica<E>) -> Result<(), StoreError> {
         let _turn = self.renewal_lock.lock().await;
         let mut current = replica.checkpoints.hold().await;

@@ -17,7 +17,8 @@ use crate::segment::{CopyError, SegmentEntry};
 use crate::types::{Entry, Payload};
 use crate::watched::WatchReceiverOf;
 
-/// Delay before a failed rewrite is retried. A damaged source file is usually repaired by then.
+/// Delay before a failed rewrite (compaction) of segment files is retried. A damaged source file is usually repaired by
+/// then.
 const REWRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for one attempt to fetch a rewritten file from peers. The next attempt keeps the blocks that have arrived.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,8 +41,8 @@ impl<E: Env> RewriteLimiter<E> {
     }
 }
 
-/// A view of a proposal that decodes only its `SegmentRewrite` command, which must be known before the entry is
-/// applied.
+/// A protobuf type that decodes only the `SegmentRewrite` command of a proposal, and skips everything else. It detects
+/// a compaction of segment files before the entry is applied.
 #[derive(Message)]
 struct RewriteOnlyProposal {
     #[prost(message, optional, tag = "45")]
@@ -54,9 +55,9 @@ impl<E: Env> Replica<E> {
         self.segments.wait_for_rewrites().await.map_err(io_at("rewrite segments in", self.segments.dir()))
     }
 
-    /// If `entry` is a segment rewrite whose file would not fit on the disk, waits for a snapshot to free the files
-    /// that earlier rewrites have replaced. This must come before the entry is applied, because no snapshot can be
-    /// built from then until its file is written.
+    /// Waits for disk space if `entry` orders a rewrite (compaction) of segment files and the new file would not fit.
+    /// The space comes from a snapshot, which frees the files that earlier rewrites replaced. Call this before applying
+    /// the entry, because afterwards no snapshot can be built until the new file is written.
     pub(crate) async fn wait_for_rewrite_space(&self, entry: &Entry) {
         let Payload::Normal(proposal) = &entry.payload else { return };
         let Ok(RewriteOnlyProposal { rewrite: Some(rewrite) }) = RewriteOnlyProposal::decode(proposal.0.clone()) else {
@@ -74,8 +75,8 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// Writes the files of applied segment rewrites, until the store stops. If the source files stay damaged, fetches
-    /// the rewritten file from peers.
+    /// The background task that writes the new file for each rewrite (compaction) of segment files that the log has
+    /// ordered. If the old files stay damaged, it fetches the new file from peers. Runs until the store stops.
     pub(crate) async fn run_segment_rewrites(
         &self,
         rewrite_limiter: Arc<RewriteLimiter<E>>,
@@ -123,7 +124,8 @@ impl<E: Env> Replica<E> {
         !is_stuck
     }
 
-    /// Fetches the file of a pending rewrite from peers. Returns true if the file is now in use.
+    /// Fetches a compacted segment file from peers, instead of writing it locally. Returns true if readers now use that
+    /// file.
     async fn fetch_rewritten_file(&self, rewrite: &Rewrite, repair: &Repair<E>) -> bool {
         let entry = SegmentEntry::of(rewrite);
         let fetched = timeout::<E, _>(FETCH_TIMEOUT, Box::pin(repair.segment(self.owner.group, &entry))).await;

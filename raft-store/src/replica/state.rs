@@ -21,8 +21,9 @@ pub(super) struct State {
     pub(super) last_applied: Option<LogId>,
     pub(super) membership: StoredMembership,
     pub(super) hash: (u64, StateHash),
-    /// Recent hashes of all rows with their log indexes, recorded at regular intervals and at each tick (an entry that
-    /// only advances time). To compare replicas, a caller proposes a tick.
+    /// Recent hashes of all rows, each with its log index, for comparing replicas. A hash is recorded at regular
+    /// indexes and at each tick (an entry that only advances time), so a caller can get a fresh one by proposing a
+    /// tick.
     pub(super) recent_hashes: VecDeque<(u64, StateHash)>,
 }
 

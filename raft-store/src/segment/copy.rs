@@ -22,8 +22,8 @@ use crate::pace::RateLimiter;
 
 /// Bytes that are read, hashed and written at a time. The thread runs no other task while it hashes them.
 const COPY_CHUNK_BYTES: u64 = 256 << 10;
-/// Maximum gap between two runs of records that are fetched in one read. A separate read costs about as much as reading
-/// this many bytes.
+/// Maximum gap in bytes between two ranges of a segment file that are still fetched in a single read. A second read
+/// costs about as much as reading this many unneeded bytes.
 const READ_GAP_BYTES_MAX: u64 = 16 << 10;
 
 /// The reason why a rewritten segment file could not be built.
@@ -44,8 +44,8 @@ pub(crate) enum CopyError {
 pub(crate) struct RewrittenFile {
     /// The new file's id, length and hash.
     pub entry: SegmentEntry,
-    /// Time in ms, by the log's timestamps, at which the first message in the file that still has content expires, or 0
-    /// if none does.
+    /// The earliest expiry time, in ms, among the file's messages whose content is still stored, or 0 if none of them
+    /// expires. It is measured by the log's timestamps.
     pub expires_ms: u64,
     pub(super) summary: Summary,
 }
@@ -67,8 +67,8 @@ impl KeptRun {
 }
 
 impl<E: Env> Segments<E> {
-    /// Builds the segment file `id` from the records of `sources`, without `omissions`. Writes it to `file` if one is
-    /// given, and otherwise only computes its length and hash.
+    /// Builds the compacted segment file `id` by copying the records of `sources`, leaving out the deleted data that
+    /// `omissions` lists. Writes the result to `file` if one is given, and otherwise only computes its length and hash.
     pub(super) async fn copy_surviving_records(
         &self,
         sources: &[Sealed],
@@ -129,7 +129,8 @@ struct RewriteFileBuilder<'a, F> {
     owner: FileOwner,
     id: u64,
     file: Option<&'a F>,
-    /// The index of all records, and the hash of the bytes before `buffer`.
+    /// Tracks the new file's contents: the index of all records added so far, and the hash of the bytes that are no
+    /// longer in `buffer`.
     open: OpenSegment,
     buffer: BytesMut,
     expires_ms: Option<u64>,

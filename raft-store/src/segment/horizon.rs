@@ -2,13 +2,13 @@
 
 use super::format::{last_segment, rewrite_number};
 
-/// Records how many segment files a shard had created at some point in its log. If such a file is not listed in the
-/// state at that point, it had been dropped or replaced.
+/// A point in a shard's history, expressed as the number of segment files that had been created by then. A file that
+/// was created before this point, but is not listed in the state at this point, is obsolete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Horizon {
-    /// Number of segments that the shard had begun.
+    /// Number of segment files that the shard had started for new messages.
     pub segments: u64,
-    /// Number of rewrites that the shard had applied.
+    /// Number of rewrites (compactions of segment files) that the shard had applied. Each creates one file.
     pub rewrites: u32,
 }
 

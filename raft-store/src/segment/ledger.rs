@@ -17,8 +17,8 @@ use super::format::{FileOwner, last_segment, record_bytes, rewrite_number};
 use super::horizon::Horizon;
 use crate::file_hash::FileHasher;
 
-/// Size at which a run (consecutive records of one room) is ended, so that a read scans no more than this to find its
-/// first record.
+/// Maximum size in bytes of a run, which is a series of one room's consecutive records with a single index entry. A
+/// read scans at most this much to find its first record.
 const RUN_BYTES_MAX: u32 = 64 << 10;
 
 /// Size of the buffers that small appends share. An append larger than a quarter of this size gets its own buffer.
@@ -30,14 +30,16 @@ const CHUNK_OVERHEAD_BYTES: u64 = 72;
 /// The in-memory list of a shard's segment files, with the index of the open file and the most recently appended bytes.
 pub struct SegmentCatalog {
     owner: FileOwner,
-    /// The sealed files on disk, keyed by the number of the last segment that each contains.
+    /// The completed (sealed) segment files, keyed by segment number. A file that merges several segments is keyed by
+    /// the last of them.
     sealed: BTreeMap<u64, Sealed>,
-    /// The applied rewrites whose files are not written yet, keyed by the number of their last segment. The files that
-    /// they replace stay in `sealed` until then.
+    /// The rewrites (compactions) that the log has ordered but whose new files are not written yet, keyed by the number
+    /// of the last segment that each covers. The old files stay in `sealed` until then.
     pending_rewrites: BTreeMap<u64, Arc<Rewrite>>,
-    /// Number of rewrites whose files have been put into use.
+    /// Number of rewrites (compactions) whose new files have replaced the old ones.
     completed_rewrites: u64,
-    /// Lengths of the files that were dropped, by id, until [`dropped_bytes`](Self::dropped_bytes) forgets them.
+    /// The length in bytes of each segment file that the shard no longer needs, by file id.
+    /// [`dropped_bytes`](Self::dropped_bytes) removes the outdated entries.
     dropped_lengths: BTreeMap<u64, u64>,
     open: Option<OpenSegment>,
     /// Appended bytes by (segment, offset): all that are not written yet, and the newest written ones.
@@ -204,8 +206,8 @@ impl SegmentCatalog {
         Ok(entry)
     }
 
-    /// Drops the sealed or pending file whose last segment is `last`. Returns the ids of the files on disk that held
-    /// its records.
+    /// Removes a completed segment file from the list, even if it is a compacted file that is not written yet. `last`
+    /// is the number of the file's last segment. Returns the ids of the files on disk that held its records.
     pub fn drop_sealed(&mut self, last: u64) -> Vec<u64> {
         let first = self.pending_rewrites.remove(&last).map_or(last, |rewrite| rewrite.first);
         self.drop_sealed_range(first, last)
@@ -217,15 +219,15 @@ impl SegmentCatalog {
         dropped.iter().map(|entry| entry.id).collect()
     }
 
-    /// Returns the total size of the dropped files that were created after `horizon`, a point in the shard's history.
-    /// Forgets those that were created before it.
+    /// Returns the total size in bytes of the segment files that are no longer needed and were created after `horizon`,
+    /// a point in the shard's history. Stops tracking the unneeded files that were created before it.
     pub fn dropped_bytes(&mut self, horizon: Horizon) -> u64 {
         self.dropped_lengths.retain(|id, _| !horizon.covers(*id));
         self.dropped_lengths.values().sum()
     }
 
-    /// Records a rewrite whose file must be written. Pending rewrites that it supersedes are merged into it, and their
-    /// files are never written.
+    /// Records that a rewrite (compaction) of segment files is waiting to be written. Earlier waiting rewrites of the
+    /// same segments are merged into this one, and their own files are never written.
     pub fn plan(&mut self, mut rewrite: Rewrite) {
         let last = last_segment(rewrite.id);
         for (_, earlier) in self.pending_rewrites.extract_if(rewrite.first..=last, |_, _| true) {
@@ -323,8 +325,8 @@ impl SegmentCatalog {
         self.open.as_ref().and_then(|open| Some((open.id, open.rooms.get(&room)?)))
     }
 
-    /// The manifest entries of all files as they are now; the open one comes last, with the hash of its
-    /// current bytes.
+    /// Returns the id, current length and hash of every segment file. The file that is still being appended to comes
+    /// last.
     pub fn manifest(&self) -> Vec<SegmentEntry> {
         let open = self.open.as_ref().map(|open| open.entry(false));
         self.sealed.values().map(|sealed| sealed.entry).chain(open).collect()
@@ -364,7 +366,8 @@ impl SegmentCatalog {
         }
     }
 
-    /// Returns the suffix of a segment's byte `range` that is in memory, and the offset at which that suffix begins.
+    /// Returns as much of the end of a byte `range` in a segment file as is still in memory, with the file offset at
+    /// which those bytes begin.
     pub fn buffered_suffix(&self, segment: u64, range: Range<u64>) -> (u64, Bytes) {
         let end = range.end;
         let mut begin = end;

@@ -16,13 +16,15 @@ use super::lru::Lru;
 use super::{SegmentEntry, Segments, TimelineError};
 use crate::env::Env;
 
-/// Maximum number of room entries in the cached footer pages, which then take about 3 MiB.
+/// Maximum number of per-room index entries that are cached from the footers of segment files. A full cache takes about
+/// 3 MiB.
 const CACHED_ROOM_ENTRIES_MAX: usize = 64 << 10;
 /// Maximum number of runs (consecutive records of one room) in the cache, which then take about 1 MiB.
 const CACHED_RUNS_MAX: usize = 64 << 10;
 /// Maximum number of rooms for which the cache remembers the file in which they were last found.
 const CACHED_FILE_HINTS_MAX: usize = 4 << 10;
-/// Maximum number of runs that one lookup in the open file returns.
+/// Maximum number of runs (consecutive records of one room) that one lookup returns from the segment file that is still
+/// being appended to.
 const OPEN_FILE_RUNS_PER_LOOKUP: usize = 64;
 
 /// A cache of the recently used parts of the indexes that sealed segment files store in their footers.
@@ -50,9 +52,11 @@ impl IndexCache {
 
 /// Where a room's records are, starting at a requested sequence. A run is a series of consecutive records of one room.
 pub(super) enum RecordLocation {
-    /// The records are in the open file, in these runs. Each comes with its first sequence.
+    /// The records are in the segment file that is still being appended to. Each item is a run of consecutive records,
+    /// with the sequence of its first record.
     Open(Vec<(Sequence, Run)>),
-    /// The records are in the sealed file with this id, which has these runs of the room.
+    /// The records are in a completed segment file. The values are the file's id and the locations of the room's
+    /// records in it.
     Sealed(u64, Arc<RoomRuns>),
     /// The requested sequence is the room's next one, which has not been written yet.
     EndOfTimeline,
@@ -142,8 +146,8 @@ impl<E: Env> Segments<E> {
         Ok(None)
     }
 
-    /// Returns the room's first stored sequence and the sequence after its last. `open` is the same range for the open
-    /// file alone.
+    /// Returns the range of sequences that are stored for `room`: the first one, and the one after the last. `open` is
+    /// that range within the segment file that is still being appended to.
     async fn sequence_range(
         &self,
         room: RoomId,

@@ -87,7 +87,8 @@ pub struct Segments<E: Env> {
     writer: Writer,
     /// Ids of the files in which a read or the scrubber has found damage.
     damaged: Watched<E, BTreeSet<u64>>,
-    /// Number of rewrites that were applied since the node started.
+    /// Number of rewrites (compactions of segment files) that the log has ordered since the node started. A change
+    /// wakes the task that writes the new files.
     planned: Watched<E, u64>,
 }
 
@@ -172,8 +173,9 @@ impl<E: Env> Segments<E> {
         self.catalog().lists(id)
     }
 
-    /// Removes the sealed file whose last segment is `last` from the index, and returns whether there was one. Call it
-    /// once none of the file's records is in use. The file itself is deleted when no snapshot lists it either.
+    /// Stops using a completed segment file, and returns whether the file existed. `last` is the number of the file's
+    /// last segment. Call it once none of the file's records is in use. The file is deleted from disk later, when no
+    /// snapshot lists it.
     pub fn drop_sealed(&self, last: u64) -> bool {
         let dropped = self.catalog().drop_sealed(last);
         self.close_files(&dropped);
@@ -188,8 +190,8 @@ impl<E: Env> Segments<E> {
         files.epoch += 1;
     }
 
-    /// Returns the total size of the files that were dropped since the node started and created after `horizon`, a
-    /// point in the shard's history.
+    /// Returns the total size in bytes of the segment files that became unneeded since the node started. Only files
+    /// created after `horizon`, a point in the shard's history, are counted.
     pub(crate) fn dropped_bytes(&self, horizon: Horizon) -> u64 {
         self.catalog().dropped_bytes(horizon)
     }

@@ -201,17 +201,17 @@ impl DeliveryBatch {
             || (!self.deliveries.is_empty() && self.bytes >= self.bytes_max)
     }
 
-    /// Returns whether the batch will still have room after the consecutive records `run`, which begin at the sequence
-    /// `first` and are read from `from` on.
+    /// Returns whether the batch will still be below its limits after the records of `run` are added. The run begins at
+    /// the sequence `first`, and only its records from the sequence `from` on are added.
     fn has_room_after_run(&self, run: &Run, first: Sequence, from: Sequence) -> bool {
         let before = from.0.saturating_sub(first.0) as usize;
         let count = self.deliveries.len() + (run.count as usize).saturating_sub(before);
         count < self.count_max && self.bytes + (run.bytes as usize) < self.bytes_max
     }
 
-    /// Closes the batch if it is at least three quarters full. Call it after each run (consecutive records of one
-    /// room). Otherwise the batch might end within the next run, whose first part the next read would have to read and
-    /// verify again.
+    /// Marks the batch as full once it has reached three quarters of a limit. Call it after each run (consecutive
+    /// records of one room). This avoids ending a batch in the middle of a run, which the next read would have to read
+    /// and verify again from its start.
     fn close_if_nearly_full(&mut self) {
         self.is_closed_early |= self.bytes >= self.bytes_max / 4 * 3 && !self.deliveries.is_empty();
     }

@@ -31,7 +31,7 @@ const REWRITE_TEMP_FILE: &str = "rewrite.tmp";
 const REWRITE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl SegmentEntry {
-    /// Returns the manifest entry of the file that `rewrite` produces.
+    /// Returns the id, length and hash of the compacted segment file that `rewrite` produces.
     pub(crate) fn of(rewrite: &Rewrite) -> Self {
         Self { id: rewrite.id, length: rewrite.length, hash: rewrite.hash, sealed: true }
     }
@@ -82,7 +82,8 @@ impl<E: Env> Segments<E> {
         self.catalog().sealed(id).cloned().ok_or(TimelineError::NotFound)
     }
 
-    /// Records an applied rewrite as pending, and wakes the task that writes its file.
+    /// Queues a rewrite (compaction) of segment files that the log has ordered, and wakes the task that writes the new
+    /// file.
     pub fn plan(&self, rewrite: Rewrite) {
         self.catalog().plan(rewrite);
         self.planned.update(|planned| *planned += 1);
@@ -98,8 +99,8 @@ impl<E: Env> Segments<E> {
         self.catalog().pending().cloned().collect()
     }
 
-    /// Returns the sequences of `room` that pending rewrites erase. The files that readers use still contain those
-    /// messages.
+    /// Returns the sequences of `room`'s erased messages that are still in the segment files, because the rewrites that
+    /// remove them are not written yet.
     pub(crate) fn erasing(&self, room: RoomId) -> BTreeSet<u64> {
         let catalog = self.catalog();
         let erased = catalog.pending().flat_map(|rewrite| rewrite.omissions.erased.range((room, 0)..=(room, u64::MAX)));
@@ -124,8 +125,8 @@ impl<E: Env> Segments<E> {
         Ok(())
     }
 
-    /// Writes the file of a pending rewrite from the files that it replaces, and switches readers to it. Does nothing
-    /// if a later log entry has dropped or superseded the rewrite.
+    /// Carries out a queued rewrite (compaction): writes the new segment file from the old ones, and switches readers
+    /// to it. Does nothing if a later log entry has made the rewrite unnecessary.
     pub(crate) async fn write_rewrite(
         &self,
         rewrite: &Rewrite,

@@ -42,8 +42,8 @@ struct SyncState {
     files_with_durable_name: u64,
     /// The id of the file being written, and the offset up to which the kernel has been asked to start writeback.
     writeback_position: (u64, u64),
-    /// Receives sync failures, which are fatal: the kernel may have dropped the pages, and no later sync would report
-    /// that.
+    /// The place to which a failed sync is reported as a fatal error. It is fatal because the kernel may have dropped
+    /// the unwritten pages, and no later sync would report that.
     faults: Option<Faults>,
     sync_failure: Option<String>,
     /// True if the last write failed because the disk was full.
@@ -188,8 +188,9 @@ impl<E: Env> Segments<E> {
         Ok(())
     }
 
-    /// Starts a background sync of the file if it is sealed and fully written up to `end`. Otherwise starts writeback
-    /// once enough new bytes are written.
+    /// Starts moving a segment file's written bytes, up to the offset `end`, to the disk in the background. A complete
+    /// file is synced. For an incomplete one, the kernel is asked to start writeback once enough new bytes have
+    /// accumulated.
     fn start_writeback_or_sync(&self, segment: u64, end: u64, file: <E::Disk as Disk>::File) {
         if self.sealed(segment).is_some_and(|entry| entry.length == end) {
             let state = self.writer.state.clone();

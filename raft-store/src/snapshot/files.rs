@@ -56,8 +56,8 @@ pub async fn remove_unlisted_snapshot_files<E: Env>(
     Ok(())
 }
 
-/// Removes the segment files that are not `needed` and were created before `horizon`, the point of the newest snapshot.
-/// Newer files are left alone.
+/// Deletes the segment files that are not in `needed` and were created before the newest snapshot. `horizon` tells
+/// which files those are. Newer files are left alone.
 pub async fn remove_unneeded_segments<E: Env>(
     env: &E,
     dir: &Path,

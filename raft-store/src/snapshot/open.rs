@@ -15,10 +15,10 @@ use crate::file_hash::open_whole;
 use crate::repair::Repair;
 use crate::segment::{FileOwner, SegmentEntry, Segments, segment_path, segments_dir};
 
-/// Maximum number of snapshots in a row that are fetched from peers and then lack the same file.
+/// Maximum number of consecutive snapshots that are fetched from peers while the same file stays missing.
 ///
-/// A fetched snapshot is also useless if the peers drop one of its segments before that is fetched. The next snapshot
-/// then lacks another file or none, so those attempts are not limited.
+/// Attempts that fail because of different files are not limited. They happen when the peers delete one of a snapshot's
+/// segment files before this node has fetched it.
 const SNAPSHOT_FETCHES_MAX: usize = 5;
 
 /// The saved state from which a group starts, and on which it replays its log.
@@ -35,9 +35,11 @@ pub struct Base<E: Env> {
 }
 
 impl<E: Env> Snapshots<E> {
-    /// Opens a group's snapshots, and chooses the state to start from: the tables on disk, which `tree` describes, or
-    /// the newest valid snapshot, whichever is newer. The state must reach `purged`, the last index that was purged
-    /// from the log. `repair` fetches damaged segments, and a peer's snapshot if no local state is usable.
+    /// Opens a group's snapshots, and chooses the saved state from which the group starts. That is the newer of the
+    /// last checkpoint, which `tree` describes, and the newest valid snapshot.
+    ///
+    /// The state must include `purged`, the last index that was purged from the log. `repair` fetches damaged segments,
+    /// and a peer's snapshot if no local state is usable.
     pub async fn open(
         env: &E,
         group_dir: &Path,
@@ -162,8 +164,8 @@ impl<E: Env> BaseSelector<'_, E> {
         Ok((found, damage))
     }
 
-    /// Opens the segments that belong to the tables on disk. Returns `None` if a snapshot is newer than the tables, or
-    /// if those segments are damaged.
+    /// Tries to start the group from its last checkpoint, by opening the segment files that the checkpoint lists.
+    /// Returns `None` if a snapshot is newer than the checkpoint, or if those files are damaged.
     async fn try_tree_as_base(
         &self,
         tree: Option<&Manifest>,

@@ -25,7 +25,8 @@ pub trait RowSource: Send + Sync {
     /// Reads the first `limit` rows whose keys are greater than `after`. Empty after the last row.
     fn scan<'a>(&'a self, after: Option<&'a [u8]>, limit: usize) -> BoxFuture<'a, Result<RowPage, StoreError>>;
 
-    /// Returns the average number of bytes between two rows at which a row file may end. Never 0.
+    /// Returns the target size in bytes of a row file, as the average distance between the rows after which a file may
+    /// end. Never 0.
     fn end_distance(&self) -> u64 {
         block::END_DISTANCE_BYTES
     }

@@ -16,8 +16,8 @@ use crate::error::{StoreError, io_at};
 use crate::segment::Segments;
 
 impl<E: Env> Snapshots<E> {
-    /// Returns the total size of the dropped segment files that stay on disk because a snapshot still lists them, or
-    /// because no snapshot has been taken since they were dropped.
+    /// Returns the total size in bytes of the segment files that the shard no longer needs but cannot delete yet.
+    /// Either a snapshot still lists such a file, or no snapshot has been built since the file became unneeded.
     pub(crate) fn reclaimable_bytes(&self, segments: &Segments<E>) -> u64 {
         let newest = self.current().and_then(|newest| newest.index());
         let mut spare = BTreeMap::new();
@@ -56,8 +56,9 @@ impl<E: Env> Snapshots<E> {
         is_listed
     }
 
-    /// Deletes the older retained snapshot if it ends before `index`, and deletes unneeded files. The newest snapshot
-    /// must reach `index`. If it is damaged, deletes nothing and returns false, and the caller must build it again.
+    /// Deletes the older of the two retained snapshots if it ends before the log index `index`, along with unneeded
+    /// files. The newest snapshot must include `index`. If the newest is damaged, deletes nothing and returns false,
+    /// and the caller must build that snapshot again.
     pub(crate) async fn delete_snapshot_before(&self, index: u64) -> Result<bool, StoreError> {
         let _changing = self.files_lock.lock().await;
         if self.older_snapshot().is_some_and(|older| older.index() < Some(index)) {
@@ -88,8 +89,8 @@ impl<E: Env> Snapshots<E> {
         Ok(found)
     }
 
-    /// Returns whether row files exist that no snapshot at or after `index` lists. Also syncs the directory, so that
-    /// deleted files cannot reappear after a power cut.
+    /// Returns whether the disk still has row files that belong only to snapshots older than the log index `index`, or
+    /// to no snapshot. Also syncs the directory, so that deleted files cannot reappear after a power cut.
     pub(crate) async fn has_row_files_before(&self, index: u64) -> Result<bool, StoreError> {
         let _changing = self.files_lock.lock().await;
         let names = self.env.disk().list(&self.dir).await.map_err(io_at("list", &self.dir))?;

@@ -21,7 +21,8 @@ pub(super) struct WrittenFile {
 /// The row files in whose key range no row has changed since they were written.
 #[derive(Default)]
 pub struct UnchangedFiles {
-    /// The average distance in bytes between possible file ends with which these files were written.
+    /// The target file size, in bytes, with which these files were written. They can be reused only by a snapshot with
+    /// the same target.
     end_distance: u64,
     by_first_key: BTreeMap<Bytes, WrittenFile>,
 }
@@ -42,7 +43,8 @@ impl UnchangedFiles {
         }
     }
 
-    /// Returns the reusable file that starts with the row `key`, if it was written with the same `end_distance`.
+    /// Returns the unchanged row file whose first row has the key `key`. Returns `None` if there is none, or if it was
+    /// written with another target file size than `end_distance`.
     pub(super) fn file_starting_at(&self, key: &[u8], end_distance: u64) -> Option<&WrittenFile> {
         self.by_first_key.get(key).filter(|_| end_distance == self.end_distance)
     }

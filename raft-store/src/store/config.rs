@@ -14,8 +14,8 @@ use crate::replica::ReplicaConfig;
 use crate::space::SpaceMarks;
 use crate::wal::WalConfig;
 
-/// Interval at which a leader without a majority asks for votes again, unless its lease and an election take
-/// longer.
+/// Interval at which a leader that has lost contact with the majority asks for votes again. The interval is longer if
+/// the leader's lease plus an election timeout exceeds it.
 const QUORUM_LOSS_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Raft's heartbeat interval and election timeouts. Between distant nodes, four round trips are added to the leader's
@@ -57,8 +57,8 @@ pub struct StoreConfig {
     pub wal: WalConfig,
     /// The timing of Raft, the same on all nodes.
     pub raft: RaftTiming,
-    /// Bytes of a group's log after which a snapshot is built; up to four times as many for a group with many
-    /// rows.
+    /// Bytes by which a group's log grows between two snapshots. For a group with a large state, the interval is
+    /// stretched by up to a factor of four.
     pub snapshot_log_bytes: u64,
     /// Bytes of a group's log after which a checkpoint of its tables is written. This limits how much log a restart
     /// replays.
@@ -93,8 +93,8 @@ pub struct StoreConfig {
     /// If true, makes this node the only member of each group. This is for when all other nodes are permanently lost;
     /// entries that only they had are lost too.
     pub recover: bool,
-    /// Lets a restarted leader stand for election at once, before the other nodes have confirmed that its
-    /// directory is no older copy. Exists only for tests.
+    /// For tests only: lets a restarted leader stand for election at once. Normally it first waits for the other nodes
+    /// to confirm that it was not started from an old copy of its data directory.
     pub danger_enable_leader_restore: bool,
 }
 

@@ -22,7 +22,8 @@ use crate::watched::WatchReceiverOf;
 
 /// Interval between checks for disk space that snapshots could free.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for committing the empty entry of an idle group. Without a quorum, the next round simply proposes it again.
+/// Timeout for committing the empty entry that lets an idle group build a new snapshot and purge its log. After a
+/// timeout, the next attempt simply proposes it again.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum interval between a group's snapshots that are built only to free disk space. While the disk is not full, a
@@ -32,16 +33,18 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(10);
 /// refused.
 const RECLAIM_INTERVAL_DISK_FULL: Duration = Duration::from_secs(2);
 
-/// While the disk is not full, only one in this many checks looks for dropped segments.
+/// While the disk is not full, the search for deletable segment files runs only once in this many checks of the disk
+/// space.
 const POLLS_PER_RECLAIM_CHECK: u32 = 5;
-/// A snapshot that is built to free space should free this many bytes per byte of rows that it writes. If it frees
-/// less, such snapshots are built less often.
+/// Bytes that an extra snapshot should free on disk for each byte of rows that it writes. If it would free less, the
+/// wait before such a snapshot grows in proportion.
 const RECLAIMED_BYTES_PER_ROW_BYTE: u64 = 4;
 
 /// Number of write-ahead log files that are assumed to stay in use however much is purged.
 const LOG_FILES_MIN: usize = 2;
-/// Number of times that all groups are asked for a snapshot when the disk is full. Two snapshots let a group purge its
-/// log up to the present. The third is for a follower that had not yet applied an idle leader's empty entry.
+/// Number of times that all groups are asked for a snapshot when the disk is full. A group needs two snapshots to purge
+/// its whole log. The third is for a follower that had not yet applied the empty entry which an idle leader proposes
+/// for this purpose.
 const DISK_FULL_SNAPSHOT_ROUNDS: u32 = 3;
 /// Minimum interval between two requests for snapshots of all groups on a full disk.
 const DISK_FULL_ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -71,9 +74,9 @@ pub(super) async fn run_space_reclaimer<E: Env>(
     }
 }
 
-/// Requests a snapshot of `group` if that would free dropped segment files. The fewer bytes it would free per byte of
-/// rows written, the longer the request is delayed. `since` holds, per group, when such files were first seen or a
-/// snapshot was last requested.
+/// Requests a snapshot of `group` if that would allow unneeded segment files to be deleted. The request is delayed
+/// longer if the snapshot would write much and free little. `since` holds the start of that delay for each group: when
+/// such files were first seen, or when a snapshot was last requested.
 fn reclaim_dropped_segments<E: Env>(group: &Group<E>, is_full: bool, since: &mut BTreeMap<GroupId, InstantOf<E>>) {
     let replica = &group.0.replica;
     let bytes = replica.reclaimable_bytes();
@@ -105,7 +108,8 @@ struct LogTrimmer<E: Env> {
     bytes_at_last_trim: u64,
     /// Each group's applied index when snapshots were last requested. An unchanged index means that the group is idle.
     last_applied_indexes: BTreeMap<GroupId, u64>,
-    /// How often a full disk has triggered snapshots since the log last grew by a file, and when it last did.
+    /// The number of times that a full disk has triggered snapshots of all groups, and the time of the last one. Both
+    /// are reset when the log has grown by one file.
     disk_full_rounds: (u32, Option<InstantOf<E>>),
 }
 
@@ -123,9 +127,9 @@ impl<E: Env> LogTrimmer<E> {
         }
     }
 
-    /// Requests a snapshot of every group each time the shared log has grown by the [`snapshot_interval`] for
-    /// `log_bytes`. The files that existed at startup count as growth. On a full disk, also does so if the snapshots
-    /// would free more bytes of log than they write.
+    /// Requests a snapshot of every group if the shared write-ahead log is due to be shortened. It is due after it has
+    /// grown by one [`snapshot_interval`], where the files found at startup count as growth. On a full disk, it is also
+    /// due if the snapshots would free more bytes of log than they write.
     async fn trim_if_due(&mut self, groups: &[Group<E>], is_full: bool) {
         let stats = self.wal.stats();
         let length = self.bytes_at_startup + stats.bytes;
@@ -163,8 +167,8 @@ impl<E: Env> LogTrimmer<E> {
     }
 }
 
-/// Returns a proposal that changes nothing. A tick (a command that advances time) is not suitable, because it expires
-/// messages by the log's timestamps even while those are uncertain.
+/// Returns a proposal that changes nothing but adds a log entry. The command that advances time (a tick) cannot serve
+/// here, because it would expire messages even while the cluster's time is uncertain.
 fn empty_proposal() -> Proposal {
     Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch::default())) }
 }

@@ -25,27 +25,29 @@ use crate::space::SpaceLevel;
 use crate::wal::Wal;
 use crate::watched::WatchReceiverOf;
 
-/// Name of the file that records the number of the newest completed wipe: 8 bytes and their CRC-32C, both
-/// little-endian.
+/// Name of the file that stores the serial number of the last completed wipe (removal of deleted data from disk). It
+/// holds the number in 8 bytes and then their CRC-32C, both little-endian.
 const LAST_WIPE_FILE: &str = "wiped";
 const LAST_WIPE_FILE_BYTES: usize = 12;
 /// Interval between checks for a new wipe, which is a request to remove deleted data from the node's files.
 const NEW_WIPE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which a running wipe checks whether the step that it waits for is done.
+/// Interval at which a wipe (removal of deleted data from disk) checks whether its current step has finished.
 const STEP_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Time that followers get to receive the entries that a wipe is about to purge. A slower follower needs a snapshot.
+/// Time that followers get to receive log entries before those are purged in order to remove deleted data from disk. A
+/// slower follower then needs a snapshot.
 const FOLLOWER_CATCH_UP_TIME: Duration = Duration::from_secs(1);
-/// Number of purge requests after which a follower's purge is considered stuck. The second request normally succeeds,
-/// and ten take two seconds.
+/// Number of times that a follower asks Raft to purge its log before the purge counts as stuck. The second request
+/// normally succeeds, and ten take two seconds.
 const PURGE_REQUESTS_MAX: u32 = 10;
 /// Delay before a failed attempt to wipe the values of keys, locks and schedules is retried. The usual cause is a full
 /// disk.
 const VALUE_WIPE_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Maximum pause after a wipe. The pause otherwise lasts as long as the wipe did, so that wipes take at most half of
-/// the time.
+/// Maximum pause after a wipe (removal of deleted data from disk). Up to this limit, the pause lasts as long as the
+/// wipe did, so that wipes take at most half of the time.
 const PAUSE_AFTER_WIPE_MAX: Duration = Duration::from_secs(30);
 
-/// Reads the number of the newest completed wipe from a group's directory. Returns 0 if the file is missing or damaged.
+/// Reads the serial number of the last completed wipe (removal of deleted data from disk) from a group's directory.
+/// Returns 0 if the file is missing or damaged.
 pub(super) async fn load_wipe_number<E: Env>(env: &E, group_dir: &Path) -> u64 {
     let read = async {
         env.disk().open(&group_dir.join(LAST_WIPE_FILE), OpenMode::Read).await?.read_at(0, LAST_WIPE_FILE_BYTES).await
@@ -64,7 +66,8 @@ async fn save_wipe_number<E: Env>(env: &E, group_dir: &Path, number: u64) -> Res
         .map_err(io_at("record a wipe in", group_dir))
 }
 
-/// Carries out the local part of each wipe, until the store stops. `dir` is the node's data directory.
+/// The background task that removes deleted data from this node's files whenever a shard's log orders that (a wipe).
+/// Runs until the store stops. `dir` is the node's data directory.
 pub(super) async fn run_wiper<E: Env>(
     env: E,
     dir: PathBuf,
@@ -107,18 +110,18 @@ struct Wiper<E: Env> {
     unfinished_wipes: BTreeMap<GroupId, UnfinishedWipe<E>>,
 }
 
-/// A wipe that has removed a shard's deleted messages, but not yet its deleted values of keys, locks and schedules. It
-/// does not block later wipes.
+/// A half-finished wipe (removal of deleted data from disk). The shard's deleted messages are gone, but the deleted
+/// values of its keys, locks and schedules are still on disk. Later wipes can start meanwhile.
 struct UnfinishedWipe<E: Env> {
     number: u64,
-    /// An applied index at which the deleted values are no longer in the rows.
+    /// An applied log index at which the state machine no longer holds the deleted values.
     index: u64,
     failed_at: Option<InstantOf<E>>,
 }
 
 impl<E: Env> Wiper<E> {
-    /// Returns the shards, each with its wipe's number, whose segments have been rewritten but whose deleted messages
-    /// are still in this node's files.
+    /// Returns the shards whose deleted messages this node must now remove from its files, each with the serial number
+    /// of that removal (wipe). These are the shards whose leader has finished compacting the segment files for it.
     fn shards_due_for_wipe(&self) -> Vec<(Group<E>, u64)> {
         let done = self.groups.iter().map(|group| (group.clone(), group.view(|machine| machine.wipes().done)));
         let reached =
@@ -146,7 +149,8 @@ impl<E: Env> Wiper<E> {
         Ok(())
     }
 
-    /// Tries once to complete each unfinished wipe.
+    /// Tries once to finish each wipe (removal of deleted data from disk) that has yet to remove the deleted values of
+    /// keys, locks and schedules.
     async fn try_finish_wipes(&mut self) {
         for group in &self.groups {
             let Some(mut wipe) = self.unfinished_wipes.remove(&group.id()) else { continue };

@@ -43,16 +43,17 @@ use crate::watched::{WatchReceiverOf, Watched};
 
 use memory::KnownLogStore;
 
-/// Interval at which a node reports its log's length to its peers, and saves the lengths that they reported. Writes in
-/// the last interval before a node stops are known only to the leaders of its groups.
+/// Interval at which a node reports its log's length to its peers, and saves the lengths that they reported. The
+/// reports reveal a node that restarts from an old copy of its data. If the copy lacks only the last interval's writes,
+/// only the groups' leaders can notice.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time that a starting node waits for peers that do not answer. Nodes that start together need a moment.
 const STARTUP_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const QUERY_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for one query to a peer. A peer that does not answer is asked again when its answer is next needed.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum random increase of each group's term at startup, when too few peers answer to rule out an old copy of the
-/// directory.
+/// Upper limit of the random number that is added to each group's Raft term at startup. Terms are raised only if too
+/// few peers answer to rule out that the node was started from an old copy of its data.
 const TERMS_SKIPPED_MAX: u64 = 1 << 16;
 
 /// Exchanges log lengths and histories with peers, to detect a node that was started from an old copy of its directory.
@@ -158,9 +159,11 @@ impl<E: Env> Witness<E> {
         }
     }
 
-    /// Raises each group's term by a random number. A node started from an old copy could otherwise lead a term again,
-    /// and write different entries under log ids that it has forgotten. Call it only if few peers answered, so that the
-    /// higher term disturbs no leader. Groups for which a peer claims to be the leader are skipped.
+    /// Raises each group's Raft term by a random number, except in groups that a peer claims to lead.
+    ///
+    /// A node that was started from an old copy of its data could otherwise lead the same term twice, and write
+    /// different entries under the same log ids. Call it only if few peers answered, so that the higher term disturbs
+    /// no leader.
     async fn raise_terms_randomly(&self, answers: &[(NodeId, LogsResponse)]) {
         let is_led =
             |group: u32| answers.iter().flat_map(|(_, answer)| &answer.logs).any(|log| log.group == group && log.leads);
@@ -193,9 +196,9 @@ impl<E: Env> Witness<E> {
         }
     }
 
-    /// Handles a peer's first answer. If the peer remembers a longer log than this node started with, bars this node,
-    /// or only warns if the cluster may already rely on it. `is_early` says that this node has not taken part in Raft
-    /// since it started.
+    /// Uses a peer's first answer to detect that this node was started from an old copy of its data, which is the case
+    /// if the peer remembers a longer log. The node then stays out of the cluster if it started empty or has not taken
+    /// part in Raft yet (`is_early`). Otherwise it only warns, because the cluster may already rely on it.
     fn check_for_old_copy(&self, peer: NodeId, answer: &LogsResponse, is_early: bool) {
         let is_new = self.known_logs().answered_peers.insert(peer);
         if !is_new || answer.frames <= self.frames_at_startup || mutants::is("old-copy-votes") {
@@ -266,8 +269,8 @@ impl<E: Env> Witness<E> {
         has_forgotten
     }
 
-    /// Returns whether `peer` was elected in the newest term that this node knows. Such a peer may have restarted
-    /// since. It then no longer leads, and may lack entries that its followers acknowledged.
+    /// Returns whether `peer` won the election of the newest term that this node knows. This does not prove that `peer`
+    /// still leads: after a restart it no longer does, and may lack entries that its followers acknowledged.
     fn is_elected_in_current_term(&self, peer: NodeId, group: GroupId, theirs: &GroupLog) -> bool {
         let vote = theirs.vote.as_ref().map(decode_vote);
         vote.is_some_and(|vote| {
@@ -290,8 +293,8 @@ impl<E: Env> Witness<E> {
         parts.or_else(|| (is_led && theirs.last < committed.index).then_some(theirs.last + 1))
     }
 
-    /// Builds the error for a conflict with `peer`. `found` is the first conflict, and all other groups are checked
-    /// too.
+    /// Builds the error that says that `peer` has committed different entries than this node. `found` is the group and
+    /// range of log indexes where that was first noticed. The error also lists conflicts in all other groups.
     async fn build_conflict_error(&self, peer: NodeId, found: (GroupId, (u64, u64))) -> Barred {
         let answer = self.query_peer(peer, 0, (0..self.groups).collect()).await.unwrap_or_default();
         let parts = |theirs: &GroupLog| {
@@ -311,9 +314,9 @@ impl<E: Env> Witness<E> {
         lineage
     }
 
-    /// Asks `peer` how many frames it remembers this node's log to have, and for the state of its own logs of `groups`.
-    /// Also reports `frames` as this node's new count, unless it is 0. A peer of an older version yields an empty
-    /// answer.
+    /// Asks `peer` for the length that it remembers of this node's write-ahead log, and for the state of the peer's own
+    /// logs in `groups`. Unless `frames` is 0, also reports it as the current length of this node's log. A peer of an
+    /// older version yields an empty answer.
     async fn query_peer(&self, peer: NodeId, frames: u64, groups: Vec<u32>) -> Result<LogsResponse, String> {
         let asking = async {
             let opened =
@@ -338,8 +341,8 @@ impl<E: Env> Witness<E> {
         peer_timeout(&self.env, peer, QUERY_TIMEOUT, asking).await.ok_or_else(silent)?
     }
 
-    /// Answers a peer's queries about logs, until the peer ends the stream. `followed` returns what this node knows
-    /// about the peer's log as the leader of a group.
+    /// Answers a peer's queries about the lengths and histories of logs, until the peer ends the stream. For a given
+    /// group, `followed` returns whether this node leads it and how much of its log the peer has acknowledged.
     pub async fn serve(
         &self,
         peer: NodeId,
@@ -411,8 +414,8 @@ impl<E: Env> Witness<E> {
         }
     }
 
-    /// Reports this node's number of `frames` to `peer`, and returns whether that succeeded. If it has not yet done so,
-    /// first asks for the number that the peer remembers, since the report overwrites it.
+    /// Reports the length of this node's write-ahead log, in `frames`, to `peer`. Returns whether that succeeded.
+    /// Before the first report, asks for the length that the peer remembers, since the report overwrites it.
     async fn report_frame_count(&self, peer: NodeId, frames: u64) -> bool {
         let has_met = self.known_logs().answered_peers.contains(&peer);
         if !has_met {

@@ -10,7 +10,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::segment::FileOwner;
 use crate::tree::{TreeRead, TreeRow};
 
-/// The key under which a tree stores its checkpoint marker. The keys of the state machine's rows begin at 1.
+/// The key under which a group's on-disk map stores the description of its last checkpoint. It cannot collide with the
+/// state machine's keys, which begin at 1.
 pub const MARKER_KEY: [u8; 1] = [0];
 /// The lowest key that a row of the state machine can have.
 pub const FIRST_ROW: [u8; 1] = [1];

@@ -13,7 +13,8 @@ use super::{FrozenRows, StateHash};
 pub struct MemoryTables {
     rows: FrozenRows,
     hash: StateHash,
-    /// The rows changed since `hash` was computed, each with its old value, which `hash` still includes.
+    /// The rows that have changed since `hash` was last updated. Each key maps to the row's old value, which is still
+    /// counted in `hash`.
     unhashed_changes: BTreeMap<Bytes, Option<Bytes>>,
 }
 

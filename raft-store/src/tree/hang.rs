@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 
 /// Interval at which the watchdog checks all open trees for reads that hang.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A tree is considered hung after this many consecutive checks at which a read was running and none had finished since
-/// the previous check.
+/// Number of consecutive watchdog checks without progress after which an on-disk key-value map counts as hung. A check
+/// finds no progress if a read is running and none has finished since the previous check.
 const STUCK_CHECKS_MAX: u32 = 6;
 
 /// Counts the reads of a tree that have begun and that have ended.

@@ -33,8 +33,8 @@ const LOCK_ATTEMPTS_MAX: usize = 250;
 const DB_FILE: &str = "db";
 /// The directory in which sled gives each large page a file of its own, which it writes once.
 const BLOBS_DIR: &str = "blobs";
-/// A write reserves this multiple of the size of its rows, plus `RESERVED_BYTES_MIN`. sled writes pages and parts of
-/// pages into segments of 512 KiB, and pads each segment to its end.
+/// Bytes of disk space that a write reserves for each byte of rows, in addition to `RESERVED_BYTES_MIN`. The database
+/// sled needs the extra space because it writes pages and parts of pages into 512 KiB segments, and pads each segment.
 const RESERVED_BYTES_PER_ROW_BYTE: u64 = 3;
 const RESERVED_BYTES_MIN: u64 = 4 << 20;
 
@@ -53,8 +53,8 @@ struct Shared {
     reads: Arc<ReadCounters>,
     /// Open descriptors of the tree's files and directories, by path, for syncing them. Blob files are excluded.
     open: Mutex<BTreeMap<PathBuf, File>>,
-    /// The length that each blob file had when it was synced. Blobs are not kept open, since there may be more than a
-    /// process can open.
+    /// The length of each blob file (a file in which sled stores one large page) when it was last synced. These files
+    /// are not kept open, since there may be more than a process can open.
     synced_blobs: Mutex<BTreeMap<PathBuf, u64>>,
 }
 

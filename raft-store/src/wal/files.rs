@@ -36,7 +36,8 @@ pub(super) fn padding(bytes: u64, align: u64) -> Bytes {
     Bytes::from_static(&ZEROS[..(bytes.next_multiple_of(align) - bytes) as usize])
 }
 
-/// The names of the WAL's spare files, and of the files that await deletion.
+/// Tracks the write-ahead log's unused files by name: the spare files that are ready to become its next file, and the
+/// files that await deletion.
 #[derive(Debug, Default)]
 pub(super) struct Spares {
     ready: VecDeque<String>,
@@ -83,8 +84,8 @@ pub(super) struct FileSet<E: Env> {
 }
 
 impl<E: Env> FileSet<E> {
-    /// Starts the file that follows `from`, with room for a frame of `frame` bytes. Writes and syncs its start frame,
-    /// and then gives the file its final name.
+    /// Starts the write-ahead log's next file, which continues from the log's current end `from` and has room for a
+    /// frame of `frame` bytes. Writes and syncs the file's first frame, and then gives the file its final name.
     pub async fn start_next_file(
         &self,
         from: Option<&End>,
@@ -117,8 +118,8 @@ impl<E: Env> FileSet<E> {
         Ok((file, End { tag, file_bytes, number: header.number, crc, last_frame: (0, bytes), covered: true }))
     }
 
-    /// Marks the spare files that contain old data, and the files in use whose serial number is below `generation`, to
-    /// be deleted instead of reused.
+    /// Marks files that may hold deleted data, so that they are deleted instead of reused. These are the spare files
+    /// with old contents, and the log files whose serial number is below `generation`.
     pub fn retire_files(&self, generation: u64) {
         let spares = &mut *lock(&self.spares);
         let (zeroed, used): (Vec<_>, Vec<_>) = spares.ready.drain(..).partition(|name| spares.zeroed.contains(name));
@@ -171,8 +172,8 @@ impl<E: Env> FileSet<E> {
         Ok((name, file, bytes))
     }
 
-    /// Recycles the oldest files before the generation `active`, stopping at the first one that still holds needed
-    /// entries.
+    /// Frees the oldest log files for reuse or deletion, stopping at the first one that still holds needed entries.
+    /// `active` is the serial number of the file being written, which is never freed.
     pub async fn recycle_purged_files(&self, ledger: &mut Ledger, active: u64) -> io::Result<()> {
         loop {
             let oldest =

@@ -52,7 +52,7 @@ pub struct FileTag {
     pub cluster: ClusterId,
     /// A random number that is new for each use of a file, so that old contents cannot pass for frames.
     pub salt: u64,
-    /// Serial number of this use of a file, starting at 1. It is also the file's name.
+    /// Serial number of the WAL file, starting at 1, which is also the file's name. A reused file gets a new number.
     pub generation: u64,
 }
 
@@ -67,7 +67,7 @@ pub struct Header {
     pub number: u64,
     /// All frames up to this frame number were synced before this frame was written.
     pub watermark: u64,
-    /// CRC of the previous frame's header and table.
+    /// Checksum of the previous frame's header and table of records, which chains this frame to that one.
     pub previous_crc: u32,
 }
 
@@ -262,8 +262,9 @@ pub fn decode_head(bytes: &[u8]) -> Result<Head, NoFrame> {
     Ok(Head { header, rows, crc, payload_bytes })
 }
 
-/// Decodes the header and table at the start of `bytes` after correcting a single flipped bit, or returns `None` if
-/// that is not possible. Only the neighbouring frames can prove that the frame was completely written.
+/// Tries to decode a frame's damaged header and table of records by correcting a single flipped bit. Returns `None` if
+/// that is not possible. Success does not prove that the frame was completely written; only the neighbouring frames
+/// can.
 pub fn correct_head(bytes: &[u8]) -> Option<Head> {
     let fixed = bytes.get(..HEADER_BYTES)?;
     let field = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().expect("4 bytes"));

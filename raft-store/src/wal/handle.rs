@@ -62,7 +62,7 @@ impl<E: Env> GroupLog<E> {
         LogState { vote: index.vote, committed: index.committed, purged: index.purged(), last: index.last() }
     }
 
-    /// Returns which leader wrote which entries of the log, as far back as its entries reach.
+    /// Returns the record of which leader wrote which entries, for the entries that are still in the log.
     pub fn lineage(&self) -> Lineage {
         lock(&self.group.index).lineage()
     }
@@ -140,8 +140,9 @@ impl<E: Env> GroupLog<E> {
         self.send(Request::Record(Row::bare(self.group.id, Record::Purge(id)), None))
     }
 
-    /// Makes the log continue after `base`, the last entry of a saved state that may come from another node. If the log
-    /// neither contains nor has purged that entry, all of its entries are removed.
+    /// Aligns the log with a snapshot or checkpoint whose last entry is `base`, and which may come from another node.
+    /// If the log neither contains `base` nor has purged it, all entries are removed, and the log continues after
+    /// `base`.
     pub async fn begin_after(&self, base: Option<LogId>) -> io::Result<()> {
         let purged = self.state().purged;
         let Some(base) = base.filter(|base| !lock(&self.group.index).has_purged(*base)) else {
@@ -178,7 +179,7 @@ impl<E: Env> GroupLog<E> {
         }
     }
 
-    /// The payload bytes of the entries after `index`.
+    /// Returns the total payload size in bytes of the log entries after `index`.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         let found = lock(&self.group.index).find(index + 1..u64::MAX, u64::MAX);
         found.iter().map(|entry| u64::from(entry.place.length)).sum()

@@ -76,7 +76,8 @@ pub struct Index {
     last_ticket: u64,
     /// The index after the newest entry that is on disk.
     durable_end_index: u64,
-    /// Number of truncations and purges.
+    /// Number of truncations and purges so far. A change tells readers that entry locations which they looked up
+    /// earlier may be stale.
     epoch: u64,
 }
 
@@ -233,8 +234,9 @@ impl Index {
         self.epoch += 1;
     }
 
-    /// Returns whether the entry `id` has been purged. A purged entry with the same index but another leader does not
-    /// count. The repair of a damaged entry that was never committed can leave such an entry.
+    /// Returns whether the log has been purged up to or beyond the entry `id`. Returns false if the last purged entry
+    /// has the same index but another leader, which can happen after the repair of a damaged entry that was never
+    /// committed.
     pub fn has_purged(&self, id: LogId) -> bool {
         self.purged.is_some_and(|purged| purged.index > id.index || purged == id)
     }

@@ -3,8 +3,8 @@
 
 use crate::types::{LeaderId, LogId};
 
-/// Number of leaderships that are remembered; beyond it, the oldest is forgotten. Enough for years of a
-/// healthy cluster.
+/// Maximum number of successive leaders that a log's history remembers. Beyond it, the oldest is forgotten. It is
+/// enough for years of a healthy cluster.
 const LEADERS_MAX: usize = 256;
 
 /// Records which leader wrote which entries in a range of a log. If two logs have an entry from the same leader at the
@@ -73,7 +73,8 @@ impl Lineage {
         self.leaders.drain(..surplus);
     }
 
-    /// Returns the first log index at which the two logs diverge: both records cover it, but name different leaders.
+    /// Returns the first log index at which the two logs diverge, meaning that `self` and `other` name different
+    /// leaders for it. Only indexes that both cover are compared.
     pub fn parts_from(&self, other: &Self) -> Option<u64> {
         let (from, until) = (self.first()?.max(other.first()?), self.until.min(other.until));
         let changes = self.leaders.iter().chain(&other.leaders).map(|first| first.index.max(from));

@@ -52,7 +52,8 @@ pub struct WalConfig {
     pub queue_bytes: usize,
     /// Payload bytes at which the writer stops adding requests to a frame. This bounds how long a vote can be delayed.
     pub round_bytes: u64,
-    /// A frame with at least this many payload bytes, and the next few frames, are padded to the end of a disk block.
+    /// Payload size in bytes from which a frame is padded to the end of a disk block. The next few frames are then
+    /// padded too.
     pub padded_from: u64,
     /// Bytes of the newest payloads that are kept in memory, for all groups together.
     pub tail_bytes: usize,
@@ -61,7 +62,8 @@ pub struct WalConfig {
     /// Maximum number of fully purged files that are kept for reuse. It should cover the files that are freed at once,
     /// since new ones would otherwise have to be allocated under load.
     pub kept_files: usize,
-    /// Idle time after which an empty frame is written, to prove to recovery that the previous frame was complete.
+    /// Idle time after which an empty frame is written. After a crash, that frame proves that the one before it was
+    /// completely written, so that damage there is not mistaken for an interrupted write.
     pub cover_after: Duration,
 }
 

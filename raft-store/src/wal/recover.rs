@@ -62,7 +62,8 @@ pub struct End {
     pub crc: u32,
     /// Start and end offsets of the last frame in its file. The next frame starts at the end offset.
     pub last_frame: (u64, u64),
-    /// True if the last frame holds nothing that was acknowledged, so no later frame must prove that it was complete.
+    /// True if no further frame is needed to prove that the last frame was completely written, because the last frame
+    /// holds no acknowledged data.
     pub covered: bool,
 }
 
@@ -184,8 +185,9 @@ impl Replay {
         self.replay_frames(&bytes[..file_bytes as usize], &first, end)
     }
 
-    /// Checks that a file's first frame directly follows the previous file's last frame, and that the `restated` state
-    /// equals the replayed one. For the first file, adopts that state.
+    /// Checks that a WAL file continues the previous one. Its first frame must directly follow that file's last frame,
+    /// and the Raft state that it repeats (`restated`) must equal the state replayed so far. For the first file, adopts
+    /// `restated`.
     fn check_file_continues(&mut self, head: &Head, restated: Ledger) -> Result<(), Damage> {
         if let Some((end, frame)) =
             self.end.zip(self.end_of_frames.possibly_torn_frame.take_if(|frame| frame.head.precedes(head)))
@@ -376,15 +378,16 @@ fn decode_or_correct_head(bytes: &[u8]) -> Result<(Head, Option<NoFrame>), NoFra
     })
 }
 
-/// Returns whether the next frame directly follows the one at `offset`, which proves that this one was completely on
-/// disk.
+/// Returns whether the frame at `offset` is directly followed by its successor. If so, the frame was completely written
+/// to disk.
 fn next_frame_follows(bytes: &[u8], offset: u64, head: &Head) -> bool {
     let next = usize::try_from(offset + head.frame_bytes()).ok().and_then(|next| bytes.get(next..));
     next.is_some_and(|next| decode_head(next).is_ok_and(|next| !next.header.start && head.precedes(&next)))
 }
 
-/// Searches from `offset` on for a valid frame header of this file, which proves that writing continued past `end`. The
-/// expected next frame, at `offset` itself, does not count. Returns the header with its offset.
+/// Searches the file from `offset` on for a valid frame header, and returns it with its offset. Such a header proves
+/// that writing continued after the last valid frame (`end`). The frame that is expected next, at `offset` itself, does
+/// not count.
 fn find_later_frame(bytes: &[u8], offset: u64, end: &End) -> Option<(u64, Header)> {
     let first = align_up(offset);
     (first..bytes.len() as u64).step_by(ALIGN as usize).find_map(|at| {

@@ -245,7 +245,8 @@ impl<E: Env> Writer<E> {
         }
     }
 
-    /// Adds each group's unwritten commit index to `round`, provided that the committed entry is written by then.
+    /// Adds each group's new commit index to the batch `round`. A commit index is left for a later batch if the entry
+    /// that it refers to is in neither this batch nor an earlier one.
     fn add_commit_indexes(&mut self, round: &mut WriteBatch, groups: &[Arc<Group>]) {
         self.shared.is_frame_due.store(false, Ordering::Release);
         for group in groups {

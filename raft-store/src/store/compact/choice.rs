@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use unibus_machine::FLOORS_MAX;
 
-/// A sparse file (at least a third deleted) is rewritten once nothing in it has been deleted for this long. While
-/// retention is still deleting from a file, a rewrite would copy records that are about to be deleted.
+/// Time without further deletions after which a segment file that is at least a third deleted is compacted. Compacting
+/// while retention is still deleting from the file would copy records that are about to be deleted.
 const DELETION_QUIET_PERIOD: Duration = Duration::from_secs(5);
-/// Maximum time for which ongoing deletions postpone the rewrite of a sparse file.
+/// Maximum time for which ongoing deletions postpone the compaction of a segment file that is at least a third deleted.
 const SPARSE_REWRITE_DELAY_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of files that one rewrite joins.
+/// Maximum number of segment files that one compaction merges into a single file.
 const MERGED_FILES_MAX: usize = 64;
 
 /// The measurements of a sealed segment file by which the leader decides whether to rewrite it.
@@ -23,8 +23,8 @@ pub(super) struct FileUsage {
     pub live_bytes: u64,
     /// Number of rooms that have deleted records in the file.
     pub rooms_with_deletions: usize,
-    /// Time in ms, by the log's timestamps, at which the first message in the file that still has content expires, or 0
-    /// if none does.
+    /// The earliest expiry time, in ms, among the file's messages whose content is still stored, or 0 if none of them
+    /// expires. It is measured by the log's timestamps.
     pub expires_ms: u64,
     /// Time since a record in the file was last deleted.
     pub unchanged_for: Duration,
@@ -33,7 +33,8 @@ pub(super) struct FileUsage {
 }
 
 impl FileUsage {
-    /// Returns whether at least a third of the file is deleted. Other files take less than 1.5 times their live bytes.
+    /// Returns whether at least a third of the segment file's bytes belong to deleted records. Below that share, a file
+    /// takes less than 1.5 times the size of its remaining records.
     pub fn is_sparse(&self) -> bool {
         self.rooms_with_deletions > 0 && 3 * self.live_bytes <= 2 * self.bytes
     }
@@ -45,8 +46,8 @@ impl FileUsage {
     }
 }
 
-/// Chooses the next range of `files` to rewrite in order to save space: one sparse file or two small ones, together
-/// with their small neighbours.
+/// Chooses which adjacent segment `files` to compact next, and returns their positions. The choice starts from one file
+/// that is at least a third deleted, or from two small files, and adds their small neighbours.
 pub(super) fn choose_files_to_rewrite(files: &[FileUsage], segment_bytes: u64) -> Option<Range<usize>> {
     let sparse = files.iter().position(FileUsage::is_rewrite_due).map(|at| at..at + 1);
     let belong_together = |pair: &[FileUsage]| {
@@ -58,9 +59,9 @@ pub(super) fn choose_files_to_rewrite(files: &[FileUsage], segment_bytes: u64) -
     Some(extend_with_neighbours(files, chosen, segment_bytes))
 }
 
-/// Extends `chosen` by neighbouring files that are due for a rewrite themselves, or at most twice as large as the data
-/// already chosen. A record is therefore copied only a few times before it reaches a large file, and few small files
-/// remain.
+/// Adds neighbouring segment files to the range `chosen` for compaction. A neighbour is added if it is due for
+/// compaction itself, or is at most twice as large as the data already chosen. This way few small files remain, and
+/// each record is copied only a few times.
 pub(super) fn extend_with_neighbours(
     files: &[FileUsage],
     mut chosen: Range<usize>,

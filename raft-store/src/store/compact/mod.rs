@@ -33,7 +33,7 @@ use survey::Survey;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval at which the leader looks for segment files of which at least a third is deleted.
 const SURVEY_PERIOD: Duration = Duration::from_secs(2);
-/// Time that each segment file adds to the interval between searches for files to compact, so that a large shard is not
+/// Extra time, per segment file, between two searches for files to compact. It keeps a shard with many files from being
 /// examined constantly.
 const SURVEY_PERIOD_PER_FILE: Duration = Duration::from_millis(2);
 /// Timeout for committing a proposal. After a timeout, the next round of compaction plans again.
@@ -59,8 +59,8 @@ struct Compactor<E: Env> {
     survey: Survey<E>,
     /// The earliest time at which the files are next examined for compaction.
     next_survey_at: InstantOf<E>,
-    /// The applied index when the files were last examined, if none of them had a third or more deleted. They are not
-    /// examined again until that index changes.
+    /// The applied log index at the last search for files to compact, if that search found no file with a third or more
+    /// deleted. No new search runs until the applied index changes.
     last_clean_index: Option<u64>,
 }
 
@@ -121,7 +121,8 @@ impl<E: Env> Compactor<E> {
         Ok(())
     }
 
-    /// Rewrites each file that contains bytes which the current wipe must remove, and then proposes `WipeDone`.
+    /// Rewrites each segment file that still holds deleted data which the current wipe must remove from disk. Then
+    /// records in the log that this is done (`WipeDone`).
     async fn rewrite_files_for_wipe(&mut self, wipes: Wipes) -> Result<(), CompactionError> {
         let mut rewrites = self.group.view(|machine| machine.group_row().rewrites);
         let mut files = self.measure_files().await?;
@@ -157,8 +158,9 @@ impl<E: Env> Compactor<E> {
         Ok(self.survey.measure_files(&self.group).await?)
     }
 
-    /// Proposes a rewrite of adjacent files. Returns the new file's id if it needs another rewrite, because more rooms
-    /// have deleted records than one rewrite can name.
+    /// Proposes a log entry that compacts the adjacent segment `files` into one. An entry can list the deletions of
+    /// only a limited number of rooms. If some did not fit, returns the new file's id, so that the caller can compact
+    /// it again.
     async fn propose_rewrite(&self, files: &[FileUsage]) -> Result<Option<u64>, CompactionError> {
         let segments = &self.group.0.replica.segments;
         let row = self.group.view(|machine| machine.group_row());

@@ -24,7 +24,7 @@ pub(super) struct Survey<E: Env>(BTreeMap<u64, FileMeasurement<E>>);
 struct FileMeasurement<E: Env> {
     file: FileUsage,
     records: u64,
-    /// The file's number of live entries when it was last measured.
+    /// Number of undeleted records that the segment file had when it was last measured.
     live_records: u64,
     changed_at: InstantOf<E>,
     sparse_since: Option<InstantOf<E>>,
@@ -35,7 +35,8 @@ impl<E: Env> Survey<E> {
         Self(BTreeMap::new())
     }
 
-    /// Returns up-to-date measurements of the files whose sealing is recorded in the log, in ascending order.
+    /// Measures how much of each completed segment file is deleted, and returns the results oldest first. Only files
+    /// whose completion is recorded in the log are included.
     pub async fn measure_files(&mut self, group: &Group<E>) -> Result<Vec<FileUsage>, TimelineError> {
         let mut files = Vec::new();
         let mut from = 0;
@@ -99,8 +100,9 @@ pub(super) async fn floors_of_rooms_with_deletions<E: Env>(
     floors
 }
 
-/// Estimates the bytes of a room's records at or above `floor`, its lowest undeleted sequence. In the run of
-/// consecutive records that contains the floor, each record counts with the run's mean size.
+/// Estimates the size in bytes of a room's undeleted records in a segment file. `floor` is the room's lowest undeleted
+/// sequence. Where it falls inside a run of consecutive records, the records of that run are assumed to have equal
+/// sizes.
 fn live_bytes_from_floor(runs: &RoomRuns, floor: Option<u64>) -> u64 {
     let floor = floor.unwrap_or(0);
     let kept = runs.from(0, Sequence(floor)).map(|(first, run)| {

@@ -23,7 +23,7 @@ const HEADER_BYTES: usize = 8;
 pub(super) struct KnownLogStore {
     /// For each peer, the id of its data directory and the number of log frames that it last reported to have on disk.
     frames: BTreeMap<NodeId, (DirectoryId, u64)>,
-    /// The leaders who wrote the committed entries of each group.
+    /// For each group, the record of which leader wrote which of its committed entries.
     lineages: BTreeMap<GroupId, Lineage>,
     /// The peers that have told this node what they remember about its log, since this process started.
     pub answered_peers: BTreeSet<NodeId>,
@@ -66,7 +66,7 @@ impl KnownLogStore {
         known
     }
 
-    /// The leaders who wrote the committed entries of a group.
+    /// Returns the record of which leader wrote which of a group's committed entries.
     pub fn lineage(&self, group: GroupId) -> Lineage {
         self.lineages.get(&group).cloned().unwrap_or_default()
     }
@@ -80,7 +80,8 @@ impl KnownLogStore {
         self.has_unsaved_changes |= before != (lineage.leaders().len(), lineage.first());
     }
 
-    /// Takes over a leader's history of who wrote the log, before this node skips entries by installing a snapshot.
+    /// Adopts the leader's record of which leader wrote which log entries. Call it before this node installs a
+    /// snapshot, since it then never sees the entries that the snapshot replaces.
     pub fn adopt_lineage(&mut self, group: GroupId, theirs: Lineage) {
         let Some(first) = theirs.first() else { return };
         let lineage = self.lineages.entry(group).or_default();
