@@ -23,8 +23,8 @@ use unibus_raft_store::env::{Env, Instant, now, timeout};
 use super::Service;
 use super::rooms::consumers::{ConsumerBacklog, is_job};
 
-/// Maximum number of consumers that `/metrics` reports for having the largest backlogs. As many again are reported for
-/// having missed jobs.
+/// `/metrics` reports at most this many consumers with the largest backlogs. It also reports up to this many consumers
+/// whose jobs were deleted before they were finished.
 const REPORTED_CONSUMERS_MAX: usize = 100;
 /// Maximum number of watched rooms that a scrape reports.
 const REPORTED_ROOMS_MAX: usize = 100;
@@ -32,7 +32,7 @@ const REPORTED_ROOMS_MAX: usize = 100;
 const SCAN_BATCH_SIZE: usize = 100;
 /// Maximum number of pages of consumers that one scrape reads in a shard.
 const BATCHES_PER_SCRAPE_MAX: usize = 10;
-/// Maximum number of subjects that one scrape examines for a filter.
+/// Maximum number of room names that one scrape of `/metrics` examines to find the rooms that match a filter.
 const SCANNED_SUBJECTS_MAX: usize = 20_000;
 /// Maximum number of entries at the end of a room that are searched for its last message, skipping other entries such
 /// as roster changes.
@@ -81,7 +81,8 @@ pub(super) struct ScrapeState {
 struct ScrapeCache {
     /// The progress of the scan through the consumers, for each shard that this node leads.
     scans: BTreeMap<GroupId, ConsumerScan>,
-    /// Cached log times of the oldest unfinished entries of the reported consumers, by room and sequence.
+    /// Cached timestamps, in Unix milliseconds, of the oldest unfinished job of each reported consumer, by room and
+    /// sequence.
     oldest_entry_times: BTreeMap<(RoomId, u64), u64>,
 }
 
@@ -90,14 +91,16 @@ struct ScrapeCache {
 struct ConsumerScan {
     /// The key of the last consumer that was read; `None` at the start of a pass.
     cursor: Option<Bytes>,
-    /// The consumers with the largest backlogs or latest missed jobs in the current pass so far.
+    /// The consumers that the running scan has selected so far: those with the largest backlogs, and those that most
+    /// recently lost unfinished jobs to deletion.
     worst_of_this_pass: Vec<ConsumerBacklog>,
-    /// The consumers with the largest backlogs or latest missed jobs in the last complete pass.
+    /// The consumers that the last complete scan has selected: those with the largest backlogs, and those that most
+    /// recently lost unfinished jobs to deletion.
     worst_of_last_pass: Vec<ConsumerBacklog>,
 }
 
-/// Keeps only the consumers with the largest backlogs, and equally many of those that have missed jobs most recently.
-/// The latter matter because retention shrinks a backlog by deleting its jobs.
+/// Reduces `found` to the consumers with the largest backlogs, plus equally many that most recently lost unfinished
+/// jobs to deletion. The second kind needs its own places, because deleting jobs shrinks a backlog.
 fn keep_worst_consumers(found: &mut Vec<ConsumerBacklog>) {
     found.sort_by_key(|todo| Reverse(todo.count()));
     let mut others = found.split_off(found.len().min(REPORTED_CONSUMERS_MAX));
@@ -138,8 +141,8 @@ impl<E: Env> Service<E> {
         Figures { consumers, rooms, filters }
     }
 
-    /// Returns the consumers with the largest backlogs or latest missed jobs in the shards that this node leads, the
-    /// worst first.
+    /// Returns the consumers that `/metrics` reports for the shards that this node leads, the worst first: those with
+    /// the largest backlogs, and those that most recently lost unfinished jobs to deletion.
     fn worst_consumers(&self, scans: &mut BTreeMap<GroupId, ConsumerScan>) -> Vec<ConsumerBacklog> {
         let mut before = std::mem::take(scans);
         for (shard, replica) in self.led_shards() {
@@ -208,8 +211,9 @@ impl<E: Env> Service<E> {
         (!is_ephemeral(&row)).then_some((shard, room, row))
     }
 
-    /// Returns the log time of a room's last message. If the last few entries contain no message, returns an upper
-    /// bound instead: the time of the oldest entry that was examined, or else of the room's creation.
+    /// Returns the timestamp of a room's last message, in Unix milliseconds. Only the last few entries are examined. If
+    /// none is a message, returns an upper bound instead: the time of the oldest examined entry, or else of the room's
+    /// creation.
     async fn last_message_ms(&self, replica: &Group<E>, room: RoomId, row: &RoomRow) -> u64 {
         let mut last_ms = row.created_ms;
         for sequence in (row.floor..row.next_sequence).rev().take(LAST_MESSAGE_SCAN_MAX as usize) {

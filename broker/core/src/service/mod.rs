@@ -181,8 +181,8 @@ impl<E: Env> Service<E> {
         self.shards().peers().reachable()
     }
 
-    /// Returns a reason for not being ready if this node has not heard from a majority of the nodes since its start.
-    /// Returns `None` for a removed node, because no node talks to it.
+    /// Returns a message for the readiness check if this node has not heard from a majority of the nodes since its
+    /// start; otherwise `None`. A removed node also gets `None`, because no node talks to it.
     pub fn not_heard(&self) -> Option<String> {
         if self.inner.has_heard_majority.load(Ordering::Relaxed) || self.inner.parts.members.removed().is_some() {
             return None;
@@ -205,7 +205,7 @@ impl<E: Env> Service<E> {
         drop(self.inner.config.set(values));
     }
 
-    /// The certificates in use, as the node reports them; updated at each renewal.
+    /// Returns a shared handle to the TLS certificates that this node currently uses. The handle reflects each renewal.
     pub fn certificates(&self) -> InUse {
         self.inner.certificates.clone()
     }

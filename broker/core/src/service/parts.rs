@@ -20,8 +20,8 @@ pub struct ServiceParts<E: Env> {
     pub store: Store<E>,
     /// The ids of the cluster, this node and its data directory.
     pub identity: Identity,
-    /// The planned nodes, including this one: the peers to connect to, and the answer to `GetTopology` until meta has
-    /// a registry.
+    /// The planned nodes, including this one. Until the cluster has registered its nodes, this node connects to these
+    /// and reports them to clients.
     pub nodes: Vec<PlannedNode>,
     /// The key with which this node signs sign-in tokens. It is used for as long as the registry of nodes has the
     /// matching public key.
@@ -50,7 +50,8 @@ pub trait Vitals: Send + Sync + 'static {
     fn last_fsync_us(&self) -> u64;
     /// The reasons why the node is not ready; empty when it is.
     fn not_ready(&self) -> Vec<String>;
-    /// Returns a replica's status with only the measured fields set: for how long it has been stale, and its followers.
+    /// Returns a partial status of this node's replica of a group. Only two things are filled in: how long the replica
+    /// has been out of date, and the state of its followers.
     fn replica(&self, _group: GroupId) -> ReplicaStatus {
         ReplicaStatus::default()
     }

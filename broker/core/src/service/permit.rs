@@ -75,7 +75,8 @@ impl RoomLookup {
         }
     }
 
-    /// Returns a room id for choosing a shard when the room does not exist: the given id, or a hash of the subject.
+    /// Returns the room's id, or a hash of its subject if the request names no id. The result serves to choose a shard
+    /// for a room that does not exist.
     fn placement_id(&self) -> RoomId {
         match self {
             Self::Id(id) => *id,
@@ -104,8 +105,8 @@ fn revoked_failure(user: &Handle) -> Failure {
 }
 
 impl<E: Env> Service<E> {
-    /// Returns an admin permit if the caller is an admin of the cluster or uses the local socket, and fails otherwise.
-    /// A refusal always follows a read barrier, because this node may not know a new admin yet.
+    /// Returns proof that the caller is an admin of the cluster or uses the local socket, and fails otherwise. Before
+    /// it refuses a caller, this node catches up with the metadata's leader, because it may not know a new admin yet.
     pub(super) async fn admin_permit<'a>(&self, caller: &'a Caller, what: &str) -> Outcome<AdminPermit<'a>> {
         let handle = match caller {
             Caller::Local | Caller::User { role: UserRole::Admin, .. } => return Ok(AdminPermit(caller)),
@@ -134,8 +135,8 @@ impl<E: Env> Service<E> {
         self.look_up_room_access(caller.user().ok()?.0, self.locate_room(wanted)?)
     }
 
-    /// Returns a permit for `action` in a room. The local replica suffices to grant it, but a refusal is confirmed
-    /// after a read barrier.
+    /// Checks that the caller may take `action` in a room, and returns a permit as proof. The local replicas suffice to
+    /// allow the action. Before refusing it, this node catches up with the leaders and checks again.
     pub(super) async fn permit(&self, caller: &Caller, wanted: &RoomLookup, action: Action) -> Outcome<Permit> {
         match self.local_permit(caller.user()?.0, wanted, action) {
             Some(permit) => Ok(permit),
@@ -143,14 +144,15 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Returns a permit for `action` in a room if the local replicas allow it, without a read barrier.
+    /// Returns a permit if the local replicas allow `user` to take `action` in a room. The replicas may be out of date,
+    /// because no leader is asked.
     pub(super) fn local_permit(&self, user: &Handle, wanted: &RoomLookup, action: Action) -> Option<Permit> {
         self.look_up_room_access(user, self.locate_room(wanted)?)
             .filter(|permit| self.decide_action(user, permit, action).is_ok())
     }
 
-    /// Returns a permit to read a room, from the local replicas. Searches all shards, because a shard may have created
-    /// the room before this node's list of rooms in meta contains it.
+    /// Returns a permit if the local replicas allow `user` to read `room`. Searches all shards, because a new room may
+    /// appear in its shard before it appears in this node's copy of the list of rooms.
     pub(super) fn find_read_permit_in_shards(&self, user: &Handle, room: RoomId) -> Option<Permit> {
         let shards = self.shards().ids().filter(|group| !group.is_meta());
         let places = self.locate_room(&RoomLookup::Id(room)).into_iter().chain(shards.map(|shard| (room, shard)));
@@ -280,8 +282,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Returns a permit for a removed room, if the user had any right in it. The room is looked up by id, because the
-    /// directory no longer has it, and its subject may name another room by now.
+    /// Returns a permit for a removed room, if the user had any right in it. The room can be found only by id, because
+    /// its subject was freed and may name another room by now.
     pub(super) fn removed_room_permit(&self, user: &Handle, wanted: &RoomLookup) -> Option<Permit> {
         let room = match wanted {
             RoomLookup::Id(room) => *room,
@@ -330,8 +332,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Returns a room's shard without checking any right, for a roster event whose author is not a member. The event's
-    /// own signatures must authorize it.
+    /// Returns a room's shard without checking any right. It serves membership changes that a non-member submits, which
+    /// their own signatures must authorize.
     pub(super) fn shard_for_outsider(&self, wanted: &RoomLookup) -> Option<GroupId> {
         Some(self.locate_room(wanted)?.1)
     }
@@ -343,7 +345,7 @@ impl<E: Env> Service<E> {
         Some(Permit { room, shard, row, rights })
     }
 
-    /// Returns a room's id and shard from the local replica of the directory.
+    /// Returns a room's id and shard, according to this node's copy of the cluster's list of rooms.
     fn locate_room(&self, wanted: &RoomLookup) -> Option<(RoomId, GroupId)> {
         self.shards().meta().view(|machine| {
             let room = match wanted {

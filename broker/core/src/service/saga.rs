@@ -20,12 +20,13 @@ use super::{Outcome, Service};
 /// Pause between two rounds of completing interrupted operations. An operation is resumed only when two rounds have
 /// seen it pending, because until then its original call may still be running.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of pending rooms that one round reads from a group.
+/// Maximum number of rooms with an unfinished creation or removal that the background task reads from a Raft group in
+/// one round.
 const ROOMS_PER_ROUND_MAX: usize = 256;
 
 impl<E: Env> Service<E> {
-    /// Creates a room: reserves it in meta, creates it in its shard, and activates it. Returns true if this call
-    /// created the room.
+    /// Creates a room in three steps: reserves it in the cluster's metadata, creates it in its shard, and marks it as
+    /// active. Returns true if this call created the room.
     pub(super) async fn run_room_creation(
         &self,
         room: RoomId,
@@ -90,8 +91,9 @@ impl<E: Env> Service<E> {
         Ok(created)
     }
 
-    /// Deletes a removed room from the directory, which frees its subject. All shards first pause the locks that were
-    /// held in the room. This node must have applied the removal.
+    /// Deletes a removed room from the cluster's list of rooms, which frees its subject. Before that, all shards are
+    /// told which locks were held in the room, so that those locks cannot be taken again at once. This node must have
+    /// applied the removal.
     pub(super) async fn remove_room_from_directory(&self, room: RoomId, shard: GroupId) -> Outcome<()> {
         if let Some(orphaned) = self.shards().group(shard)?.view(|machine| machine.orphaned_locks(room)) {
             let pause_locks = |shard| self.shards().propose(shard, Command::LocksOrphaned(orphaned.clone()));
@@ -138,8 +140,8 @@ impl<E: Env> Service<E> {
         *seen = waiting;
     }
 
-    /// Completes interrupted creations and removals of rooms, changes of access and revocations while this node leads
-    /// meta; never returns.
+    /// Periodically completes interrupted operations while this node leads the metadata group: creations and removals
+    /// of rooms, changes to access rights, and revocations. Never returns.
     pub(super) async fn resume_interrupted_operations(self) {
         let (mut seen, mut told, mut revoked) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         let mut removed = BTreeSet::new();

@@ -22,7 +22,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Part of a read barrier's timeout that is reserved for the response to reach the caller in time.
 const RESPONSE_TIME_RESERVE: Duration = Duration::from_millis(100);
 
-/// The callers that wait for a read barrier in one group. Concurrent callers share one round.
+/// The callers that wait until this node has caught up with a group's leader (a read barrier). Concurrent callers share
+/// one request to the leader.
 pub(super) type Barrier = Rounds<oneshot::Sender<Result<(), Failure>>>;
 
 impl<E: Env> Shards<E> {
@@ -154,8 +155,8 @@ impl<E: Env> Shards<E> {
     }
 }
 
-/// Timeout for applying a read index on a node that has no disk space for new entries. The node may already have the
-/// entry.
+/// Timeout for catching up with the leader before a read, on a node whose disk is too full for new log entries. The
+/// wait can succeed only if the node already has the needed entries.
 const DISK_FULL_APPLY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Changes the code of a failed read to `Overloaded`, so that the client retries. A failed read has no effect.

@@ -42,7 +42,7 @@ pub struct Published {
     pub outcomes: Vec<PublishOutcome>,
     /// Index of the Raft log entry that contains the messages.
     pub(crate) index: u64,
-    /// Log time of the Raft log entry that contains the messages, in milliseconds.
+    /// The timestamp that the leader put on the Raft log entry with the messages, in Unix milliseconds.
     pub at_ms: u64,
     /// The shard's current leader, if known.
     pub leader: Option<NodeId>,
@@ -94,8 +94,8 @@ impl<E: Env> Shards<E> {
     }
 }
 
-/// Takes the next batch off the queue: as many publishes as fit into one log entry and into `room` bytes, but at least
-/// one.
+/// Takes the next batch of publishes off the queue: as many as fit into one log entry without exceeding `room`, a
+/// number of bytes. The batch always has at least one publish.
 fn next_batch(queue: &mut VecDeque<QueuedPublish>, room: usize) -> Vec<QueuedPublish> {
     let (mut bytes, mut messages, mut batch) = (0, 0, Vec::new());
     while let Some(next) = queue.front() {
@@ -109,8 +109,8 @@ fn next_batch(queue: &mut VecDeque<QueuedPublish>, room: usize) -> Vec<QueuedPub
     batch
 }
 
-/// Takes up to `room` bytes of small publishes off the queue, overtaking larger ones. A publish never overtakes an
-/// earlier one of the same producer.
+/// Takes a batch of small publishes out of the queue, ahead of larger ones that were queued earlier. `room` is the
+/// batch's maximum size in bytes. A publish never overtakes an earlier one of the same producer.
 fn next_overtaking_batch(queue: &mut VecDeque<QueuedPublish>, mut room: usize) -> Vec<QueuedPublish> {
     let mut batch = Vec::new();
     let mut messages = 0;

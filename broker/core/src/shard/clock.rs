@@ -26,8 +26,8 @@ const CLOCK_SKEW_MAX_MS: u64 = CLOCK_SKEW_MAX.as_millis() as u64;
 /// milliseconds ahead of the time on which most clocks agree. The limit is twice `CLOCK_SKEW_MAX_MS`, because a clock
 /// that was read over a slow link may be off by another `CLOCK_SKEW_MAX_MS`.
 pub const DOUBT_MS: u64 = 2 * CLOCK_SKEW_MAX_MS;
-/// While the timestamps on log entries are ahead of real time, they advance more slowly by 1/`SLOWDOWN_DIVISOR`. Waits
-/// stay close to their stated length, and a lead of two hours is made up within a day.
+/// While the timestamps on log entries are ahead of real time, their clock runs slower by one part in this number.
+/// Timeouts then stay close to their stated length, and real time makes up a lead of two hours within a day.
 const SLOWDOWN_DIVISOR: u32 = 8;
 
 /// This node's clock for the log time of one group, which is the timestamp that the leader puts on new entries.
@@ -46,9 +46,11 @@ struct LogClockState {
 }
 
 impl LogClock {
-    /// Returns the time that most clocks agree on, at `now` (time since boot). It is corrected first if a majority of
-    /// the voters' clocks in `voters_ms` is before or after it. Returns `None` until a majority was heard since this
-    /// node started.
+    /// Updates and returns this node's estimate of the time on which most clocks agree, in Unix milliseconds. `now` is
+    /// the time since boot.
+    ///
+    /// The estimate is corrected if a majority of the voters' clocks in `voters_ms` is ahead of it or behind it.
+    /// Returns `None` until this node has heard a majority since it started.
     pub fn agree(&self, now: Duration, voters_ms: Vec<Option<u64>>) -> Option<u64> {
         let mut known = self.lock_state();
         let carried_ms = known.agreed.map(|agreed| agreed.carried_to(now));
@@ -78,7 +80,8 @@ impl LogClock {
         known.is_certain = true;
     }
 
-    /// Advances this clock to `log_ms`, such as the log time of an applied entry, unless it is already later.
+    /// Advances the clock for log timestamps to `log_ms`, such as the timestamp of an applied entry, unless the clock
+    /// is already later.
     pub fn follow(&self, now: Duration, log_ms: u64) {
         let mut known = self.lock_state();
         if log_ms > extrapolate_slowed(known.log, now) {
@@ -134,7 +137,8 @@ pub fn is_ahead(own_ms: u64, agreed_ms: u64) -> bool {
     own_ms > agreed_ms.saturating_add(CLOCK_SKEW_MAX_MS)
 }
 
-/// Milliseconds by which log time is ahead of the agreed time; 0 while that is within the tolerated clock difference.
+/// Returns the milliseconds by which the log's timestamp `log_ms` is ahead of `agreed_ms`, the time on which most
+/// clocks agree; 0 if the difference is within the tolerance.
 pub fn doubt(log_ms: u64, agreed_ms: u64) -> u64 {
     let ahead = log_ms.saturating_sub(agreed_ms);
     if ahead > DOUBT_MS { ahead } else { 0 }

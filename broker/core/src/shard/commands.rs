@@ -94,8 +94,8 @@ fn take_commands_for_entry<E: Env>(queue: &mut VecDeque<QueuedCommand<E>>) -> Ve
 /// Returns true if `queued` waiting commands may be proposed now, while `entries` log entries with a total of
 /// `commands` commands are in flight.
 ///
-/// An entry costs each node a write and an fsync, however small it is. On a local network, a few commands therefore
-/// wait behind many, until enough are queued for a fair share of the pipeline, or until an entry is committed.
+/// An entry costs each node a write and an fsync, however small it is. On a local network, a short queue therefore
+/// waits until it is large enough compared to the commands in flight, or until an entry is committed.
 fn may_propose_now(queued: usize, entries: usize, commands: usize, round_trip: Duration) -> bool {
     let extra = extra_depth(round_trip);
     let is_share = queued * (ENTRIES_IN_FLIGHT_MAX - 1) >= commands;

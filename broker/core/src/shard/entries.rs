@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 
 /// Queues the items from `waiting`, and calls `take` to turn them into proposed log entries, until the sender closes.
 ///
-/// `take` gets the non-empty queue and the number of entries in flight. It returns the next entry's proposal, or
-/// `None` while the queue has to wait for one of them.
+/// `take` gets the non-empty queue and the number of entries in flight. It returns a future that proposes the next
+/// entry, or `None` if the queue must wait until an entry in flight has completed.
 pub(super) async fn propose_from_queue<W, F: Future<Output = ()>>(
     mut waiting: mpsc::UnboundedReceiver<W>,
     mut take: impl FnMut(&mut VecDeque<W>, usize) -> Option<F>,

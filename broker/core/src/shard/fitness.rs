@@ -12,8 +12,8 @@ use unibus_raft_store::env::{Clock, Env, Instant, InstantOf, now};
 use super::stall::LeadershipBackoff;
 use super::{Shards, clock};
 
-/// A disk that takes this long for one write disqualifies its node as a leader: commits go on without it, but
-/// applying entries on the leader does not.
+/// A node must not lead if one write to its disk takes this long. The followers could commit entries without that disk,
+/// but the leader could not apply them.
 const DISK_LATENCY_MAX: Duration = Duration::from_secs(2);
 /// A node stays unfit to lead for this long after the last problem with its disk or clock.
 const UNFIT_DURATION: Duration = Duration::from_secs(30);
@@ -32,9 +32,11 @@ struct FitnessState<E: Env> {
     decline_reason: Option<String>,
     /// When a problem with this node's disk or clock was last seen, and its description.
     last_problem: Option<(InstantOf<E>, String)>,
-    /// The latest period in which this node leads nothing, because its entries were not committed while it led.
+    /// The latest period in which this node refuses to lead any group, because its entries were not committed in time
+    /// when it last led.
     backoff: Option<LeadershipBackoff<E>>,
-    /// Since when this node has lacked committed entries because its disk is full, and a message that says so.
+    /// The time since which this node has been unable to store committed entries because its disk is full, with a
+    /// message for the operator.
     lacks_entries_since: Option<(InstantOf<E>, String)>,
     /// The groups that an admin has moved to this node, each with the time until which it keeps their leadership.
     leadership_kept_until: BTreeMap<GroupId, InstantOf<E>>,

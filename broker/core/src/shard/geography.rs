@@ -14,11 +14,14 @@ use super::Shards;
 /// A node changes its reported place in the network (near a majority, far from it, or partly cut off) only after the
 /// measurements have differed for this long. Nodes notice the start or death of a peer up to 3 s apart.
 const PLACEMENT_CHANGE_DELAY: Duration = Duration::from_secs(4);
-/// A node counts as far when its round trip to a majority exceeds 1.5 times the best node's by this many microseconds.
-/// Below that, spreading the load is worth more. The node counts as near again at half the difference.
+/// A node counts as too far away to lead when its round trip to a majority is longer than 1.5 times that of the best
+/// node, plus this many microseconds.
+///
+/// Below that, spreading the leaderships over the nodes matters more. A far node counts as near again at half the
+/// difference.
 const FAR_MARGIN_US: u64 = 20_000;
 
-/// The links that each reachable node reports.
+/// The measurements of its links to the other nodes, such as round-trip times, that each reachable node has reported.
 type LinkReports = BTreeMap<NodeId, Vec<LinkStatus>>;
 
 /// This node's place in the network (near a majority, far from it, or partly cut off), and the last time at which the
@@ -79,8 +82,8 @@ fn compute_placement(node: NodeId, current: Placement, reports: &LinkReports) ->
     if own - best > margin { Placement::Far } else { Placement::Near }
 }
 
-/// The round trip in which a node reaches a majority, in microseconds. Silent nodes count with their last distance,
-/// so that a failure moves no further leaderships.
+/// Returns the round-trip time within which `node` reaches a majority, in microseconds. Unreachable nodes count with
+/// their last measured time, so that the failure of one node does not move the leaderships of the others.
 fn majority_round_trip_us(node: NodeId, reports: &LinkReports) -> Option<u64> {
     let distance = |link: &LinkStatus| {
         let back = reports.get(&NodeId(link.node_id)).into_iter().flatten().filter(|back| back.node_id == node.0);

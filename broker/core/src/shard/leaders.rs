@@ -26,11 +26,11 @@ use crate::failure::Failure;
 
 /// Minimum time between two rounds of balancing the leaderships over the nodes. Random jitter at most doubles it.
 const BALANCE_INTERVAL: Duration = Duration::from_millis(200);
-/// A leadership is rebalanced only once it has lasted this long, because a younger one may be part of an election
-/// storm.
+/// A group's leadership is moved for load balancing only once it has lasted this long. A newer leadership may be part
+/// of a rapid series of elections.
 const LEADERSHIP_AGE_MIN: Duration = Duration::from_secs(1);
-/// Minimum uptime of a node that gets a leadership, as a younger one may not stay up. It does not apply while this node
-/// is equally young, because then both are starting together.
+/// Minimum uptime of a node before it is offered a leadership, because a node that has just started may stop again. The
+/// minimum does not apply while this node has only just started too.
 const CANDIDATE_UPTIME_MIN: Duration = Duration::from_secs(3);
 /// Timeout for a node's answer to the offer of a leadership.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -99,8 +99,11 @@ impl<E: Env> LeaderBalancer<E> {
         all_led
     }
 
-    /// Checks whether a group that this node leads has stalled, and if so stops sending to its followers for a while.
-    /// The group commits nothing meanwhile, so it then sends again for some rounds before it is judged anew.
+    /// Checks whether a group that this node leads has stopped committing entries. If so, this node sends nothing to
+    /// the followers for a while, so that they elect another leader.
+    ///
+    /// The group cannot commit during that pause. If this node still leads afterwards, it resumes sending, and the
+    /// detection starts over.
     fn check_for_stall(&mut self, shards: &Shards<E>, replica: &Group<E>, status: &GroupStatus) {
         let group = status.group;
         let allowance = shards.peers().allowance();
@@ -214,8 +217,8 @@ impl<E: Env> Shards<E> {
         self.transfer(group, to).await.map_err(|failure| failure.message)
     }
 
-    /// Asks `to` to take over a group whose entries this node fails to commit. This node then leads nothing for a
-    /// while, because its network path is the worse one.
+    /// Asks the node `to` to take over the leadership of a group whose entries this node fails to commit. On success,
+    /// this node refuses to lead any group for a while, because its network connection is evidently worse.
     async fn request_take_over(&self, group: GroupId, to: NodeId) -> Result<(), String> {
         self.offer_leadership(to, LeadOffer { group: group.0, take: true, ..LeadOffer::default() }).await?;
         self.wait_for_leader(self.group(group).map_err(|failure| failure.message)?, to).await?;

@@ -80,7 +80,8 @@ struct GroupSlot<E: Env> {
 }
 
 impl<E: Env> Shards<E> {
-    /// Starts the background tasks of the Raft groups. `groups` must have meta first, and then the shards in order.
+    /// Starts the background tasks of the Raft groups. `groups` must have the metadata group first, and then the shards
+    /// in order.
     pub fn start(env: E, node: NodeId, groups: Vec<Group<E>>, peers: Peers<E>, counters: Arc<Counters>) -> Self {
         let mut runs = Vec::new();
         let slots = groups.into_iter().map(|group| {
@@ -137,7 +138,7 @@ impl<E: Env> Shards<E> {
         self.inner.slots.len().saturating_sub(1) as u32
     }
 
-    /// Returns the ids of all Raft groups, including meta, in ascending order.
+    /// Returns the ids of all Raft groups, which are the metadata group and the shards, in ascending order.
     pub fn ids(&self) -> impl Iterator<Item = GroupId> + use<E> {
         (0..self.inner.slots.len() as u32).map(GroupId)
     }
@@ -147,13 +148,13 @@ impl<E: Env> Shards<E> {
         self.slot(group).map(|slot| &slot.group)
     }
 
-    /// The meta group's replica on this node.
+    /// Returns this node's replica of the metadata group, which stores the users, grants, nodes and the list of rooms.
     pub fn meta(&self) -> &Group<E> {
         &self.inner.slots[0].group
     }
 
-    /// Returns the cluster's feature level from the local replica of meta. Every node supports the commands of this
-    /// level.
+    /// Returns the cluster's feature level, according to this node's copy of the metadata. Every node supports the log
+    /// commands of this level.
     pub fn feature_level(&self) -> u32 {
         self.meta().view(|machine| machine.cluster()).map_or(0, |cluster| cluster.feature_level)
     }

@@ -33,8 +33,8 @@ const CONTROL_LINK_BYTES_MAX: usize = 16 << 10;
 /// A replica that lacks more than this many entries counts as catching up. Its progress then no longer extends a
 /// caller's timeout, because the caller is better off at another node.
 const CAUGHT_UP_LAG_ENTRIES_MAX: u64 = 64;
-/// Extra time to wait for the answer of a node that has just lost the leadership. It still answers its earlier
-/// proposals as soon as its successor has committed them.
+/// Extra time to wait for the answer to a proposal that was forwarded to a leader which has since lost its leadership.
+/// That node can still answer once the new leader has committed the proposal.
 const OLD_LEADER_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// A proposal that the leader refuses for lack of disk space is retried for this long, because the leader may hand
 /// over. The time covers an election and learning its result.

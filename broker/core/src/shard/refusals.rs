@@ -11,7 +11,8 @@ use unibus_raft_store::env::{Env, InstantOf, now};
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// The nodes that refused, with the number of refusals in a row and the time until which each is not asked.
+/// The nodes that have refused to take over a leadership, each with its number of refusals in a row and the time until
+/// which it is not asked again.
 pub(super) struct LeadershipRefusals<E: Env> {
     nodes: BTreeMap<NodeId, (u32, InstantOf<E>)>,
     /// True while hand-overs are urgent, because this leader cannot serve clients.

@@ -75,9 +75,11 @@ impl<E: Env> Shards<E> {
         self.describe_space_shortage(replica, |voter| self.peers().is_reachable(voter) && !refusing.contains(&voter))
     }
 
-    /// Returns the reason to refuse a proposal if no majority of the voters has enough disk space, unless the proposal
-    /// is one that full disks allow. Messages are refused early, because once the disks take no entries at all,
-    /// commands that free space cannot be committed either.
+    /// Returns the reason to refuse a proposal if too many voters are low on disk space to form a majority. Proposals
+    /// that are allowed on nearly full disks are never refused.
+    ///
+    /// Messages are refused before the disks are completely full, because the commands that free space need log entries
+    /// too.
     fn describe_majority_low_on_space(&self, replica: &Group<E>, proposal: &Bytes) -> Option<String> {
         let is_low = |node: &NodeId| self.peers().is_reachable(*node) && self.peers().disk_full(*node).is_some();
         let low: BTreeSet<NodeId> = self.peers().ids().into_iter().filter(is_low).collect();
@@ -88,7 +90,8 @@ impl<E: Env> Shards<E> {
             .filter(|_| !is_encoded_allowed_on_full_disk(proposal))
     }
 
-    /// Returns a description of the shortage if this node and the voters for which `space` is true are not a majority.
+    /// Describes the lack of disk space if the voters that have space, counting this node, are not a majority;
+    /// otherwise returns `None`. `space` says whether a voter has space.
     fn describe_space_shortage(&self, replica: &Group<E>, space: impl Fn(NodeId) -> bool) -> Option<String> {
         let voters = replica.status().voters;
         let has_space = |voter: &&NodeId| **voter == self.node() || space(**voter);

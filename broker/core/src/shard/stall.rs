@@ -17,11 +17,11 @@ const CHECKS_UNTIL_STALLED: u32 = 4;
 /// Initial time for which a node leads nothing after a stall. It doubles whenever another stall follows soon.
 const BACKOFF_MIN: Duration = Duration::from_secs(30);
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// Replication rate, in bytes per second, from which a link counts as slow but not jammed. A 1 Mbit/s line gives each
-/// of two followers more than this.
+/// A group that replicates at least this many bytes per second counts as slow rather than stalled, and so keeps its
+/// leader. A 1 Mbit/s line gives each of two followers more than this.
 const REPLICATION_RATE_MIN: u64 = 40_000;
-/// A link that carries this many bytes per round trip does not count as jammed either. After packet loss, a long link
-/// carries only a few packets per round trip.
+/// A group that replicates at least this many bytes per round trip does not count as stalled, even if its rate per
+/// second is low. After packet loss, a link with high latency carries only a few packets per round trip.
 const BYTES_PER_ROUND_TRIP_MIN: f64 = 1_200.0;
 /// Time over which the replication rate is measured on a local network. It is about as long as [`CHECKS_UNTIL_STALLED`]
 /// checks.
@@ -43,8 +43,8 @@ impl<E: Env> Shards<E> {
 /// Tracks the uncommitted entries of the groups that this node leads, to detect stalls. `I` is the type of an instant.
 pub(super) struct StallDetector<I>(BTreeMap<GroupId, UncommittedEnds<I>>);
 
-/// The last log index of a group at each check in one term, for as long as that index is uncommitted. The oldest comes
-/// first.
+/// The indexes at which a group's log ended at the leader's earlier checks in one term, oldest first. An index is
+/// removed once it is committed.
 struct UncommittedEnds<I> {
     term: u64,
     ends: VecDeque<LogEnd<I>>,

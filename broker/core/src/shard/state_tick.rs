@@ -15,13 +15,14 @@ use unibus_raft_store::env::{Env, sleep, spawn};
 use super::{Shards, clock};
 use crate::failure::Failure;
 
-/// A leader starts a timer for a deadline once it is at most this far away. It checks for such deadlines once a second.
+/// The leader starts a timer once the expiry of a key or lock, or the due time of a schedule, is at most this far away.
+/// It looks for such deadlines once a second.
 const DEADLINE_LOOKAHEAD: Duration = Duration::from_secs(2);
 /// Maximum time to sleep while waiting for a deadline, so that a newly added, earlier deadline is noticed.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 
 impl<E: Env> Shards<E> {
-    /// Starts a task that proposes a tick at each upcoming deadline of a group's keys, locks and schedules. Does
+    /// Starts a task that expires a group's keys and locks and fires its schedules at their exact deadlines. Does
     /// nothing if this node does not lead the group, no deadline is near, or the task is already running.
     pub(crate) fn start_state_deadline_timer(&self, group: GroupId) -> Result<(), Failure> {
         if self.time_until_state_deadline(group)?.is_none()
@@ -74,8 +75,9 @@ impl<E: Env> Shards<E> {
         Ok(wait_ms.map(Duration::from_millis).filter(|wait| *wait <= DEADLINE_LOOKAHEAD))
     }
 
-    /// Returns the time, in Unix milliseconds, to which schedules must go back because most clocks were set back;
-    /// `None` if no schedule is ahead.
+    /// Detects that most nodes' clocks were set back while a group's schedules are still based on the later time.
+    /// Returns the corrected time to which the schedules must be rewound, in Unix milliseconds; `None` if none needs
+    /// that.
     fn schedule_rewind_ms(&self, group: GroupId) -> Result<Option<u64>, Failure> {
         let replica = self.group(group)?;
         let ceiling_ms = clock::ceiling(&self.voter_clocks_ms(group, |peers, node| peers.measured_clock_of(node))?);
@@ -106,8 +108,8 @@ impl<E: Env> Shards<E> {
         self.propose_and_see(group, Command::StateTick(tick)).await.map(drop)
     }
 
-    /// Returns the two times up to which keys, locks and schedules are due now: the group's log time, and the time on
-    /// which most clocks agree.
+    /// Returns two readings of the current time, in Unix milliseconds, that decide which keys, locks and schedules are
+    /// due: the clock of the group's log timestamps, and the time on which most nodes' clocks agree.
     fn log_and_agreed_ms(&self, group: GroupId) -> Result<(u64, u64), Failure> {
         Ok((self.log_time_now(group), self.agreed_ms(group)?.unwrap_or(0)))
     }

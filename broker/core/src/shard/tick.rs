@@ -55,8 +55,10 @@ impl<E: Env> Shards<E> {
         Ok(())
     }
 
-    /// Expires what is due; returns true if there may be more. Ages are judged by log time, and by the time that most
-    /// clocks agree on while log time is ahead of it.
+    /// Proposes a `Tick` command that deletes a group's expired data, if any is due. Returns true if more may be due.
+    ///
+    /// Ages are measured by the clock of the log's timestamps. While that clock is ahead, the time on which most nodes'
+    /// clocks agree is used instead.
     async fn propose_expiry_tick(&self, group: GroupId) -> Result<bool, Failure> {
         let replica = self.group(group)?;
         let Some(agreed) = self.agreed_ms(group)? else { return Ok(false) };
@@ -77,8 +79,8 @@ impl<E: Env> Shards<E> {
         Ok(is_known)
     }
 
-    /// Proposes a tick that records that log time is ahead of most clocks. The tick's timestamp is `agreed_ms`, the
-    /// time that most clocks agree on, instead of log time.
+    /// Proposes a `Tick` command that records that the log's timestamps are ahead of most nodes' clocks. The command's
+    /// own timestamp is `agreed_ms`, the time on which those clocks agree.
     async fn propose_time_in_doubt(&self, group: GroupId, agreed_ms: u64) -> Result<(), Failure> {
         let tick = Proposal { at_ms: agreed_ms, command: Some(Command::Tick(Tick { in_doubt: true })) };
         let (replica, tick) = (self.group(group)?, tick.encode_to_vec().into());
@@ -109,8 +111,9 @@ impl<E: Env> Shards<E> {
         Ok(())
     }
 
-    /// Returns the number of a wipe (a removal of deleted bytes from the nodes' files) that covers everything that was
-    /// deleted in a shard, as far as this node has applied its log. Begins one if there is none.
+    /// Starts a wipe, which removes the bytes of a shard's deleted messages from the nodes' files, and returns its
+    /// number. If an earlier wipe already covers all deletions that this node has applied, returns the number of that
+    /// wipe instead.
     pub async fn begin_wipe(&self, shard: GroupId) -> Result<u64, Failure> {
         let replica = self.group(shard)?;
         let now_ms = self.log_time_now(shard).max(self.time_ms());

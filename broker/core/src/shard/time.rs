@@ -14,8 +14,8 @@ use crate::failure::Failure;
 /// Retry delay suggested to clients until the clocks of the other nodes are known. The nodes are asked ten times a
 /// second.
 const UNKNOWN_CLOCKS_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// While the time is uncertain, a write may expire early by 1/`EARLY_EXPIRY_DIVISOR` of its lifetime. A room that keeps
-/// a week then stays writable with clocks that are an hour apart.
+/// While the nodes' clocks disagree, a write is accepted only if it can expire early by at most its lifetime divided by
+/// this number. A room that keeps messages for a week then stays writable with clocks that are an hour apart.
 const EARLY_EXPIRY_DIVISOR: u64 = 100;
 
 impl<E: Env> Shards<E> {
@@ -32,14 +32,15 @@ impl<E: Env> Shards<E> {
         Ok(slot.clock.stamp(clock.since_boot(), clock.now_ms(), agreed))
     }
 
-    /// Milliseconds by which a group's log time is ahead of the time that most clocks agree on; 0 within the
-    /// tolerated clock difference.
+    /// Returns the milliseconds by which the timestamps in a group's log are ahead of the time on which most clocks
+    /// agree; 0 if the difference is within the tolerance.
     pub fn log_time_ahead_ms(&self, group: GroupId) -> u64 {
         let Ok(Some(agreed)) = self.agreed_ms(group) else { return 0 };
         self.group(group).map_or(0, |replica| clock::doubt(replica.view(|machine| machine.log_time()), agreed))
     }
 
-    /// This node's estimate of a group's current log time. Waits are measured by it, and not by the node's own clock.
+    /// Estimates the timestamp that the group's leader would put on a log entry now, in Unix milliseconds. Waits for
+    /// due times use this time instead of the node's own clock.
     pub fn log_time_now(&self, group: GroupId) -> u64 {
         self.slot(group).map_or(0, |slot| slot.clock.estimate(self.inner.env.clock().since_boot()))
     }

@@ -13,11 +13,13 @@ use unibus_raft_store::meter::Meter;
 /// Lowest value of a shard's limit on publish bytes in flight, which applies while the shard is idle. It is enough for
 /// one part of a file.
 const WINDOW_BYTES_MIN: usize = 256 << 10;
-/// A shard's limit on publish bytes in flight grows by the bytes that were committed during the last two round trips
-/// plus this time. Two round trips let the limit double with each round trip.
+/// Target for the time that proposed publishes spend queued on their way to a commit.
+///
+/// A shard's limit on bytes in flight grows by the bytes that were committed within this time plus two round trips. The
+/// two round trips let the limit double with each round trip.
 const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(250);
-/// Maximum bytes in flight of the small publishes that have overtaken the queue while the shard's main limit on bytes
-/// in flight was reached.
+/// Maximum total size in flight of the small publishes that were proposed ahead of the queue. Small publishes may do so
+/// while the shard's main limit on bytes in flight is reached.
 const OVERTAKING_BYTES_MAX: usize = 64 << 10;
 
 /// Whether a batch of publishes was proposed in queue order, or overtook others. Each kind has its own limit on bytes
@@ -40,7 +42,8 @@ pub(super) struct Window<I> {
     is_limit_suspended: bool,
 }
 
-/// Returns how many batches may be in flight before the next one must be full to be proposed.
+/// Returns the number of publish batches in flight from which only full batches are proposed. It grows with
+/// `round_trip`.
 pub(super) fn pipeline_depth(round_trip: Duration) -> usize {
     BATCHES_IN_FLIGHT + extra_depth(round_trip)
 }

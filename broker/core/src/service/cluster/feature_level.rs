@@ -26,8 +26,8 @@ const LEVEL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl<E: Env> Service<E> {
-    /// Raises the cluster's feature level to the newest one that every node supports. The leader of meta calls this
-    /// periodically, and so do requests that would otherwise wait for that.
+    /// Raises the cluster's feature level to the newest one that every node supports. The leader of the metadata group
+    /// calls this periodically. A request that needs a new feature calls it too, to avoid waiting.
     pub(in crate::service) async fn raise_feature_level(&self) {
         let level = self.shards().feature_level();
         if level >= FEATURE_LEVEL {
@@ -64,8 +64,8 @@ impl<E: Env> Service<E> {
         try_join_all(behind.map(raise)).await.map(drop)
     }
 
-    /// Raises all groups to the newest level that every node knows, without waiting for the next round of meta's
-    /// leader. Returns when this node has applied that level.
+    /// Raises all Raft groups to the newest feature level that every node supports, without waiting for the periodic
+    /// check. Returns when this node has applied that level.
     #[doc(hidden)]
     pub async fn settle_level(&self) -> Outcome<()> {
         self.shards().barrier(GroupId::META).await?;
@@ -73,8 +73,10 @@ impl<E: Env> Service<E> {
         self.enable_feature_level("raise the feature level", known).await
     }
 
-    /// Enables keyrings, the stored keys of encrypted rooms, in all groups if every node supports them, and returns
-    /// whether they can be used. Otherwise callers send session keys to each device's mailbox, so that a cluster keeps
+    /// Enables keyrings, the stored keys of encrypted rooms, in all groups if every node supports them. Returns true if
+    /// they can be used.
+    ///
+    /// If the result is false, publishers send their session keys to each device separately, so that a cluster keeps
     /// working during its upgrade.
     pub(in crate::service) async fn enable_keyrings(&self) -> Outcome<bool> {
         while self.shards().feature_level() < KEYRINGS_LEVEL {
@@ -99,7 +101,7 @@ impl<E: Env> Service<E> {
         self.enable_feature_level(what, WORK_QUEUES_LEVEL).await
     }
 
-    /// Enables the feature level `level` in meta and all shards. Fails unless every node supports it. `what` names the
+    /// Enables the feature level `level` in all Raft groups. Fails unless every node supports it. `what` names the
     /// feature in the error.
     pub(in crate::service) async fn enable_feature_level(&self, what: &str, level: u32) -> Outcome<()> {
         self.raise_feature_level().await;
@@ -107,14 +109,15 @@ impl<E: Env> Service<E> {
         self.raise_shard_feature_levels().await
     }
 
-    /// Returns the limit of producers per user to put into a log entry that opens a producer; 0 while an older node
-    /// would ignore the field.
+    /// Returns the maximum number of producers per user, for the log entry that opens a producer. Returns 0 while the
+    /// cluster may have a node that is too old to enforce this limit.
     pub(in crate::service) fn producers_max(&self) -> u32 {
         if self.shards().feature_level() >= PRODUCER_LIMITS_LEVEL { PRODUCERS_PER_USER_MAX } else { 0 }
     }
 
-    /// Returns the time in milliseconds for which a producer is remembered, to put into its log entry: `asked_ms`, or
-    /// 0, which means a day, while an older node would ignore the field.
+    /// Returns how long the cluster should remember a producer, in milliseconds, for the log entry that opens it. The
+    /// result is `asked_ms`, unless the cluster may have a node that is too old to support the setting. It is then 0,
+    /// which means one day.
     pub(in crate::service) fn producer_kept_ms(&self, asked_ms: u64) -> u64 {
         if self.shards().feature_level() >= PRODUCER_EXPIRY_LEVEL { asked_ms } else { 0 }
     }

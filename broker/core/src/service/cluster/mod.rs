@@ -129,7 +129,7 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// The last status of each node; nodes in `silent` count as not reachable.
+    /// Returns the last reported status of each node. The nodes in `silent` are marked as unreachable.
     pub(super) fn statuses_with_unreachable(&self, silent: &BTreeSet<NodeId>) -> Vec<NodeStatus> {
         let status = |node: PlannedNode| {
             let status = self.status_of(node);
@@ -139,8 +139,9 @@ impl<E: Env> Service<E> {
         self.nodes().into_values().map(status).collect()
     }
 
-    /// Waits until this node knows all changes made before the call through any node: the registry, memberships,
-    /// leaders, and the status of the others. Groups without a leader keep their known state.
+    /// Brings this node's view of the cluster up to date: the list of nodes, the groups' members and leaders, and the
+    /// peers' statuses. Afterwards the view includes all changes made before the call, except in groups without a
+    /// leader.
     pub async fn see_changes(&self) {
         let barriers = self.shards().ids().map(|group| self.shards().barrier(group));
         futures::future::join(self.ask_peers(), futures::future::join_all(barriers)).await;
@@ -251,8 +252,8 @@ impl<E: Env> Service<E> {
         known.unwrap_or_else(|| format!("node {node}"))
     }
 
-    /// The nodes by id: from the registry, or from the plan while there is no registry. Each name occurs once, because
-    /// a node is left out as soon as a spare has its place.
+    /// Returns the cluster's nodes by id: the registered ones, or the planned ones while the cluster is still forming.
+    /// Each name occurs once, because a node that has rejoined under a new id is listed only under that id.
     pub(super) fn nodes(&self) -> BTreeMap<NodeId, PlannedNode> {
         let rows = self.shards().meta().view(|machine| machine.node_rows());
         let registered: Vec<_> =

@@ -23,7 +23,7 @@ use crate::service::permit::AdminPermit;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
-    /// Lists the nodes, those that ask to be admitted, and removed ones.
+    /// Lists the cluster's current nodes, the nodes that ask to join, and the removed nodes.
     pub async fn list_nodes(&self, caller: &Caller) -> Outcome<ListNodesResponse> {
         self.admin_permit(caller, "list nodes").await?;
         self.see_changes().await;
@@ -199,7 +199,7 @@ impl<E: Env> Service<E> {
         self.inner.parts.members.askers()
     }
 
-    /// Returns descriptions of the pending membership changes, as the leader of meta last reported them.
+    /// Returns descriptions of the pending membership changes, as the leader of the metadata group last reported them.
     fn pending_membership_changes(&self) -> Vec<String> {
         match self.shards().meta().leader() {
             Some(leader) if leader != self.node() => {
@@ -241,7 +241,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Returns true if a group has reached a node's wanted state, according to this node's replica.
+    /// Returns true if `node` has reached the state `wanted` (voting, drained or removed) in `group`, according to the
+    /// local replica.
     fn has_node_reached_state(&self, group: GroupId, node: NodeId, wanted: NodeState) -> bool {
         let Ok(replica) = self.shards().group(group) else { return false };
         let membership = replica.membership();

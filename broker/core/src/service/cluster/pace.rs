@@ -11,7 +11,8 @@ const RATE_UNDER_LOAD: u64 = 32 << 20;
 const RATE_MIN: u64 = 64 << 10;
 /// Time without new entries after which the cluster is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
-/// Maximum delay from late timers and slow reads that a backup makes up for by sending faster.
+/// A backup that falls behind its rate, because of late timers or slow reads, sends faster to recover at most this much
+/// time.
 const RECOVERABLE_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// The rate limiter of one backup. All times are measured from the start of the backup.

@@ -98,7 +98,8 @@ fn nodes_with_fast_clocks(nodes: &[NodeStatus]) -> Vec<&str> {
     fast.map(|(name, _)| name).collect()
 }
 
-/// Reports the clocks that differ from most others, or that no majority of them agrees.
+/// Adds a problem for the nodes whose clocks differ from the majority, or one problem if no majority of the clocks
+/// agrees.
 fn report_wrong_clocks(nodes: &[NodeStatus], problems: &mut Problems) {
     let offsets = clock_offsets(nodes);
     let wrong: Vec<_> = offsets.iter().filter(|(_, offset)| offset.abs() > CLOCK_SKEW_MAX.as_millis() as i64).collect();

@@ -38,8 +38,8 @@ impl<E: Env> Service<E> {
         Ok(RenewCertificatesResponse { node_id: self.node().0, peer_request, client_request, has_new_keys })
     }
 
-    /// Returns the key with which this node countersigns sign-in tokens. If the node's key files have changed, first
-    /// registers the new key in meta.
+    /// Returns the key with which this node signs sign-in tokens. If the node's key files have changed, first registers
+    /// the new key in the cluster's metadata.
     #[doc(hidden)]
     pub async fn sign_key(&self) -> Outcome<SigningKey> {
         let planned = &self.inner.parts.sign_key;

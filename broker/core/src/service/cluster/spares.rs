@@ -69,7 +69,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Returns true if `principal` is the cluster's only user, and some shard may not know its role yet.
+    /// Returns true if `principal` is the cluster's first and only user, and that user's role may not have been copied
+    /// to all shards yet.
     fn is_first_admin_pending(&self, principal: &Principal) -> bool {
         let meta = self.shards().meta();
         meta.view(|machine| machine.users(None, 2).len() == 1 && machine.pending_access(1).contains(principal))

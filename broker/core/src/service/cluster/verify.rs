@@ -15,11 +15,12 @@ use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Timeout for a lagging replica to reach the log index at which the replicas are compared.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Extra time, beyond the timeout of the inspected replica, for its answer to arrive.
+/// Time that is added to the timeout of a request for a peer's state hash, so that the answer can cross the network.
 const RESPONSE_TIME_MARGIN: Duration = Duration::from_millis(500);
 
 impl<E: Env> Service<E> {
-    /// Compares state hashes and sealed segments of all replicas.
+    /// Checks that all replicas of each Raft group hold the same data, by comparing the hashes of their state and of
+    /// their completed segment files.
     pub async fn verify(&self, caller: &Caller) -> Outcome<VerifyResponse> {
         self.admin_permit(caller, "verify").await?;
         let groups = self.shards().ids().map(|group| self.verify_group(group));
@@ -119,8 +120,8 @@ fn missing_content(missing: String) -> ReplicaContent {
     ReplicaContent { missing, ..ReplicaContent::default() }
 }
 
-/// Describes the differences between the replicas that answered. A segment that one of them has not sealed, or no
-/// longer has, is not a difference: the state hash covers the list of segments.
+/// Describes the differences between the replicas that answered. A segment file that one replica has not completed, or
+/// no longer has, does not count as a difference, because the state hash already covers the list of segments.
 fn describe_replica_differences(group: GroupId, index: u64, replicas: &[ReplicaContent]) -> Vec<String> {
     let mut hashes: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let mut segments: BTreeMap<u64, BTreeMap<String, Vec<&str>>> = BTreeMap::new();
@@ -139,8 +140,8 @@ fn describe_replica_differences(group: GroupId, index: u64, replicas: &[ReplicaC
     hashes.into_iter().chain(segments).collect()
 }
 
-/// Describes which nodes hold which of the differing `contents`, the most common first; `None` if all nodes hold the
-/// same.
+/// Describes how the nodes disagree, with the most common value first; `None` if they all agree. `contents` maps each
+/// value to the names of the nodes that have it.
 fn describe_disagreement(contents: &BTreeMap<String, Vec<&str>>) -> Option<String> {
     if contents.len() < 2 {
         return None;

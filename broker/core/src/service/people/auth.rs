@@ -19,9 +19,11 @@ use crate::service::{Failure, Outcome, Service};
 const CACHED_TOKENS_MAX: usize = 10_000;
 /// Maximum size of an encoded token in bytes. Real tokens have about 350.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
-/// Maximum time, in milliseconds, by which the node that issued a token may be ahead of this one. Nodes that hear a
-/// majority differ by at most two seconds, whatever their clocks show. Beyond this limit, the client signs in again at
-/// the node that refuses its token.
+/// Maximum time, in milliseconds, by which the clock of the node that issued a sign-in token may be ahead of this
+/// node's time.
+///
+/// Nodes that reach a majority correct their time to within two seconds of each other. If a token exceeds this limit,
+/// this node refuses it, and the client signs in again here.
 const ISSUER_CLOCK_AHEAD_MS_MAX: u64 = 30_000;
 
 /// The authenticated caller of a request.
@@ -152,8 +154,8 @@ impl<E: Env> Service<E> {
         Ok(renewed)
     }
 
-    /// Checks that a caller's user and device are still valid. An expired token does not end an open stream: tokens
-    /// are for signing in, and the rights are checked here.
+    /// Checks that the user and device of an open stream have not been revoked. The token's expiry is not checked,
+    /// because an open stream may outlive the token with which it was opened.
     pub(in crate::service) async fn reauthenticate_stream(&self, caller: &Caller) -> Outcome<()> {
         self.check_running()?;
         let (user, device) = caller.user()?;
@@ -251,8 +253,11 @@ impl<E: Env> Service<E> {
         Ok(VerifiedToken { user, device, device_expires_ms: bundle.expires_ms, expires_ms, issuer, issuer_key })
     }
 
-    /// Checks that a token has not expired, and that its expiry is at most the maximum lifetime away. Devices sign the
-    /// period that a node names, so a token from a node whose clock was ahead would otherwise stay valid for too long.
+    /// Checks that a token has not expired, and that its expiry is not further away than the maximum lifetime of a
+    /// token.
+    ///
+    /// A device takes the token's period from the clock of the issuing node. Without the second check, a token from a
+    /// node whose clock was ahead would stay valid for too long.
     fn check_token_expiry(&self, expires_ms: u64, now_ms: u64) -> Outcome<()> {
         if now_ms >= expires_ms {
             return Err(expired_failure("token", expires_ms, now_ms));

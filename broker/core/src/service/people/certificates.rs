@@ -58,8 +58,8 @@ impl<E: Env> Service<E> {
         Ok(self.certificates_of(key, root))
     }
 
-    /// Returns the signed event that created a room, with the certificates that vouch for the room, or else those for
-    /// its creator.
+    /// Returns the signed event that created a room, and the certificates that vouch for that room. If the room has
+    /// none, returns the certificates of its creator's key instead.
     pub async fn get_room_creation(
         &self,
         caller: &Caller,

@@ -132,7 +132,7 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Returns a user from the local replica of meta, or fails with `UserNotFound`.
+    /// Returns a user from this node's copy of the cluster's metadata, or fails with `UserNotFound`.
     pub(in crate::service) fn require_local_user(&self, user: &Handle) -> Outcome<User> {
         let row = self.shards().meta().view(|machine| machine.user(user));
         row.ok_or_else(|| {
@@ -141,7 +141,8 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Explains why devices of a user's earlier key cannot sign in.
+/// Returns the part of an error message that explains that the user's key was replaced, so that older devices cannot
+/// sign in.
 fn explain_key_change(user: &User) -> String {
     let change = user.key_change.as_ref().and_then(|proof| proof.change.as_ref());
     let change: KeyChange = change.and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();

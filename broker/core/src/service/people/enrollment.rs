@@ -10,7 +10,8 @@ use unibus_raft_store::env::{Env, Instant, InstantOf, now};
 
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// A join token stays usable for this long after the program that created it last polled.
+/// A token with which a new host can join the cluster stays usable for this long after the admin's `unibusctl` last
+/// polled for it.
 const TOKEN_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of join tokens in use at the same time. More would be a mistake in a script.
 const JOIN_TOKENS_MAX: usize = 16;
@@ -33,9 +34,11 @@ impl<E: Env> Default for Enrollments<E> {
 }
 
 impl<E: Env> Service<E> {
-    /// Stores a new host's application, and returns the admin's answer once there is one. A newer application replaces
-    /// an older one: the program that created the join token checks the sender, and that the token admits only one
-    /// node.
+    /// Stores the request of a new host that wants to join the cluster with a join token. Returns the admin's answer
+    /// once there is one.
+    ///
+    /// A newer request replaces an older one. This node only relays them: the admin's program that created the token
+    /// checks the sender, and admits only one node per token.
     pub fn enroll(&self, request: EnrollRequest) -> Outcome<EnrollResponse> {
         let application = validate_letter("application", request.application, APPLICATION_BYTES_MAX)?;
         let mut enrollments = self.lock_active_enrollments();
@@ -51,8 +54,8 @@ impl<E: Env> Service<E> {
         Ok(EnrollResponse { admission: attended.admission.clone() })
     }
 
-    /// Serves the program that created a join token: keeps the token usable, stores the program's answer, and returns
-    /// the new host's application if there is one.
+    /// Handles a poll from the admin's program that created a join token. Keeps the token usable, and stores the
+    /// program's answer for the new host. Returns the host's request to join, if one has arrived.
     pub async fn attend_enrollment(
         &self,
         caller: &Caller,

@@ -25,12 +25,13 @@ use crate::shard::propose::to_peer_error_response;
 
 /// Pause before a node that has not confirmed a change of access is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum number of interrupted changes of access that one round of the reconciler resumes.
+/// Maximum number of interrupted changes to access rights that the background task completes in one round.
 const FENCES_PER_ROUND_MAX: usize = 256;
 
 impl<E: Env> Service<E> {
-    /// Copies the current access rights of a user or role from meta into the log of every shard, so that they apply to
-    /// all later messages. Returns a message for each shard or node where they are not yet in effect.
+    /// Copies the current access rights of a user or role from the cluster's metadata into the log of every shard, so
+    /// that they apply to all later messages. Returns a warning for each shard or node where the rights are not yet in
+    /// effect.
     pub(in crate::service) async fn write_fences_and_confirm(&self, principal: &Principal) -> Vec<String> {
         let known = self.shards().meta().view(|machine| machine.access(principal));
         let takes_away = known.grants.is_empty() || known.status == UserStatus::Revoked as i32;
@@ -77,8 +78,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Waits for all nodes to apply the entries at `positions`, for at most the duration of a lease. Returns a message
-    /// for each node that has not confirmed them.
+    /// Waits for all nodes to apply the log entries at `positions`, and returns a warning for each node that has not
+    /// confirmed them. The timeout is `LEASE`, the time for which a node may check access without asking a leader.
     pub(in crate::service) async fn wait_for_confirmations(&self, positions: &[GroupPosition]) -> Vec<String> {
         let until = now::<E>() + LEASE;
         // A node that a spare is replacing counts too: it may only be cut off, and still hold a lease.
@@ -123,9 +124,10 @@ impl<E: Env> Service<E> {
         applied.map_or_else(|failure| to_peer_error_response(&failure), |_| Response::Confirmed(Confirmed {}))
     }
 
-    /// Completes interrupted changes of access. Only those that were already pending in the last round are resumed,
-    /// because the original call may still be working on the others. `seen` holds their principals, and is updated for
-    /// the next round.
+    /// Completes changes to access rights that were interrupted before they reached all shards.
+    ///
+    /// A change is resumed only if the previous call already found it pending, because its original request may still
+    /// be running. `seen` holds the users and roles of those changes, and is updated for the next call.
     pub(in crate::service) async fn resume_pending_fences(&self, seen: &mut BTreeSet<String>) {
         let pending = self.shards().meta().view(|machine| machine.pending_access(FENCES_PER_ROUND_MAX));
         let waiting = pending.iter().map(Principal::to_string).collect();

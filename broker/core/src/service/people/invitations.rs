@@ -65,8 +65,8 @@ impl<E: Env> Service<E> {
         Ok(ListInvitationsResponse { invitations: page.into_iter().map(|(_, row)| row).collect(), next_page_token })
     }
 
-    /// Returns a user's invitation. The invited user also gets the newest roster event of each room in it, which is
-    /// needed to join that room.
+    /// Returns a user's invitation. If the caller is the invited user, the response also identifies the newest
+    /// membership event of each room in the invitation, which the user needs in order to join.
     pub async fn get_invitation(
         &self,
         caller: &Caller,
@@ -92,8 +92,8 @@ impl<E: Env> Service<E> {
         Ok(GetInvitationResponse { invitation: Some(row), heads })
     }
 
-    /// Returns the height and hash of the newest roster event in the room of an invitation; `None` unless `user` is a
-    /// member, or the inviter is still an admin of the room.
+    /// Returns the position and hash of the newest membership event in the room to which `user` is invited. Returns
+    /// `None` if `user` is not yet a member and the inviter is no longer an admin of that room.
     fn roster_head(&self, invitation: &Signed, user: &Handle) -> Option<RosterHead> {
         let invitation: RoomInvitation = invitation.decode_unverified().ok()?;
         let wanted = RoomLookup::Id(RoomId::from_bytes(&invitation.room_id).ok()?);
@@ -140,8 +140,8 @@ impl<E: Env> Service<E> {
         Ok(invitation.rooms.into_iter().filter_map(with_room).collect())
     }
 
-    /// Records a user's current invitation in each of its rooms, and removes it from those rooms of the `earlier`
-    /// invitation that it no longer includes.
+    /// Records a user's current invitation in each room that it includes. Removes the invitation from those rooms in
+    /// `earlier` that it no longer includes.
     async fn record_invitation_in_rooms(
         &self,
         user: &Handle,
@@ -230,7 +230,7 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// Checks that a user has accepted an invitation with this room in it, and returns the room's shard.
+    /// Checks that a user has accepted an invitation that includes this room, and returns the room's shard.
     pub(in crate::service) async fn require_accepted_invitation(
         &self,
         user: &Handle,

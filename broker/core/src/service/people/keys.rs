@@ -33,7 +33,8 @@ const MAILBOX_WAIT_MAX: Duration = Duration::from_secs(10);
 type ItemsByShard<T> = BTreeMap<GroupId, (Vec<usize>, Vec<T>)>;
 
 impl<E: Env> Service<E> {
-    /// Fills the pool of one-time keys of the caller's device.
+    /// Uploads one-time public keys for the caller's device. Other devices each take one to start an encrypted session
+    /// with it.
     pub async fn publish_keys(&self, caller: &Caller, request: PublishKeysRequest) -> Outcome<PublishKeysResponse> {
         let (user, device) = caller.user()?;
         let bundle: DeviceBundle = self.device_bundle(user, device)?.decode_unverified()?;
@@ -56,8 +57,10 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Takes a one-time key of each device. Only users who share a room may use up each other's keys: others could
-    /// drain the pool, and force senders to fall back to a reused key.
+    /// Removes and returns one one-time public key of each requested device, for starting encrypted sessions.
+    ///
+    /// The caller must share a room with the device's user. Otherwise anybody could use up a device's keys, and force
+    /// senders to use its reusable fallback key.
     pub async fn claim_keys(&self, caller: &Caller, request: ClaimKeysRequest) -> Outcome<ClaimKeysResponse> {
         let (user, device) = caller.user()?;
         check::parse_request_id(&request.request_id)?;
@@ -86,8 +89,8 @@ impl<E: Env> Service<E> {
         Ok(ClaimKeysResponse { keys })
     }
 
-    /// Returns those of `users` who have access to `room`, as the caller must too. The caller's own user is always
-    /// kept.
+    /// Returns those of `users` who have access to `room`. The caller's own user is always kept. Fails if `users` names
+    /// anybody else and the caller has no access to the room.
     async fn users_sharing_room(
         &self,
         caller: &Caller,

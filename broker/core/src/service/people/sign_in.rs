@@ -73,8 +73,8 @@ impl<E: Env> Service<E> {
         signed_in
     }
 
-    /// Returns the peer that issued the request's nonce, according to its claims; `None` if that is this node or no
-    /// peer.
+    /// Returns the other node that issued the challenge which a sign-in request answers; `None` if the request names
+    /// this node or an unknown one.
     fn challenge_issuer(&self, request: &SignInRequest) -> Option<NodeId> {
         let claims: TokenClaims = request.claims.as_ref()?.decode_unverified().ok()?;
         let giver = NodeId(claims.node_id);
@@ -185,8 +185,11 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Checks that a first sign-in is signed by the device whose bundle it carries. Only the holder of that device's
-    /// key may cause a log entry; device lists and bundles are public, so presenting them proves nothing.
+    /// Checks that a sign-in which brings a user's first device list is signed with the key of the device that signs
+    /// in.
+    ///
+    /// Storing the list costs a log entry, which only the holder of that key may cause. Device lists and their signed
+    /// keys are public, so presenting them proves nothing.
     fn verify_first_device_list(
         &self,
         user: &Handle,

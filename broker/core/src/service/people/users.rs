@@ -197,7 +197,7 @@ fn reinstate_request_id(request_id: &[u8]) -> Bytes {
 
 /// The result of adding or changing a user.
 struct UserChangeResult {
-    /// Index of the change in the log of meta.
+    /// Index of the change in the Raft log of the metadata group.
     index: u64,
     user: User,
     created: bool,

@@ -34,8 +34,8 @@ use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Maximum number of entries that are read in search of a consumer's oldest job, skipping entries that are not jobs.
 const NON_JOBS_SKIPPED_MAX: u64 = 32;
-/// Two jobs of a fetch are read together if at most this many entries lie between them. Each read takes whole records
-/// from the disk anyway.
+/// Two fetched jobs are read from disk in one operation if at most this many entries lie between them. The extra
+/// entries cost little, because the disk is read in whole records anyway.
 const READ_GAP_MAX: u64 = 16;
 /// Interval at which a waiting fetch checks that this node still receives entries. It is short compared to a failover.
 pub(super) const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -89,8 +89,8 @@ impl AuthorizedConsumer {
         self.permit.member().filter(|_| is_encrypted).map(|member| member.since_sequence)
     }
 
-    /// Returns the sequence at which the caller joined the encrypted room, if the caller can take over jobs from there
-    /// on that were declined by workers who joined later and could not decrypt them; otherwise `None`.
+    /// Checks whether the consumer has jobs that other workers could not decrypt, but that the caller can, because the
+    /// caller joined the encrypted room earlier. If so, returns the sequence at which the caller joined.
     fn declined_jobs_start_sequence<R: Rows>(&self, machine: &Machine<R>) -> Option<u64> {
         self.member_since().filter(|since| machine.has_declined(self.permit.room, (&self.user, &self.name), *since))
     }
@@ -158,8 +158,9 @@ impl<E: Env> Service<E> {
         ))
     }
 
-    /// Returns true if a work queue must keep the jobs that the caller skips: either the caller asks for that
-    /// (`is_wanted`), or the caller may not purge the room.
+    /// Returns true if a work queue must keep, rather than delete, the jobs that the caller makes a consumer skip. They
+    /// are kept if the caller asks for that (`is_wanted`) or may not purge the room, provided that all nodes support
+    /// keeping them.
     fn must_keep_skipped_jobs(
         &self,
         AuthorizedConsumer { permit, actor, .. }: &AuthorizedConsumer,
@@ -352,7 +353,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Advances the start of a consumer's unfinished range past the entries that the shard knows are not jobs.
+    /// Advances the start of `todo.unfinished` to the consumer's first unfinished job, skipping entries that are known
+    /// not to be jobs, such as membership changes.
     pub(in crate::service) fn skip_leading_non_jobs(&self, todo: &mut ConsumerBacklog) {
         let Ok(replica) = self.shards().group(todo.shard) else { return };
         let has_work = todo.consumer.undelivered > 0 || todo.consumer.unacked > 0;
@@ -360,9 +362,11 @@ impl<E: Env> Service<E> {
         todo.unfinished.start = first.map_or(todo.unfinished.end, |first| first.min(todo.unfinished.end));
     }
 
-    /// Returns the log time of a consumer's oldest unfinished message. If there is none, returns `None` and sets the
-    /// consumer's backlog to 0. Entries from before feature level 9 must be read to tell whether they are jobs. If many
-    /// in a row are not, the result is the time of the last one that was read.
+    /// Returns the timestamp of a consumer's oldest unfinished job, in Unix milliseconds. If there is none, returns
+    /// `None` and sets the consumer's backlog to 0.
+    ///
+    /// Entries from before feature level 9 must be read to tell whether they are jobs. If the limit on such reads is
+    /// reached before a job is found, the result is the timestamp of the last entry that was read.
     pub(in crate::service) async fn oldest_unfinished_job_ms(
         &self,
         todo: &mut ConsumerBacklog,
@@ -487,7 +491,7 @@ impl<E: Env> Service<E> {
         Ok(response)
     }
 
-    /// Returns the fetch id to put into a log entry: `fetch_id`, or 0 while an older node would ignore it.
+    /// Returns `fetch_id` if all nodes support fetch ids in log entries, and otherwise 0.
     fn fetch_id_for_log(&self, fetch_id: u64) -> u64 {
         if self.shards().feature_level() >= FETCH_IDS_LEVEL { fetch_id } else { 0 }
     }
@@ -563,8 +567,9 @@ impl<E: Env> Service<E> {
         self.lost_access_failure(actor, permit.shard, permit.room, &wanted)
     }
 
-    /// Waits until the consumer has a message to deliver, and returns false if `ends` passes first. If a message is due
-    /// only by this node's clock, waits an additional `patience` for the leader's clock.
+    /// Waits until the consumer has a job to deliver, and returns false if the deadline `ends` passes first. If the job
+    /// has only just become due by this node's clock, waits for another `patience`, because the leader's clock may be
+    /// behind.
     async fn wait_for_jobs(
         &self,
         target @ AuthorizedConsumer { permit, user, name, .. }: &AuthorizedConsumer,
@@ -600,8 +605,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Reads the messages that the log has assigned to a fetch, and builds the response. Acknowledges the entries that
-    /// are not jobs, and releases the messages that exceed `bytes_max`.
+    /// Reads the entries that the consumer has handed out for a fetch, and builds the worker's response. Entries that
+    /// are not jobs are acknowledged at once. Jobs that do not fit into `bytes_max` are given back to the consumer.
     async fn build_fetch_response(
         &self,
         target: &AuthorizedConsumer,
@@ -631,8 +636,8 @@ impl<E: Env> Service<E> {
         Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms, history, missed: 0 })
     }
 
-    /// Reads the entries of several nearby ranges of sequences that a fetch was assigned into `out`, in as few reads as
-    /// their size allows.
+    /// Reads fetched entries from disk and adds them to `out`. `runs` are their ranges of sequences, which lie close
+    /// together, so that one read can cover several ranges.
     async fn read_fetched_ranges(
         &self,
         permit: &Permit,
@@ -672,7 +677,7 @@ fn end_sequence_of(run: &HandedOut) -> u64 {
     run.first_sequence + u64::from(run.count)
 }
 
-/// A consumer, with the range of its room's timeline from its first unfinished entry to the end.
+/// A consumer, with the range of sequences from its first unfinished entry to the end of its room.
 #[derive(Clone)]
 pub(in crate::service) struct ConsumerBacklog {
     pub shard: GroupId,

@@ -6,7 +6,7 @@ use unibus_raft_store::env::Env;
 
 use crate::service::Service;
 
-/// Number of subjects that are read at a time from the list of rooms in meta.
+/// Number of subjects that are read at a time from the cluster's list of rooms.
 const SCAN_BATCH_SIZE: usize = 1_000;
 
 impl<E: Env> Service<E> {

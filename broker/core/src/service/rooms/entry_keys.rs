@@ -14,8 +14,9 @@ use crate::service::permit::Permit;
 use crate::service::{Outcome, Service};
 
 impl<E: Env> Service<E> {
-    /// Returns the hashed ordering keys of up to `count_max` entries that a consumer delivers next; `None` if the
-    /// consumer has no key header.
+    /// Returns the hashes of the ordering keys of a consumer's next entries, at most `count_max`. An ordering key is a
+    /// header value, and jobs with the same value run one after another. Returns `None` if the consumer does not order
+    /// its jobs by a header.
     pub(super) async fn read_next_ordering_keys(
         &self,
         permit: &Permit,

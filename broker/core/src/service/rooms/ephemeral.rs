@@ -58,9 +58,11 @@ impl<E: Env> Service<E> {
         Ok(PublishResponse { request: tag, outcomes, time_ms, ..PublishResponse::default() })
     }
 
-    /// Returns the permit to publish, and for each message the reason to reject it, if any. If a message's encryption
-    /// epoch does not match, checks again after a read barrier, because this node may not yet have the members and
-    /// keyring that the sender used.
+    /// Checks the messages for an ephemeral room. Returns the permit to publish, and for each message the reason to
+    /// reject it, if any.
+    ///
+    /// If a message was encrypted for a different generation of the room's keys (epoch), this node catches up with the
+    /// leader and checks again, because it may not yet know the members and keys that the sender used.
     async fn check_ephemeral_messages(
         &self,
         caller: &Caller,

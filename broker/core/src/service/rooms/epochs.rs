@@ -16,8 +16,8 @@ use crate::service::{Outcome, Service};
 const REVOCATIONS_PER_ROUND_MAX: usize = 256;
 
 impl<E: Env> Service<E> {
-    /// Starts a new encryption epoch in each of a user's encrypted rooms, after the user or one of their devices was
-    /// revoked. Returns a message for each shard where that has not finished.
+    /// Makes each of a user's encrypted rooms switch to new keys (a new epoch), after the user or one of their devices
+    /// was revoked. Returns a warning for each shard where the switch has not finished.
     pub(in crate::service) async fn rotate_epochs_after_revocation(&self, user: &Handle) -> Vec<String> {
         let home = self.shards().of_user(user);
         let pending = async {
@@ -48,8 +48,9 @@ impl<E: Env> Service<E> {
         missing
     }
 
-    /// Like [`rotate_epochs_after_revocation`](Self::rotate_epochs_after_revocation), for a change that this node has
-    /// already applied. Skips the read barrier if the change has left no pending revocation.
+    /// Makes a user's encrypted rooms switch to new keys if a revocation is pending. Unlike
+    /// [`rotate_epochs_after_revocation`](Self::rotate_epochs_after_revocation), it asks no leader if none is pending,
+    /// so this node must already have applied the user's change.
     pub(in crate::service) async fn rotate_epochs_if_pending(&self, user: &Handle) -> Vec<String> {
         let home = self.shards().group(self.shards().of_user(user));
         let is_pending = home.is_ok_and(|home| home.view(|machine| machine.revocation(user)).is_some());
@@ -80,9 +81,10 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Completes interrupted revocations. Only those that were already pending in the last round are resumed, because
-    /// the original call may still be working on the others. `seen` holds their users, and is updated for the next
-    /// round.
+    /// Completes the switch to new room keys for revocations that were interrupted.
+    ///
+    /// A revocation is resumed only if the previous call already found it pending, because its original request may
+    /// still be running. `seen` holds the users of those revocations, and is updated for the next call.
     pub(in crate::service) async fn resume_pending_revocations(&self, seen: &mut BTreeSet<Handle>) {
         let shards = self.shards().ids().filter(|group| !group.is_meta());
         let replicas = shards.filter_map(|shard| self.shards().group(shard).ok());

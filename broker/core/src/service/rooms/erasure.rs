@@ -19,7 +19,8 @@ use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 use crate::shard::propose::to_peer_error_response;
 
-/// Timeout for a node to report the progress of its wipes. After it, the node is listed as unreachable.
+/// Timeout for a node to report how far it has removed deleted messages from its files. A node that does not answer in
+/// time is listed as unreachable.
 const WIPE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<E: Env> Service<E> {

@@ -26,11 +26,13 @@ use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Maximum number of rooms in one response to `FindWork`.
 const ROOMS_PER_RESPONSE_MAX: usize = 32;
-/// Minimum time between two searches for a waiting worker, however many entries the shards apply.
+/// Minimum pause between two searches for jobs on behalf of a waiting worker. Without it, each applied log entry would
+/// start a search.
 const SEARCH_PAUSE: Duration = Duration::from_millis(2);
 /// Number of consumers that one step of a scan examines.
 const SCAN_BATCH_SIZE: usize = 1_000;
-/// Timeout for a change of a filter's consumer to reach all its rooms. A shard updates 32,000 rooms a second.
+/// Timeout for applying a change of a wildcard consumer to all the rooms that match its filter. A shard updates 32,000
+/// rooms a second.
 const ALL_ROOMS_UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Identifies a consumer that covers all rooms matching a filter: by its owner, name and filter.
@@ -45,8 +47,8 @@ impl FilterConsumerId {
         room.subject.parse().is_ok_and(|subject| self.filter.matches(&subject))
     }
 
-    /// Returns true if the shard in `machine` has a consumer with this owner and name, whose filter is the same or
-    /// wider.
+    /// Returns true if the shard whose state is `machine` has a consumer with this owner and name, whose filter matches
+    /// at least the same rooms as this one's.
     fn is_covered_in_shard<R: Rows>(&self, machine: &Machine<R>) -> bool {
         let found = machine.filter_consumers(&self.user, Some(&self.name));
         found
@@ -76,7 +78,8 @@ impl<E: Env> Service<E> {
         self.room_shards().all(has)
     }
 
-    /// Creates, changes or removes a consumer over a filter in all shards.
+    /// Creates, changes or removes a consumer that covers all rooms matching a filter. The change is made in every
+    /// shard.
     pub async fn change_filter(&self, caller: &Caller, request: ChangeFilterRequest) -> Outcome<ChangeFilterResponse> {
         let named = FilterConsumerId {
             user: caller.user()?.0.clone(),
@@ -123,9 +126,10 @@ impl<E: Env> Service<E> {
         self.wait_until_all_rooms_updated(&named).await.map(|()| ChangeFilterResponse {})
     }
 
-    /// Returns the consumer whose settings a new consumer over a filter inherits: the oldest one with the same owner
-    /// and name, in a matching room or over a narrower filter. Fails if `key_header` is set and any such consumer has a
-    /// different one.
+    /// Finds the existing consumer from which a new wildcard consumer inherits its settings.
+    ///
+    /// The candidates have the same owner and name, and cover either one matching room or a narrower filter. The oldest
+    /// is chosen. Fails if `key_header` is set and a candidate orders its jobs by a different header.
     async fn find_template_consumer(
         &self,
         named: &FilterConsumerId,
@@ -207,8 +211,8 @@ impl<E: Env> Service<E> {
         Ok(ListFiltersResponse { consumers })
     }
 
-    /// Returns rooms that have jobs for a consumer that covers a filter, and waits for one if there is none. The call
-    /// changes nothing.
+    /// Returns the rooms in which a wildcard consumer has jobs, and waits for a job if there is none. The call does not
+    /// take the jobs.
     pub async fn find_work(&self, caller: &Caller, request: FindWorkRequest) -> Outcome<FindWorkResponse> {
         let (actor, _) = caller.user()?;
         let (user, name) = parse_consumer_owner_and_name(actor, &request.name)?;
@@ -280,7 +284,8 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Returns whether the filter selects a room, and `actor` may fetch from its consumer there.
+/// Returns true if `room` matches the filter of the consumer `named`, and `actor` may fetch that consumer's jobs in the
+/// room.
 fn may_fetch_in_room<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, named: &FilterConsumerId) -> bool {
     let readable = |user| machine.room_access(room, user).filter(|(row, may)| may.subscribe && row.closed_ms == 0);
     if !readable(&named.user).is_some_and(|(row, _)| named.matches_room(&row)) {

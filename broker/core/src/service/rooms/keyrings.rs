@@ -59,9 +59,9 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// Returns the permit for a room and a page of its members, after read barriers that make their device lists at
-    /// least as new as the room's state. Otherwise a publisher could encrypt the room's new keys for an outdated list
-    /// of devices.
+    /// Returns the permit for a room and a page of its members. First catches up with the leaders, so that the members'
+    /// device lists on this node are at least as new as the room's state. Otherwise a publisher could encrypt the
+    /// room's new keys for an outdated list of devices.
     async fn members_page_after_barriers(
         &self,
         caller: &Caller,
@@ -235,8 +235,8 @@ impl<E: Env> Service<E> {
         Ok(ListKeyringsResponse { keyrings })
     }
 
-    /// Returns the two device ids for which keyring secrets may be encrypted for the caller: the id of the caller's
-    /// device, and the placeholder id that stands for the user key.
+    /// Returns the two recipient ids under which the caller may have been given room keys: the id of the caller's
+    /// device, and a placeholder id for keys that were encrypted to the caller's user key.
     pub(super) fn wrap_recipient_ids(&self, caller: &Caller) -> Outcome<[DeviceId; 2]> {
         let (user, device) = caller.user()?;
         Ok([device, stand_in_device(&self.require_local_user(user)?.user_key)])

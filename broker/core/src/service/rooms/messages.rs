@@ -27,8 +27,8 @@ use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 use crate::spans::{Spans, TARGET};
 
-/// Retry delay suggested when a room cannot remember more message ids. It is the interval of the ticks that expire old
-/// ids.
+/// Retry delay suggested when a room's table of message ids, which detects duplicates, is full. Expired ids are removed
+/// at this interval.
 const IDS_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl<E: Env> Service<E> {
@@ -177,8 +177,8 @@ impl<E: Env> Service<E> {
         Err(Failure::new(ErrorCode::RateLimited, message).after(IDS_FULL_RETRY_DELAY))
     }
 
-    /// Raises the shard to the feature level at which it checks replies, if all nodes support that level. A restored
-    /// shard may be behind, because it has the level of its backup.
+    /// Raises a shard to the feature level at which it refuses replies to messages that a restore has lost, if all
+    /// nodes support that level. A restored shard may be below the cluster's level, because it has that of its backup.
     async fn enable_reply_checks(&self, shard: GroupId) -> Outcome<()> {
         if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= REPLIES_LEVEL {
             return Ok(());
@@ -230,8 +230,8 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// Returns the log time, in milliseconds, against which reads check a message's time to live. Returns 0 while log
-    /// time is ahead of most clocks, so that no message expires early.
+    /// Returns the current time for deciding whether a message of `shard` has expired, in Unix milliseconds. Returns 0
+    /// while the timestamps in the shard's log are ahead of most clocks, so that no message expires early.
     pub(in crate::service) fn expiry_clock_ms(&self, shard: GroupId) -> u64 {
         let Ok(replica) = self.shards().group(shard) else { return 0 };
         let is_in_doubt = replica.view(|machine| machine.group_row().time_in_doubt);
@@ -290,8 +290,8 @@ fn hide_unless_published_by(guest: &Handle, delivery: &mut Delivery) {
     }
 }
 
-/// Returns the lowest sequence at which a reader may start: the room's oldest kept sequence (its floor), minus the
-/// number of expired messages directly below it.
+/// Returns the lowest sequence at which a reader may start. That is the room's oldest stored entry, or an earlier one
+/// if all entries in between were deleted because they expired.
 fn lowest_readable_sequence(row: &RoomRow) -> u64 {
     row.floor.saturating_sub(row.expired)
 }

@@ -145,7 +145,8 @@ impl<E: Env> Service<E> {
         Ok(ListMembersResponse { members: page.into_iter().map(member).collect(), next_page_token })
     }
 
-    /// Reads the signed roster events of a room, also of a removed one.
+    /// Reads a page of a room's roster, the signed history of its members and settings. It also works for a removed
+    /// room.
     pub async fn read_roster(&self, caller: &Caller, request: ReadRosterRequest) -> Outcome<ReadRosterResponse> {
         let size = check::resolve_page_size("page_size", request.page_size)?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
@@ -235,8 +236,8 @@ impl<E: Env> Service<E> {
         Ok(AppendRosterResponse { sequence, room })
     }
 
-    /// Verifies a roster event with the state machine's own check, before it costs a log entry. If the local replica
-    /// refuses the event, checks again after a read barrier.
+    /// Verifies a signed change of a room's members or settings before it is proposed, so that an invalid one costs no
+    /// log entry. If the local replica rejects the change, catches up with the leader and checks again.
     async fn verify_roster_event(&self, shard: GroupId, event: &Signed, actor: &ActorProof) -> Outcome<()> {
         let cluster = self.inner.parts.identity.cluster;
         let now_ms = self.now_ms();
@@ -264,8 +265,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Fails if a room policy needs a feature that some node does not support, or combines `until_acked` with an
-    /// ephemeral room.
+    /// Fails if a room's settings need a feature that some node does not support. Also fails if an ephemeral room,
+    /// which stores nothing, should keep messages until they are acknowledged (`until_acked`).
     async fn check_policy_supported(&self, policy: &RoomPolicy, until_acked: bool) -> Outcome<()> {
         if until_acked {
             self.require_feature_level("rooms that keep messages until they are acknowledged", UNTIL_ACKED_LEVEL)

@@ -27,8 +27,8 @@ struct PageScan<'a> {
     start: u64,
     /// The sequence that the scan has reached. It has covered everything between `start` and here.
     reached_sequence: u64,
-    /// The sequence at which the scan must stop: the room's floor when reading backwards, and otherwise its next
-    /// sequence.
+    /// The sequence at which the scan must stop: the room's oldest stored entry when reading backwards, and otherwise
+    /// the end of the room.
     end: u64,
     /// The entries of the page so far, in the order in which they were scanned.
     deliveries: Vec<Delivery>,

@@ -15,11 +15,11 @@ use unibus_raft_store::env::{Env, Instant, now, sleep};
 
 use crate::service::{Failure, Outcome, Service};
 
-/// Size of the allowed burst: a user may use this much time's worth of the rate limit at once.
+/// Burst allowance of the rate limit: a user may publish at once as much as the limit allows in this duration.
 const BURST_DURATION: Duration = Duration::from_secs(1);
 /// Maximum time by which the rate limit delays a request. A request that would wait longer is refused.
 const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(500);
-/// Number of remembered users above which those with an unused quota are forgotten.
+/// When the rate limiter tracks this many users, it forgets those whose allowance has fully refilled.
 const TRACKED_USERS_MAX: usize = 4_096;
 
 /// The rate limits on what each user may publish through one node.
@@ -43,8 +43,8 @@ impl RateLimiter {
         Self { quota, ..Self::default() }
     }
 
-    /// Charges messages and bytes to a user. `Ok` is the time to wait before sending them; `Err` the time after which
-    /// to retry, with nothing charged.
+    /// Counts `messages` and `bytes` against a user's rate limit, and returns the time to wait before publishing them.
+    /// If the wait would be too long, counts nothing, and returns the delay for a retry as the error.
     fn charge_user(&self, now: Duration, user: &Handle, messages: usize, bytes: usize) -> Result<Duration, Duration> {
         let Quota { messages: per_second, bytes: bytes_per_second } = self.quota;
         let cost = |used: usize, limit: Option<u64>| {

@@ -15,13 +15,15 @@ use unibus_raft_store::env::Env;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Maximum number of signatures on a restore notice. A plan has at most two generations of its certificate authority.
+/// Maximum number of signatures on the notice that announces a cluster restore. Each client CA signs it, and a cluster
+/// has at most two, while one replaces the other.
 const SIGNATURES_MAX: usize = 2;
 /// Size of the longest ECDSA signature with P-256 in ASN.1.
 const SIGNATURE_BYTES_MAX: usize = 72;
 
 impl<E: Env> Service<E> {
-    /// Takes one step of restoring a consumer of any user, for an admin of the room.
+    /// Carries out one step of recreating a consumer with its saved state; the request names the step. The caller must
+    /// be an admin of the room, and the consumer may belong to any user.
     pub async fn restore_consumer(
         &self,
         caller: &Caller,
@@ -47,8 +49,8 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// Returns the id of the local replica's history, which is the time of the cluster's last restore or recovery; 0
-    /// before the first.
+    /// Returns the time of the cluster's last restore or recovery according to the local replica of `group`; 0 if there
+    /// was none. Clients use this value as the id of the restore.
     pub(super) fn history_id_of(&self, group: GroupId) -> Outcome<u64> {
         Ok(self.shards().group(group)?.view(|machine| machine.restored_ms()))
     }
@@ -60,9 +62,13 @@ impl<E: Env> Service<E> {
         Ok(cut.filter(|_| !mutants::is(mutants::CUT_IGNORED)))
     }
 
-    /// Like [`first_sequence_changed_by_restore`](Self::first_sequence_changed_by_restore), but for a reader that must
-    /// miss nothing. If the cluster does not know the restore that `history` identifies, everything that the reader has
-    /// read since then may differ, so the result is at most `restored_from`, where that reading began.
+    /// Returns the sequence from which a reader must read a room again after a restore, in order to miss nothing;
+    /// `None` if no restore affects the reader.
+    ///
+    /// `history` identifies the last restore that the reader knows. Normally the result is
+    /// [`first_sequence_changed_by_restore`](Self::first_sequence_changed_by_restore). If the cluster does not know
+    /// that restore, everything that was read since then may differ, so the result goes back to `restored_from`, where
+    /// that reading began.
     pub(super) fn safe_resume_sequence_after_restore(
         &self,
         permit: &Permit,

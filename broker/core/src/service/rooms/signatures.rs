@@ -11,7 +11,7 @@ use crate::service::permit::Permit;
 use crate::service::{Caller, Failure, Outcome, Service};
 
 impl<E: Env> Service<E> {
-    /// Verifies the signatures of a request, if its room is signed.
+    /// Verifies the signatures of the messages in a publish request, if the room requires signed messages.
     pub(super) fn check_signatures(&self, caller: &Caller, permit: &Permit, request: &PublishRequest) -> Outcome<()> {
         // The message that asks for a producer's next number is never stored, but an ephemeral room would send it.
         let is_question = request.first_number == PRODUCER_QUESTION && !Self::is_ephemeral(permit);

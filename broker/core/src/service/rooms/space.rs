@@ -24,13 +24,14 @@ use crate::service::{Caller, Failure, Outcome, Service, check};
 use crate::shard::batcher::Published;
 use crate::spans::Spans;
 
-/// Retry delay suggested to a publisher whose room is full. It is the interval of the ticks that delete finished jobs.
+/// Retry delay suggested to a publisher whose room has reached its size quota. Finished jobs are deleted at this
+/// interval.
 const ROOM_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Approximate bytes that a stored message takes beside its content and its sender's handle: ids, numbers and a time.
 const ENTRY_OVERHEAD_BYTES: usize = 44;
 
-/// The room quotas, cached with the applied index of meta at which they were read, so that a publish need not look them
-/// up.
+/// A cache of the rooms' size quotas, so that a publish need not look them up. It records the index of the metadata log
+/// at which the quotas were read.
 #[derive(Default)]
 pub(in crate::service) struct CachedQuotas {
     index: Option<u64>,
@@ -123,7 +124,8 @@ fn count_messages_within_quota(group: &PublishGroup, repeats: &[bool], mut size:
     group.messages.len()
 }
 
-/// Adds the outcome of the last `count` messages of a request, which were not proposed.
+/// Appends a rejection to `outcomes` for the last `count` messages of a publish request, which did not fit into the
+/// room's quota.
 fn reject_remaining_messages(outcomes: &mut Vec<PublishOutcome>, count: u32, subject: &str) {
     let Some(last) = outcomes.last_mut().filter(|_| count > 0) else { return };
     let names_position =

@@ -22,8 +22,8 @@ use super::keyrings::parse_optional_id;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
-/// Maximum time that a watch call waits for a change. A node that is cut off meanwhile hides a change for no longer
-/// than this.
+/// Maximum time that a watch call waits for a change. If the node loses contact with the cluster meanwhile, the client
+/// learns of a change at most this much later.
 const WATCH_WAIT_MAX: Duration = Duration::from_secs(4);
 
 impl<E: Env> Service<E> {
@@ -220,9 +220,9 @@ impl<E: Env> Service<E> {
         found.ok_or_else(|| self.lost_access_failure(user, permit.shard, permit.room, &RoomLookup::Id(permit.room)))
     }
 
-    /// Lists the keyrings that protect a room's keys, locks and schedules, and that some entitled device cannot decrypt
-    /// because it has no copy of their secret (no wrap). The result covers the members' devices as far as this node
-    /// knows them.
+    /// Finds the keyrings (stored encryption secrets) that a member's device needs in order to read the room's keys,
+    /// locks and schedules, but that were not yet encrypted for that device. Only the devices that this node knows are
+    /// considered.
     pub async fn find_missing_wraps(
         &self,
         caller: &Caller,

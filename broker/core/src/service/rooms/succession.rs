@@ -116,7 +116,7 @@ impl<E: Env> Service<E> {
         Ok(HandOverConsumerResponse {})
     }
 
-    /// Removes a room that has no working admin of its own. Only an admin of the cluster may call this.
+    /// Removes a room in which no member can act as its admin any more. Only an admin of the cluster may call this.
     pub async fn free_room(&self, caller: &Caller, request: FreeRoomRequest) -> Outcome<FreeRoomResponse> {
         let admin = self.admin_permit(caller, "remove a room without a working admin").await?;
         caller.user()?;

@@ -69,8 +69,10 @@ impl<E: Env> Service<E> {
         Some(RoomUsage { room: Some(self.describe_room(&permit)), admins, creator })
     }
 
-    /// Returns the caller's `own` permit. If that was refused for lack of rights and the caller is an admin of the
-    /// cluster, returns an operator's permit instead, together with the admin permit. `own` must be linearizable.
+    /// Falls back on the rights of a cluster admin if the caller has no sufficient rights in a room.
+    ///
+    /// `own` is the result of the ordinary check, which must have been linearizable. If it is a refusal and the caller
+    /// is a cluster admin, returns a permit to manage the room and the admin's permit. Otherwise returns `own`.
     pub(super) async fn or_operator_permit<'a>(
         &self,
         caller: &'a Caller,

@@ -21,16 +21,17 @@ use super::consumers::{ConsumerBacklog, parse_consumer_owner_and_name};
 use crate::service::permit::{Action, RoomLookup};
 use crate::service::{Caller, Service};
 
-/// Time without a request after which a connection no longer counts. An idle worker asks every ten seconds.
+/// A connection no longer counts as a consumer's worker after this many milliseconds without a request for jobs. An
+/// idle worker asks every ten seconds.
 const WORKER_IDLE_MAX_MS: u64 = 60_000;
 /// Maximum number of consumers that are remembered for one connection.
 const CONSUMERS_PER_CONNECTION_MAX: usize = 1_024;
 /// Maximum number of workers in a node's report, which must fit a frame.
 const REPORTED_WORKERS_MAX: usize = 30_000;
-/// Time limit for a peer's report.
+/// Timeout for a peer to report the workers that are connected to it.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// The consumers that one connection works for, each with the time of its last request.
+/// The consumers from which one client connection has requested jobs, each with the time of its last request.
 #[derive(Default)]
 pub struct Presence(Mutex<BTreeMap<WorkerRegistration, Duration>>);
 
@@ -48,7 +49,7 @@ struct WorkerRegistration {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum WorkerScope {
     Id(RoomId),
-    /// A filter, or the subject of one room.
+    /// The worker takes jobs from the rooms that match this filter, which may also be the subject of one room.
     Filter(String),
 }
 

@@ -86,9 +86,9 @@ impl<E: Env> Subscription<E> {
         self.pending_responses.push_back(to_subscribe_response(subscribe_response::Item::Ephemeral(batch)));
     }
 
-    /// Fails, which ends the subscription, if this node was for a time not up to date enough to check access to its
-    /// ephemeral rooms (a lease has expired). Messages may then be missing, and this node may not know of a member's
-    /// removal.
+    /// Fails if this node's permission to check access to the subscription's ephemeral rooms locally (a lease) has
+    /// expired at any time. The failure ends the subscription, because messages may be missing, and this node may not
+    /// know of a member's removal.
     pub(super) fn check_leases(&self) -> Outcome<()> {
         let is_broken = |listening: &Listening<E>| !listening.holds();
         let broken = self.rooms.values().find(|followed| followed.listening.as_ref().is_some_and(is_broken));

@@ -54,10 +54,10 @@ pub struct Subscription<E: Env> {
     /// Number of rooms that have not yet delivered all entries that they had when the subscription began.
     rooms_catching_up: usize,
     caught_up: bool,
-    /// Log time of each group when the subscription began. Rooms that are created later are delivered from their
-    /// beginning.
+    /// Each Raft group's time, in Unix milliseconds, when the subscription began. A room that is created after that
+    /// time is delivered from its beginning.
     log_time_at_open_ms: BTreeMap<GroupId, u64>,
-    /// Items from the mailbox that were not processed yet.
+    /// Entries and notices that were taken from the subscription's queue, but not processed yet.
     pending_items: VecDeque<Item>,
     pending_responses: VecDeque<SubscribeResponse>,
     /// Size in bytes of the entries in the last response that is queued in `pending_responses`.
@@ -72,12 +72,12 @@ pub struct Subscription<E: Env> {
 /// Where a subscription currently gets a room's entries from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeliveryMode {
-    /// Entries are read from the segment files, and the mailbox ignores the room.
+    /// The subscription reads the room's stored entries from disk. New entries are not queued for it.
     Behind,
-    /// The segment files were read to the end, and the mailbox now queues new entries. One more read of the files gets
-    /// the entries that arrived in between.
+    /// The subscription has read the room's stored entries to the end, and new entries are now queued for it. One more
+    /// read from disk gets the entries that arrived in between.
     Joining,
-    /// Entries come from the mailbox as they are committed.
+    /// New entries of the room reach the subscription through its queue as they are committed.
     Live,
     /// The user is no longer a member; the position is kept in case they return.
     Left,
@@ -91,11 +91,11 @@ struct FollowedRoom<E: Env> {
     next: u64,
     /// The sequence after the newest entry that is known to exist in the room.
     known_end: u64,
-    /// True while the subscription starts at the oldest kept entry or at a time, and has delivered nothing of this
-    /// room. The start may then skip entries that retention deletes.
+    /// True if the subscription may move its start in this room forward when retention deletes entries. That holds
+    /// until the first delivery, and only if it starts at the oldest entry or at a time.
     may_skip_deleted: bool,
-    /// The sequence at which the room has caught up: its end when the subscription began, or `entries_max` entries
-    /// after the start. `None` once it is reached.
+    /// The sequence at which the subscription counts as caught up in this room; `None` once it is reached. It is the
+    /// room's end when the subscription began, but at most `entries_max` entries after the start.
     catch_up_end: Option<u64>,
     mode: DeliveryMode,
     /// The registration for the messages of an ephemeral room; `None` for a stored room, and after the user has left.
@@ -161,8 +161,8 @@ fn validate_entries_max(request: &SubscribeRequest) -> Outcome<Option<u64>> {
     }
 }
 
-/// Returns the sequence at which a room that starts at `next` has caught up: `end`, but at most `entries_max` entries
-/// later. Returns `None` if there is nothing to catch up on.
+/// Returns the sequence at which a subscription that starts a room at `next` counts as caught up: the room's `end`, but
+/// at most `entries_max` entries after `next`. Returns `None` if there is nothing to catch up on.
 fn catch_up_end_sequence(next: u64, end: u64, entries_max: Option<u64>) -> Option<u64> {
     (next < end).then(|| entries_max.map_or(end, |limit| end.min(next + limit)))
 }

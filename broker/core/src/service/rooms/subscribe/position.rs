@@ -26,8 +26,8 @@ pub(super) fn resume_positions(request: &SubscribeRequest) -> Outcome<BTreeMap<R
 }
 
 impl<E: Env> Service<E> {
-    /// Returns, for each room, the lowest sequence that the subscriber has read after a restore that this cluster does
-    /// not know.
+    /// Returns, for each room, the first sequence that the subscriber read from a restored cluster whose restore this
+    /// cluster has no record of. The entries from that sequence on may differ here.
     fn sequences_read_in_unknown_histories(&self, request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
         let meta = self.shards().group(GroupId::META)?;
         let mut lowest = BTreeMap::new();

@@ -23,7 +23,8 @@ const HEARTBEAT_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(50
 /// Maximum number of entries in one read of a room's history. The limit in bytes is reached first, unless the entries
 /// are tiny.
 const HISTORY_READ_ENTRIES_MAX: usize = 8_192;
-/// Pause before the segments are read again for entries that were announced but are not there yet.
+/// Pause before a subscription reads the segment files again, when entries that are known to exist were not in them
+/// yet.
 const REREAD_PAUSE: Duration = Duration::from_millis(5);
 
 /// Returns the heartbeat interval for a client that asks for `asked_ms`, clamped to the allowed range. 0 selects the
@@ -244,8 +245,9 @@ impl<E: Env> Subscription<E> {
         Ok(())
     }
 
-    /// Handles a room whose next entry was removed by retention. A subscriber that asked for the earliest entry and
-    /// got none yet starts at the new earliest one; for any other it would be a gap, and the subscription ends.
+    /// Handles the case that retention has deleted the next entry to deliver from `room`. A subscriber that asked for
+    /// the earliest entry and has received none yet moves on to the new earliest entry. Any other subscription fails,
+    /// because it would miss entries.
     fn handle_deleted_start(&mut self, room: RoomId, failure: Failure) -> Outcome<()> {
         let Some(permit) = self.service.find_read_permit_in_shards(&self.user, room) else {
             return self.handle_access_lost(room);
@@ -343,7 +345,8 @@ impl<E: Env> Subscription<E> {
         Ok(())
     }
 
-    /// Checks for each room whether it is still readable, and whether the mailbox missed something.
+    /// Stops delivering the rooms that the user may no longer read. Switches a room back to reading from disk if it has
+    /// entries that the subscription has not received.
     fn recheck_rooms(&mut self) -> Outcome<()> {
         self.rechecked_at = now::<E>();
         let rooms: Vec<RoomId> = self.rooms.keys().copied().collect();
