@@ -13,9 +13,9 @@ use crate::{Ack, Error, Receipt};
 
 /// Maximum number of messages in the encryption queue. It is twice the number that a publisher may have unacknowledged,
 /// so that the next messages are ready in time.
-const MESSAGES_MAX: u32 = 2 * PRODUCER_WINDOW as u32;
+const QUEUED_MESSAGES_MAX: u32 = 2 * PRODUCER_WINDOW as u32;
 /// Maximum total size in bytes of the messages in the encryption queue: twice what a publisher may have unacknowledged.
-const BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
+const QUEUED_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
 /// Maximum number of messages in a chunk, which is a group of messages that enter the queue together.
 const CHUNK_MESSAGES_MAX: usize = PRODUCER_WINDOW as usize / 2;
 /// Total size in bytes after which a chunk of messages ends.
@@ -72,8 +72,8 @@ pub(super) struct SealingQueue {
 impl Default for SealingQueue {
     fn default() -> Self {
         Self {
-            count_permits: Arc::new(Semaphore::new(MESSAGES_MAX as usize)),
-            byte_permits: Arc::new(Semaphore::new(BYTES_MAX)),
+            count_permits: Arc::new(Semaphore::new(QUEUED_MESSAGES_MAX as usize)),
+            byte_permits: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
         }
     }
 }
@@ -121,7 +121,7 @@ impl SealingQueue {
 
     /// Waits until every message queued so far has its answer.
     pub async fn flush(&self) {
-        drop(self.count_permits.acquire_many(MESSAGES_MAX).await);
+        drop(self.count_permits.acquire_many(QUEUED_MESSAGES_MAX).await);
     }
 }
 

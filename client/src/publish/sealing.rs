@@ -156,7 +156,8 @@ impl<P: Platform> SealingTask<P> {
     }
 
     /// Passes the nodes' answer to the caller of the oldest message in flight. If the nodes refused that message
-    /// because the room's readers have changed, all messages in flight are queued to be encrypted again instead.
+    /// because the room's readers have changed, it instead awaits the remaining answers, and queues all messages that
+    /// were refused for that reason to be encrypted again.
     async fn handle_answer(&mut self, mut answer: Result<Ack, Error>) {
         let mut refused = Vec::new();
         while let Some(InFlightMessage { mut message, index, .. }) = self.in_flight.pop_front() {

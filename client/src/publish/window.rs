@@ -23,7 +23,7 @@ const REQUESTS_MAX: usize = 8;
 const PACED_REQUESTS_PER_ROUND_TRIP: u32 = 16;
 /// Maximum number of publish requests in flight on a high-latency connection. It allows the partly filled requests of
 /// one round trip, plus 8 MiB of full ones.
-const LONG_PATH_REQUESTS_MAX: usize = 48;
+const HIGH_LATENCY_REQUESTS_MAX: usize = 48;
 /// Minimum number of messages or bytes for which a request is sent while one other request is in flight.
 const SECOND_REQUEST_MIN: FlushThreshold = FlushThreshold { messages: 8, bytes: 16 << 10 };
 /// If the round-trip time is at least this long, a second publish request is sent without waiting for the first one's
@@ -236,8 +236,8 @@ impl Window {
     fn min_content(&self, now: Duration) -> FlushThreshold {
         match (self.requests_in_flight(), &self.linger, self.paced_until()) {
             (0, Some(linger), _) if now < linger.until => linger.min_content,
-            (2..LONG_PATH_REQUESTS_MAX, _, Some(until)) if now < until => FULL_REQUEST,
-            (2..LONG_PATH_REQUESTS_MAX, _, Some(_)) => FlushThreshold::ANY,
+            (2..HIGH_LATENCY_REQUESTS_MAX, _, Some(until)) if now < until => FULL_REQUEST,
+            (2..HIGH_LATENCY_REQUESTS_MAX, _, Some(_)) => FlushThreshold::ANY,
             (in_flight, ..) => min_content_by_load(in_flight, self.round_trip),
         }
     }

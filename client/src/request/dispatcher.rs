@@ -31,11 +31,11 @@ use crate::{Error, Message, Received};
 const QUICK_HANDLER_MAX: Duration = Duration::from_millis(10);
 /// Maximum time for which a request that was sent without an offer waits for a free handler before it is refused. It
 /// limits the delay behind a handler that turns out to be slow.
-const HOLD_TIME_MAX: Duration = Duration::from_millis(100);
+const DIRECT_REQUEST_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Number of queued requests, sent directly to this service, that it may handle before it offers a handler to a
 /// requester that is still searching for a replier. Offers are rationed because each leaves a handler idle for a round
 /// trip.
-const HELD_QUESTIONS_PER_OFFER: u32 = 8;
+const DIRECT_REQUESTS_PER_OFFER: u32 = 8;
 /// An answer normally invites its requester to send the next request directly to this service. While such requests are
 /// queueing, one in this many answers omits the invitation, so that requesters search and find idle repliers.
 const ANSWERS_PER_SKIPPED_INVITATION: u32 = 32;
@@ -100,7 +100,7 @@ struct HandlerResult {
 
 /// A request that was sent directly to this service, which had reserved no handler for it. It waits for a free handler,
 /// and may still be refused.
-struct HeldQuestion {
+struct QueuedDirectRequest {
     id: RequestId,
     question: Received,
     until: Duration,
@@ -128,7 +128,7 @@ pub(super) struct Dispatcher<P: Platform> {
     /// The requests for which this service has reserved a handler, each with the time at which that offer expires. The
     /// time is `None` until the offer is published.
     open_offers: BTreeMap<RequestId, Option<Duration>>,
-    held: VecDeque<HeldQuestion>,
+    held: VecDeque<QueuedDirectRequest>,
     held_since_offer: u32,
     answers_under_contention: u32,
     /// True if the last handler took at most [`QUICK_HANDLER_MAX`].
@@ -281,11 +281,11 @@ impl<P: Platform> Dispatcher<P> {
             && self.handlers.len() + self.queue.len() + self.open_offers.len() < self.parallel
             && (self.open_offers.len() as u64) < self.requests_left
         {
-            let is_turn_of_askers = self.held.is_empty() || self.held_since_offer >= HELD_QUESTIONS_PER_OFFER;
+            let is_turn_of_askers = self.held.is_empty() || self.held_since_offer >= DIRECT_REQUESTS_PER_OFFER;
             if is_turn_of_askers && let Some(id) = self.waiting_requests.take(now) {
                 self.held_since_offer = 0;
                 self.send_offer(id);
-            } else if let Some(HeldQuestion { id, question, .. }) = self.held.pop_front() {
+            } else if let Some(QueuedDirectRequest { id, question, .. }) = self.held.pop_front() {
                 self.held_since_offer = self.held_since_offer.saturating_add(1);
                 self.accept_request(id, question);
             } else {
@@ -295,7 +295,7 @@ impl<P: Platform> Dispatcher<P> {
     }
 
     fn refuse_overdue_questions(&mut self, now: Duration) {
-        while let Some(&HeldQuestion { id, until, .. }) = self.held.front()
+        while let Some(&QueuedDirectRequest { id, until, .. }) = self.held.front()
             && (until <= now || self.is_stopping || !self.was_last_handler_quick)
         {
             self.held.pop_front();
@@ -336,8 +336,8 @@ impl<P: Platform> Dispatcher<P> {
         } else if is_closed || is_direct && self.held.len() >= WAITING_REQUESTS_MAX {
             self.refuse_request(id);
         } else if is_direct {
-            let until = self.now() + HOLD_TIME_MAX;
-            self.held.push_back(HeldQuestion { id, question, until });
+            let until = self.now() + DIRECT_REQUEST_WAIT_MAX;
+            self.held.push_back(QueuedDirectRequest { id, question, until });
         } else if was_offered || self.queue.len() < WAITING_REQUESTS_MAX {
             self.accept_request(id, question);
         }

@@ -10,10 +10,10 @@ use unibus_proto::id::{RequestId, RequesterId};
 
 /// Maximum number of requesters in each of the two maps, a newer and an older one, that summarize a replier's old
 /// requests. Both together take a few MiB.
-const REQUESTERS_KEPT: usize = 65_536;
+const REQUESTERS_PER_MAP_MAX: usize = 65_536;
 /// Highest value in a request id that is treated as the requester's request counter. A larger value must come from a
 /// random id, since counting that far takes three years at 10,000 requests a second.
-const COUNTER_MAX: u64 = 1 << 40;
+const REQUEST_COUNTER_MAX: u64 = 1 << 40;
 
 /// A summary of the requests that a replier has finished but no longer remembers one by one. Request ids count up, so
 /// it keeps only the highest such counter of each recent requester.
@@ -25,11 +25,11 @@ pub(crate) struct ForgottenRequests {
 
 impl ForgottenRequests {
     pub fn insert(&mut self, id: RequestId) {
-        if request_counter(id) > COUNTER_MAX || self.may_contain(id) {
+        if request_counter(id) > REQUEST_COUNTER_MAX || self.may_contain(id) {
             return;
         }
         self.current.insert(RequesterId::of(id), request_counter(id));
-        if self.current.len() == REQUESTERS_KEPT {
+        if self.current.len() == REQUESTERS_PER_MAP_MAX {
             self.previous = take(&mut self.current);
         }
     }
@@ -67,10 +67,10 @@ mod tests {
     #[test]
     fn keeps_only_the_latest_requesters() {
         let mut forgotten = ForgottenRequests::default();
-        for requester in 0..2 * REQUESTERS_KEPT {
+        for requester in 0..2 * REQUESTERS_PER_MAP_MAX {
             forgotten.insert(id(requester, 1));
         }
-        assert!(forgotten.may_contain(id(REQUESTERS_KEPT, 1)));
-        assert!(!forgotten.may_contain(id(REQUESTERS_KEPT - 1, 1)));
+        assert!(forgotten.may_contain(id(REQUESTERS_PER_MAP_MAX, 1)));
+        assert!(!forgotten.may_contain(id(REQUESTERS_PER_MAP_MAX - 1, 1)));
     }
 }

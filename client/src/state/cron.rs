@@ -7,14 +7,15 @@ use unibus_proto::v1::{Calendar, Timetable};
 use crate::{Error, ErrorCode};
 
 /// Maximum length in bytes of a cron expression that nodes store.
-const BYTES_MAX: usize = 255;
+const EXPRESSION_BYTES_MAX: usize = 255;
 /// The five fields of a cron expression, each with its name and its number of possible values.
-const FIELDS: [(&str, u32); 5] = [("minute", 60), ("hour", 24), ("day", 31), ("month", 12), ("weekday", 7)];
+const CRON_FIELDS: [(&str, u32); 5] = [("minute", 60), ("hour", 24), ("day", 31), ("month", 12), ("weekday", 7)];
 
 /// Compiles a cron expression into a calendar that has no time zone yet.
 pub(super) fn parse(expression: &str) -> Result<Calendar, Error> {
-    if expression.len() > BYTES_MAX {
-        let message = format!("cron expression: found {} bytes, expected at most {BYTES_MAX} bytes", expression.len());
+    if expression.len() > EXPRESSION_BYTES_MAX {
+        let message =
+            format!("cron expression: found {} bytes, expected at most {EXPRESSION_BYTES_MAX} bytes", expression.len());
         return Err(Error::new(ErrorCode::Invalid, message));
     }
     let refuse = |why: &str| {
@@ -25,7 +26,7 @@ pub(super) fn parse(expression: &str) -> Result<Calendar, Error> {
         Error::new(ErrorCode::Invalid, message)
     };
     let fields: Vec<_> = expression.split_whitespace().collect();
-    if fields.len() != FIELDS.len() && !expression.trim_start().starts_with('@') {
+    if fields.len() != CRON_FIELDS.len() && !expression.trim_start().starts_with('@') {
         return Err(refuse(&format!("found {} fields", fields.len())));
     }
     // The library would repeat such a character unescaped.
@@ -74,7 +75,7 @@ pub(super) fn warnings(calendar: &Calendar) -> Vec<String> {
     let [minute, hour, day, _, weekday] = fields[..] else { return Vec::new() };
     let mut warnings = Vec::new();
 
-    for (field, (name, values)) in fields.iter().zip(FIELDS) {
+    for (field, (name, values)) in fields.iter().zip(CRON_FIELDS) {
         if let Some(step) =
             ranges_with_steps(field).filter_map(|(_, step)| step.parse::<u32>().ok()).find(|step| *step > values)
         {

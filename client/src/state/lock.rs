@@ -26,7 +26,7 @@ const TTL_DEFAULT: Duration = Duration::from_secs(15);
 const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 /// Maximum length of one sleep. Timers stand still while the machine is suspended, so the clock is read again after
 /// each sleep.
-const SLEEP_MAX: Duration = Duration::from_millis(250);
+const CLOCK_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// A request for a lock, which is sent when it is awaited. If the future is dropped, a lock that is granted meanwhile
 /// is released in the background.
@@ -102,7 +102,7 @@ impl<P: Platform> Acquire<P> {
             StateError::LocksPaused { remaining } => platform.sleep(remaining.min(left)).await,
             StateError::Failed(error) => {
                 tracing::warn!(lock = self.name, %error, "a request for a lock waits for the cluster");
-                platform.sleep(SLEEP_MAX.min(left)).await;
+                platform.sleep(CLOCK_CHECK_INTERVAL_MAX.min(left)).await;
             }
             _ => {}
         }
@@ -219,7 +219,7 @@ impl<P: Platform> LockRenewer<P> {
         let platform = &self.state.core().platform;
         loop {
             while self.now() < sent + self.ttl / 3 {
-                platform.sleep(SLEEP_MAX).await;
+                platform.sleep(CLOCK_CHECK_INTERVAL_MAX).await;
             }
             let until = *self.held_until.lock();
             match timeout(platform, until.saturating_sub(self.now()), self.renew()).await {
@@ -229,7 +229,7 @@ impl<P: Platform> LockRenewer<P> {
                     sent = renewed;
                     *self.held_until.lock() = sent + self.ttl - EXPIRY_MARGIN;
                 }
-                Some(Err(error)) if error.is_transient() => platform.sleep(SLEEP_MAX).await,
+                Some(Err(error)) if error.is_transient() => platform.sleep(CLOCK_CHECK_INTERVAL_MAX).await,
                 _ => return,
             }
         }
@@ -298,7 +298,12 @@ impl<P: Platform> Lock<P> {
     #[doc(hidden)]
     pub async fn remains_at_most(&self, time: Duration) {
         while self.remaining() > time {
-            self.renewer.state.core().platform.sleep(SLEEP_MAX.min(self.remaining().saturating_sub(time))).await;
+            self.renewer
+                .state
+                .core()
+                .platform
+                .sleep(CLOCK_CHECK_INTERVAL_MAX.min(self.remaining().saturating_sub(time)))
+                .await;
         }
     }
 

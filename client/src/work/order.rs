@@ -14,10 +14,10 @@ use crate::Received;
 
 /// Length of the first pause while another worker holds earlier jobs. It is short because that worker may be pausing
 /// too.
-const PAUSE_FIRST: Duration = Duration::from_millis(10);
+const IN_ORDER_BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// Maximum pause of an in-order worker while another worker holds earlier jobs. The pause doubles up to this limit,
 /// because each attempt costs two Raft log entries.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const IN_ORDER_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// What a worker with `in_order` knows about which job may begin next.
 #[derive(Default)]
@@ -59,7 +59,7 @@ impl JobOrder {
         let last_check = self.last_blocked.take();
         if consumer.acked_to < first.0 {
             if consumer.unacked.saturating_sub(consumer.waiting) as usize != held {
-                self.pause = (self.pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
+                self.pause = (self.pause * 2).clamp(IN_ORDER_BACKOFF_MIN, IN_ORDER_BACKOFF_MAX);
                 return Turn::AfterOthers(self.pause);
             }
             // A fetch after a release begins with the earliest message that is ready. If it brings the same job again,
@@ -99,7 +99,10 @@ mod tests {
     fn a_job_passes_a_waiting_one_only_after_another_fetch() {
         let mut order = JobOrder::default();
         assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
-        assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 0)), Turn::AfterOthers(PAUSE_FIRST));
+        assert_eq!(
+            order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 0)),
+            Turn::AfterOthers(IN_ORDER_BACKOFF_MIN)
+        );
         assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
         assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::Now);
     }

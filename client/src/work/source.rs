@@ -29,14 +29,14 @@ pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum wait of one fetch for jobs that the consumer's rate limit holds back. It is short because another worker may
 /// take the last of them.
-const THROTTLED_WAIT: Duration = Duration::from_secs(1);
+const RATE_LIMITED_FETCH_WAIT: Duration = Duration::from_secs(1);
 /// Minimum interval between two warnings that a room has deleted unfinished jobs, which may happen every second.
 const MISSED_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of notices that wait for the program: twice the number of messages in a full fetch.
 const NOTICES_MAX: usize = 512;
 /// Timeout for recovering the messages of a cancelled fetch at shutdown. It allows several round trips of a distant
 /// client, and delays the shutdown only briefly during an outage.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+const CANCELLED_FETCH_RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of decrypted jobs whose sequences a worker remembers. It exceeds what a consumer lets a worker hold.
 const READABLE_SEQUENCES_MAX: usize = 4_096;
 
@@ -258,7 +258,7 @@ impl<P: Platform> JobSource<P> {
             if !sealed.is_empty() || !self.retry_during_outage(|| self.any_consumer_matches(&is_throttled)).await? {
                 return Ok(sealed);
             }
-            wait = THROTTLED_WAIT;
+            wait = RATE_LIMITED_FETCH_WAIT;
         }
     }
 
@@ -317,7 +317,9 @@ impl<P: Platform> JobSource<P> {
     /// Releases the messages that a cancelled [`fetch`](Self::fetch) has taken. If that fails, they are delivered again after
     /// the consumer's ack wait.
     pub(super) async fn release_cancelled_fetch(self: Arc<Self>) {
-        let Some(Ok(fetched)) = timeout(self.platform(), RECOVERY_TIMEOUT, self.open_fetch.recover()).await else {
+        let Some(Ok(fetched)) =
+            timeout(self.platform(), CANCELLED_FETCH_RECOVERY_TIMEOUT, self.open_fetch.recover()).await
+        else {
             return;
         };
         let Some(first) = fetched.first() else { return };

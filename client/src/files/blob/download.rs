@@ -16,9 +16,9 @@ use crate::{Client, Error};
 
 /// Number of concurrent calls over which a file's download is spread, so that the connection stays busy between the end
 /// of one call and the start of the next.
-const PARALLEL_CALLS: usize = 8;
+const PARALLEL_DOWNLOAD_CALLS: usize = 8;
 /// Maximum number of parts in flight on a low-latency connection, where more would only cost memory.
-const SHORT_PATH_PARTS_MAX: usize = 8;
+const LOW_LATENCY_PARTS_IN_FLIGHT_MAX: usize = 8;
 /// Pause before file parts are requested again from a node that has not replicated them yet.
 const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -72,12 +72,12 @@ impl<P: Platform> Download<P> {
 
     fn request_more_parts(&mut self) {
         let allowed = self.limit.bytes() / FILE_PART_BYTES;
-        let allowed = if self.limit.is_long_path() { allowed } else { allowed.min(SHORT_PATH_PARTS_MAX) };
+        let allowed = if self.limit.is_long_path() { allowed } else { allowed.min(LOW_LATENCY_PARTS_IN_FLIGHT_MAX) };
         let mut parts_in_flight: usize = self.calls.iter().map(|call| call.run.count as usize).sum();
         while parts_in_flight < allowed
             && let Some(rest) = self.runs.pop_front()
         {
-            let count = rest.count.min(allowed.div_ceil(PARALLEL_CALLS).min(allowed - parts_in_flight) as u32);
+            let count = rest.count.min(allowed.div_ceil(PARALLEL_DOWNLOAD_CALLS).min(allowed - parts_in_flight) as u32);
             if count < rest.count {
                 let first_sequence = rest.first_sequence.saturating_add(count.into());
                 self.runs.push_front(PartRun { first_sequence, count: rest.count - count });

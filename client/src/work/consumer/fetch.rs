@@ -21,9 +21,9 @@ use crate::{Error, ErrorCode};
 
 /// Target time for downloading the response to one fetch. It is long compared with a round trip, and short compared
 /// with the default time that a worker has to acknowledge a job.
-const DOWNLOAD_TIME: Duration = Duration::from_secs(2);
-/// Answer size in bytes on a high-latency connection whose rate is unknown: `DOWNLOAD_TIME` at 1 Mbit/s. It is also the
-/// smallest size that is requested.
+const FETCH_DOWNLOAD_TIME_TARGET: Duration = Duration::from_secs(2);
+/// Size in bytes of a fetch response on a high-latency connection whose rate is unknown: what 1 Mbit/s carries in
+/// `FETCH_DOWNLOAD_TIME_TARGET`. It is also the smallest size that is requested.
 const INITIAL_ANSWER_BYTES: u32 = 256 << 10;
 /// Number of times that a job's lease is renewed within the lease's duration (the ack wait). With three, one renewal
 /// may be late without harm.
@@ -93,7 +93,7 @@ impl<P: Platform> Consumer<P> {
 /// Returns the maximum answer size in bytes to request over this connection; 0 leaves the choice to the node.
 fn answer_bytes_max(link: &Link) -> u32 {
     match link.download_rate() {
-        Some(rate) => INITIAL_ANSWER_BYTES.max((rate * DOWNLOAD_TIME.as_secs_f64()) as u32),
+        Some(rate) => INITIAL_ANSWER_BYTES.max((rate * FETCH_DOWNLOAD_TIME_TARGET.as_secs_f64()) as u32),
         None if link.round_trip() >= LONG_ROUND_TRIP => INITIAL_ANSWER_BYTES,
         None => 0,
     }
