@@ -12,7 +12,7 @@ pub(super) const ENCODING_PLAIN: u8 = 0;
 /// is the stream's previous compressed frame.
 const ENCODING_LZ4: u8 = 1;
 /// Maximum size of a frame that is compressed. LZ4 cannot refer back further than this.
-const COMPRESSED_BYTES_MAX: usize = 64 << 10;
+const COMPRESSIBLE_FRAME_BYTES_MAX: usize = 64 << 10;
 
 /// The LZ4 dictionary of one direction of a stream: the content of the last frame that was compressed.
 #[derive(Default)]
@@ -22,7 +22,7 @@ impl Dictionary {
     /// Compresses a frame and makes it the new dictionary. Returns `None` if the frame is too large, and must be sent
     /// as [`ENCODING_PLAIN`].
     pub fn compress(&mut self, frame: &Bytes) -> Option<Bytes> {
-        if frame.len() > COMPRESSED_BYTES_MAX {
+        if frame.len() > COMPRESSIBLE_FRAME_BYTES_MAX {
             return None;
         }
         let mut encoded = vec![ENCODING_LZ4];
@@ -39,7 +39,7 @@ impl Dictionary {
             Ok(ENCODING_LZ4) => {}
             _ => return Err(NetError::Malformed("unknown encoding".into())),
         }
-        let length = decode_varint(&mut encoded).ok().filter(|length| *length <= COMPRESSED_BYTES_MAX as u64);
+        let length = decode_varint(&mut encoded).ok().filter(|length| *length <= COMPRESSIBLE_FRAME_BYTES_MAX as u64);
         let frame = length.and_then(|length| decompress_with_dict(&encoded, length as usize, &self.0).ok());
         self.0 = frame.ok_or_else(|| NetError::Malformed("the frame cannot be decompressed".into()))?.into();
         Ok(self.0.clone())
@@ -70,6 +70,6 @@ mod tests {
         for encoded in [&b""[..], b"\x02x", b"\x01\xff\xff\xff\xff\x0f\x00", b"\x01\x10\x0f\x09\x00"] {
             assert!(Dictionary::default().decode(Bytes::from_static(encoded)).is_err(), "{encoded:?}");
         }
-        assert_eq!(Dictionary::default().compress(&vec![0; COMPRESSED_BYTES_MAX + 1].into()), None);
+        assert_eq!(Dictionary::default().compress(&vec![0; COMPRESSIBLE_FRAME_BYTES_MAX + 1].into()), None);
     }
 }

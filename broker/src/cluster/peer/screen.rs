@@ -28,10 +28,10 @@ const BUDGET_PERIOD: Duration = Duration::from_secs(1);
 const HANDSHAKE_COST: usize = 8;
 /// Total cost of the datagrams that one address other than a peer's may send per [`BUDGET_PERIOD`]. It covers about
 /// thirty handshakes, whereas a node needs two.
-const SOURCE_BUDGET: usize = 128 * HANDSHAKE_COST;
+const DATAGRAM_BUDGET_PER_SOURCE: usize = 128 * HANDSHAKE_COST;
 /// Total cost of the datagrams that all addresses other than the peers' may send together per [`BUDGET_PERIOD`]. It
 /// also bounds the number of addresses that the rate limiter remembers.
-const TOTAL_BUDGET: usize = 8 * SOURCE_BUDGET;
+const DATAGRAM_BUDGET_TOTAL: usize = 8 * DATAGRAM_BUDGET_PER_SOURCE;
 /// Minimum time between two warnings about dropped datagrams.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The bit of a packet's first byte that is set during the handshake (RFC 9000, section 17.2).
@@ -118,7 +118,7 @@ impl FilterState {
 
         let source = source(address);
         let spent = self.spent.get(&source).unwrap_or(&0) + cost;
-        if spent > SOURCE_BUDGET || self.total_spent + cost > TOTAL_BUDGET {
+        if spent > DATAGRAM_BUDGET_PER_SOURCE || self.total_spent + cost > DATAGRAM_BUDGET_TOTAL {
             return false;
         }
         self.spent.insert(source, spent);
@@ -237,7 +237,7 @@ mod tests {
         datagram_filter.set_dialled(NodeId(2), &["192.0.2.2:7401".parse().unwrap()]);
         datagram_filter.set_connected(vec!["[::ffff:192.0.2.3]:50000".parse().unwrap()]);
         datagram_filter.state.lock().period_ends = Some(Instant::now() + 3_600 * BUDGET_PERIOD);
-        datagram_filter.state.lock().total_spent = TOTAL_BUDGET;
+        datagram_filter.state.lock().total_spent = DATAGRAM_BUDGET_TOTAL;
         let senders = ["192.0.2.2:9", "[::ffff:192.0.2.2]:7401", "192.0.2.9:7401", "192.0.2.3:50000"];
         let mut metas =
             senders.map(|from| RecvMeta { addr: from.parse().unwrap(), len: 1, stride: 1, ..RecvMeta::default() });
