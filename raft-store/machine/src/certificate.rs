@@ -15,8 +15,8 @@ use crate::signatures;
 
 /// Maximum size of a signed certificate, in bytes. Each of its filters takes at most 258 bytes.
 const CERTIFICATE_BYTES_MAX: usize = 18 << 10;
-/// Number of hexadecimal digits in the suffix of `agent.NAME.to.USER.SUFFIX`. The room for an agent's answers gets this
-/// suffix once either user has a new key.
+/// Number of hexadecimal digits of `SUFFIX` in `agent.NAME.to.USER.SUFFIX`, the subject of the room in which an agent
+/// answers a user. The subject has this suffix only after the key of the agent or of the user was replaced.
 const ANSWER_ROOM_SUFFIX_DIGITS: usize = 8;
 
 /// The user name and the rights that certificates confirm for a user key.
@@ -29,7 +29,8 @@ pub struct Certified {
     pub is_admin: bool,
     /// Services accept a room that this key has created if its subject matches one of these filters.
     pub creates: Vec<SubjectFilter>,
-    /// Whether the key is the root of trust and should be added as the spare admin of new rooms.
+    /// Whether the key is the root of trust, and its user should be added to new rooms as a second admin who can rescue
+    /// them.
     pub is_spare_admin: bool,
 }
 
@@ -77,11 +78,11 @@ impl Certified {
 pub enum CertificateError {
     /// The key has no certificate.
     Missing,
-    /// There are too many paths, or a path or a certificate is too long.
+    /// The key has too many certificate chains, or one chain or certificate is too long.
     Overlong,
     /// A certificate was issued under another root of trust.
     OtherRoot,
-    /// A signature is wrong, or the links do not lead from the key to the root.
+    /// A signature is wrong, or the chain of certificates does not lead from the key to the root of trust.
     Forged(String),
 }
 

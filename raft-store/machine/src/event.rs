@@ -10,8 +10,8 @@ use unibus_proto::{log, v1};
 
 use crate::deletion::rewrite::Rewrite;
 
-/// The position of a proposal in a Raft log. The entry's time is the proposal's `at_ms`, except that log time never
-/// decreases.
+/// The position of an entry in a Raft log. The entry's time is not stored here: it is the `at_ms` of the entry's
+/// proposal, or the previous entry's time if that is later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The Raft group whose log contains the entry.
@@ -66,7 +66,7 @@ pub enum Event {
     /// Sealed segment files were replaced by a single rewritten file. Each node writes that file from its own copies of
     /// the old ones.
     SegmentsRewritten(Box<Rewrite>),
-    /// A member joined, left or got another role. Shards only.
+    /// A member joined, left or got another role. Only shards emit this event.
     MemberChanged {
         /// The room whose membership changed.
         room: RoomId,
@@ -75,17 +75,17 @@ pub enum Event {
         /// The new role; `None` if the user is no longer a member.
         role: Option<v1::RoomRole>,
     },
-    /// A room was created. Shards only.
+    /// A room was created. Only shards emit this event.
     RoomCreated {
         /// The new room.
         room: RoomId,
     },
-    /// A room was removed, and will get no further entries. Shards only.
+    /// A room was removed, and will get no further entries. Only shards emit this event.
     RoomClosed {
         /// The removed room.
         room: RoomId,
     },
-    /// A key, a lock or a schedule was put or removed. Shards only.
+    /// A key, a lock or a schedule was put or removed. Only shards emit this event.
     StateChanged {
         /// The room whose state changed.
         room: RoomId,
@@ -96,7 +96,8 @@ pub enum Event {
         /// The revision of the change.
         revision: u64,
     },
-    /// A room was reserved or became active. Meta only.
+    /// A room was reserved in the cluster's directory of rooms, or became active there. Only the cluster's metadata
+    /// group emits this event.
     DirectoryChanged {
         /// The room's id.
         room: RoomId,
@@ -107,17 +108,18 @@ pub enum Event {
         /// Whether the shard has created the room. False while the room is only reserved.
         active: bool,
     },
-    /// A user was added or changed. Meta only.
+    /// A user was added or changed. Only the cluster's metadata group emits this event.
     UserChanged {
         /// The user who was added or changed.
         user: Handle,
     },
-    /// The access of a user or a role changed. Shards only.
+    /// The access of a user or a role changed. Only shards emit this event.
     AccessChanged {
         /// The user or role whose access changed.
         principal: Principal,
     },
-    /// A user's key was registered or replaced in this shard, or the user's devices changed. Shards only.
+    /// A user's key was registered or replaced in this shard, or the user's devices changed. Only shards emit this
+    /// event.
     DevicesChanged {
         /// The user whose key or devices changed.
         user: Handle,

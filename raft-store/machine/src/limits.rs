@@ -7,7 +7,8 @@ use unibus_proto::limits::WAITING_MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Maximum number of slots in a consumer's main row for jobs that wait for another delivery.
+    /// Maximum number of waiting jobs in a consumer's main row. Adjacent jobs that wait only for an earlier job with
+    /// the same ordering key count as one.
     pub waiting: u32,
     /// Maximum number of rows of each kind that one tick handles, so that a tick cannot stall the Raft group. The
     /// remaining rows stay due for the next tick.

@@ -1,7 +1,7 @@
 //! Deliberately planted bugs for mutation testing: the simulator's checkers must catch each one. No release enables the
 //! Cargo feature `mutants`, and without it every check for a bug compiles to `false`.
 
-/// Planted bug: assigns sequences to the groups of a batch in a random order, so that replicas differ.
+/// Planted bug: stores the messages of a batch's different publishers in a random order, so that replicas differ.
 pub const HASH_ORDER_IN_APPLY: &str = "hash-order-in-apply";
 
 /// Planted bug: hands out a one-time key, but leaves it in the pool.
@@ -57,14 +57,14 @@ pub const CUT_IGNORED: &str = "cut-ignored";
 /// job.
 pub const LOST_JOB_ACKNOWLEDGED: &str = "lost-job-acknowledged";
 
-/// Planted bug: reuses the sequences of letters that a restore has lost.
+/// Planted bug: after a restore, reuses the sequence numbers of lost messages in a device's mailbox.
 pub const LETTER_SEQUENCES_REUSED: &str = "letter-sequences-reused";
 
 /// Planted bug: lets a device give keys to a removed member after a restore has lost the removal.
 pub const LOST_REMOVAL_FORGOTTEN: &str = "lost-removal-forgotten";
 
-/// Planted bug: accepts messages under a keyring that was made for an earlier roster, which a new member cannot
-/// decrypt.
+/// Planted bug: accepts messages that are encrypted with keys for an earlier list of members, although a new member
+/// cannot decrypt them.
 pub const OLD_KEYRING_ACCEPTED: &str = "old-keyring-accepted";
 
 /// Planted bug: forgets message ids at the next tick.
@@ -96,7 +96,7 @@ pub const SILENT_EXPIRY: &str = "silent-expiry";
 /// restore.
 pub const REVISIONS_COUNTED: &str = "revisions-counted";
 
-/// Planted bug: accepts a fenced write although its lock was lost.
+/// Planted bug: accepts a write that requires a lock, although the writer no longer holds that lock.
 pub const FENCE_UNCHECKED: &str = "fence-unchecked";
 
 /// Planted bug: does not advance a schedule after every third firing.

@@ -25,8 +25,8 @@ pub(crate) struct Step<'a, R> {
     pub(crate) group: GroupRow,
     pub(crate) events: Vec<Event>,
     before: GroupRow,
-    /// The time that the proposal states, in milliseconds. Unlike log time, it can be earlier than the previous
-    /// entry's.
+    /// The timestamp that the leader put on this log entry, in milliseconds. Unlike log time, which never decreases, it
+    /// can be earlier than the previous entry's.
     proposed_ms: u64,
     /// The time on which most clocks agree, in milliseconds. It is 0 unless this log entry is a tick.
     agreed_ms: u64,
@@ -66,7 +66,8 @@ impl<'a, R: Rows> Step<'a, R> {
         self.group.feature_level >= WORK_QUEUES_LEVEL
     }
 
-    /// True if consumers of this shard follow the rules of [`JOBS_LEVEL`].
+    /// Returns whether this shard has reached [`JOBS_LEVEL`], from which waiting jobs no longer block a consumer's new
+    /// deliveries.
     pub(crate) fn has_jobs_level(&self) -> bool {
         self.group.feature_level >= JOBS_LEVEL
     }
@@ -77,14 +78,14 @@ impl<'a, R: Rows> Step<'a, R> {
     }
 
     /// Returns the time against which ages and expiries are measured, in milliseconds. This is normally log time. While
-    /// log time is in doubt, it is the time on which most clocks agree. Only ticks carry that time, so for other log
-    /// entries it is then 0, and nothing expires.
+    /// log time may be ahead of the nodes' clocks, it is the time on which most clocks agree. Only ticks carry that
+    /// time, so other log entries then get 0, and expire nothing.
     pub(crate) fn expiry_clock_ms(&self) -> u64 {
         if self.group.time_in_doubt { self.agreed_ms } else { self.now() }
     }
 
-    /// Records what a tick reports about time: whether log time is in doubt, and the time on which most clocks agree,
-    /// which is the proposal's time.
+    /// Records whether a tick suspects that log time is ahead of the nodes' clocks (`in_doubt`). Also takes the tick's
+    /// own timestamp as the time on which most clocks agree.
     pub(crate) fn record_tick_time(&mut self, in_doubt: bool) {
         self.group.time_in_doubt = in_doubt;
         self.agreed_ms = self.proposed_ms;

@@ -21,14 +21,14 @@ use crate::room::retention;
 use crate::room::timeline;
 use crate::rows::{self, Rows};
 
-/// Maximum number of letters in one page of a mailbox.
+/// Maximum number of key messages (letters) that one read of a device's mailbox returns.
 const MAIL_PAGE_LETTERS_MAX: usize = 256;
-/// Size in bytes at which a page of a mailbox takes no further letter.
+/// Size in bytes at which one read of a device's mailbox stops adding key messages (letters) to its result.
 const MAIL_PAGE_BYTES: usize = 1 << 20;
 /// Maximum number of keys in one page of a key backup, which keeps the page within 1 MiB.
 const BACKUP_PAGE_KEYS_MAX: usize = 1_000;
-/// An open segment whose entries are all deleted is completed early, but only once it has reached the full segment size
-/// divided by this number.
+/// The open segment file is completed early if all its entries are deleted and it has reached a minimum size. That
+/// minimum is the full segment size divided by this number.
 const EARLY_SEGMENT_CUT_SIZE_DIVISOR: u64 = 16;
 
 /// Reads and decodes the first `limit` rows of a key range, and returns them with their keys.
@@ -45,7 +45,7 @@ fn scan_decoded_rows<R: Rows, M: Message + Default>(
     found.into_iter().map(decode).collect()
 }
 
-/// Parses a handle from a key; the machine checked it before it wrote the key.
+/// Parses a user's handle that was read from a row key. The handle was validated before the row was written.
 fn parse_stored_handle(name: &str) -> Handle {
     name.parse().expect("keys hold valid handles")
 }
@@ -61,8 +61,8 @@ impl<R: Rows> Machine<R> {
         self.group_row().at_ms
     }
 
-    /// Returns the number of rooms. In meta, these are all rooms in the directory; in a shard, the rooms that it
-    /// stores.
+    /// Returns the number of rooms: those of the whole cluster in the metadata group, and those that it stores in a
+    /// shard.
     pub fn room_count(&self) -> u64 {
         self.group_row().rooms
     }
@@ -80,24 +80,26 @@ impl<R: Rows> Machine<R> {
         row.restores.last().map_or(row.recoveries, |restore| restore.history)
     }
 
-    /// Returns the cluster's row, or `None` until the cluster is initialised. Meta only.
+    /// Returns the cluster's row, or `None` until the cluster is initialised. Call it only on the cluster's metadata
+    /// group.
     pub fn cluster(&self) -> Option<ClusterRow> {
         rows::get(&self.rows, &Key::Cluster)
     }
 
-    /// The nodes that are not removed, ascending by id. Meta only.
+    /// The nodes that are not removed, ascending by id. Call it only on the cluster's metadata group.
     pub fn nodes(&self) -> Vec<PlannedNode> {
         let present = |row: &NodeRow| row.state() != NodeState::Removed;
         self.node_rows().into_iter().filter(present).filter_map(|row| row.node).collect()
     }
 
-    /// All nodes with their wanted states, including removed ones, ascending by id. Meta only.
+    /// All nodes with their wanted states, including removed ones, ascending by id. Call it only on the cluster's
+    /// metadata group.
     pub fn node_rows(&self) -> Vec<NodeRow> {
         node::read_all_nodes(&self.rows)
     }
 
     /// Returns the Megolm session id and message index of the newest message that a device has encrypted for a room.
-    /// Returns `None` if the device has sent none for a day. Shards only.
+    /// Returns `None` if the device has sent none for a day. Call it only on a shard.
     pub fn last_sealed(&self, room: RoomId, device: DeviceId) -> Option<(Bytes, u32)> {
         let producers = scan_decoded_rows::<_, ProducerRow>(&self.rows, key::range_of_producers(room), usize::MAX);
         let of_device = producers.into_iter().map(|(_, row)| row).filter(|row| row.device_id == device.0[..]);
@@ -106,8 +108,8 @@ impl<R: Rows> Machine<R> {
         Some((newest.sealed_session, newest.sealed_index))
     }
 
-    /// Returns the letters in a device's mailbox after the sequence `after`, in order: up to 1 MiB, but at least one if
-    /// there is any. Shards only.
+    /// Returns the key messages (letters) in a device's mailbox after the sequence `after`, in order. The result holds
+    /// up to 1 MiB, but at least one message if there is any. Call it only on a shard.
     pub fn mail(&self, user: &Handle, device: DeviceId, after: u64) -> Vec<v1::Mail> {
         let from = key::after(&Key::Letter(user.as_str(), device, after));
         let (_, to) = key::range_of_device(ordinal::LETTER, user.as_str(), device);
@@ -124,13 +126,13 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// The backup of a user's room keys. Shards only.
+    /// The backup of a user's room keys. Call it only on a shard.
     pub fn key_backup(&self, user: &Handle) -> Option<KeyBackupRow> {
         rows::get(&self.rows, &Key::KeyBackup(user.as_str()))
     }
 
     /// Returns one page of the keys in a user's key backup, sorted by session id, starting after the session `after`.
-    /// Shards only.
+    /// Call it only on a shard.
     pub fn backed_up_keys(&self, user: &Handle, version: u64, after: Option<[u8; 32]>) -> Vec<v1::BackedUpKey> {
         let (first, to) = key::range_of_backups(user.as_str(), version, version + 1);
         let from = after.map_or(first, |session| key::after(&Key::BackedUpKey(user.as_str(), version, session)));
@@ -140,23 +142,25 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// Returns the version of the node registry, which increases with each change. Meta only.
+    /// Returns the version of the node registry, which increases with each change. Call it only on the cluster's
+    /// metadata group.
     pub fn nodes_version(&self) -> u64 {
         self.cluster().map_or(0, |cluster| cluster.nodes_version)
     }
 
-    /// Returns a node from the registry, unless it was removed. Meta only.
+    /// Returns a node from the registry, unless it was removed. Call it only on the cluster's metadata group.
     pub fn node(&self, node: NodeId) -> Option<PlannedNode> {
         let row: NodeRow = rows::get(&self.rows, &Key::Node(node))?;
         (row.state() != NodeState::Removed).then_some(row.node)?
     }
 
-    /// Returns the user with this handle. Meta only.
+    /// Returns the user with this handle. Call it only on the cluster's metadata group.
     pub fn user(&self, user: &Handle) -> Option<v1::User> {
         rows::get::<UserRow>(&self.rows, &Key::User(user.as_str()))?.user
     }
 
-    /// Lists up to `limit` users in ascending order of handle, starting after the handle `after`. Meta only.
+    /// Lists up to `limit` users in ascending order of handle, starting after the handle `after`. Call it only on the
+    /// cluster's metadata group.
     pub fn users(&self, after: Option<&Handle>, limit: usize) -> Vec<v1::User> {
         let (mut from, to) = key::range_of_kind(ordinal::USER);
         if let Some(after) = after {
@@ -168,8 +172,8 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// Returns the grants, status and role of a user or cluster role, without room memberships. Meta returns the
-    /// original, and a shard returns its copy.
+    /// Returns the grants, status and role of a user or cluster role, without room memberships. The cluster's metadata
+    /// group returns the original, and a shard returns its copy.
     pub fn access(&self, principal: &Principal) -> AccessRow {
         access::read_access_row(&self.rows, self.group.is_meta(), &principal.to_string())
     }
@@ -181,7 +185,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Lists up to `limit` users and cluster roles whose access was ever changed, in ascending order, starting after
-    /// `after`. Meta only.
+    /// `after`. Call it only on the cluster's metadata group.
     pub fn access_page(&self, after: Option<&Principal>, limit: usize) -> Vec<(Principal, AccessRow)> {
         let (mut from, to) = key::range_of_kind(ordinal::ACCESS);
         if let Some(after) = after {
@@ -195,14 +199,16 @@ impl<R: Rows> Machine<R> {
         page.into_iter().filter_map(of).collect()
     }
 
-    /// Returns up to `limit` entries of the audit log, starting at the sequence `from`. Meta only.
+    /// Returns up to `limit` entries of the audit log, starting at the sequence `from`. Call it only on the cluster's
+    /// metadata group.
     pub fn audit(&self, from: u64, limit: usize) -> Vec<v1::AuditEntry> {
         let (_, to) = key::range_of_kind(ordinal::AUDIT);
         let found = scan_decoded_rows::<_, AuditRow>(&self.rows, (Key::Audit(from).encode(), to), limit);
         found.into_iter().filter_map(|(_, row)| row.entry).collect()
     }
 
-    /// Lists up to `limit` users and cluster roles whose changed access has not reached every shard yet. Meta only.
+    /// Lists up to `limit` users and cluster roles whose changed access has not reached every shard yet. Call it only
+    /// on the cluster's metadata group.
     pub fn pending_access(&self, limit: usize) -> Vec<Principal> {
         let (from, to) = key::range_of_kind(ordinal::PENDING_ACCESS);
         let of = |(key, _): &(Bytes, Bytes)| match Key::parse(key)? {
@@ -212,19 +218,20 @@ impl<R: Rows> Machine<R> {
         self.rows.scan(&from, &to, limit).iter().filter_map(of).collect()
     }
 
-    /// Returns a room's row and the user's rights in it, or `None` if the room does not exist or was removed. Shards
-    /// only.
+    /// Returns a room's row and the user's rights in it, or `None` if the room does not exist or was removed. Call it
+    /// only on a shard.
     pub fn room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {
         self.any_room_access(room, user).filter(|(row, _)| !closing::is_closed(row))
     }
 
-    /// Returns a removed room whose roster is still kept, with the rights that the user would have in it. Shards only.
+    /// Returns a removed room whose roster is still kept, with the rights that the user would have in it. Call it only
+    /// on a shard.
     pub fn removed_room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {
         self.any_room_access(room, user).filter(|(row, _)| closing::is_closed(row))
     }
 
-    /// Refuses a member of an encrypted or signed room whose user key was replaced since the room added them. Shards
-    /// only.
+    /// Refuses a member of an encrypted or signed room whose user key was replaced since the room added them. Call it
+    /// only on a shard.
     #[deprecated(note = "use `RoomAccess::decide`")]
     pub fn check_member_key(&self, room: &RoomRow, access: &RoomAccess, user: &Handle) -> Result<(), v1::Reject> {
         access::check_key_matches_roster(&self.rows, room, access, user.as_str())
@@ -236,8 +243,8 @@ impl<R: Rows> Machine<R> {
         Some((row, access))
     }
 
-    /// Lists up to `limit` removed rooms that may still have to be deleted from meta's directory, sorted by id. Shards
-    /// only.
+    /// Lists up to `limit` removed rooms that may still have to be deleted from the cluster's directory of rooms,
+    /// sorted by id. Call it only on a shard.
     pub fn pending_removals(&self, limit: usize) -> Vec<RoomId> {
         let (from, to) = key::range_of_kind(ordinal::PENDING_REMOVAL);
         let of = |(key, _): &(Bytes, Bytes)| match Key::parse(key)? {
@@ -247,19 +254,19 @@ impl<R: Rows> Machine<R> {
         self.rows.scan(&from, &to, limit).iter().filter_map(of).collect()
     }
 
-    /// Returns the id of the room with this subject. Meta only.
+    /// Returns the id of the room with this subject. Call it only on the cluster's metadata group.
     pub fn room_of(&self, subject: &Subject) -> Option<RoomId> {
         let row: SubjectRow = rows::get(&self.rows, &Key::Subject(subject.as_str()))?;
         RoomId::from_bytes(&row.room_id).ok()
     }
 
-    /// Returns a room's entry in the room directory. Meta only.
+    /// Returns a room's entry in the room directory. Call it only on the cluster's metadata group.
     pub fn directory(&self, room: RoomId) -> Option<DirectoryRow> {
         rows::get(&self.rows, &Key::Directory(room))
     }
 
-    /// Lists up to `limit` subjects with their room ids in ascending order, starting after the subject `after`. Meta
-    /// only.
+    /// Lists up to `limit` subjects with their room ids in ascending order, starting after the subject `after`. Call it
+    /// only on the cluster's metadata group.
     pub fn directory_page(&self, after: Option<&Subject>, limit: usize) -> Vec<(Subject, RoomId)> {
         let (mut from, to) = key::range_of_kind(ordinal::SUBJECT);
         if let Some(after) = after {
@@ -274,8 +281,8 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// Lists up to `limit` rooms that are reserved but whose creation their shard has not confirmed, sorted by id. Meta
-    /// only.
+    /// Lists up to `limit` rooms that are reserved but whose creation their shard has not confirmed, sorted by id. Call
+    /// it only on the cluster's metadata group.
     pub fn pending_rooms(&self, limit: usize) -> Vec<(RoomId, DirectoryRow)> {
         let (from, to) = key::range_of_kind(ordinal::PENDING_ROOM);
         let pending = self.rows.scan(&from, &to, limit);
@@ -288,18 +295,18 @@ impl<R: Rows> Machine<R> {
             .collect()
     }
 
-    /// Returns a room's row. The room may have been removed. Shards only.
+    /// Returns a room's row. The room may have been removed. Call it only on a shard.
     pub fn room(&self, room: RoomId) -> Option<RoomRow> {
         rows::get(&self.rows, &Key::Room(room))
     }
 
-    /// Returns a user's membership in a room, if the user is a member. Shards only.
+    /// Returns a user's membership in a room, if the user is a member. Call it only on a shard.
     pub fn member(&self, room: RoomId, user: &Handle) -> Option<MemberRow> {
         rows::get(&self.rows, &Key::Member(room, user.as_str()))
     }
 
-    /// Lists up to `limit` members of a room in ascending order of handle, starting after the handle `after`. Shards
-    /// only.
+    /// Lists up to `limit` members of a room in ascending order of handle, starting after the handle `after`. Call it
+    /// only on a shard.
     pub fn members(&self, room: RoomId, after: Option<&Handle>, limit: usize) -> Vec<(Handle, MemberRow)> {
         let (mut from, to) = key::range_of(&Key::Member(room, "").encode());
         if let Some(after) = after {
@@ -315,7 +322,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Lists up to `limit` events of a room's roster (its signed history of members and settings), starting at the
-    /// index `from_height`. Shards only.
+    /// index `from_height`. Call it only on a shard.
     pub fn roster(&self, room: RoomId, from_height: u64, limit: usize) -> Vec<v1::RosterEntry> {
         let (_, to) = key::range_of(&[&[ordinal::ROSTER], &room.0[..]].concat());
         let from = Key::Roster(room, from_height).encode();
@@ -326,7 +333,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Lists up to `limit` epochs (generations of encryption keys) of a room that began without a roster event, in
-    /// ascending order from `from_epoch` on. Shards only.
+    /// ascending order from `from_epoch` on. Call it only on a shard.
     pub fn epoch_bumps(&self, room: RoomId, from_epoch: u64, limit: usize) -> Vec<v1::EpochBump> {
         let (_, to) = key::range_of(&[&[ordinal::EPOCH_BUMP], &room.0[..]].concat());
         let from = Key::EpochBump(room, from_epoch).encode();
@@ -334,7 +341,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Scans up to `limit` rooms by id, starting after `after`, and returns the encrypted ones of which `user` is a
-    /// member. If more rooms may follow, also returns the id to pass as `after` next time. Shards only.
+    /// member. If more rooms may follow, also returns the id to pass as `after` next time. Call it only on a shard.
     pub fn encrypted_rooms_of(
         &self,
         user: &Handle,
@@ -360,8 +367,8 @@ impl<R: Rows> Machine<R> {
         (found.into_iter().filter_map(of).collect(), last)
     }
 
-    /// Returns the number of a pending revocation of a user or of one of their devices. A revocation is pending until
-    /// all the user's rooms have started a new epoch. Call it on the user's shard.
+    /// Returns the serial number of a pending revocation of a user or of one of their devices. A revocation is pending
+    /// until all the user's rooms have switched to new encryption keys. Call it on the user's shard.
     pub fn revocation(&self, user: &Handle) -> Option<u64> {
         Some(rows::get::<RevocationRow>(&self.rows, &Key::Revocation(user.as_str()))?.number)
     }
@@ -392,13 +399,13 @@ impl<R: Rows> Machine<R> {
         devices.into_iter().filter_map(|(_, row)| row.bundle).collect()
     }
 
-    /// Returns the row of a segment, if the segment is sealed and has not been dropped. Shards only.
+    /// Returns the row of a segment, if the segment is sealed and has not been dropped. Call it only on a shard.
     pub fn sealed_segment(&self, segment: u64) -> Option<SegmentRow> {
         rows::get(&self.rows, &Key::Segment(segment)).filter(retention::is_sealed)
     }
 
     /// Returns the number of the open segment if it should be completed early, because it is large enough and all its
-    /// entries are deleted. Shards only.
+    /// entries are deleted. Call it only on a shard.
     pub fn spent_segment(&self) -> Option<u64> {
         let group = self.group_row();
         let is_worth_it = group.segment_bytes >= self.segment_bytes_max / EARLY_SEGMENT_CUT_SIZE_DIVISOR;
@@ -406,7 +413,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Lists up to `limit` complete segment files from the segment `from` on. Returns each file's last segment number,
-    /// and whether the file is sealed. Shards only.
+    /// and whether the file is sealed. Call it only on a shard.
     pub fn complete_segments(&self, from: u64, limit: usize) -> Vec<(u64, bool)> {
         self.segment_files(from, limit).iter().map(|(last, row)| (*last, retention::is_sealed(row))).collect()
     }

@@ -132,7 +132,8 @@ fn partition_point(mut range: Range<u64>, is_before: impl Fn(u64) -> bool) -> u6
 }
 
 impl<R: Rows> Machine<R> {
-    /// Returns the sequence of the first job at or after `from`, or `None` if the room has none. Shards only.
+    /// Returns the sequence of the first job at or after `from`, or `None` if the room has none. Call it only on a
+    /// shard.
     pub fn next_job(&self, id: RoomId, from: u64) -> Option<u64> {
         let room = self.room(id)?;
         let from = from.max(room.floor);

@@ -75,8 +75,8 @@ pub(crate) fn wake_idle_consumers<R: Rows>(step: &mut Step<'_, R>, id: RoomId, r
 
 impl<R: Rows> Machine<R> {
     /// Lists up to `limit` rooms in which a consumer over a subject filter has jobs due by the log time `until_ms`.
-    /// Only rooms for which `wanted` returns true are listed. Each room comes with its due time, earliest first. Shards
-    /// only.
+    /// Only rooms for which `wanted` returns true are listed. Each room comes with its due time, earliest first. Call
+    /// it only on a shard.
     pub fn rooms_with_work(
         &self,
         (user, name): (&Handle, &ConsumerName),

@@ -386,7 +386,7 @@ fn create_from_filter<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId,
 }
 
 impl<R: Rows> Machine<R> {
-    /// Lists a user's consumers over filters, or only those called `name`. Shards only.
+    /// Lists a user's consumers over filters, or only those called `name`. Call it only on a shard.
     pub fn filter_consumers(&self, user: &Handle, name: Option<&ConsumerName>) -> Vec<FilterConsumer> {
         let names: Vec<&str> = [user.as_str()].into_iter().chain(name.map(ConsumerName::as_str)).collect();
         let describe = |(id, row): (FilterId, FilterRow)| FilterConsumer {
@@ -404,7 +404,8 @@ impl<R: Rows> Machine<R> {
         read_filter_consumers(&self.rows, &names).into_iter().map(describe).collect()
     }
 
-    /// Returns whether the last change of a consumer over a filter is still being applied to the rooms. Shards only.
+    /// Returns whether the last change of a consumer over a filter is still being applied to the rooms. Call it only on
+    /// a shard.
     pub fn is_sweeping(&self, user: &Handle, name: &ConsumerName, filter: &SubjectFilter) -> bool {
         rows::exists(&self.rows, &Key::Sweep(user.as_str(), name.as_str(), filter.as_str()))
     }

@@ -185,7 +185,7 @@ fn list_unfinished_jobs<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -
 
 impl<R: Rows> Machine<R> {
     /// Exports all consumers of a room with their unfinished jobs, from the rows of a backup. Fails if the rows are
-    /// inconsistent. Shards only.
+    /// inconsistent. Call it only on a shard.
     pub fn saved_consumers(&self, room: RoomId) -> Result<Vec<SavedConsumer>, String> {
         let describe = |(id, row): (ConsumerId, ConsumerRow)| -> Result<SavedConsumer, String> {
             Ok(SavedConsumer {
@@ -204,7 +204,8 @@ impl<R: Rows> Machine<R> {
         read_room_consumers(&self.rows, room, usize::MAX).into_iter().map(describe).collect()
     }
 
-    /// Returns whether a consumer is paused until its position has been restored from a backup. Shards only.
+    /// Returns whether a consumer is paused until its position has been restored from a backup. Call it only on a
+    /// shard.
     pub fn is_consumer_held(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> bool {
         rows::get::<ConsumerRow>(&self.rows, &Key::Consumer(room, user.as_str(), name.as_str()))
             .is_some_and(|row| row.is_held)

@@ -142,7 +142,7 @@ fn unreadable_ranges<R: Rows>(
 impl<R: Rows> Machine<R> {
     /// Returns the ranges of sequences that a consumer should skip because `worker` cannot decrypt the entries in
     /// `unreadable`. Each range is a whole period around such an entry in which none of the consumer's users was a
-    /// member. Returns `None` if `worker` is not a member, or joined before all the entries. Shards only.
+    /// member. Returns `None` if `worker` is not a member, or joined before all the entries. Call it only on a shard.
     pub fn times_to_set_aside(
         &self,
         room: RoomId,

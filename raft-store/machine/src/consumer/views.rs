@@ -103,20 +103,20 @@ impl<R: Rows> Machine<R> {
         read_consumers_in_range(&self.rows, range, limit).into_iter().map(describe).collect()
     }
 
-    /// Lists a user's consumers in a room, sorted by name. Shards only.
+    /// Lists a user's consumers in a room, sorted by name. Call it only on a shard.
     pub fn consumers(&self, room: RoomId, user: &Handle) -> Vec<Consumer> {
         let found = self.describe_range(key::range_of_consumers(room, user.as_str()), usize::MAX);
         found.into_iter().map(|(_, consumer)| Consumer { user: String::new(), ..consumer }).collect()
     }
 
-    /// Lists all users' consumers in a room, sorted by user and name. Shards only.
+    /// Lists all users' consumers in a room, sorted by user and name. Call it only on a shard.
     pub fn consumers_of_all(&self, room: RoomId) -> Vec<Consumer> {
         let found = self.describe_range(key::range_of_room(ordinal::CONSUMER, room), usize::MAX);
         found.into_iter().map(|(_, consumer)| consumer).collect()
     }
 
     /// Lists up to `limit` consumers of all rooms and users, starting after the row key `after`. If more may follow,
-    /// also returns the key to pass as `after` for the next page. Shards only.
+    /// also returns the key to pass as `after` for the next page. Call it only on a shard.
     pub fn consumer_page(&self, after: Option<&Bytes>, limit: usize) -> (Vec<(RoomId, Consumer)>, Option<Bytes>) {
         let (first, to) = key::range_of_kind(ordinal::CONSUMER);
         let from = after.map_or(first, |after| [after, &[0][..]].concat());
@@ -126,17 +126,19 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Returns a consumer's backlog: the number of jobs that it has yet to deliver. Returns `None` if the consumer does
-    /// not exist. Shards only.
+    /// not exist. Call it only on a shard.
     pub fn consumer_backlog(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
         self.consumer_row(room, user, name).map(|(id, row)| count_undelivered_jobs(&self.rows, &id, &row))
     }
 
-    /// Returns the users with whom a consumer's owner shares it, or `None` if the consumer does not exist. Shards only.
+    /// Returns the users with whom a consumer's owner shares it, or `None` if the consumer does not exist. Call it only
+    /// on a shard.
     pub fn consumer_shared_with(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<Vec<String>> {
         self.consumer_row(room, user, name).map(|(_, row)| row.shared_with)
     }
 
-    /// Lists all dead letters of a consumer by sequence. Returns `None` if the consumer does not exist. Shards only.
+    /// Lists all dead letters of a consumer by sequence. Returns `None` if the consumer does not exist. Call it only on
+    /// a shard.
     pub fn dead_messages(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<Vec<DeadMessage>> {
         self.dead_page(room, (user, name), 0, usize::MAX)
     }
@@ -155,7 +157,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Reports the delivery state of one entry in a consumer, such as waiting, held or dead. Returns `None` if the
-    /// consumer does not exist. Shards only.
+    /// consumer does not exist. Call it only on a shard.
     pub fn explain_delivery(
         &self,
         room: RoomId,
@@ -204,27 +206,28 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Returns the name of a consumer's ordering key header, and the sequence of the next entry that the consumer has
-    /// not reached. Returns `None` if the consumer has no ordering key. Shards only.
+    /// not reached. Returns `None` if the consumer has no ordering key. Call it only on a shard.
     pub fn consumer_order(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<(String, u64)> {
         let (_, row) = self.consumer_row(room, user, name)?;
         let next = row.next_sequence.max(self.room(room)?.floor);
         (!row.key_header.is_empty()).then_some((row.key_header, next))
     }
 
-    /// Returns whether a consumer has waiting entries in overflow rows, because its main row was full. Shards only.
+    /// Returns whether a consumer has waiting entries in overflow rows, because its main row was full. Call it only on
+    /// a shard.
     pub fn consumer_overflows(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> bool {
         self.consumer_row(room, user, name).is_some_and(|(_, row)| row.overflow.is_some())
     }
 
     /// Returns whether an unpaused consumer has jobs at or after `from` that a worker declined because its user joined
-    /// the room after they were published. Shards only.
+    /// the room after they were published. Call it only on a shard.
     pub fn has_declined(&self, room: RoomId, (user, name): (&Handle, &ConsumerName), from: u64) -> bool {
         let row = self.consumer_row(room, user, name).map(|(_, row)| row).unwrap_or_default();
         !row.paused && row.declined.last().is_some_and(|range| range.end > from)
     }
 
     /// Returns the total number of jobs that a consumer has missed, if retention deleted one of its jobs within
-    /// [`MISSED_REPORTED_FOR`] before `now_ms`. Shards only.
+    /// [`MISSED_REPORTED_FOR`] before `now_ms`. Call it only on a shard.
     pub fn recently_missed(&self, room: RoomId, (user, name): (&Handle, &ConsumerName), now_ms: u64) -> Option<u64> {
         let (_, row) = self.consumer_row(room, user, name)?;
         let age_ms = now_ms.saturating_sub(row.missed_ms);
@@ -232,7 +235,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Returns the log time at which a consumer next has a job to hand out: 0 if it has one now, and `u64::MAX` if it
-    /// is paused or must wait for a new entry. Returns `None` if the consumer does not exist. Shards only.
+    /// is paused or must wait for a new entry. Returns `None` if the consumer does not exist. Call it only on a shard.
     pub fn consumer_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
         self.fetch_ready_ms(room, user, name, 0)
     }

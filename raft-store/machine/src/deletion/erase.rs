@@ -68,7 +68,8 @@ pub(super) fn delete_wiped_rows<R: Rows>(rows: &mut R, wipe: u64) -> u32 {
 }
 
 impl<R: Rows> Machine<R> {
-    /// Lists the erased messages whose content may still be in segment files, for one room or for all. Shards only.
+    /// Lists the erased messages whose content may still be in segment files, for one room or for all. Call it only on
+    /// a shard.
     pub fn erasing(&self, room: Option<RoomId>) -> Vec<(RoomId, u64)> {
         // Every read of a timeline calls this, and the list is nearly always empty.
         if self.wipes().erasing == 0 {

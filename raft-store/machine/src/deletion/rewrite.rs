@@ -155,13 +155,13 @@ pub(crate) fn find_file_with_segment<R: Rows>(rows: &R, segment: u64) -> Option<
 
 impl<R: Rows> Machine<R> {
     /// Lists up to `limit` complete segment files, starting at the segment number `from`. A rewritten file can hold
-    /// several segments, so each file's row comes with the number of its last segment. Shards only.
+    /// several segments, so each file's row comes with the number of its last segment. Call it only on a shard.
     pub fn segment_files(&self, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
         read_segment_files(&self.rows, from, limit)
     }
 
     /// Returns the first sequence of a room that a rewrite of a segment file must keep, or `u64::MAX` if the room no
-    /// longer exists. Shards only.
+    /// longer exists. Call it only on a shard.
     pub fn kept_from(&self, room: RoomId) -> u64 {
         first_stored_sequence(&self.rows, room)
     }

@@ -109,30 +109,32 @@ pub(crate) fn finish_wipe<R: Rows>(
 }
 
 impl<R: Rows> Machine<R> {
-    /// Returns the progress of the shard's wipes, which remove the bytes of deleted data from disk. Shards only.
+    /// Returns the progress of the shard's wipes, which remove the bytes of deleted data from disk. Call it only on a
+    /// shard.
     pub fn wipes(&self) -> Wipes {
         self.group_row().wipes.unwrap_or_default()
     }
 
-    /// True if any room has ever had keys, locks or schedules. Shards only.
+    /// True if any room has ever had keys, locks or schedules. Call it only on a shard.
     pub fn has_had_values(&self) -> bool {
         has_had_room_state(&self.group_row())
     }
 
     /// True if a room has keys, locks or schedules, or their history. A removed room loses them over several ticks.
-    /// Shards only.
+    /// Call it only on a shard.
     pub fn has_values(&self, room: RoomId) -> bool {
         let ranges = [ordinal::ENTRY, ordinal::CHANGE].map(|kind| range_of_room(kind, room));
         ranges.iter().any(|(from, to)| !self.rows.scan(from, to, 1).is_empty())
     }
 
     /// Returns whether a new wipe is needed to remove deleted bytes from disk, because data was deleted between the
-    /// start of the last wipe and the log time `now_ms`. Shards only.
+    /// start of the last wipe and the log time `now_ms`. Call it only on a shard.
     pub fn needs_wipe(&self, now_ms: u64) -> bool {
         has_unwiped_deletion(&self.wipes(), now_ms)
     }
 
-    /// Returns the log time at which the next automatic wipe starts, or `None` if nothing needs a wipe. Shards only.
+    /// Returns the log time at which the next automatic wipe starts, or `None` if nothing needs a wipe. Call it only on
+    /// a shard.
     pub fn wipe_due_ms(&self) -> Option<u64> {
         let deleted_ms = Some(self.wipes().deleted_ms).filter(|at_ms| *at_ms > 0)?;
         deleted_ms.checked_add(AUTO_WIPE_DELAY_MIN.as_millis() as u64)?.checked_next_multiple_of(AUTO_WIPE_INTERVAL_MS)

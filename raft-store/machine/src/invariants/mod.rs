@@ -130,8 +130,8 @@ fn check_active_admin_exists<R: Rows>(rows: &R) -> Result {
     ensure(admins == 0 || active > 0, || format!("{admins} admins, none of them active"))
 }
 
-/// Checks the node registry. Unless it is empty, at least one node remains a member. Names are unique, a replaced node
-/// and its replacement refer to each other, and each spare is unused and belongs to one node.
+/// Checks the node registry. Unless it is empty, at least one node remains a member. Names are unique, and a replaced
+/// node and its replacement refer to each other. Each spare identity is unused and belongs to one node.
 fn check_node_registry<R: Rows>(rows: &R) -> Result {
     let nodes = node::read_all_nodes(rows);
     let by_id = |id: u64| nodes.iter().find(|row| row.node.as_ref().is_some_and(|node| node.node_id == id));
@@ -204,8 +204,8 @@ fn check_audit_chain<R: Rows>(machine: &Machine<R>) -> Result {
     audit::check_chain(&machine.audit(0, usize::MAX), head)
 }
 
-/// Checks that each principal's grants are sorted and not empty, and that a user's access row in meta agrees with the
-/// user's own row.
+/// Checks that the grants of each user and role are sorted and not empty. In the cluster's metadata group, a user's
+/// access row must also agree with the user's own row.
 fn check_access_rows<R: Rows>(rows: &R) -> Result {
     for kind in [ordinal::ACCESS, ordinal::ACCESS_COPY] {
         check_each_row::<_, AccessRow>(rows, &[kind], |key, row| {
@@ -245,7 +245,8 @@ fn check_room<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
     check_epoch_count(rows, room, row)
 }
 
-/// Checks that a room's epoch number equals the number of roster events and epoch bumps that started an epoch.
+/// Checks a room's epoch, which counts its generations of encryption keys. It must equal the number of recorded changes
+/// that started a new generation.
 fn check_epoch_count<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
     let (mut begun, mut last) = (0, (0, 0));
     check_each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |_, roster| {

@@ -26,7 +26,8 @@ use crate::step::{CommandReply, Step};
 /// length.
 const TEXT_CHARS_MAX: usize = 300;
 
-/// A command that is recorded in the audit log, and whose retries get the first answer again.
+/// A command that is recorded in the audit log. It is executed only once: a retry gets the same answer as the first
+/// attempt.
 pub(crate) trait AuditedCommand: Message {
     /// The name of the command type. It is hashed with the command, so that commands of different types with the same
     /// bytes are not mistaken for retries.
@@ -152,8 +153,8 @@ pub(crate) fn describe_room_removal<'a>(
     AuditLine { request_id: &[], verb, object: subject, actor, origin }
 }
 
-/// Builds the audit entries for the cluster's first admin and first spare node identities, which come from a node's
-/// bundle.
+/// Builds the audit entries for the first admin of a new cluster, and for the spare identities with which its nodes can
+/// rejoin after losing a disk. Both come from the nodes' secret configuration file (the node bundle).
 pub(crate) fn describe_cluster_founding(found: &ClusterFound) -> Vec<AuditLine<'_>> {
     let line = |verb, object| AuditLine { request_id: &[], verb, object, actor: LOCAL_ACTOR, origin: &found.origin };
     let mut lines = vec![line("user.add", format!("{} admin", found.handle))];

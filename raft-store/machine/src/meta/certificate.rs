@@ -32,24 +32,26 @@ use crate::step::{CommandReply, Step, done};
 const ROW_BYTES_MAX: usize = 512 << 10;
 
 impl<R: Rows> Machine<R> {
-    /// Returns the cluster's root of trust, if it has one. Meta only.
+    /// Returns the cluster's root of trust, if it has one. Call it only on the cluster's metadata group.
     pub fn root(&self) -> Option<ClusterRoot> {
         read_root(&self.rows)
     }
 
-    /// Returns the certificate paths from a user key to a root. `key` and `root` are fingerprints. Meta only.
+    /// Returns the certificate paths from a user key to a root. `key` and `root` are fingerprints. Call it only on the
+    /// cluster's metadata group.
     pub fn certificates(&self, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
         read_certificate_paths(&self.rows, key, root)
     }
 
-    /// Refuses to create a room if the creator's certificate covers `subject` but the creator has since lost that
-    /// right. Services would otherwise trust the room. Meta only.
+    /// Refuses a new room if the creator still has a certificate for creating rooms with this subject, but has since
+    /// lost that right. Services check only the certificate, and would otherwise trust the room. Call it only on the
+    /// cluster's metadata group.
     pub fn check_entitlement(&self, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
         check_creator_entitlement(&self.rows, creator, subject)
     }
 
     /// Returns the unsigned certificate that an active user still needs for their current key and rights. Returns
-    /// `None` if none is missing, or if the cluster has no root. Meta only.
+    /// `None` if none is missing, or if the cluster has no root. Call it only on the cluster's metadata group.
     pub fn missing_certificate(&self, user: &User) -> Option<UserCertificate> {
         let root = self.root().filter(|_| user.status() == UserStatus::Active)?.fingerprint;
         let key = sha256(&user.user_key);
@@ -86,7 +88,7 @@ fn read_paths_by_root<R: Rows>(rows: &R, key: [u8; 32]) -> Vec<([u8; 32], Vec<Ce
     found.collect()
 }
 
-/// Decodes the certificate in a link, without checking its signature.
+/// Decodes the certificate in one link of a certificate chain, without checking its signature.
 pub(crate) fn decode_certificate(link: &CertificateLink) -> UserCertificate {
     link.certificate.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
@@ -143,8 +145,9 @@ pub(crate) fn put_certificate<R: Rows>(step: &mut Step<'_, R>, put: &Certificate
     })
 }
 
-/// Checks that a certificate names the cluster's root. If `replaced` is given, the certificate sets a new root, and is
-/// also accepted if the cluster's root is `replaced` or there is none.
+/// Checks that `named`, the root of trust that a certificate names, is the cluster's root. A certificate that sets a
+/// new root passes the old one as `replaced`. It is also accepted if that is the cluster's root, or if the cluster has
+/// none.
 fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[u8]>) -> Result<(), Reject> {
     let Some(ClusterRoot { user, fingerprint }) = read_root(rows) else {
         return require(replaced.is_some(), || {
@@ -193,8 +196,8 @@ fn find_issuer_chain<R: Rows>(
     Ok(links)
 }
 
-/// Returns whether a certificate is for a single existing room: `creation` is the hash of the room's creation event,
-/// and the certificate states only the room's creator and subject.
+/// Returns whether a certificate entitles a user to exactly one existing room: it must name that room's creator and
+/// subject, and give no admin rights. `creation` must be the hash of the event that created the room.
 fn is_room_certificate<R: Rows>(rows: &R, stated: &Certified, creation: [u8; 32]) -> bool {
     let [subject] = &stated.creates[..] else { return false };
     let entry = rows::get::<SubjectRow>(rows, &Key::Subject(subject.as_str()))
@@ -314,8 +317,8 @@ pub(crate) fn retire_invitation_certificates<R: Rows>(rows: &mut R, invitation: 
     }
 }
 
-/// Refuses to create a room if the creator's certificate covers `subject` but the creator has since lost that right.
-/// Services would otherwise trust the room.
+/// Refuses a new room if the creator still has a certificate for creating rooms with this subject, but has since lost
+/// that right. Services check only the certificate, and would otherwise trust the room.
 pub(crate) fn check_creator_entitlement<R: Rows>(rows: &R, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
     let user = user::require_user(rows, creator)?;
     let mut paths = read_paths_by_root(rows, sha256(&user.user_key)).into_iter().flat_map(|(_, paths)| paths);

@@ -34,7 +34,8 @@ pub(crate) fn init_cluster<R: Rows>(step: &mut Step<'_, R>, init: ClusterInit) -
     Ok(done())
 }
 
-/// Raises the feature level. Proposed once every node knows the commands of that level.
+/// Raises the feature level, which enables newer commands. The command is proposed only once every node supports that
+/// level.
 pub(crate) fn raise_feature_level<R: Rows>(
     step: &mut Step<'_, R>,
     raise: FeatureLevel,

@@ -27,7 +27,7 @@ use crate::rows::{self, Rows};
 use crate::signatures;
 use crate::step::{CommandReply, Step, done};
 
-/// Maximum number of algorithms that a device bundle names.
+/// Maximum number of encryption algorithms that a device may list with its signed public keys.
 const ALGORITHMS_MAX: usize = 16;
 /// Maximum length of an algorithm's name in a device bundle, in bytes.
 const ALGORITHM_BYTES_MAX: usize = 64;
@@ -102,7 +102,7 @@ fn validate_bundle_fields(bundle: &DeviceBundle) -> Result<(), Reject> {
         .try_for_each(|name| require_at_most(name.len(), ALGORITHM_BYTES_MAX, "bytes of an algorithm's name"))
 }
 
-/// The changes that a valid device list makes.
+/// The changes that a user's new, verified device list makes: the devices that it adds and those that it ends.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DeviceListChange {
     /// The list's version.
@@ -276,8 +276,8 @@ fn ended_devices(list: &DeviceList) -> BTreeMap<DeviceId, DeviceEnd> {
     list.ended.iter().filter_map(of).collect()
 }
 
-/// True if the list revokes a device that was not revoked before. Retired devices do not count: they lose
-/// access with the next regular change of keys.
+/// Returns whether a new device list revokes a device that was not revoked before. Retiring a device does not count,
+/// because a retired device loses access only when its rooms next change their keys.
 fn revokes_device(row: &DeviceListRow, list: &DeviceList) -> bool {
     let revoked = |reasons: &BTreeMap<DeviceId, DeviceEnd>| {
         reasons.values().filter(|reason| **reason == DeviceEnd::Revoked).count()
@@ -334,7 +334,7 @@ pub(crate) fn replace_user_key<R: Rows>(step: &mut Step<'_, R>, principal: &Prin
     true
 }
 
-/// Deletes a device with its one-time keys and the letters that wait for it.
+/// Deletes a device, its one-time keys and its mailbox.
 fn delete_device<R: Rows>(rows: &mut R, user: &Handle, device: DeviceId) {
     rows::delete(rows, &Key::Device(user.as_str(), device));
     keys::delete_key_pool(rows, user.as_str(), device);

@@ -135,7 +135,7 @@ pub(crate) fn activate_room<R: Rows>(step: &mut Step<'_, R>, activate: RoomActiv
     Ok(done())
 }
 
-/// Deletes a removed room, and frees its subject.
+/// Deletes a removed room from the cluster's directory of rooms, so that a new room can use its subject.
 pub(crate) fn delete_room_entry<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
     let Some(row) = rows::get::<DirectoryRow>(step.rows, &Key::Directory(room)) else { return };
     rows::delete(step.rows, &Key::Directory(room));

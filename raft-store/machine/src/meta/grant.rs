@@ -98,7 +98,8 @@ pub(crate) fn is_canonical(grants: &[Grant]) -> bool {
     ascends && grants.iter().all(|grant| !grant.rights.is_empty() && grant.rights.is_sorted_by(|a, b| a < b))
 }
 
-/// Stores a principal's new access and marks it as pending for the shards. Returns its version.
+/// Stores the new grants, status and role of a user or cluster role, and marks them to be copied to all shards. Returns
+/// the version number of the change.
 fn store_access<R: Rows>(
     step: &mut Step<'_, R>,
     principal: &Principal,
@@ -128,8 +129,8 @@ pub(crate) fn store_user_access<R: Rows>(step: &mut Step<'_, R>, principal: &Pri
     store_access(step, principal, Some(user), None)
 }
 
-/// After a recovery or restore, gives every principal's access a new version and marks it as pending. The shards may
-/// have lost changes that meta had sent, or may know newer changes than meta does.
+/// After a recovery or restore, marks the access rights of all users and roles to be copied to the shards again, under
+/// new version numbers. The shards' copies may be older or newer than the cluster's restored metadata.
 pub(crate) fn mark_all_access_pending<R: Rows>(step: &mut Step<'_, R>) {
     step.group.access_version += LOST_CHANGES_MAX;
     let (from, to) = key::range_of_kind(ordinal::ACCESS);
@@ -142,8 +143,8 @@ pub(crate) fn mark_all_access_pending<R: Rows>(step: &mut Step<'_, R>) {
     }
 }
 
-/// Stores in a shard the access of a principal that meta has sent, unless the shard already has that version or a newer
-/// one.
+/// Stores this shard's copy of the grants, status and role of a user or cluster role. Does nothing if the shard already
+/// has that version or a newer one.
 pub(crate) fn store_access_in_shard<R: Rows>(
     step: &mut Step<'_, R>,
     told: AccessChanged,
@@ -173,7 +174,7 @@ pub(crate) fn store_access_in_shard<R: Rows>(
     Ok(done())
 }
 
-/// Clears a principal's pending mark after all shards have received its access. The mark stays if the access has
+/// Records that all shards have received the changed access rights of a user or role. Does nothing if those rights have
 /// changed again since.
 pub(crate) fn clear_pending_access<R: Rows>(
     step: &mut Step<'_, R>,

@@ -95,7 +95,8 @@ pub(crate) fn withdraw_invitation<R: Rows>(
     })
 }
 
-/// Adds the invited user. Anybody can send an acceptance, so only one that succeeds is audited.
+/// Accepts an invitation, and adds the invited user. Anybody can send this command, so the audit log records it only if
+/// it succeeds.
 pub(crate) fn accept_invitation<R: Rows>(
     step: &mut Step<'_, R>,
     accept: &InvitationAccept,
@@ -151,7 +152,7 @@ fn check_acceptance<R: Rows>(
     Ok((handle, acceptance, row))
 }
 
-/// True if the author of an invitation is an active admin who still has the key of the proof.
+/// Returns whether the author of an invitation is an active admin whose current user key is the one in `proof`.
 fn is_signed_by_admin<R: Rows>(rows: &R, invitation: &Invitation, proof: &ActorProof) -> bool {
     let author = user::find_user(rows, &invitation.actor_user);
     author.is_some_and(|author| user::is_active_admin(&author) && author.user_key == proof.user_key)
@@ -179,15 +180,16 @@ pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
 }
 
 impl<R: Rows> Machine<R> {
-    /// Returns the invitation for a handle, both as its stored row and decoded. Meta only.
+    /// Returns the invitation for a handle, both as its stored row and decoded. Call it only on the cluster's metadata
+    /// group.
     pub fn invitation(&self, user: &Handle) -> Option<(StoredInvitation, Invitation)> {
         let row = rows::get(&self.rows, &Key::Invitation(user.as_str()))?;
         let invitation = decode_invitation(&row);
         Some((row, invitation))
     }
 
-    /// Lists up to `limit` invitations with their handles in ascending order, starting after the handle `after`. Meta
-    /// only.
+    /// Lists up to `limit` invitations with their handles in ascending order, starting after the handle `after`. Call
+    /// it only on the cluster's metadata group.
     pub fn invitations(&self, after: Option<&Handle>, limit: usize) -> Vec<(String, StoredInvitation)> {
         let (first, to) = key::range_of_kind(ordinal::INVITATION);
         let from = after.map_or(first, |after| key::after(&Key::Invitation(after.as_str())));
@@ -195,7 +197,8 @@ impl<R: Rows> Machine<R> {
         found.map(|row: StoredInvitation| (decode_invitation(&row).user, row)).collect()
     }
 
-    /// Verifies the acceptance of an invitation without applying it, and returns the stored invitation. Meta only.
+    /// Verifies the acceptance of an invitation without applying it, and returns the stored invitation. Call it only on
+    /// the cluster's metadata group.
     pub fn check_acceptance(&self, acceptance: &Signed, now_ms: u64) -> Result<StoredInvitation, Reject> {
         check_acceptance(&self.rows, self.cluster, acceptance, now_ms).map(|(_, _, row)| row)
     }

@@ -132,7 +132,7 @@ pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove)
     })
 }
 
-/// Replaces the key with which a node countersigns tokens.
+/// Replaces the key with which a node signs the sign-in tokens of devices.
 pub(crate) fn replace_node_key<R: Rows>(step: &mut Step<'_, R>, rekey: &NodeRekey) -> Result<CommandReply, Reject> {
     run_audited_once(step, rekey, |step| {
         require_admin_actor(step.rows, &rekey.actor)?;
@@ -170,7 +170,8 @@ pub(crate) fn remove_node<R: Rows>(step: &mut Step<'_, R>, remove: NodeRemove) -
     })
 }
 
-/// Marks a node as removed, once the reconciler has seen that no group has it as a member.
+/// Marks a node as removed in the node registry. The command is proposed once the node is no longer a member of any
+/// Raft group.
 pub(crate) fn mark_removed<R: Rows>(step: &mut Step<'_, R>, gone: &NodeGone) -> Result<CommandReply, Reject> {
     let row = require_node(step.rows, gone.node_id)?;
     require(!is_wanted_member(&row), || invalid(format!("node {}: it is wanted, it cannot be gone", gone.node_id)))?;
@@ -180,9 +181,9 @@ pub(crate) fn mark_removed<R: Rows>(step: &mut Step<'_, R>, gone: &NodeGone) -> 
     Ok(done())
 }
 
-/// Marks all nodes except the survivor `left` as removed, and returns their ids. The registry's version jumps ahead, so
-/// that a lost node that returns anyway always has an older version. The lost nodes keep their spares, and can rejoin
-/// with them.
+/// Marks all nodes except the survivor `left` as removed, and returns their ids. The node registry's version jumps
+/// ahead, so that it is newer than the copy of any lost node that comes back. The lost nodes keep their spare
+/// identities, and can rejoin with them.
 pub(crate) fn remove_all_nodes_except<R: Rows>(step: &mut Step<'_, R>, left: u64) -> Result<Vec<u64>, Reject> {
     let left = require_node(step.rows, left)?;
     require(desired_state(&left) != NodeState::Removed, || node_leaving_error(id_of(&left)))?;
@@ -230,7 +231,7 @@ pub(crate) fn without_spares(row: NodeRow) -> NodeRow {
     NodeRow { spares: Vec::new(), expects_spares: false, ..row }
 }
 
-/// Raises the registry's version above any that a lost node may have.
+/// Raises the node registry's version above any version that a node lost in a recovery or restore may have seen.
 fn jump_registry_version<R: Rows>(step: &mut Step<'_, R>) {
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
     let nodes_version = cluster.nodes_version + LOST_CHANGES_MAX;

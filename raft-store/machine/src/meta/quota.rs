@@ -23,7 +23,8 @@ use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
 impl<R: Rows> Machine<R> {
-    /// Returns the cluster's limits on the size of rooms and on the number of rooms per user. Meta only.
+    /// Returns the cluster's limits on the size of rooms and on the number of rooms per user. Call it only on the
+    /// cluster's metadata group.
     pub fn quotas(&self) -> Quotas {
         load_quotas(&self.rows)
     }

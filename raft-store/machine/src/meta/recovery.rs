@@ -25,8 +25,8 @@ use crate::rows::Rows;
 use crate::state;
 use crate::step::{CommandReply, Step, done};
 
-/// Upper bound on the number of node or access changes that a recovery can lose. Versions continue this far above the
-/// last known version, so that a new change is never mistaken for an old one.
+/// Upper bound on the number of changes to nodes or access rights that a recovery can lose. After a recovery, their
+/// version numbers jump ahead by this amount, so that a new change is never mistaken for a lost one.
 pub(crate) const LOST_CHANGES_MAX: u64 = 1 << 32;
 
 pub(crate) fn apply_recovery<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Result<CommandReply, Reject> {
@@ -87,7 +87,7 @@ pub(crate) fn put_restore_notice<R: Rows>(
     Ok(done())
 }
 
-/// Returns the id of the current history (the period since the last restore), or 0 if the group was never restored.
+/// Returns the id of the Raft group's last restore or recovery (its *history id*), or 0 if there was none.
 pub(crate) fn current_history_id(group: &GroupRow) -> u64 {
     group.restores.last().map_or(0, |restore| restore.history)
 }
@@ -103,8 +103,8 @@ pub(crate) fn last_restore_ms(group: &GroupRow) -> u64 {
     if earlier.iter().all(|restore| restore.history < last.history) { last.history } else { last.at_ms }
 }
 
-/// If `sequence` is the room's first entry since the last restore, records it as the room's cut: the point from which
-/// sequences may have been reused.
+/// If `sequence` is the room's first entry since the last restore, records it in the room's row. Sequences from there
+/// on may have named other messages before the restore.
 pub(crate) fn record_first_entry_after_restore(group: &GroupRow, room: &mut RoomRow, sequence: u64) {
     let Some(restore) = group.restores.last() else { return };
     if room.cuts.last().is_none_or(|cut| cut.restore_ms != restore.at_ms) {
@@ -112,8 +112,8 @@ pub(crate) fn record_first_entry_after_restore(group: &GroupRow, room: &mut Room
     }
 }
 
-/// Returns whether a restore has happened since a client learned the id `history`. Each restore gives the group a new
-/// history id.
+/// Returns whether the Raft group was restored since a client last saw it. `history` is the id of the last restore that
+/// the client knows; `None` gives false.
 pub(crate) fn was_restored_since(group: &GroupRow, history: Option<u64>) -> bool {
     group.feature_level >= RESTORES_LEVEL && history.is_some_and(|history| history != current_history_id(group))
 }
@@ -133,48 +133,52 @@ fn restore_time_after(group: &GroupRow, history: u64) -> Option<u64> {
     restores.iter().find(|restore| restore.history > history).or(restores.last()).map(|restore| restore.at_ms)
 }
 
-/// Returns the first sequence of a room that a restore may have reused since the client learned the history id
-/// `history`, or `None` if no restore has happened since. `end` is the first sequence that has not been passed to
-/// [`record_first_entry_after_restore`] yet.
+/// Returns the first sequence of a room that may name another message than it did for a client, because of a later
+/// restore. `history` is the id of the last restore that the client knows. Returns `None` if there was no restore
+/// since. `end` is the first sequence that has not been passed to [`record_first_entry_after_restore`] yet, and is the
+/// result if the room has recorded no entry since the restore.
 fn first_reused_sequence(group: &GroupRow, room: &RoomRow, end: u64, history: u64) -> Option<u64> {
     let cut_ms = restore_time_after(group, history)?;
     Some(room.cuts.iter().find(|cut| cut.restore_ms >= cut_ms).map_or(end, |cut| cut.sequence))
 }
 
-/// Returns whether `position` certainly still names the entry that the client read, despite any restores. See
-/// [`first_reused_sequence`] for `end`.
+/// Returns whether `position` certainly still names the entry that the client read, although a restore can reuse
+/// sequences. `end` is the first sequence that has not been passed to [`record_first_entry_after_restore`] yet.
 pub(crate) fn is_position_valid(group: &GroupRow, room: &RoomRow, end: u64, position: &Position) -> bool {
     !is_history_unknown(group, position.history)
         && first_reused_sequence(group, room, end, position.history).is_none_or(|cut| position.sequence < cut)
 }
 
 impl<R: Rows> Machine<R> {
-    /// Returns the id of the current history, which is the time of the last restore or recovery in milliseconds since
-    /// the Unix epoch. It is 0 if there was none, and is the same in all groups.
+    /// Returns the time of the last restore or recovery in milliseconds since the Unix epoch, or 0 if there was none.
+    /// The value is the same in all Raft groups, and serves as that restore's id (the *history id*).
     pub fn restored_ms(&self) -> u64 {
         current_history_id(&self.group_row())
     }
 
-    /// Returns the log time of the first restore after a client learned the history id `history`. Entries from then on
-    /// differ from those that the client read. Returns `None` if no restore has happened since. Shards only.
+    /// Returns the log time of the first restore that a client does not know of, or `None` if there is none. `history`
+    /// is the id of the last restore that the client knows. Entries from the returned time on differ from those that
+    /// the client read. Call it only on a shard.
     pub fn cut_ms(&self, history: u64) -> Option<u64> {
         restore_time_after(&self.group_row(), history)
     }
 
-    /// Returns the first sequence of a room that a restore may have reused since a client learned the history id
-    /// `history`. Returns `None` if no restore has happened since. Shards only.
+    /// Returns the first sequence of a room that may name another message than it did for a client, because of a later
+    /// restore. `history` is the id of the last restore that the client knows. Returns `None` if there was no restore
+    /// since. Call it only on a shard.
     pub fn cut(&self, room: &RoomRow, history: u64) -> Option<u64> {
         first_reused_sequence(&self.group_row(), room, room.next_sequence, history)
     }
 
-    /// Returns whether `history` was started by a restore that this group has no record of, because a later restore
-    /// used an older backup. The group cannot tell which backup the unknown restore used, so entries below the
-    /// [cut](Self::cut) may differ too.
+    /// Returns whether `history` is the id of a restore that this Raft group has no record of. That happens if the
+    /// cluster was later restored again from an older backup. In that case, even the entries below the [first reused
+    /// sequence](Self::cut) may differ from those that the client read.
     pub fn is_history_unknown(&self, history: u64) -> bool {
         is_history_unknown(&self.group_row(), history)
     }
 
-    /// Returns the signed notices that confirm the cluster's restores to clients, oldest first. Meta only.
+    /// Returns the signed notices that confirm the cluster's restores to clients, oldest first. Call it only on the
+    /// cluster's metadata group.
     pub fn restore_notices(&self) -> Vec<RestoreNotice> {
         self.group_row().restores.into_iter().filter_map(|restore| restore.notice).collect()
     }

@@ -21,7 +21,8 @@ use crate::request::run_audited_once;
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
-/// Adds the first admin and registers the first spares. Users are never deleted, so this takes effect at most once.
+/// Adds a new cluster's first admin, and registers the spare identities with which its nodes can rejoin after losing a
+/// disk. Users are never deleted, so this takes effect at most once.
 pub(crate) fn add_first_admin<R: Rows>(step: &mut Step<'_, R>, found: &ClusterFound) -> Result<CommandReply, Reject> {
     let (from, to) = range_of_kind(ordinal::USER);
     if !step.rows.scan(&from, &to, 1).is_empty() {
@@ -85,8 +86,8 @@ fn register_spares<R: Rows>(step: &mut Step<'_, R>, lists: &[NodeSpares]) -> Res
     Ok(())
 }
 
-/// Replaces a node with one of its registered spares. Refusals are not audited, because the healing node retries until
-/// it succeeds.
+/// Replaces a node that has lost its disk with one of its spare identities (a new node id and new keys). The audit log
+/// does not record refusals, because the node retries until it succeeds.
 pub(crate) fn replace_node_with_spare<R: Rows>(
     step: &mut Step<'_, R>,
     heal: &NodeHeal,
@@ -124,14 +125,14 @@ pub(crate) fn replace_node_with_spare<R: Rows>(
     Ok(done())
 }
 
-/// Returns the row that holds the spares of the node called `name`. That node is either a member, or was removed by a
-/// recovery.
+/// Returns the registry row with the unused spare identities of the node called `name`. That node is either a member of
+/// the cluster, or was removed by a recovery.
 pub fn spare_holder<'a>(rows: &'a [NodeRow], name: &str) -> Option<&'a NodeRow> {
     rows.iter().find(|row| name_of(row) == name && (is_wanted_member(row) || row.expects_spares))
 }
 
-/// Describes what must happen before a spare can replace the node `lost`, or returns `None` if it can do so now. The
-/// text is worded to follow "waiting for".
+/// Describes what must happen before the node `lost`, which has lost its disk, can rejoin under a spare identity.
+/// Returns `None` if it can do so now. The text is worded to follow "waiting for".
 pub fn healing_obstacle(rows: &[NodeRow], lost: &NodeRow) -> Option<String> {
     // A node can lose its disk while it is still replacing others.
     let chain = std::iter::successors(Some(lost), |later| rows.iter().find(|row| id_of(row) == later.replaces));
@@ -152,8 +153,8 @@ pub fn healing_obstacle(rows: &[NodeRow], lost: &NodeRow) -> Option<String> {
     is_full.then(|| format!("an admin to remove a node, because the cluster has the maximum of {NODES_MAX}"))
 }
 
-/// Returns true if a spare has taken over the name and the addresses of the row's node. The groups may still list
-/// that node, but nobody talks to it.
+/// Returns whether the node in `row` has rejoined under a spare identity, which has taken over its name and addresses.
+/// The Raft groups may still list the old node id, but no node contacts it.
 pub fn is_superseded(rows: &[NodeRow], row: &NodeRow) -> bool {
     row.replaced_by != 0 && rows.iter().any(|by| id_of(by) == row.replaced_by && name_of(by) == name_of(row))
 }

@@ -16,31 +16,32 @@ use unibus_proto::row::{AnswerRun, AnswersRow};
 use crate::key::{Key, range_of_answers};
 use crate::rows::{self, Rows};
 
-/// Number of a producer's answers per page. A page is small enough to rewrite for one message, and large enough that
-/// few pages are needed.
+/// Number of publish results that one stored page holds for a producer, so that retries get the same results. A page is
+/// small enough to rewrite for one message, and large enough that few pages are needed.
 const NUMBERS_PER_PAGE: u64 = 64;
-/// Number of the special page that collects a producer's answers that are too old for the regular pages.
+/// Page number of the special page that keeps a producer's oldest publish results, without their messages' checksums.
 const OLDEST_PAGE: u64 = 0;
-/// Number of complete pages of answers that are kept: the current page, and enough full pages to cover
-/// [`PRODUCER_WINDOW`].
+/// Number of pages of a producer's publish results that are kept with their messages' checksums: the current page, and
+/// enough full pages to cover [`PRODUCER_WINDOW`].
 const PAGES_KEPT: u64 = PRODUCER_WINDOW / NUMBERS_PER_PAGE + 1;
 const OLDEST_PAGE_RUNS_MAX: usize = 64;
 const DIGEST_BYTES: usize = 4;
 
-/// The result of looking up a producer's message number that was already answered.
+/// The remembered result of a publish that a producer sends again with the same message number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PriorAnswer {
     /// The message was stored at this sequence.
     Stored(Sequence),
-    /// The message was rejected with the error code of this name.
+    /// The message was rejected. The string is the name of the error code.
     Refused(String),
-    /// The number was answered so long ago that the answer is no longer kept.
+    /// The message was published so long ago that its result is no longer kept.
     Forgotten,
-    /// The number was used for a message with different content.
+    /// The producer has already used this message number for a message with different content.
     Reused,
 }
 
-/// A cache of the pages of one producer's answers that a publish batch has read or changed.
+/// A cache of one producer's remembered publish results, with which retries are answered. It holds the pages that the
+/// current publish batch has read or changed.
 #[derive(Debug)]
 pub(crate) struct Answers {
     room: RoomId,
@@ -56,17 +57,18 @@ struct AnswerPage {
     is_changed: bool,
 }
 
-/// Returns the page that holds the answer to a message number. Pages are counted from 1.
+/// Returns the number of the page that stores the publish result for a producer's message number. Pages are counted
+/// from 1.
 fn page_of(number: u64) -> u64 {
     number / NUMBERS_PER_PAGE + 1
 }
 
-/// Returns the first message number in a page. Message numbers start at 1.
+/// Returns the first message number whose publish result `page` stores. A producer's message numbers start at 1.
 fn first_number_of(page: u64) -> u64 {
     ((page - 1) * NUMBERS_PER_PAGE).max(1)
 }
 
-/// Returns the message number that follows the last one in `run`.
+/// Returns the producer's message number that follows a range of consecutive publish results.
 pub(crate) fn end_number(run: &AnswerRun) -> u64 {
     run.first_number + u64::from(run.count)
 }
@@ -93,7 +95,8 @@ impl Answers {
         }
     }
 
-    /// Records the answer to the producer's next message number.
+    /// Remembers the result of the producer's next publish, and the message's checksum `digest`, in order to answer
+    /// retries.
     pub(crate) fn record_answer<R: Rows>(&mut self, rows: &R, run: AnswerRun, digest: u32) {
         let (number, page) = (run.first_number, page_of(run.first_number));
         if number == first_number_of(page) && page > PAGES_KEPT {
@@ -104,8 +107,8 @@ impl Answers {
         page.push(run);
     }
 
-    /// Deletes a page of answers that is too old to be kept whole, and moves its runs of answers to page 0. Page 0
-    /// keeps only the newest [`OLDEST_PAGE_RUNS_MAX`] runs.
+    /// Deletes an old page of a producer's publish results with its checksums, and moves the results to page 0. Page 0
+    /// keeps only the newest [`OLDEST_PAGE_RUNS_MAX`] ranges of consecutive results.
     fn retire_page<R: Rows>(&mut self, rows: &R, page: u64) {
         let runs = std::mem::take(&mut self.page(rows, page).runs);
         self.pages.remove(&page);
@@ -124,7 +127,7 @@ impl Answers {
         })
     }
 
-    /// Writes the changed pages of answers, and deletes the pages that have become too old.
+    /// Writes the changed pages of the producer's publish results, and deletes the pages that have become too old.
     pub(crate) fn flush<R: Rows>(self, rows: &mut R) {
         for page in self.retired {
             rows::delete(rows, &Key::Answers(self.room, self.producer, page));
@@ -149,7 +152,7 @@ impl AnswerPage {
         }
     }
 
-    /// Appends a run of answers, or merges it into the last run if it continues that run.
+    /// Appends a range of publish results to the page, or merges it into the last range if it continues that range.
     fn push(&mut self, run: AnswerRun) {
         self.is_changed = true;
         if let Some(last) = self.runs.last_mut() {
@@ -168,7 +171,7 @@ impl AnswerPage {
     }
 }
 
-/// Removes all answers of a producer.
+/// Deletes all publish results that were remembered to answer a producer's retries.
 pub(crate) fn delete_answers<R: Rows>(rows: &mut R, room: RoomId, producer: ProducerId) {
     let (from, to) = range_of_answers(room, producer);
     for (key, _) in rows.scan(&from, &to, usize::MAX) {

@@ -30,16 +30,18 @@ use crate::step::Step;
 
 const ID_LIFETIME_MS: u64 = MESSAGE_ID_LIFETIME.as_millis() as u64;
 const ID_LIFETIME_MIN_MS: u64 = MESSAGE_ID_LIFETIME_MIN.as_millis() as u64;
-/// Number of message ids per page. A page is small enough to rewrite for one message.
+/// Number of message ids per stored page of a room's list of recent ids. A page is small enough to rewrite for each
+/// message.
 const IDS_PER_PAGE: usize = 64;
 /// Number of message ids that a room keeps for their full lifetime, even if its shard has too many ids.
 const ROOM_IDS_MIN: u64 = 10_000;
-/// Number of message ids by which a room may exceed its limit before publishers must wait. This many arrive at full
-/// speed between two ticks.
+/// Number of message ids by which a room may exceed its limit before publishers must wait. It equals the number of ids
+/// that publishers at full speed add between two ticks, which delete old ids.
 const ROOM_IDS_EXCESS_MAX: u64 = 10_000;
 /// Maximum number of pages of message ids that one tick deletes, so that a tick cannot stall the Raft group.
 const PAGES_PER_TICK_MAX: usize = 32;
-/// Maximum number of runs of sequences that the row of a batch's id lists. It keeps the row below 1 KiB.
+/// Maximum number of sequence ranges that are recorded for the messages of a batch with one id. It keeps the id's row
+/// below 1 KiB.
 const BATCH_RUNS_MAX: usize = 64;
 
 /// The hash under which a message id is stored: the first 16 bytes of the SHA-256 of the id and its scope.
@@ -191,15 +193,15 @@ impl ScopedId<'_> {
         claim
     }
 
-    /// Returns the producer that clients use in place of this id below [`IDS_LEVEL`], if the room still remembers that
-    /// producer.
+    /// Below [`IDS_LEVEL`], clients deduplicate a message by sending it through a producer that stands in for its id.
+    /// Returns that producer, if the room still remembers it.
     fn legacy_producer<R: Rows>(&self, rows: &R) -> Option<(ProducerId, ProducerRow)> {
         let producer = ProducerId::from_bytes(&self.sent.producer_id).ok()?;
         Some((producer, rows::get(rows, &Key::Producer(self.room, producer))?))
     }
 
-    /// Looks up whether the message was stored before the cluster supported ids, as the first message of the producer
-    /// that stood in for this id.
+    /// Returns the earlier result for this message if it was stored before the cluster supported message ids. Clients
+    /// then sent it as the first message of a producer that stood in for the id.
     fn stored_by_legacy_producer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
         let (producer, _) = self.legacy_producer(rows)?;
         let stored =
@@ -208,8 +210,9 @@ impl ScopedId<'_> {
         Some(crc.map_or(PriorAnswer::Stored(Sequence(stored.first_sequence)), compared))
     }
 
-    /// Looks up whether this message of a batch was stored before the cluster supported batch ids: either under its
-    /// [`line_id`], or by the producer that stood in for the id.
+    /// Returns the earlier result for this message of a batch if it was stored before the cluster supported batch ids.
+    /// Clients then gave each message an id of its own ([`line_id`]), or sent the batch through a producer that stood
+    /// in for the id.
     fn stored_as_legacy_line<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
         let line = Key::MessageId(self.room, self.hash(&line_id(&self.sent.text, self.sent.batch_index)));
         if let Some(row) = rows::get::<MessageIdRow>(rows, &line) {
@@ -227,7 +230,8 @@ impl ScopedId<'_> {
         }
     }
 
-    /// Stores `row` under a new id and its alias, and schedules their expiry.
+    /// Remembers a new message id, and its alternative id (alias) if it has one, by storing `row` under both. Also
+    /// schedules their expiry.
     pub(crate) fn remember<R: Rows>(&self, step: &mut Step<'_, R>, row: &MessageIdRow) {
         for hash in self.hashes() {
             rows::put(step.rows, &Key::MessageId(self.room, hash), row);
@@ -257,8 +261,8 @@ fn record_batch_message(batch: &mut BatchProgress, Sequence(sequence): Sequence)
     batch.last_sequence = sequence;
 }
 
-/// Returns the sequence of the message at `index` of the batch that `row` describes, or of its single message. Returns
-/// 0 if that sequence was not recorded.
+/// Returns the sequence at which the message with a remembered id was stored, or 0 if that was not recorded. If the id
+/// belongs to a batch, `index` selects the message.
 fn sequence_at(row: &MessageIdRow, mut index: u32) -> Sequence {
     let Some(batch) = &row.batch else { return Sequence(row.sequence) };
     if index >= batch.stored - 1 {
@@ -285,8 +289,8 @@ fn oldest_page<R: Rows>(rows: &R, room: RoomId, ids: &RoomIdsRow) -> Option<IdPa
     rows::get(rows, &Key::IdPage(room, ids.first_page))
 }
 
-/// Writes the summary row of a room's message ids with its expiry deadline, or deletes the row if no id is left. An
-/// existing deadline is only ever moved earlier; a deadline that comes too early is harmless.
+/// Stores the count of a room's message ids and the time of their next expiry check, or deletes that row if no id is
+/// left. A scheduled check is only ever moved earlier, because an early check is harmless.
 fn save_id_summary<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut ids: RoomIdsRow) {
     let Some(oldest) = oldest_page(step.rows, room, &ids) else { return rows::delete(step.rows, &Key::RoomIds(room)) };
     let due_ms = oldest_page_expiry_ms(step, &ids, &oldest);
@@ -332,7 +336,7 @@ fn delete_oldest_page<R: Rows>(step: &mut Step<'_, R>, room: RoomId, ids: &mut R
 }
 
 impl<R: Rows> Machine<R> {
-    /// Looks up the id of a user's message, batch or file. Shards only.
+    /// Looks up the id of a user's message, batch or file. Call it only on a shard.
     pub fn find_id(&self, room: RoomId, user: &Handle, sent: &MessageId) -> FoundId {
         let id = ScopedId { room, user: user.as_str(), kind: IdKind::Message, sent };
         let Some(row) = id.find(&self.rows) else { return FoundId::default() };
@@ -341,21 +345,23 @@ impl<R: Rows> Machine<R> {
         FoundId { runs: row.batch.map_or_else(|| vec![single], |batch| batch.runs), content }
     }
 
-    /// Returns whether a room has space for more message ids. A room fills up only while all its ids are younger than
-    /// [`MESSAGE_ID_LIFETIME_MIN`]. Shards only.
+    /// Returns whether a room has space to remember more message ids. A room runs out of space only if its ids are too
+    /// young to be deleted, that is, younger than [`MESSAGE_ID_LIFETIME_MIN`]. Call it only on a shard.
     pub fn takes_ids(&self, room: RoomId) -> bool {
         rows::get::<RoomIdsRow>(&self.rows, &Key::RoomIds(room))
             .is_none_or(|ids| ids.count < ROOM_IDS_MAX + ROOM_IDS_EXCESS_MAX)
     }
 
-    /// Returns how far back from `now_ms` the room still remembers every message id, in milliseconds. Shards only.
+    /// Returns how far back from `now_ms` the room still remembers every message id, in milliseconds. Call it only on a
+    /// shard.
     pub fn ids_reach_ms(&self, room: RoomId, now_ms: u64) -> u64 {
         let ids: RoomIdsRow = rows::get(&self.rows, &Key::RoomIds(room)).unwrap_or_default();
         now_ms.saturating_sub(ids.forgotten_ms).min(ID_LIFETIME_MS)
     }
 }
 
-/// Checks that the pages of each room list exactly its ids, and that each room has one deadline.
+/// Checks that each room's stored list of message ids matches the ids' own rows, and that each room with ids has
+/// exactly one scheduled expiry check.
 pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
     let rows = &machine.rows;
     let mut listed = 0;

@@ -63,8 +63,8 @@ pub(crate) fn apply_publish_batch<R: Rows>(
     Ok(CommandReply::Publish(PublishReply { groups }))
 }
 
-/// A cache of the rows that a publish batch uses. Each row is read once and written once, however many of the batch's
-/// publish groups share it.
+/// A cache of the rows that a publish batch uses. Each row is read once and written once, even if several producers in
+/// the batch use it.
 #[derive(Default)]
 struct BatchCache {
     rooms: BTreeMap<RoomId, CachedRoom>,
@@ -96,7 +96,8 @@ impl BatchCache {
     }
 }
 
-/// Returns a batch's publish groups with their indexes, in the order in which they get their sequences.
+/// Returns a batch's publish groups (each holds one producer's messages to one room) in the order in which they are
+/// stored. Each comes with its index in the batch.
 fn ordered_groups(groups: Vec<PublishGroup>) -> Vec<(usize, PublishGroup)> {
     let mut groups: Vec<_> = groups.into_iter().enumerate().collect();
     if mutants::is(mutants::HASH_ORDER_IN_APPLY) {
@@ -336,7 +337,7 @@ impl<'a> GroupPublisher<'a> {
 
 impl<R: Rows> Machine<R> {
     /// Returns for each message of `group` whether it is a duplicate, because its number was already answered or its id
-    /// is known. Duplicates would not be stored. Shards only.
+    /// is known. Duplicates would not be stored. Call it only on a shard.
     pub fn repeats(&self, group: &PublishGroup) -> Vec<bool> {
         let Ok(ids) = PublisherIds::from_publish_group(group) else { return vec![false; group.messages.len()] };
         let producer: Option<ProducerRow> = rows::get(&self.rows, &Key::Producer(ids.room, ids.producer));
@@ -354,7 +355,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Checks the size and the encryption of the messages that a device sends to an ephemeral room. Returns for each
-    /// message its rejection, or `None` if it is valid. Shards only.
+    /// message its rejection, or `None` if it is valid. Call it only on a shard.
     pub fn refusals(&self, room: RoomId, device: DeviceId, messages: &[OutgoingMessage]) -> Vec<Option<Reject>> {
         let Some(row) = self.room(room) else { return vec![Some(room_not_found(room)); messages.len()] };
         let group = self.group_row();
@@ -515,8 +516,8 @@ fn find_size_violation(message: &OutgoingMessage, body_max: usize) -> Option<Rej
         .or_else(|| too_many("bytes of headers", bytes, HEADERS_BYTES_MAX))
 }
 
-/// Decodes the envelope of an encrypted message. Returns `None` in a plaintext room, and for parts of blobs. Fails if
-/// the message is not encrypted, or was encrypted for another epoch than the room's current one.
+/// Decodes the envelope of an encrypted message. Returns `None` in a plaintext room, and for parts of uploaded files.
+/// Fails if the message is not encrypted, or if its keys are not of the room's current generation (epoch).
 pub fn sealed_with(room: &RoomRow, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
     // Parts of blobs are sealed with keys of their own, which a node cannot check.
     if message.part || !room.policy.is_some_and(|policy| policy.encrypt) {
@@ -571,7 +572,8 @@ fn find_header_violation(at: usize, header: &Header) -> Option<Reject> {
     Some(invalid(message))
 }
 
-/// Appends the outcome of one message, or merges it into the previous outcome if it continues that one.
+/// Appends the outcome of one published message to the reply. Consecutive messages with matching outcomes are merged
+/// into one item.
 fn push_outcome(outcomes: &mut Vec<PublishOutcome>, number: u64, outcome: Outcome) {
     if let Some(last) = outcomes.last_mut() {
         let follows = |first: &Stored, this: &Stored| match first.first_sequence {

@@ -26,8 +26,9 @@ use crate::step::Step;
 
 const PRODUCER_LIFETIME_MS: u64 = PRODUCER_LIFETIME.as_millis() as u64;
 const FIRST_REQUEST_WINDOW_MS: u64 = PRODUCER_OPENING.as_millis() as u64;
-/// Interval between the expiry checks of a producer that sets its own lifetime, because it may shorten that lifetime
-/// later. The deadline's row can be found only by its time, so a change of the lifetime cannot move the deadline.
+/// Interval between the expiry checks of a producer that sets its own lifetime, in milliseconds. The checks repeat
+/// because the producer may shorten its lifetime, and a scheduled check cannot be moved: its row can be found only by
+/// its time.
 const EXPIRY_CHECK_INTERVAL_MS: u64 = 3_600 * 1_000;
 /// Number of producers that one scan reads in the search for a device's newest encrypted message.
 const ROWS_PER_SCAN: usize = 32;
@@ -63,8 +64,9 @@ impl Producer {
         (number <= self.row.last_number).then(|| self.answers.look_up(rows, number, digest))
     }
 
-    /// Sets for how many milliseconds the producer is remembered after its last message. A producer that was opened
-    /// with the default lifetime of a day keeps that lifetime, because a late retry could otherwise open it again.
+    /// Sets for how many milliseconds the producer is remembered after its last message. Does nothing if the producer
+    /// was opened with the default lifetime of a day: if it were forgotten earlier, a late retry could open it again
+    /// and be stored twice.
     pub(crate) fn set_lifetime(&mut self, kept_ms: u64) {
         let kept_ms = kept_ms.min(PRODUCER_LIFETIME_MS);
         if kept_ms != 0 && self.row.kept_ms != 0 && self.row.kept_ms != kept_ms {
@@ -145,8 +147,8 @@ pub(crate) fn content_checksum(headers: &[Header], message: &OutgoingMessage) ->
     crc32c::crc32c_append(crc, &message.body)
 }
 
-/// Extends the checksum of a message's content with its id, if it has one. A retry of the same message number must have
-/// the same result.
+/// Extends the checksum of a message's content with the message's id, if it has one. A retry must have the same
+/// checksum as the original message.
 pub(crate) fn extend_checksum_with_id(content: u32, id: Option<&MessageId>) -> u32 {
     id.map_or(content, |id| crc32c::crc32c_append(content, &id.encode_to_vec()))
 }
@@ -229,8 +231,8 @@ pub(crate) fn latest_expiry_check_ms(row: &ProducerRow) -> u64 {
     }
 }
 
-/// Runs a producer's expiry check: deletes the producer, or schedules a later check if it was used in the meantime.
-/// Only this check moves the deadline, so a publish never has to.
+/// Deletes a producer that has been unused for its whole lifetime, and otherwise schedules the next check. Only this
+/// function reschedules the check, which saves each publish that work.
 pub(crate) fn expire_producer_if_idle<R: Rows>(step: &mut Step<'_, R>, room: RoomId, producer: ProducerId) {
     let key = Key::Producer(room, producer);
     let mut row: ProducerRow = rows::get(step.rows, &key).expect("a deadline has its producer");

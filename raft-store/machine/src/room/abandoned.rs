@@ -35,8 +35,9 @@ fn check_abandoned<R: Rows>(rows: &R, room: RoomId, subject: &str) -> Result<(),
     Err(reject(ErrorCode::Forbidden, message))
 }
 
-/// Removes a room that has no working admin. The command is applied in meta first, which checks the cluster admin and
-/// writes the audit entry. Only then is it proposed to the room's shard, so no such removal goes unaudited.
+/// Removes a room in which no admin can sign changes any more. The cluster's metadata group applies the command first,
+/// to check the cluster admin and write the audit entry. Only then is it proposed to the room's shard, so no such
+/// removal goes unaudited.
 pub(crate) fn remove_room<R: Rows>(step: &mut Step<'_, R>, free: &RoomFree) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&free.room_id).map_err(invalid)?;
     if step.group_id.is_meta() {
@@ -61,12 +62,13 @@ pub(crate) fn remove_room<R: Rows>(step: &mut Step<'_, R>, free: &RoomFree) -> R
 }
 
 impl<R: Rows> Machine<R> {
-    /// The admins of a room who are not revoked and still have the key that its roster names, ascending. Shards only.
+    /// The admins of a room who are not revoked and still have the key that its roster names, ascending. Call it only
+    /// on a shard.
     pub fn working_admins(&self, room: RoomId) -> Vec<Handle> {
         working_admins(&self.rows, room)
     }
 
-    /// Fails if the room still has an admin who can sign changes, and so is not abandoned. Shards only.
+    /// Fails if the room still has an admin who can sign changes, and so is not abandoned. Call it only on a shard.
     pub fn check_abandoned(&self, room: RoomId, subject: &str) -> Result<(), Reject> {
         check_abandoned(&self.rows, room, subject)
     }

@@ -44,8 +44,8 @@ pub struct AccessTarget {
 }
 
 impl AccessTarget {
-    /// Describes an existing room for a decision about `right`. A room that accepts guests does not count as encrypted
-    /// for the right to publish, so that publish grants apply.
+    /// Describes an existing room for a decision about `right`. If the room lets non-members publish as guests and
+    /// `right` is the right to publish, the field `encrypted` is false, so that grants apply.
     pub fn of_room(subject: Subject, room: &RoomRow, member: Option<RoomRole>, right: Right) -> Self {
         let is_open = right == Right::Publish && takes_guests(room);
         let policy = room.policy.unwrap_or_default();
@@ -64,7 +64,7 @@ pub enum Rule {
     Granted(Principal, String),
     /// The room is encrypted, and grants do not open encrypted rooms.
     Encrypted,
-    /// The room is signed, so only members may publish or manage. Readers accept only what the roster allows, because
+    /// The room is signed, so only members may publish or manage it. Readers trust only the signed member list, and
     /// grants are not signed.
     Signed,
     /// Neither a role in the room nor a grant allows the action.
@@ -150,14 +150,14 @@ impl Standing {
     }
 }
 
-/// Reads the access row of a user or role: the original in meta, or the copy in a shard. Returns the default if it was
-/// never changed.
+/// Reads the grants, status and role of a user or cluster role: the original in the metadata group, or the copy in a
+/// shard. Returns the default if they were never changed.
 pub(crate) fn read_access_row<R: Rows>(rows: &R, is_meta: bool, principal: &str) -> AccessRow {
     let key = if is_meta { Key::Access(principal) } else { Key::AccessCopy(principal) };
     rows::get(rows, &key).unwrap_or_else(|| default_access(principal))
 }
 
-/// Returns the access of a principal whose access was never changed: each role may create any room, and users have no
+/// Returns the initial access rights of a user or cluster role: each role may create any room, and users have no
 /// personal grants.
 fn default_access(principal: &str) -> AccessRow {
     let creates = Grant { filter: ">".into(), rights: vec![Right::Create.into()] };
@@ -223,8 +223,8 @@ pub(crate) fn rights_in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user
     RoomAccess { publish, subscribe, manage, member }
 }
 
-/// Refuses a member of an encrypted or signed room whose user key was replaced after they joined. A cluster admin can
-/// replace any user's key, and must not gain the member's right to delete that way.
+/// Refuses a member of an encrypted or signed room whose user key was replaced after they joined. Otherwise a cluster
+/// admin could replace a member's key in order to delete data in that member's name.
 pub(crate) fn check_key_matches_roster<R: Rows>(
     rows: &R,
     room: &RoomRow,

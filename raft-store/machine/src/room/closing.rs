@@ -107,8 +107,8 @@ pub(crate) fn delete_last_rows<R: Rows>(
     true
 }
 
-/// Applies `RoomForget`. In meta, it deletes a removed room from the directory. In the room's shard, it deletes the
-/// `PendingRemoval` row that asked for this.
+/// Completes the removal of a room (`RoomForget`). In the cluster's metadata group, it deletes the room from the
+/// directory of rooms. In the room's shard, it deletes the reminder to do so (`PendingRemoval`).
 pub(crate) fn forget_in_directory<R: Rows>(
     step: &mut Step<'_, R>,
     forget: &RoomForget,
@@ -138,8 +138,9 @@ pub(crate) fn purge_room<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> 
     Ok(purge_before(step, id, row, purge.before_sequence))
 }
 
-/// Purges a room on behalf of a cluster admin. The command is applied in meta first, which checks the admin and writes
-/// the audit entry. Only then is it proposed to the room's shard, so no such purge goes unaudited.
+/// Deletes a room's oldest entries on behalf of a cluster admin. The cluster's metadata group applies the command
+/// first, to check the admin and write the audit entry. Only then is it proposed to the room's shard, so no such purge
+/// goes unaudited.
 pub(crate) fn purge_as_cluster_admin<R: Rows>(
     step: &mut Step<'_, R>,
     reclaim: &RoomReclaim,

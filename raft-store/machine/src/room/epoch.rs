@@ -25,8 +25,8 @@ pub(crate) fn record_revocation<R: Rows>(step: &mut Step<'_, R>, user: &str) {
     record_pending_epoch_change(step, user, false);
 }
 
-/// Records that the devices or the status of a user of this shard changed without a revocation, so that the user's
-/// stored rooms and rooms with keyrings start a new epoch.
+/// Records that a user's devices or status changed without a revocation. The user's rooms that store messages or use
+/// keyrings must then start a new generation of encryption keys (an epoch).
 pub(crate) fn record_reader_change<R: Rows>(step: &mut Step<'_, R>, user: &str) {
     if step.has_keyrings_level() {
         let pending: Option<RevocationRow> = rows::get(step.rows, &Key::Revocation(user));
@@ -49,8 +49,8 @@ pub(crate) fn apply_epoch_bumps<R: Rows>(step: &mut Step<'_, R>, bumps: &EpochBu
     Ok(done())
 }
 
-/// Starts a new epoch in one room for a revocation, unless the room has already done so. Does nothing if the user is no
-/// longer a member, because leaving has started a new epoch.
+/// Makes one room start a new generation of encryption keys after `user` or one of their devices was revoked. Does
+/// nothing if the room has already handled this revocation, or if the user has left, which has changed the keys too.
 fn apply_revocation<R: Rows>(rows: &mut R, id: RoomId, user: &Handle, revocation: u64) {
     let place = Key::Member(id, user.as_str());
     let Some(member) = rows::get::<MemberRow>(rows, &place).filter(|member| member.revocation < revocation) else {
@@ -73,8 +73,8 @@ pub(crate) fn start_epoch<R: Rows>(rows: &mut R, id: RoomId, mut room: RoomRow, 
     rows::put(rows, &Key::Room(id), &room);
 }
 
-/// Deletes a user's pending revocation once all the user's rooms have started a new epoch. If a later revocation has
-/// replaced it, that one stays.
+/// Deletes a user's pending revocation after all the user's rooms have switched to new encryption keys. Does nothing if
+/// a later revocation is pending.
 pub(crate) fn clear_pending_revocation<R: Rows>(
     step: &mut Step<'_, R>,
     settled: &RevocationSettled,

@@ -30,7 +30,8 @@ use crate::rows::{self, Rows};
 use crate::state;
 use crate::step::{CommandReply, Step};
 
-/// True if the room's messages are delivered and not stored. Its roster is stored like any other.
+/// Returns whether the room is ephemeral: its messages are delivered but not stored. Its members and settings are still
+/// stored.
 pub fn is_ephemeral(room: &RoomRow) -> bool {
     room.policy.is_some_and(|policy| !policy.persist)
 }
@@ -169,8 +170,8 @@ fn apply_roster_change<R: Rows>(
     sequence
 }
 
-/// Appends a roster event to a room. The event takes the next sequence, is delivered like a message, and is also stored
-/// under `height`, its index in the roster.
+/// Appends a signed change of members or settings (a roster event) to a room. The event takes the next sequence and is
+/// delivered like a message. It is also stored in the room's list of such events, at the index `height`.
 fn append_roster_event<R: Rows>(
     step: &mut Step<'_, R>,
     room: RoomId,

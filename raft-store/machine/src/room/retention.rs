@@ -30,20 +30,21 @@ use crate::room::closing;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Maximum number of spans and rows of removed rooms that one log entry deletes. The next tick continues with the rest.
+/// Maximum number of deletions per log entry, where each span (a range of a room's entries that retention counts
+/// together) and each row of a removed room counts as one. The next tick continues with the rest.
 const SPANS_DROPPED_MAX: usize = 1_000;
-/// Number of spans (ranges of entries that retention counts together) into which a policy's age or size limit is
-/// divided. It sets the precision of retention by age.
+/// Retention tracks a room's entries in ranges (spans), each of which covers the policy's age or size limit divided by
+/// this number. The number thus sets the precision of retention by age.
 const SPANS_PER_RETENTION_LIMIT: u64 = 16;
-/// Size in bytes at which a span (a range of entries that retention counts together) is closed even without a retention
-/// policy, so that a policy that is set later finds small enough spans.
+/// Size in bytes at which a span (a range of entries that retention counts together) ends and a new one starts. The
+/// limit also applies without a retention policy, so that a policy that is set later can delete in small steps.
 const SPAN_BYTES_MAX: u64 = 1 << 20;
-/// Bounds on the age at which a span of entries is closed and a new one starts, in milliseconds: at least the interval
-/// of ticks, and at most one day.
+/// Lower and upper bound on the period that one span (a range of entries that retention counts together) may cover, in
+/// milliseconds: the interval of ticks, and one day.
 const SPAN_DURATION_BOUNDS_MS: (u64, u64) = (1_000, 24 * 3_600 * 1_000);
 
-/// Limits how many spans and rows one log entry may delete, and counts per segment the room entries that it has
-/// dropped.
+/// The number of deletions that the current log entry may still perform. It also counts the deleted room entries per
+/// segment file, so that files without remaining entries can be dropped.
 pub(crate) struct DeletionBudget {
     left: usize,
     dropped_by_segment: BTreeMap<u64, u64>,
@@ -77,7 +78,8 @@ impl DeletionBudget {
         is_all
     }
 
-    /// Subtracts the dropped entries from their segments, and drops segments that have none left.
+    /// Subtracts the deleted room entries from the entry counts of their segment files, and drops the sealed files that
+    /// have none left.
     pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>) {
         if !self.dropped_by_segment.is_empty() {
             wipe::schedule_wipe_for_deletion(step, step.now());
@@ -95,7 +97,8 @@ impl DeletionBudget {
     }
 }
 
-/// Writes the row of a complete segment, or drops the segment if it is sealed and has no live entries.
+/// Writes the row of a complete segment file. If the file's hash is committed and all its entries are deleted, drops
+/// the file instead.
 pub(crate) fn put_segment<R: Rows>(step: &mut Step<'_, R>, segment: u64, row: &SegmentRow) {
     if row.live == 0 && is_sealed(row) {
         rows::delete(step.rows, &Key::Segment(segment));
@@ -115,8 +118,8 @@ pub(crate) fn end_sequence(span: &SpanRow) -> u64 {
     span.first_sequence + span.count
 }
 
-/// Estimates the size in bytes of the entries in `span` whose sequence is below `floor`. Each counts with the span's
-/// mean entry size.
+/// Estimates the total size in bytes of the entries in the range `span` whose sequence is below `floor`. Assumes that
+/// all entries in the range have the same size.
 pub(crate) fn estimate_bytes_below(span: &SpanRow, floor: u64) -> u64 {
     let below = floor.clamp(span.first_sequence, end_sequence(span)) - span.first_sequence;
     (u128::from(span.bytes) * u128::from(below) / u128::from(span.count.max(1))) as u64
@@ -179,7 +182,8 @@ pub(crate) fn add_to_spans<R: Rows>(
     step.group.segment_live += deliveries.len() as u64;
 }
 
-/// Sets the expiry time of all spans of a room to `expires_ms`.
+/// Sets the time at which all of a room's stored entries expire, by updating each span (a range of entries that
+/// retention counts together).
 fn set_expiry_of_all_spans<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow, expires_ms: u64) {
     for span in room.oldest.iter_mut().chain(&mut room.newest) {
         span.expires_ms = expires_ms;

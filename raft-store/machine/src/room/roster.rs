@@ -65,7 +65,8 @@ pub struct RosterChange {
     pub room: RoomId,
     /// The change that the event makes.
     pub effect: RosterEffect,
-    /// The event's index in the room's roster, where the room's creation has height 0.
+    /// The event's index in the room's signed history of members and settings. The event that created the room has
+    /// index 0.
     pub height: u64,
     /// SHA-256 of the event's payload.
     pub hash: [u8; 32],
@@ -120,8 +121,8 @@ pub enum RosterCheck {
     Next(RosterChange),
 }
 
-/// Checks the signed event that creates a room. Whether the creator is an active user with a live device is
-/// decided once, in meta, so that the room's shard cannot refuse what meta has reserved.
+/// Verifies the signed event that creates a room. Does not check that the creator and the device are active: only the
+/// cluster's metadata group checks that, so that the room's shard cannot refuse a room that is already reserved.
 pub fn verify_create(cluster: ClusterId, event: &Signed, actor: &ActorProof) -> Result<Creation, Reject> {
     let document = decode_roster_event(event, actor)?;
     let creator: Handle = parse(&document.actor_user)?;
@@ -142,7 +143,8 @@ pub fn verify_create(cluster: ClusterId, event: &Signed, actor: &ActorProof) -> 
     Ok(Creation { room, subject, policy, until_acked, creator, fingerprint, device, hash: event.payload_hash() })
 }
 
-/// Checks the next event of a room's roster against the rows of its shard.
+/// Verifies a signed change of a room's members or settings against the room's stored state. Returns the change, or the
+/// sequence of the stored event if this is a retry.
 pub fn verify_roster<R: Rows>(
     rows: &R,
     cluster: ClusterId,

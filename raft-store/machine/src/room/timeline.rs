@@ -35,13 +35,13 @@ const DELIVERY_OVERHEAD_BYTES: usize = 64;
 pub(crate) struct Appender {
     deliveries: Vec<StoredDelivery>,
     bytes: u64,
-    /// Buffer for the next delivery; the deliveries of a group share one allocation.
+    /// Buffer into which the next entry is encoded. All entries of this appender share its allocation.
     buffer: BytesMut,
     /// Time to live of the messages in ms, 0 = no limit; `None` for roster events.
     ttl_ms: Option<u64>,
 }
 
-/// User, device and producer of a message, encoded once for all messages of a group.
+/// The user, device and producer that sent a series of messages, encoded once for all these messages.
 pub(crate) struct Sender(Vec<u8>);
 
 impl Sender {
@@ -154,9 +154,11 @@ pub(crate) fn is_open_segment_deleted(group: &GroupRow) -> bool {
     group.segment_bytes > 0 && group.segment_live == 0
 }
 
-/// Records the length and hash of a complete segment. The first recorded values are final, and each replica compares
-/// its file with them. A command without length and hash instead completes the open segment, if all its entries are
-/// deleted.
+/// Commits the length and hash of a complete segment file. The first committed values are final, and each replica
+/// compares its own file with them.
+///
+/// A command without length and hash has another purpose: it completes the open segment early, if all entries in that
+/// segment are deleted.
 pub(crate) fn seal_segment<R: Rows>(step: &mut Step<'_, R>, sealed: SegmentSealed) -> Result<CommandReply, Reject> {
     let SegmentSealed { segment, length, .. } = sealed;
     if length == 0 && sealed.hash.is_empty() {

@@ -87,7 +87,7 @@ pub enum Key<'a> {
     Node(NodeId),
     /// A user by handle.
     User(&'a str),
-    /// A room's entry in meta's room directory, by room id.
+    /// A room's entry in the cluster-wide directory of rooms, by room id.
     Directory(RoomId),
     /// Maps a subject to the id of its room.
     Subject(&'a str),
@@ -95,15 +95,15 @@ pub enum Key<'a> {
     Request(RequestId),
     /// The time at which the remembered answer to a request is deleted.
     RequestExpiry(u64, RequestId),
-    /// A room of the directory that its shard has not confirmed.
+    /// Marks a room that is reserved in the cluster's directory, but whose creation its shard has not confirmed yet.
     PendingRoom(RoomId),
-    /// The grants, status and role of a user or a cluster role, in meta.
+    /// The grants, status and role of a user or a cluster role. This is the original, in the cluster's metadata group.
     Access(&'a str),
-    /// A user or cluster role whose access some shard has not been told of yet.
+    /// Marks a user or cluster role whose changed access rights have not been copied to every shard yet.
     PendingAccess(&'a str),
     /// An entry of the audit log.
     Audit(u64),
-    /// The invitation of a handle.
+    /// The invitation to become the user with this handle.
     Invitation(&'a str),
     /// The cluster's quotas.
     Quotas,
@@ -113,7 +113,7 @@ pub enum Key<'a> {
     Room(RoomId),
     /// A member of a room.
     Member(RoomId, &'a str),
-    /// A roster event of a room, by its height (its index in the roster).
+    /// A signed change of a room's members or settings, by its index in the room's history of such changes.
     Roster(RoomId, u64),
     /// A producer of a room.
     Producer(RoomId, ProducerId),
@@ -128,7 +128,7 @@ pub enum Key<'a> {
     Device(&'a str, DeviceId),
     /// A complete segment file that has not been dropped, by the number of its last segment.
     Segment(u64),
-    /// A page of the remembered answers to a producer's messages.
+    /// A page of a producer's publish results, which are remembered in order to answer retries.
     Answers(RoomId, ProducerId, u64),
     /// A span (consecutive entries of a room in one segment, as retention counts them), by its first sequence.
     Span(RoomId, u64),
@@ -142,19 +142,20 @@ pub enum Key<'a> {
     OneTimeKey(&'a str, DeviceId, u64),
     /// A device's mailbox.
     Mailbox(&'a str, DeviceId),
-    /// A letter in a mailbox.
+    /// An encrypted message with a session key (a letter) in a device's mailbox, by user, device and sequence.
     Letter(&'a str, DeviceId, u64),
     /// The backup of a user's room keys.
     KeyBackup(&'a str),
     /// A key in a backup, by the backup's version and the key's session.
     BackedUpKey(&'a str, u64, [u8; 32]),
-    /// An epoch (a generation of a room's encryption keys) that began without a roster event.
+    /// Records that a room switched to a new generation of encryption keys (an epoch) without a change of its members.
     EpochBump(RoomId, u64),
-    /// A user's revocation for which some of the user's rooms have not yet started a new epoch.
+    /// A revocation of a user or of one of their devices, after which some of the user's rooms have yet to switch to
+    /// new encryption keys.
     Revocation(&'a str),
     /// A consumer of a room, by its user and its name.
     Consumer(RoomId, &'a str, &'a str),
-    /// A removed room that the directory may still have.
+    /// Marks a removed room that may still have to be deleted from the cluster's directory of rooms.
     PendingRemoval(RoomId),
     /// A keyring of a room.
     Keyring(RoomId, [u8; 32]),
@@ -169,7 +170,7 @@ pub enum Key<'a> {
     Invitee(RoomId, &'a str),
     /// The time of the next check whether a keyring is still needed.
     KeyringDue(u64, RoomId, [u8; 32]),
-    /// The time of the next check whether a ticket is still needed.
+    /// The time of the next check whether a stored message still needs an encrypted session key (a ticket).
     TicketDue(u64, RoomId, [u8; 32], [u8; 32]),
     /// A message id of a room, by its hash.
     MessageId(RoomId, [u8; 16]),
@@ -184,12 +185,13 @@ pub enum Key<'a> {
     SetAside(RoomId, &'a str, &'a str, u8, u64),
     /// A consumer over a filter, by its user, its name and the filter.
     Filter(&'a str, &'a str, &'a str),
-    /// A change of a consumer over a filter that has not reached all rooms.
+    /// The progress of applying a change of a consumer over a filter to all matching rooms, by user, name and filter.
     Sweep(&'a str, &'a str, &'a str),
     /// An index row: a room has work for a consumer over a filter from this time on. The fields are the user, the
     /// consumer's name, the time and the room.
     WorkDue(&'a str, &'a str, u64, RoomId),
-    /// A consumer that was removed from a room although a filter selects the room.
+    /// Marks a consumer that was removed from one room, so that a matching subject filter does not create it there
+    /// again.
     LeftOut(RoomId, &'a str, &'a str),
     /// An erased message whose content may still be in its segment.
     Erasing(RoomId, u64),
@@ -198,8 +200,8 @@ pub enum Key<'a> {
     Overflow(RoomId, &'a str, &'a str, u8, u64, u64),
     /// A page of the bitmap that marks which entries of a room consumers skip.
     SkipPage(RoomId, u64),
-    /// The messages with a time to live in one page of a room's entries, by their earliest expiry time, the room and
-    /// the page number.
+    /// The expiry times of the messages in one page (a fixed range of a room's sequences). The fields are the earliest
+    /// of these times, the room and the page number.
     Expiring(u64, RoomId, u64),
     /// The counts and sizes of a room's keys, locks and schedules.
     RoomState(RoomId),
@@ -207,7 +209,8 @@ pub enum Key<'a> {
     Entry(RoomId, u8, &'a str),
     /// Recent changes of a room's keys, locks and schedules, kept for watchers. The row starts at this revision.
     Change(RoomId, u64),
-    /// The last write of one writer of a room's state, with its answer, by which a retry is recognised.
+    /// The last write that one client made to a room's keys, locks or schedules, with its result, so that a retry gets
+    /// the same result.
     StateWriter(RoomId, &'a str),
     /// A deadline for a room's state, such as the expiry of a key. The fields are the clock, the time, the room, and
     /// the kind and name of what is due.
@@ -215,11 +218,11 @@ pub enum Key<'a> {
     /// The locks of a subject that cannot be acquired yet, because they were held when an earlier room with that
     /// subject was removed.
     LockPauses(&'a str),
-    /// The occurrences that a repeating schedule has fired.
+    /// The times at which a repeating schedule has already fired, by room and name.
     Fired(RoomId, &'a str),
     /// The cluster's root of trust.
     Root,
-    /// The certificates of a key under a root, by their fingerprints.
+    /// The certificates of a user key under one root of trust. The fields are the fingerprints of the key and the root.
     Certificates([u8; 32], [u8; 32]),
 }
 
@@ -590,7 +593,7 @@ pub fn range_of_kind(ordinal: u8) -> (Vec<u8>, Vec<u8>) {
     range_of(&[ordinal])
 }
 
-/// Returns the scan bounds for the pages of a producer's answers.
+/// Returns the scan bounds for the rows that remember a producer's publish results.
 pub fn range_of_answers(room: RoomId, producer: ProducerId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::ANSWERS], &room.0[..], &producer.0].concat())
 }
@@ -615,7 +618,8 @@ pub fn range_of_producers(room: RoomId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::PRODUCER], &room.0[..]].concat())
 }
 
-/// Returns the scan bounds for a room's complete spans, except the oldest, which is in the room's own row.
+/// Returns the scan bounds for the rows of a room's spans (ranges of entries that retention counts together). The
+/// oldest and the newest span are not included, because they are in the room's own row.
 pub fn range_of_spans(room: RoomId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::SPAN], &room.0[..]].concat())
 }
@@ -630,7 +634,8 @@ pub fn range_of_devices(user: &str) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::DEVICE], user.as_bytes(), &[0]].concat())
 }
 
-/// Returns the scan bounds for a device's rows of the kind `ordinal`, which sort by their number.
+/// Returns the scan bounds for a device's rows of the kind `ordinal`, such as its one-time keys in the order of their
+/// ids.
 pub fn range_of_device(ordinal: u8, user: &str, device: DeviceId) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal], user.as_bytes(), &[0], &device.0[..]].concat())
 }

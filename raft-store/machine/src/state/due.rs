@@ -24,15 +24,16 @@ use crate::step::{CommandReply, Step, done};
 const LOG_CLOCK: u8 = 0;
 const AGREED_CLOCK: u8 = 1;
 const PLANNING_TIME_LIST: u8 = 2;
-/// The kind byte of the deadline that trims a room's change history. This and the following kinds start at 128, above
-/// the values of `StateKind`.
+/// The byte in a deadline's row key that marks it as the time to delete a room's old state changes. This and the
+/// following markers start at 128, so that they differ from all values of `StateKind`.
 const HISTORY_TRIM_KIND: u8 = 128;
 const WRITER_IDLE_CHECK_KIND: u8 = 129;
 const LOCK_PAUSE_EXPIRY_KIND: u8 = 130;
 const SUSPENSION_REVIEW_KIND: u8 = 131;
 const SCHEDULE_KIND: u8 = StateKind::Schedule as u8;
 
-/// Returns the row key of the deadline at which an entry expires or fires, or `None` if it has no deadline.
+/// Returns the row key of the deadline at which a key or lock expires, or a schedule fires. Returns `None` if the entry
+/// has no deadline.
 pub(super) fn entry_deadline_key(room: RoomId, entry: &StateEntry) -> Option<Key<'_>> {
     let is_duration = entry.timetable().is_none_or(|timetable| matches!(timetable.times, Some(Times::AfterMs(_))));
     let clock = if is_duration { LOG_CLOCK } else { AGREED_CLOCK };
@@ -49,17 +50,18 @@ pub(super) fn writer_idle_check_key(room: RoomId, writer: &str, due_ms: u64) -> 
     Key::StateDue(LOG_CLOCK, due_ms, room, WRITER_IDLE_CHECK_KIND, writer)
 }
 
-/// Returns the row key of the deadline for deleting a subject's lock pauses, which block the locks that were held when
-/// its room was removed. The deadline belongs to no room, so its room id is zero.
+/// Returns the row key of the deadline for deleting a subject's list of blocked locks. These locks are blocked because
+/// they were held when a room with that subject was removed. The deadline belongs to no room, so its room id is zero.
 pub(super) fn lock_pause_expiry_key(subject: &str, due_ms: u64) -> Key<'_> {
     Key::StateDue(LOG_CLOCK, due_ms, RoomId([0; 16]), LOCK_PAUSE_EXPIRY_KIND, subject)
 }
 
-/// Key prefix of the rows that continue a review of suspended schedules. They are the only deadlines with the time 0.
+/// Key prefix of the rows that make the next tick continue to check whether suspended schedules can resume. They are
+/// stored as deadlines with the time 0, which no other deadline has.
 pub(super) const REVIEW_KEY_PREFIX: [u8; 10] = [ordinal::STATE_DUE, LOG_CLOCK, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// Returns the row key that makes the next tick continue a review of suspended schedules after the schedule `after` in
-/// `room`.
+/// Returns the row key that makes the next tick continue to check whether suspended schedules can resume. The check
+/// continues after the schedule named `after` in `room`.
 pub(super) fn suspension_review_key(room: RoomId, after: &str) -> Key<'_> {
     Key::StateDue(LOG_CLOCK, 0, room, SUSPENSION_REVIEW_KIND, after)
 }
@@ -69,15 +71,17 @@ pub(super) fn planning_time_key(room: RoomId, name: &str, planned_ms: u64) -> Ke
     Key::StateDue(PLANNING_TIME_LIST, planned_ms, room, SCHEDULE_KIND, name)
 }
 
-/// Returns the row keys of up to `rows_max` repeating schedules that were planned more than [`REWIND_MIN_MS`] after
-/// `ceiling_ms`. That is a time which most clocks have not reached, so the clocks must have been set back.
+/// Finds the repeating schedules that are ahead because the clocks were set back, and returns up to `rows_max` of their
+/// index keys. Such a schedule chose its due time more than [`REWIND_MIN_MS`] after `ceiling_ms`, which is an upper
+/// bound on the current time.
 fn find_schedules_planned_ahead<R: Rows>(rows: &R, ceiling_ms: u64, rows_max: usize) -> Vec<Bytes> {
     let (list, to) = range_of(&[ordinal::STATE_DUE, PLANNING_TIME_LIST]);
     let from = [&list[..], &ceiling_ms.saturating_add(REWIND_MIN_MS + 1).to_be_bytes()].concat();
     rows.scan(&from, &to, rows_max).into_iter().map(|(key, _)| key).collect()
 }
 
-/// Moves back the repeating schedules that are ahead because the clocks were set back, up to the limit for one tick.
+/// After the clocks were set back, moves the next firing of repeating schedules back too, up to the limit for one tick.
+/// `ceiling_ms` is an upper bound on the current time.
 fn rewind_schedules<R: Rows>(step: &mut Step<'_, R>, ceiling_ms: u64) {
     let mut bytes = 0;
     for key in find_schedules_planned_ahead(step.rows, ceiling_ms, step.limits.tick_rows) {
@@ -146,14 +150,16 @@ pub(crate) fn apply_state_tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick
     Ok(done())
 }
 
-/// Returns whether the node that proposed a tick has not checked the device of this schedule, which must then wait for
-/// the next tick. The schedule may have resumed after the proposal, or its message could expire early.
+/// Returns whether a due schedule must wait for the next tick, because this tick lists its author's device neither as
+/// valid nor as revoked. The proposing node leaves a device out if the schedule resumed after the proposal, or if its
+/// message could expire early.
 fn is_device_unchecked<R: Rows>(step: &Step<'_, R>, tick: &StateTick, entry: &StateEntry) -> bool {
     let is_listed = tick.valid_devices.contains(&entry.device_id) || tick.revoked_devices.contains(&entry.device_id);
     step.group.feature_level >= SUCCESSION_LEVEL && tick.lists_all_devices && !is_listed
 }
 
-/// The earliest deadlines of a shard's state, in milliseconds since the Unix epoch.
+/// The earliest times at which a key or lock of a shard expires, a schedule fires, or other upkeep of them is due, in
+/// milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateDeadlines {
     /// The earliest deadline that is measured in log time.
@@ -163,7 +169,7 @@ pub struct StateDeadlines {
 }
 
 impl<R: Rows> Machine<R> {
-    /// Returns the earliest times at which a `StateTick` has work to do. Shards only.
+    /// Returns the earliest times at which a `StateTick` has work to do. Call it only on a shard.
     pub fn state_deadlines(&self) -> StateDeadlines {
         let first = |clock| {
             let (from, to) = range_of(&[ordinal::STATE_DUE, clock]);
@@ -176,19 +182,21 @@ impl<R: Rows> Machine<R> {
         StateDeadlines { log_ms: first(LOG_CLOCK), agreed_ms: first(AGREED_CLOCK) }
     }
 
-    /// Returns whether repeating schedules must move back because the clocks were set back. `ceiling_ms` is a time that
-    /// most clocks have not reached. Shards only.
+    /// Returns whether the next firing of any repeating schedule must move back, because the clocks were set back.
+    /// `ceiling_ms` is an upper bound on the current time. Call it only on a shard.
     pub fn has_schedules_ahead(&self, ceiling_ms: u64) -> bool {
         !find_schedules_planned_ahead(&self.rows, ceiling_ms, 1).is_empty()
     }
 
-    /// Returns the users and devices whose schedules a tick with these times would fire. Shards only.
+    /// Returns the user and device id of the author of each schedule that is due by the log time `log_ms`, or by
+    /// `agreed_ms`, the time on which most clocks agree. Call it only on a shard.
     pub fn due_authors(&self, log_ms: u64, agreed_ms: u64) -> BTreeSet<(String, Bytes)> {
         self.due_schedules(log_ms, agreed_ms).map(|(_, entry)| (entry.user, entry.device_id)).collect()
     }
 
-    /// Returns the devices whose schedules a tick with these times would fire. Each comes with the retention age limit
-    /// of the schedule's room, in milliseconds. Shards only.
+    /// For each schedule that is due, returns its author's device id and the maximum age of messages in its room, in
+    /// milliseconds. `log_ms` is the log time, and `agreed_ms` the time on which most clocks agree. Call it only on a
+    /// shard.
     pub fn due_lifetimes(&self, log_ms: u64, agreed_ms: u64) -> BTreeSet<(Bytes, u64)> {
         self.due_schedules(log_ms, agreed_ms)
             .filter_map(|(room, entry)| Some((entry.device_id, self.room(room)?.policy?.retention?.max_age_ms)))

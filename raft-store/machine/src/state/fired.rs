@@ -14,11 +14,12 @@ use crate::rows::{self, Rows};
 use crate::step::Step;
 
 pub(super) const REWIND_MIN_MS: u64 = SCHEDULE_REWIND_MIN.as_millis() as u64;
-/// Maximum number of runs of fired occurrences that a schedule keeps. Only a long outage or a jump of the clocks starts
-/// a new run.
+/// Maximum number of time ranges in which a schedule records its past firings. Only a long outage or a jump of the
+/// clocks starts a new range.
 const FIRED_RANGES_MAX: usize = 8;
 
-/// The working copy of the record of which occurrences one schedule has fired.
+/// The times at which one repeating schedule has already fired, loaded so that a command can update them. They keep the
+/// schedule from firing twice for the same time after the clocks were set back.
 pub(super) struct FiredOccurrences {
     timetable: Timetable,
     row: FiredRow,
@@ -40,7 +41,8 @@ impl FiredOccurrences {
         Self { row, ..Self::empty(entry) }
     }
 
-    /// Stores the record of a repeating schedule whose due time was chosen at `planned_ms`.
+    /// Stores the times at which a repeating schedule has fired. `planned_ms` is the time at which the schedule chose
+    /// its next due time.
     pub(super) fn save<R: Rows>(self, step: &mut Step<'_, R>, room: RoomId, name: &str, planned_ms: u64) {
         delete_fired_record(step.rows, room, name);
         if self.timetable.repeats() && step.group.feature_level >= REWINDS_LEVEL {
@@ -62,8 +64,8 @@ impl FiredOccurrences {
         })
     }
 
-    /// Records that the latest occurrence up to `now_ms` fires. Returns its time and the number of missed occurrences
-    /// that it replaces, or `None` if it has already fired.
+    /// Marks the schedule's latest firing time up to `now_ms` as fired. Returns that time, and the number of missed
+    /// firings that it replaces. Returns `None` if the schedule has already fired for that time.
     pub(super) fn catch_up(&mut self, due_ms: u64, now_ms: u64) -> Option<(u64, u64)> {
         let begun = self.row.runs.partition_point(|run| run.first_ms <= now_ms);
         let open_ms = match self.row.runs[..begun].last().filter(|run| run.last_ms >= due_ms) {
@@ -79,7 +81,8 @@ impl FiredOccurrences {
         Some((last_ms, missed))
     }
 
-    /// Merges runs that have no occurrence between them. If there are still too many runs, merges the two oldest.
+    /// Merges the recorded ranges of past firing times if the schedule has no firing time between them. If there are
+    /// still too many ranges, merges the two oldest.
     fn join_runs(&mut self) {
         let runs = &mut self.row.runs;
         runs.dedup_by(|later, earlier| {

@@ -19,20 +19,22 @@ use crate::rows::{self, Rows};
 use crate::step::Step;
 
 const HISTORY_LIFETIME_MS: u64 = STATE_HISTORY_LIFETIME.as_millis() as u64;
-/// Minimum time between two trims of a room's expired changes, in milliseconds.
+/// Minimum time between two deletions of expired changes from a room's history of state changes, in milliseconds.
 const TRIM_INTERVAL_MS: u64 = 60_000;
 /// Maximum size of a room's change history, in bytes, while the shard's total history exceeds its limit.
 const ROOM_HISTORY_BYTES_MAX_IN_FULL_SHARD: u64 = 256 << 10;
-/// Maximum number of old changes that one write drops. Dropping many at once saves most writes a scan.
+/// Maximum number of old changes that one write deletes from a room's history of state changes. Deleting many at once
+/// means that most writes need no scan.
 const DROP_BATCH_SIZE: usize = 256;
-/// Number of consecutive revisions whose changes can share a row. Only changes in the same millisecond have adjacent
-/// revisions, and a busy log entry has about this many.
+/// Number of consecutive revisions of keys, locks and schedules whose changes can be stored in one row. Only changes in
+/// the same millisecond have consecutive revisions, and a busy log entry has about this many.
 const REVISIONS_PER_SHARED_ROW: u64 = 8;
-/// Size in bytes at which a shared row accepts no further changes, because each addition copies the row.
+/// Size in bytes at which a row that holds several state changes accepts no further ones, because each addition copies
+/// the whole row.
 const SHARED_ROW_BYTES: usize = 4 << 10;
 
-/// Rounds `revision` down to the first of the consecutive revisions whose changes share a row. The result is that row's
-/// key.
+/// Returns the revision that keys the row in which the state change `revision` is stored together with its neighbours:
+/// `revision` rounded down to a multiple of [`REVISIONS_PER_SHARED_ROW`].
 pub(super) fn shared_row_revision(revision: u64) -> u64 {
     revision - revision % REVISIONS_PER_SHARED_ROW
 }
@@ -118,8 +120,8 @@ pub(super) fn drop_oldest_changes<R: Rows>(
     dropped
 }
 
-/// Reads the `limit` oldest rows of a room's change history, with their keys. The scan starts at the history's floor,
-/// because deleted rows would slow it down.
+/// Reads the `limit` oldest rows of a room's history of state changes, with their keys. The scan starts after the last
+/// deleted change, because passing over deleted rows would slow it down.
 fn oldest_rows<R: Rows>(
     rows: &R,
     state: &RoomState,

@@ -41,8 +41,9 @@ use crate::room::retention::DeletionBudget;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// Number of revisions per millisecond of log time. A shard makes fewer changes than that, so revisions never run ahead
-/// of the clock, and the revisions after a restore are higher than the lost ones.
+/// Revisions of keys, locks and schedules are derived from log time, with this many per millisecond. A shard makes
+/// fewer changes than that, so revisions never run ahead of the clock, and those after a restore are higher than the
+/// lost ones.
 const REVISIONS_PER_MS: u64 = 1_000;
 
 fn revision_at(time_ms: u64) -> u64 {
@@ -130,7 +131,8 @@ fn adjust_size_totals(size: &mut StateSize, entry: &StateEntry, sign: i64) {
     size.suspended = size.suspended.saturating_add_signed(sign * i64::from(!entry.suspended.is_empty()));
 }
 
-/// The working copy of one room's state totals, through which a command changes the room's keys, locks and schedules.
+/// A handle through which a command changes one room's keys, locks and schedules. It holds a working copy of their
+/// counts and sizes.
 struct RoomState {
     id: RoomId,
     row: RoomStateRow,
@@ -191,8 +193,8 @@ impl RoomState {
         revision
     }
 
-    /// Replaces or deletes the row of an entry, and updates the totals, the deadline and the keyring's count. Watchers
-    /// are not told.
+    /// Replaces or deletes the row of a key, lock or schedule, without notifying watchers. Also updates the size
+    /// totals, the entry's deadline, and the reference count of the keyring that encrypts it.
     fn replace_entry_row<R: Rows>(
         &mut self,
         step: &mut Step<'_, R>,
@@ -221,8 +223,8 @@ impl RoomState {
     }
 }
 
-/// Deletes the keys, locks and schedules of a removed room, as far as `budget` allows. Returns whether all
-/// are gone. The rows of writers stay until their deadlines, so that a retry still gets its first answer.
+/// Deletes the keys, locks and schedules of a removed room, as far as `budget` allows. Returns whether all are gone.
+/// The results of recent writes stay until they expire, so that a retry still gets the same result.
 pub(crate) fn delete_for_removed_room<R: Rows>(
     step: &mut Step<'_, R>,
     id: RoomId,

@@ -21,13 +21,15 @@ use crate::key::{Key, range_of};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-/// Maximum number of locks of a subject that are paused individually, which keeps the row near 20 kB. If there are
-/// more, all locks of the subject are paused.
+/// Maximum number of locks that are blocked by name in a new room, because they were held when an earlier room with the
+/// same subject was removed. If there are more, all locks of the subject are blocked. The limit keeps the row near 20
+/// kB.
 const PAUSED_LOCK_NAMES_MAX: usize = 1_000;
-/// The name hash that pauses every lock of a subject.
+/// A special value for the hash of a blocked lock's name, which means that all locks of the subject are blocked.
 const ALL_LOCKS_HASH: u64 = 0;
-/// Extra time for which an orphaned lock is paused, in case log time jumps ahead in the new room's shard. Holders
-/// already allow for such a jump in their own shard.
+/// Extra time for which a lock that was held in a removed room stays blocked in a new room with the same subject, in
+/// milliseconds. It covers a forward jump of log time in the new room's shard; holders already allow for such a jump in
+/// their own shard.
 const PAUSE_MARGIN_MS: u64 = 2 * CLOCK_SKEW_MAX.as_millis() as u64;
 
 /// Hashes a lock's name, so that the name itself does not stay on disk after its room is removed. A collision only
@@ -56,8 +58,8 @@ pub(crate) fn find_held_locks<R: Rows>(step: &Step<'_, R>, room: RoomId, subject
     (!locks.is_empty()).then(|| LocksOrphaned { subject: subject.into(), locks })
 }
 
-/// Blocks the orphaned locks of a subject from being acquired in this shard until their holders must have stopped.
-/// Pauses from earlier rooms with that subject are kept.
+/// Blocks the locks that were held when a room was removed, so that a new room with the same subject cannot grant them
+/// before their time to live ends. Locks that earlier removals have blocked stay blocked.
 pub(crate) fn pause_orphaned_locks<R: Rows>(
     step: &mut Step<'_, R>,
     orphaned: &LocksOrphaned,
@@ -101,7 +103,7 @@ pub(super) fn remaining_pause_ms<R: Rows>(step: &Step<'_, R>, subject: &str, nam
 
 impl<R: Rows> Machine<R> {
     /// Returns the locks that were held when a room was removed, as a command that all shards must apply before the
-    /// room's subject is freed. Returns `None` if there were none. Shards only.
+    /// room's subject is freed. Returns `None` if there were none. Call it only on a shard.
     pub fn orphaned_locks(&self, room: RoomId) -> Option<LocksOrphaned> {
         rows::get::<LocksOrphaned>(&self.rows, &Key::PendingRemoval(room)).filter(|orphaned| !orphaned.locks.is_empty())
     }

@@ -82,8 +82,9 @@ pub(super) fn rewind_schedule<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomS
     fired.save(step, state.id, &entry.name, now_ms);
 }
 
-/// Returns `time_ms`, or the time at which the schedule was signed if that is later. Readers refuse occurrences from
-/// before the signing, and while a node is down, the agreed time can follow a clock that is behind.
+/// Returns `time_ms`, or the time at which the schedule was signed if that is later. Readers refuse a firing that is
+/// dated before the signature. That could otherwise happen while a node is down, when the cluster's time may follow a
+/// slow clock.
 fn clamp_to_signing_time(entry: &StateEntry, time_ms: u64) -> u64 {
     time_ms.max(entry.terms().map_or(0, |terms| terms.signed_ms))
 }

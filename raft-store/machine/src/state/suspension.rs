@@ -17,9 +17,9 @@ use crate::room::{access, closing};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-/// A schedule is suspended only once its room exceeds twice its quota plus this many bytes. A firing cannot wait for
-/// space, and a queue with a quota is often full. This margin leaves a small quota enough space for the messages that
-/// publishers have in flight.
+/// A schedule is suspended for lack of space only once its room exceeds twice its quota plus this many bytes. Unlike a
+/// publisher, a schedule cannot wait for space, and a work queue with a quota is often full. With a small quota, this
+/// margin covers the messages that publishers have in flight.
 const QUOTA_MARGIN_BYTES: u64 = 16 << 20;
 
 fn lost_access_reason(user: &str) -> String {
@@ -118,7 +118,7 @@ fn resume_if_authorized<R: Rows>(step: &mut Step<'_, R>, id: RoomId, entry: &Sta
 }
 
 impl<R: Rows> Machine<R> {
-    /// Returns the reason why a schedule is suspended, or would be if it were due now. Shards only.
+    /// Returns the reason why a schedule is suspended, or would be if it were due now. Call it only on a shard.
     pub fn suspension(
         &self,
         room: RoomId,

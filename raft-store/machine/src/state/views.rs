@@ -19,25 +19,25 @@ const ROWS_PER_SCAN: usize = 32;
 
 impl<R: Rows> Machine<R> {
     /// Returns the shard's current revision. All state changes in its rooms so far have this revision or a lower one.
-    /// Shards only.
+    /// Call it only on a shard.
     pub fn state_position(&self) -> u64 {
         current_revision(&self.group_row())
     }
 
-    /// True if a room has ever had keys, locks or schedules. Shards only.
+    /// True if a room has ever had keys, locks or schedules. Call it only on a shard.
     pub fn has_state(&self, room: RoomId) -> bool {
         rows::exists(&self.rows, &Key::RoomState(room))
     }
 
-    /// Returns a key, lock or schedule, together with the shard's current revision. Shards only.
+    /// Returns a key, lock or schedule, together with the shard's current revision. Call it only on a shard.
     pub fn state_entry(&self, room: RoomId, kind: StateKind, name: &str) -> GetStateResponse {
         let group = self.group_row();
         let entry = rows::get(&self.rows, &entry_key(room, kind, name)).filter(|entry| !is_expired(entry, &group));
         GetStateResponse { entry, position: current_revision(&group) }
     }
 
-    /// Returns a page of the keys, locks or schedules whose names begin with `prefix` and sort after `after`. Shards
-    /// only.
+    /// Returns a page of the keys, locks or schedules whose names begin with `prefix` and sort after `after`. Call it
+    /// only on a shard.
     pub fn state_page(&self, room: RoomId, kind: StateKind, prefix: &str, after: &str) -> ListStateResponse {
         let group = self.group_row();
         let (first, to) = key::range_of(&entry_key(room, kind, prefix).encode());
@@ -58,8 +58,8 @@ impl<R: Rows> Machine<R> {
         }
     }
 
-    /// Returns a page of the changes after the revision `after`, for the entries whose names begin with `prefix`.
-    /// Shards only.
+    /// Returns a page of the changes after the revision `after`, for the entries whose names begin with `prefix`. Call
+    /// it only on a shard.
     pub fn state_changes(&self, room: RoomId, kind: StateKind, prefix: &str, after: u64) -> WatchStateResponse {
         let group = self.group_row();
         let created = self.revision_before_creation(room);
@@ -90,13 +90,14 @@ impl<R: Rows> Machine<R> {
         answer
     }
 
-    /// Lists all keys, locks and schedules of a room, including expired ones that are still stored. Shards only.
+    /// Lists all keys, locks and schedules of a room, including expired ones that are still stored. Call it only on a
+    /// shard.
     pub fn state_entries(&self, room: RoomId) -> Vec<StateEntry> {
         let (from, to) = key::range_of_room(ordinal::ENTRY, room);
         self.rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, row)| rows::decode(&key, row)).collect()
     }
 
-    /// All schedules of a room, without their bodies. Shards only.
+    /// All schedules of a room, without their bodies. Call it only on a shard.
     pub fn schedules(&self, room: RoomId) -> Vec<StateEntry> {
         let (from, to) = key::range_of(&entry_key(room, StateKind::Schedule, "").encode());
         let mut schedules = Vec::new();
@@ -108,8 +109,8 @@ impl<R: Rows> Machine<R> {
         schedules
     }
 
-    /// Returns a revision that is lower than all of the room's changes, and higher than the changes from before the
-    /// room was created.
+    /// Returns a revision that marks the room's creation: all changes of the room's keys, locks and schedules have
+    /// higher revisions, and all changes from before its creation have lower ones.
     fn revision_before_creation(&self, room: RoomId) -> u64 {
         self.room(room).map_or(0, |row| revision_at(row.created_ms).saturating_sub(1))
     }

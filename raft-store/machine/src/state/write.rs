@@ -90,7 +90,7 @@ fn authorize_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Res
     Ok((room, access))
 }
 
-/// Returns the lock that `fence` names, if it is still held with the fence's token.
+/// Returns the lock on which a write depends (`fence`), if that lock is still held under the same fencing token.
 fn find_fenced_lock<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, fence: &Fence) -> Option<StateEntry> {
     state.read_live_entry(step, StateKind::Lock, &fence.lock).filter(|lock| lock.revision == fence.token)
 }
@@ -284,9 +284,9 @@ impl AuthorizedWrite {
     }
 }
 
-/// Returns whether a signed key's *basis*, the revision that its writer last saw, is older than the key's last change
-/// or newer than the shard's revision. Refusing such writes makes a key's bases increase, so that a reader can
-/// recognise an old value.
+/// Returns whether the signed write of a key is based on an outdated or impossible revision. The write states the last
+/// revision that its writer saw, which must lie between the key's last change and the shard's current revision. The
+/// stated revisions of a key therefore increase, which lets a reader recognise an old value.
 fn is_based_on_stale_revision<R: Rows>(
     step: &Step<'_, R>,
     state: &RoomState,
@@ -299,8 +299,8 @@ fn is_based_on_stale_revision<R: Rows>(
     is_signed && new.kind() == StateKind::Key && !(least..=current_revision(&step.group)).contains(&basis)
 }
 
-/// Returns for how many more milliseconds no lock is granted, because the holder of a lock that the last restore lost
-/// may still be running.
+/// Returns the remaining milliseconds of the period after a restore in which no lock is granted. The restore may have
+/// lost a lock whose holder is still running.
 fn lock_pause_after_restore_ms<R: Rows>(step: &Step<'_, R>) -> u64 {
     let Some(restore) = step.group.restores.last() else { return 0 };
     let started_ms = step.group.state.map_or(0, |state| state.started_ms).max(restore.at_ms);

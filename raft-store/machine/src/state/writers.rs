@@ -20,8 +20,8 @@ const WRITER_LIFETIME_MS: u64 = STATE_WRITER_LIFETIME.as_millis() as u64;
 
 pub(super) type WriteResult = Result<WriteStateResponse, Reject>;
 
-/// The writer id and write number of a state request, together with the last write that the room remembers from that
-/// writer.
+/// The data by which a retried write of a key, lock or schedule is recognised: the id of the writing client, the
+/// write's number, and the last write that the room remembers from that client.
 pub(super) struct Writer {
     name: String,
     number: u64,
@@ -30,7 +30,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Looks up the writer of `request`. Returns `None` if the request has no writer id.
+    /// Loads the last write of the client that sent `request`. Returns `None` if the request has no writer id.
     pub(super) fn load_for_request<R: Rows>(
         rows: &R,
         state: &RoomState,
@@ -62,7 +62,8 @@ impl Writer {
         Some(last.answer.ok_or_else(|| last.reject.clone().unwrap_or_default()))
     }
 
-    /// Refuses a new writer if the room has reached its limit of remembered writers.
+    /// Refuses a write from a new client if the room already remembers the maximum number of clients for recognising
+    /// retries.
     pub(super) fn check_capacity(&self, state: &RoomState) -> Result<(), Reject> {
         require(self.last.is_some() || state.row.writers < ROOM_STATE_WRITERS_MAX, || {
             let message = format!(
@@ -94,8 +95,9 @@ fn schedule_idle_check<R: Rows>(step: &mut Step<'_, R>, state: &RoomState, name:
     rows::put(step.rows, &due::writer_idle_check_key(state.id, name, due_ms), &());
 }
 
-/// Runs a writer's idle check: forgets the writer if it has not written since the previous check. Two checks are
-/// needed, so that a single jump of the clocks cannot remove an active writer.
+/// Forgets a client's last write of a key, lock or schedule if the client has not written since the previous check.
+/// Otherwise schedules another check. Requiring two checks keeps a single jump of the clocks from removing an active
+/// client.
 pub(super) fn forget_writer_if_idle<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, name: &str) {
     let place = Key::StateWriter(state.id, name);
     let row: StateWriterRow = rows::get(step.rows, &place).expect("a deadline has its writer");

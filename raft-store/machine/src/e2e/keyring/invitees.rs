@@ -107,13 +107,13 @@ fn read_room_invitations<R: Rows>(rows: &R, room: RoomId) -> Vec<(RoomInvitation
 
 impl<R: Rows> Machine<R> {
     /// Lists a room's stored invitations, each as its proof and its decoded content, sorted by handle. Some may have
-    /// expired. Shards only.
+    /// expired. Call it only on a shard.
     pub fn invitees(&self, room: RoomId) -> Vec<(RoomInvitationProof, RoomInvitation)> {
         read_room_invitations(&self.rows, room)
     }
 
     /// Verifies a room invitation, and returns its content if the holder of its key could join the room at `now_ms`.
-    /// Shards only.
+    /// Call it only on a shard.
     pub fn open_invitation(&self, room: RoomId, proof: &RoomInvitationProof, now_ms: u64) -> Option<RoomInvitation> {
         verify_open_invitation(&self.rows, self.cluster, (room, &self.room(room)?), proof, now_ms).ok()
     }

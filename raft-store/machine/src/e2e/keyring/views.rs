@@ -15,13 +15,13 @@ use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
 
 impl<R: Rows> Machine<R> {
-    /// Returns whether the shard's feature level supports keyrings. Shards only.
+    /// Returns whether the shard's feature level supports keyrings. Call it only on a shard.
     pub fn knows_keyrings(&self) -> bool {
         self.group_row().feature_level >= KEYRINGS_LEVEL
     }
 
-    /// Returns a keyring together with the copies of its secret that are encrypted for the devices in `readers`. Shards
-    /// only.
+    /// Returns a keyring together with the copies of its secret that are encrypted for the devices in `readers`. Call
+    /// it only on a shard.
     pub fn keyring(&self, room: RoomId, id: &[u8; 32], readers: &[DeviceId]) -> Option<StoredKeyring> {
         let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
         let wraps_for = |reader: &DeviceId| {
@@ -32,7 +32,8 @@ impl<R: Rows> Machine<R> {
         Some(StoredKeyring { keyring: row.keyring, actor: row.actor, wraps: wraps.collect() })
     }
 
-    /// Lists up to `limit` ids of a room's keyrings in ascending order, starting after `after`. Shards only.
+    /// Lists up to `limit` ids of a room's keyrings in ascending order, starting after `after`. Call it only on a
+    /// shard.
     pub fn keyring_ids(&self, room: RoomId, after: Option<[u8; 32]>, limit: usize) -> Vec<[u8; 32]> {
         let (first, to) = key::range_of_room(ordinal::KEYRING, room);
         let from = after.map_or(first, |id| key::after(&Key::Keyring(room, id)));
@@ -44,7 +45,7 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Returns the devices that have been given a keyring, including the device that made it. Returns `None` unless the
-    /// keyring encrypts a current key, lock or schedule, or a stored message of a schedule. Shards only.
+    /// keyring encrypts a current key, lock or schedule, or a stored message of a schedule. Call it only on a shard.
     pub fn state_keyring_readers(&self, room: RoomId, id: &[u8; 32]) -> Option<BTreeSet<DeviceId>> {
         let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
         let terms = decode_keyring_terms(&row);
@@ -61,18 +62,18 @@ impl<R: Rows> Machine<R> {
     }
 
     /// Returns the sequence after the last scheduled message that is encrypted under a keyring. Returns `None` while a
-    /// key, lock or schedule still uses the keyring, or if the keyring does not exist. Shards only.
+    /// key, lock or schedule still uses the keyring, or if the keyring does not exist. Call it only on a shard.
     pub fn state_keyring_end(&self, room: RoomId, id: &[u8; 32]) -> Option<u64> {
         let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
         (row.entries == 0).then_some(row.end_sequence)
     }
 
-    /// Returns the ticket of a session: its session key, encrypted under the keyring. Shards only.
+    /// Returns the ticket of a session: its session key, encrypted under the keyring. Call it only on a shard.
     pub fn ticket(&self, room: RoomId, keyring: &[u8; 32], session: &[u8; 32]) -> Option<Bytes> {
         Some(rows::get::<TicketRow>(&self.rows, &Key::Ticket(room, *keyring, *session))?.ticket)
     }
 
-    /// Returns the id of the keyring that a device has stored most recently in a room. Shards only.
+    /// Returns the id of the keyring that a device has stored most recently in a room. Call it only on a shard.
     pub fn newest_keyring(&self, room: RoomId, user: &Handle, device: DeviceId) -> Option<Bytes> {
         let writer: WriterRow = rows::get(&self.rows, &Key::Writer(room, user.as_str()))?;
         Some(writer.newest.into_iter().find(|newest| newest.device_id == device.0[..])?.keyring_id)
