@@ -71,7 +71,7 @@ pub enum BackupError {
          the newer version of unibus that wrote the backup"
     )]
     Newer {
-        /// Path of the backup's record.
+        /// Path of the backup's record, the file that lists its data files.
         path: PathBuf,
         /// The format version of the record.
         found: u32,
@@ -97,7 +97,7 @@ fn io_error(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Backup
     move |cause| BackupError::Io { step, path, cause }
 }
 
-/// Returns the length and hash that a backup record lists for `file`. Fails if the hash does not have 32 bytes.
+/// Returns the length and hash of a data file, as its backup lists them. Fails if the hash does not have 32 bytes.
 pub fn sum_of(file: &BackupFile) -> Result<FileSum, String> {
     let hash = file.hash[..].try_into().map_err(|_| format!("a hash of {} bytes, expected 32", file.hash.len()))?;
     Ok(FileSum { length: file.length, hash })
@@ -200,7 +200,8 @@ impl BackupDir {
         Ok((found.clone(), self.read_record(found)?))
     }
 
-    /// Writes the record of a backup, which completes the backup. All its data files must be stored already.
+    /// Completes a backup by writing its record, the file that lists its data files. All those files must be stored
+    /// already.
     pub fn save(&self, name: &str, record: &BackupRecord) -> Result<(), BackupError> {
         let files = self.dir.join(FILES_DIR);
         sync_dir(&files)?;
@@ -353,7 +354,8 @@ fn is_timestamp(name: &str) -> bool {
     name.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(*b"0000-00-00T00-00-00.000Z")
 }
 
-/// True if `NAME.backup` belongs to another program: neither its name nor its first bytes are those of a record.
+/// Returns whether the file `NAME.backup` belongs to another program: `name` is not a timestamp, and `beginning` is not
+/// how a unibus backup record starts.
 fn is_foreign_file(name: &str, beginning: &[u8]) -> bool {
     !is_timestamp(name) && !beginning.starts_with(MAGIC)
 }

@@ -37,7 +37,8 @@ const EXPIRES_KEY: u8 = 6 << 3;
 /// The encoded `part` field of a [`Delivery`] with no content.
 const EMPTY_PART: [u8; 2] = [PART_KEY, 0];
 
-/// An entry of a room's timeline, encoded once.
+/// An entry of a room, such as a message, in its encoded form. It is encoded once, and the same bytes are stored and
+/// delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredDelivery {
     /// The entry's sequence number in its room.
@@ -92,8 +93,9 @@ impl ChunkWriter {
     }
 }
 
-/// Returns the two slices that represent an encoded [`Delivery`] in a chunk. For a part of a blob, they are its
-/// sequence and time, and an empty part. For any other entry, they are the whole entry and an empty slice.
+/// Returns the two byte slices that are concatenated to send an encoded [`Delivery`] in a batch. A part of an uploaded
+/// file is sent without its content, so its slices are its sequence and time, and an empty `part` field. For any other
+/// entry, they are the whole entry and an empty slice.
 fn chunk_slices(delivery: &[u8]) -> (&[u8], &'static [u8]) {
     let (head, rest) = split_after_sequence_and_time(delivery);
     match rest.first() {
@@ -135,8 +137,8 @@ pub fn expires_ms(delivery: &[u8]) -> u64 {
     }
 }
 
-/// Builds the placeholder that readers get for an expired or erased message. The placeholder is an empty blob part that
-/// keeps the message's producer and number.
+/// Builds the placeholder that readers get for an expired or erased message. It is encoded as an empty part of an
+/// uploaded file, and keeps the message's producer id and message number.
 pub fn expired(delivery: &Bytes) -> Result<Bytes, DecodeError> {
     let Delivery { sequence, time_ms, entry } = Delivery::decode(delivery.clone())?;
     let entry = match entry {
@@ -148,20 +150,22 @@ pub fn expired(delivery: &Bytes) -> Result<Bytes, DecodeError> {
     Ok(Delivery { sequence, time_ms, entry }.encode_to_vec().into())
 }
 
-/// Builds the placeholder that readers get for a message that is deleted entirely: an empty blob part that has only the
-/// sequence.
+/// Builds the placeholder that readers get for a message that is deleted entirely. It is encoded as an empty part of an
+/// uploaded file, and keeps only the sequence.
 pub fn deleted(sequence: u64) -> Bytes {
     let entry = Some(Entry::Part(StoredMessage::default()));
     Delivery { sequence, time_ms: 0, entry }.encode_to_vec().into()
 }
 
-/// Number of bytes that an encoded [`Delivery`] takes in a chunk.
+/// Returns the number of bytes that an encoded [`Delivery`] takes in a [`DeliveryBatch`], which leaves out the content
+/// of parts of uploaded files.
 pub fn shown_bytes(delivery: &[u8]) -> usize {
     let (head, rest) = chunk_slices(delivery);
     entry_bytes(head.len() + rest.len())
 }
 
-/// Number of bytes that an encoded delivery of `length` bytes takes in a chunk.
+/// Returns the number of bytes that an encoded entry of `length` bytes takes in a [`DeliveryBatch`], including its
+/// protobuf key and length.
 pub fn entry_bytes(length: usize) -> usize {
     1 + encoded_len_varint(length as u64) + length
 }
@@ -221,7 +225,7 @@ impl DeliveryBatch {
         batch
     }
 
-    /// Appends a chunk that a [`ChunkWriter`] has produced.
+    /// Appends a buffer of encoded entries that a [`ChunkWriter`] has produced.
     pub fn push(&mut self, chunk: Bytes) {
         self.flush_received();
         self.chunks.push(chunk);

@@ -36,7 +36,7 @@ impl From<u64> for NodeId {
     }
 }
 
-/// The id of a Raft group. Group 0 is meta, and the shards are numbered from 1.
+/// The id of a Raft group. Group 0 stores the cluster's metadata, and the shards are numbered from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u32);
 
@@ -44,7 +44,7 @@ impl GroupId {
     /// The meta group, which stores the users, the nodes and the room directory.
     pub const META: Self = Self(0);
 
-    /// Returns whether this is the meta group.
+    /// Returns whether this is the Raft group that stores the cluster's metadata, and not a shard.
     pub fn is_meta(self) -> bool {
         self == Self::META
     }

@@ -31,8 +31,8 @@ pub fn split(headers: &[Header]) -> Option<(&str, &[Header])> {
 }
 
 impl MessageSignature {
-    /// Signs `content` together with the fields `run`, `counter` and `signed_ms`, and stores the result in the field
-    /// `signature`.
+    /// Signs `content`, and stores the result in the field `signature`. The signature also covers this struct's other
+    /// fields `run`, `counter` and `signed_ms`.
     pub fn sign(&mut self, content: Content<'_>, device_key: &SigningKey) {
         self.signature = device_key.sign(&self.signed_bytes(content)).to_bytes().to_vec().into();
     }

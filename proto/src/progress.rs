@@ -7,7 +7,8 @@
 
 use std::time::Duration;
 
-/// Name of the gRPC metadata entry with which a client requests progress frames and a node confirms them.
+/// Name of the gRPC metadata entry with which a client asks for progress frames, and a node confirms that it sends
+/// them. These frames are keep-alive messages during a long call.
 pub const HEADER: &str = "unibus-progress";
 /// Value of [`HEADER`] in a request, and in a response whose headers were sent together with the call's result.
 pub const ON: &str = "1";
@@ -24,5 +25,6 @@ pub const INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between the progress frames of open subscriptions and backups. It is longer than for calls, because
 /// subscriptions are numerous and can be idle for months.
 pub const STREAM_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum duration of a call that makes progress: enough for a snapshot of every group on a slow disk.
+/// Maximum duration of a call during which the node keeps sending keep-alive frames. It is enough for a snapshot of
+/// every Raft group on a slow disk.
 pub const CALL_DURATION_MAX: Duration = Duration::from_secs(600);

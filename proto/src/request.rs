@@ -20,7 +20,8 @@ pub const BUSY: &str = "unibus-busy";
 pub const OFFSET: &str = "unibus-offset";
 /// Header that names the replier, by its producer id, that is to work on a request.
 pub const TO: &str = "unibus-to";
-/// Header on a reply that invites the requester to send one request directly to this replier, without a search.
+/// Header on a reply that lets the requester send one further request directly to this replier, without first searching
+/// for a free replier.
 pub const INVITE: &str = "unibus-invite";
 /// Header of a request that is sent directly to a replier, in response to [`INVITE`].
 pub const DIRECT: &str = "unibus-direct";
@@ -31,7 +32,8 @@ pub const DIRECT: &str = "unibus-direct";
 pub enum Selector {
     /// Selects the offers, replies and refusals for this requester.
     Requester(RequesterId),
-    /// Selects the searches, offers and requests that concern the replier with this producer id.
+    /// Selects the messages for the replier with this producer id: searches for a free replier, offers to take a
+    /// request, and requests that are addressed to it.
     Replier(ProducerId),
 }
 
@@ -84,7 +86,8 @@ impl Selector {
         }
     }
 
-    /// Returns the audiences to which the subscriber belongs. No message is addressed to more than one of them.
+    /// Returns the kinds of recipients to which this subscriber belongs, such as one replier and all repliers. No
+    /// message is addressed to more than one of them.
     pub fn audiences(self) -> impl Iterator<Item = Audience> {
         let audiences = match self {
             Self::Requester(id) => [Some(Audience::Requester(id)), None],
@@ -99,7 +102,8 @@ impl Selector {
     }
 }
 
-/// Returns the audiences of a message with these headers.
+/// Returns the recipients for whom a request-reply message with these headers is intended: a requester, one replier, or
+/// all repliers.
 pub fn audiences(headers: &[Header]) -> impl Iterator<Item = Audience> + use<> {
     let requester = |id| Some(Audience::Requester(RequesterId::of(id)));
     let audiences = match kind(headers) {
@@ -119,8 +123,8 @@ pub fn kind(headers: &[Header]) -> Option<(&'static str, RequestId)> {
     [ASK, OFFER, REQUEST, REPLY, PART, BUSY].into_iter().find_map(|kind| Some((kind, parse_header(headers, kind)?)))
 }
 
-/// Returns whether the header `mark` ([`INVITE`] or [`DIRECT`]) is present and names the request `id`. The id is
-/// compared because older programs copy these headers into other requests.
+/// Returns whether the header named `mark` ([`INVITE`] or [`DIRECT`]) is present and has the request id `id` as its
+/// value. Its presence alone is not enough, because older programs copy these headers into other requests.
 pub fn is_marked(headers: &[Header], mark: &str, id: RequestId) -> bool {
     parse_header::<RequestId>(headers, mark) == Some(id)
 }

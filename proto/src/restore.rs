@@ -12,7 +12,7 @@ use crate::v1::RestoreNotice;
 const NOTICE_PREFIX: &[u8] = b"unibus/restore-notice/v1\0";
 /// Size of an uncompressed P-256 point, in bytes. A certificate's public key ends with this point.
 const P256_POINT_BYTES: usize = 65;
-/// Prefix of the URI by which an authority's certificate lists the restores that led to it.
+/// Prefix of the URI in a certificate authority's certificate that lists the ids of the cluster's restores so far.
 const RESTORES_URI_PREFIX: &str = "unibus-restores:";
 
 impl RestoreNotice {
@@ -37,13 +37,14 @@ pub fn verify(public_key_info: &[u8], message: &[u8], signature: &[u8]) -> bool 
     point.is_some_and(|point| UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point).verify(message, signature).is_ok())
 }
 
-/// Builds the URI that marks the certificate of a client authority as created by a restore. `restores` lists the
-/// history ids of the earlier restores in the backup, oldest first, followed by the id of this restore.
+/// Builds the URI that a restore puts into the certificate of the new certificate authority for clients. `restores`
+/// lists the ids of the earlier restores in the backup, oldest first, followed by the id of this restore.
 pub fn mark(restores: &[u64]) -> String {
     format!("{RESTORES_URI_PREFIX}{};", restores.iter().map(u64::to_string).collect::<Vec<_>>().join("."))
 }
 
-/// Returns the history ids from the [`mark`] in a trusted certificate (DER), or an empty list if it has no mark.
+/// Returns the ids of the restores that a trusted certificate (DER) lists in its [`mark`] URI, or an empty list if it
+/// has no such URI.
 pub fn marked_in(certificate: &[u8]) -> Vec<u64> {
     let text = String::from_utf8_lossy(certificate);
     let list = text.split_once(RESTORES_URI_PREFIX).and_then(|(_, rest)| rest.split_once(';'));

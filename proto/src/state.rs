@@ -18,11 +18,11 @@ pub const SEAL_BYTES: usize = 40;
 pub const SCHEDULE_HEADER: &str = "unibus-schedule";
 /// The header with the time at which a scheduled message was due, in milliseconds since the Unix epoch.
 pub const DUE_HEADER: &str = "unibus-due";
-/// The header with the number of earlier occurrences that a schedule missed and that this message replaces. It is
-/// absent if none were missed.
+/// The header that counts the earlier firings that a schedule missed, for which this one message is published instead.
+/// It is absent if none were missed.
 pub const MISSED_HEADER: &str = "unibus-missed";
-/// The last header of a scheduled message in an encrypted or signed room: its `StateContent` without the body, in
-/// base64.
+/// The header with which readers verify a scheduled message in an encrypted or signed room. It is the last header, and
+/// holds the schedule's signed `StateContent` without the body, in base64.
 pub const PROOF_HEADER: &str = "unibus-schedule-proof";
 
 impl StateKind {

@@ -11,8 +11,7 @@ const SECONDS_PER_DAY: u32 = 24 * 3_600;
 const ALL_HOURS_MASK: u32 = (1 << 24) - 1;
 /// Number of days that are searched for a calendar's next occurrence. Two leap days can be eight years apart.
 const SEARCH_HORIZON_DAYS: i64 = 8 * 366;
-/// Maximum number of missed occurrences that one firing of a calendar counts, so that a firing after a long outage
-/// stays fast.
+/// Maximum number of missed firings that a calendar schedule counts after an outage, so that the counting stays fast.
 const MISSED_COUNTED_MAX: u64 = 1_000;
 /// Maximum number of UTC offsets in a calendar. It covers ten years of a time zone that changes its offset six times a
 /// year.
@@ -66,8 +65,9 @@ impl Timetable {
         next.filter(|next| *next <= TIME_MS_MAX)
     }
 
-    /// Catches up a schedule whose occurrence at `due_ms` has not fired by `now_ms`. Returns the time of the occurrence
-    /// to fire now, and the number of earlier occurrences that it replaces.
+    /// Determines the firing of a schedule that has been due since `due_ms`. Returns the latest firing time up to
+    /// `now_ms`, and the number of earlier firings that were missed. A calendar advances by at most 1,000 firings per
+    /// call.
     pub fn catch_up(&self, due_ms: u64, now_ms: u64) -> (u64, u64) {
         if let Some(Times::EveryMs(period @ 1..)) = self.times {
             let missed = now_ms.saturating_sub(due_ms) / period;
@@ -156,7 +156,7 @@ impl Calendar {
     }
 }
 
-/// The Gregorian month and day of a day since the Unix epoch, both counted from 1.
+/// Converts a number of days since the Unix epoch into the Gregorian month and day of the month, both counted from 1.
 fn month_and_day(day: i64) -> (i64, i64) {
     // Counted from 1 March 2000, each cycle of 400, 100, 4 and 1 years ends with its leap day, if it has one.
     let in_cycle = (day - 11_017).rem_euclid(146_097);

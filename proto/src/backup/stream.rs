@@ -45,8 +45,8 @@ impl<W: Write> BackupWriter<W> {
         self.sent.contains(&sum)
     }
 
-    /// Starts the next file of the archive. If the previous file is unfinished, it is padded with zeros. The caller
-    /// sends that file again, and readers use the last copy.
+    /// Starts the next file of the archive. If the previous file is unfinished, it is padded with zeros, and the caller
+    /// must write it again later. Readers of the archive use a file's last copy.
     pub fn begin(&mut self, sum: FileSum) -> Result<(), BackupError> {
         if let Some((broken, hasher)) = self.current.take() {
             self.put_zeros(broken.length - hasher.length())?;

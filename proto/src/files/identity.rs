@@ -47,9 +47,10 @@ pub struct Identity {
 /// The proof that a device belongs to its user.
 #[derive(Clone)]
 enum Proof {
-    /// The user's private key, with which the device signs its own bundle for any cluster.
+    /// The user's private key, with which this device can certify its own public keys for any cluster.
     Key(SigningKey),
-    /// A device bundle that was signed with the user key on another machine. It is valid for one cluster only.
+    /// The device's public keys, signed with the user key on another machine. The signature is valid for one cluster
+    /// only.
     Bundle(Signed),
 }
 
@@ -300,8 +301,9 @@ impl Identity {
         PublicCard { handle: self.handle.clone(), user_key: self.user_key.to_bytes() }
     }
 
-    /// The device's bundle, signed by the device and by the user key. Signing twice gives the same bytes. A device
-    /// without the user's key has a bundle only for the cluster that it was added to.
+    /// Returns the device's public keys (its bundle), signed by the device and by the user key. Each call gives the
+    /// same bytes. A device that lacks the user's private key has a valid bundle only for the cluster that it was added
+    /// to.
     pub fn bundle(&self, cluster: ClusterId) -> Signed {
         let signer = match &self.proof {
             Proof::Key(signer) => signer,

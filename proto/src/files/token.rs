@@ -20,7 +20,7 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// A secret with which a host applies to become a node. It is encoded as one line of JSON.
 pub struct JoinToken {
-    /// Random id that links the host's application to the answer of the token's creator.
+    /// Random id that matches a host's request to join with the reply from the admin who created the token.
     pub id: [u8; 16],
     /// PEM certificates of the authorities that sign the certificates of the nodes' client ports.
     pub ca: String,

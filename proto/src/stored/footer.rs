@@ -49,7 +49,8 @@ pub struct RoomRuns {
     pub first: Sequence,
     /// Number of records.
     pub count: u32,
-    /// The runs of adjacent records, in the order of their sequences.
+    /// The locations of the room's records, one for each group of records that are adjacent in the file, in sequence
+    /// order.
     pub runs: Vec<RunAt>,
 }
 
@@ -59,8 +60,8 @@ impl RoomRuns {
         Sequence(self.first.0 + u64::from(self.count))
     }
 
-    /// Iterates over the runs, starting with the run that contains the sequence `from`. Yields each run with its first
-    /// sequence. `segment` is the id of the file.
+    /// Iterates over the groups of adjacent records (runs) of the room, starting with the group that contains the
+    /// sequence `from`. Yields each group's first sequence and location. `segment` is the id of the file.
     pub fn from(&self, segment: u64, from: Sequence) -> impl Iterator<Item = (Sequence, Run)> + '_ {
         let mut next = self.first;
         self.runs.iter().filter_map(move |run| {
@@ -247,7 +248,7 @@ impl Summary {
         begin..self.page_end_offset(page)
     }
 
-    /// Decodes a page that was read from offset `at`.
+    /// Decodes one page of the footer's index of rooms. `bytes` were read from offset `at` of the file `segment`.
     pub fn decode_page(owner: FileOwner, segment: u64, at: u64, bytes: &[u8]) -> Result<Vec<RoomEntry>, String> {
         let (body, crc) = bytes.split_at_checked(bytes.len().wrapping_sub(4)).ok_or("an empty page")?;
         if crc != owner.index_crc(segment, at, body).to_le_bytes() {
@@ -269,7 +270,7 @@ impl Summary {
         begin..begin + u64::from(self.blocks) * 32
     }
 
-    /// Decodes the block hashes.
+    /// Decodes the part of a segment file's footer that lists the hash of each block of the file.
     pub fn decode_blocks(&self, owner: FileOwner, segment: u64, bytes: &[u8]) -> Result<Vec<[u8; 32]>, String> {
         if owner.index_crc(segment, self.blocks_range().start, bytes) != self.blocks_crc {
             return Err("block hashes whose checksum does not match".into());

@@ -17,7 +17,8 @@ pub type RowPage = Vec<(Bytes, Bytes)>;
 
 /// Size in bytes at which a file of rows is closed after its current block.
 pub const FILE_BYTES: u64 = 8 << 20;
-/// Average number of bytes between the rows at which [`ends_file`] ends a file, in a large snapshot.
+/// Target size of the files of rows in a large snapshot, in bytes: the average distance between the rows after which
+/// [`ends_file`] starts a new file.
 pub const END_DISTANCE_BYTES: u64 = 2 << 20;
 /// Size of the header, before the first block.
 pub const HEADER_BYTES: usize = 40;
@@ -25,7 +26,8 @@ const BLOCK_BYTES: usize = 64 << 10;
 const BLOCK_HEAD_BYTES: usize = 12;
 const MAGIC: &[u8; 8] = b"UNIBROWS";
 const VERSION: u32 = 1;
-/// The value that the checksums of row files use where those of segment files use the segment id.
+/// A placeholder segment id for the checksums of row files. They are computed like those of segment files, which cover
+/// the segment's id.
 const ROWS_SEGMENT_ID: u64 = u64::MAX;
 
 /// Encodes the header with which every file of rows starts.

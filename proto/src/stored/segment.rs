@@ -51,7 +51,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// True if `other` begins where this run ends.
+    /// Returns whether the records of `other` directly follow these records in the same file.
     pub fn is_before(&self, other: &Self) -> bool {
         other.segment == self.segment && other.offset == self.offset + u64::from(self.bytes)
     }
