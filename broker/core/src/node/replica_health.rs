@@ -16,7 +16,7 @@ const LEADERLESS_DURATION_MAX: Duration = Duration::from_millis(2_500);
 /// a follower under load is shorter.
 pub(super) const LAG_MAX: Duration = Duration::from_secs(5);
 /// A replica that is behind is reported as not catching up once it has applied no entry for this long.
-const STALLED_AFTER: Duration = Duration::from_secs(3);
+const REPLICA_STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// A reason to doubt that a replica is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -159,7 +159,7 @@ impl<I: Instant> ReplicaHealth<I> {
         let (applied, since) = self.applied;
         let missing = self.committed.saturating_sub(applied);
         let still = now.saturating_duration_since(since);
-        let still = (missing > 0 && still >= STALLED_AFTER).then_some(still);
+        let still = (missing > 0 && still >= REPLICA_STALLED_AFTER).then_some(still);
         (self.up_to_date_at.is_none() || self.stale(now) > tolerated).then_some(Fault {
             doubt: self.doubt,
             missing,

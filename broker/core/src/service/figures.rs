@@ -36,7 +36,7 @@ const BATCHES_PER_SCRAPE_MAX: usize = 10;
 const SCANNED_SUBJECTS_MAX: usize = 20_000;
 /// Maximum number of entries at the end of a room that are searched for its last message, skipping other entries such
 /// as roster changes.
-const LAST_MESSAGE_SCAN_MAX: u64 = 32;
+const LAST_MESSAGE_SCAN_ENTRIES_MAX: u64 = 32;
 /// Timeout for reading entries from the segments, which may be under repair.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -216,7 +216,7 @@ impl<E: Env> Service<E> {
     /// creation.
     async fn last_message_ms(&self, replica: &Group<E>, room: RoomId, row: &RoomRow) -> u64 {
         let mut last_ms = row.created_ms;
-        for sequence in (row.floor..row.next_sequence).rev().take(LAST_MESSAGE_SCAN_MAX as usize) {
+        for sequence in (row.floor..row.next_sequence).rev().take(LAST_MESSAGE_SCAN_ENTRIES_MAX as usize) {
             let Ok(read) = self.read_timeline(replica.id(), room, sequence, 1, 1).await else { break };
             let Some(entry) = read.first() else { break };
             last_ms = entry.at_ms;

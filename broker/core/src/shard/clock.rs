@@ -28,7 +28,7 @@ const CLOCK_SKEW_MAX_MS: u64 = CLOCK_SKEW_MAX.as_millis() as u64;
 pub const DOUBT_MS: u64 = 2 * CLOCK_SKEW_MAX_MS;
 /// While the timestamps on log entries are ahead of real time, their clock runs slower by one part in this number.
 /// Timeouts then stay close to their stated length, and real time makes up a lead of two hours within a day.
-const SLOWDOWN_DIVISOR: u32 = 8;
+const LOG_CLOCK_SLOWDOWN_DIVISOR: u32 = 8;
 
 /// This node's clock for the log time of one group, which is the timestamp that the leader puts on new entries.
 #[derive(Debug, Default)]
@@ -110,7 +110,7 @@ impl LogClock {
 /// Extrapolates the reading `log` to `now`, at the reduced rate of a log time that is ahead of real time.
 fn extrapolate_slowed(log: Reading, now: Duration) -> u64 {
     let age = log.age(now);
-    log.ms.saturating_add((age - age / SLOWDOWN_DIVISOR).as_millis() as u64)
+    log.ms.saturating_add((age - age / LOG_CLOCK_SLOWDOWN_DIVISOR).as_millis() as u64)
 }
 
 /// Returns the latest time that a majority of `clocks` has reached. An unknown clock counts as having reached no time.

@@ -116,7 +116,7 @@ impl<E: Env> Shards<E> {
             .map(|(_, why)| why.clone())
     }
 
-    fn check_disk_starvation(&self) {
+    fn check_entries_missing_on_full_disk(&self) {
         let behind = |group: &GroupId| {
             let status = self.group(*group).ok()?.status();
             (status.committed_index > status.applied_index).then_some(status.committed_index)
@@ -137,7 +137,7 @@ impl<E: Env> Shards<E> {
 
     /// Checks for a slow disk, a clock that is ahead, and a lack of disk space, and records what it finds.
     pub(super) fn check_fitness(&self) {
-        self.check_disk_starvation();
+        self.check_entries_missing_on_full_disk();
         let waits = self.meta().disk_waits();
         let why = if waits >= DISK_LATENCY_MAX {
             format!("its disk took {:.1} s for one write of the log", waits.as_secs_f64())

@@ -19,7 +19,7 @@ const PLACEMENT_CHANGE_DELAY: Duration = Duration::from_secs(4);
 ///
 /// Below that, spreading the leaderships over the nodes matters more. A far node counts as near again at half the
 /// difference.
-const FAR_MARGIN_US: u64 = 20_000;
+const FAR_NODE_LATENCY_MARGIN_US: u64 = 20_000;
 
 /// The measurements of its links to the other nodes, such as round-trip times, that each reachable node has reported.
 type LinkReports = BTreeMap<NodeId, Vec<LinkStatus>>;
@@ -77,7 +77,7 @@ fn compute_placement(node: NodeId, current: Placement, reports: &LinkReports) ->
 
     let best = reports.keys().filter_map(|node| majority_round_trip_us(*node, reports)).min();
     let Some((own, best)) = majority_round_trip_us(node, reports).zip(best) else { return Placement::Near };
-    let margin = best / 2 + FAR_MARGIN_US;
+    let margin = best / 2 + FAR_NODE_LATENCY_MARGIN_US;
     let margin = if current == Placement::Far { margin / 2 } else { margin };
     if own - best > margin { Placement::Far } else { Placement::Near }
 }

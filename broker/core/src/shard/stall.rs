@@ -25,13 +25,13 @@ const REPLICATION_RATE_MIN: u64 = 40_000;
 const BYTES_PER_ROUND_TRIP_MIN: f64 = 1_200.0;
 /// Time over which the replication rate is measured on a local network. It is about as long as [`CHECKS_UNTIL_STALLED`]
 /// checks.
-const RATE_WINDOW: Duration = Duration::from_secs(1);
+const REPLICATION_RATE_WINDOW: Duration = Duration::from_secs(1);
 
 impl<E: Env> Shards<E> {
     /// Returns true if the entries of a group that this node leads still make progress towards a majority, so that the
     /// group is slow but not stalled.
     pub(super) fn is_replicating(&self, replica: &Group<E>) -> bool {
-        let time = RATE_WINDOW + self.peers().allowance();
+        let time = REPLICATION_RATE_WINDOW + self.peers().allowance();
         let rate_min =
             REPLICATION_RATE_MIN.min((BYTES_PER_ROUND_TRIP_MIN / self.peers().round_trip().as_secs_f64()) as u64);
         // A resting node that leads again has found that the links of the others are no better.
@@ -41,16 +41,16 @@ impl<E: Env> Shards<E> {
 }
 
 /// Tracks the uncommitted entries of the groups that this node leads, to detect stalls. `I` is the type of an instant.
-pub(super) struct StallDetector<I>(BTreeMap<GroupId, UncommittedEnds<I>>);
+pub(super) struct StallDetector<I>(BTreeMap<GroupId, UncommittedLogIndexes<I>>);
 
 /// The indexes at which a group's log ended at the leader's earlier checks in one term, oldest first. An index is
 /// removed once it is committed.
-struct UncommittedEnds<I> {
+struct UncommittedLogIndexes<I> {
     term: u64,
-    ends: VecDeque<LogEnd<I>>,
+    ends: VecDeque<UncommittedLogIndex<I>>,
 }
 
-struct LogEnd<I> {
+struct UncommittedLogIndex<I> {
     index: u64,
     since: I,
     checks_uncommitted: u32,
@@ -65,7 +65,7 @@ impl<I: Copy> StallDetector<I> {
     /// for too many checks. A check counts only if `was_heard_since` says that a majority was heard since the entry was
     /// first seen, because a leader that is cut off is not at fault.
     pub fn record_progress(&mut self, status: &GroupStatus, now: I, was_heard_since: impl Fn(I) -> bool) -> bool {
-        let begin = || UncommittedEnds { term: status.term, ends: VecDeque::new() };
+        let begin = || UncommittedLogIndexes { term: status.term, ends: VecDeque::new() };
         let waiting = self.0.entry(status.group).or_insert_with(begin);
         if waiting.term != status.term {
             *waiting = begin();
@@ -76,7 +76,7 @@ impl<I: Copy> StallDetector<I> {
         }
         ends.iter_mut().filter(|end| was_heard_since(end.since)).for_each(|end| end.checks_uncommitted += 1);
         if ends.back().map_or(status.committed_index, |end| end.index) < status.last_index {
-            ends.push_back(LogEnd { index: status.last_index, since: now, checks_uncommitted: 0 });
+            ends.push_back(UncommittedLogIndex { index: status.last_index, since: now, checks_uncommitted: 0 });
         }
         ends.front().is_some_and(|end| end.checks_uncommitted >= CHECKS_UNTIL_STALLED)
     }

@@ -19,7 +19,7 @@ use crate::failure::Failure;
 /// It looks for such deadlines once a second.
 const DEADLINE_LOOKAHEAD: Duration = Duration::from_secs(2);
 /// Maximum time to sleep while waiting for a deadline, so that a newly added, earlier deadline is noticed.
-const SLEEP_MAX: Duration = Duration::from_millis(100);
+const DEADLINE_RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl<E: Env> Shards<E> {
     /// Starts a task that expires a group's keys and locks and fires its schedules at their exact deadlines. Does
@@ -51,7 +51,7 @@ impl<E: Env> Shards<E> {
                     break;
                 }
             } else {
-                sleep::<E>(wait.min(SLEEP_MAX)).await;
+                sleep::<E>(wait.min(DEADLINE_RECHECK_INTERVAL)).await;
             }
         }
         Ok(())

@@ -20,7 +20,7 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// periodic work. Several are needed when more expires than one tick may handle.
 const TICKS_PER_INTERVAL_MAX: usize = 16;
 /// Maximum number of completed segment files whose hashes a group's leader records in one round of its periodic work.
-const SEALS_PER_INTERVAL_MAX: usize = 64;
+const SEGMENTS_SEALED_PER_INTERVAL_MAX: usize = 64;
 
 pub(super) async fn run<E: Env>(shards: Shards<E>) {
     loop {
@@ -146,6 +146,6 @@ fn unsealed_segments<R: Rows>(machine: &Machine<R>) -> Vec<u64> {
     while first > oldest && machine.sealed_segment(first - 1).is_none() {
         first -= 1;
     }
-    let complete = machine.complete_segments(first, SEALS_PER_INTERVAL_MAX);
+    let complete = machine.complete_segments(first, SEGMENTS_SEALED_PER_INTERVAL_MAX);
     complete.into_iter().filter(|(_, is_sealed)| !is_sealed).map(|(segment, _)| segment).collect()
 }

@@ -20,7 +20,7 @@ const WINDOW_BYTES_MIN: usize = 256 << 10;
 const TARGET_QUEUE_DELAY: Duration = Duration::from_millis(250);
 /// Maximum total size in flight of the small publishes that were proposed ahead of the queue. Small publishes may do so
 /// while the shard's main limit on bytes in flight is reached.
-const OVERTAKING_BYTES_MAX: usize = 64 << 10;
+const OVERTAKING_PUBLISH_BYTES_MAX: usize = 64 << 10;
 
 /// Whether a batch of publishes was proposed in queue order, or overtook others. Each kind has its own limit on bytes
 /// in flight.
@@ -60,7 +60,7 @@ impl<I: Instant> Window<I> {
             Admission::InOrder => {
                 WINDOW_BYTES_MIN + self.committed.within(2 * round_trip + TARGET_QUEUE_DELAY) as usize
             }
-            Admission::Overtaking => OVERTAKING_BYTES_MAX,
+            Admission::Overtaking => OVERTAKING_PUBLISH_BYTES_MAX,
         };
         size.saturating_sub(self.bytes_in_flight[admission as usize])
     }

@@ -28,11 +28,11 @@ use crate::cluster::plan::{Plan, PlanNode};
 pub(crate) const INQUIRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay between connection attempts to the different ids under which a peer may be running. It is long enough for many
 /// handshakes on a local network.
-const NEXT_ID_DELAY: Duration = Duration::from_millis(50);
+const NEXT_NODE_ID_ATTEMPT_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time by which a peer that is down delays the start of this node.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a node that reaches no peer checks whether the peers have rejoined under new node ids.
-const ISOLATED_SEARCH_INTERVAL: Duration = Duration::from_secs(3);
+const PEER_SEARCH_INTERVAL_WHILE_ISOLATED: Duration = Duration::from_secs(3);
 
 /// The advice that error messages give for a cluster without a majority.
 pub(super) const NO_MAJORITY_REMEDY: &str = "Start the nodes that are down, or put their disks back. If most disks are \
@@ -170,7 +170,7 @@ impl<E: Env> PeerSearch<E> {
     /// cluster. Never returns.
     pub async fn refresh_registry_while_isolated(&self, members: &Members<E>, peers: &Peers<E>, join: bool) {
         loop {
-            sleep::<E>(ISOLATED_SEARCH_INTERVAL).await;
+            sleep::<E>(PEER_SEARCH_INTERVAL_WHILE_ISOLATED).await;
             if peers.reachable() == 0 && (join || members.has_us()) {
                 members.learn(self.ask_all(&members.registry(), &Inquiry::default()).await.registry());
             }
@@ -281,7 +281,7 @@ fn first_to_connect<'a, E: Env, T: Send + 'a>(
     for (at, id) in (0u32..).zip(ids) {
         let attempt = attempt(id);
         attempts.push(async move {
-            sleep::<E>(NEXT_ID_DELAY * at).await;
+            sleep::<E>(NEXT_NODE_ID_ATTEMPT_DELAY * at).await;
             attempt.await.map_err(InquiryFailure::from)
         });
     }

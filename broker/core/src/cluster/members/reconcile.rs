@@ -23,9 +23,9 @@ use crate::shard::Shards;
 use crate::shard::propose::{not_leader, to_peer_error_response};
 
 /// Pause between two rounds of the reconciler while a membership change is in progress.
-const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const RECONCILE_INTERVAL_WHILE_CHANGING: Duration = Duration::from_millis(100);
 /// Pause between two rounds of the reconciler while no membership change is in progress.
-const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+const RECONCILE_INTERVAL_WHILE_IDLE: Duration = Duration::from_millis(500);
 /// Minimum interval between two log messages about pending changes. Their description changes with every entry that a
 /// learner receives. Completed steps are always logged.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ pub async fn run<E: Env>(members: Arc<Members<E>>, service: Service<E>) {
     let mut told: Option<(InstantOf<E>, Vec<String>)> = None;
     loop {
         let moving = reconcile_once(&members, service.shards()).await;
-        let period = if moving.is_empty() { IDLE_INTERVAL } else { BUSY_INTERVAL };
+        let period = if moving.is_empty() { RECONCILE_INTERVAL_WHILE_IDLE } else { RECONCILE_INTERVAL_WHILE_CHANGING };
         if moving.is_empty() {
             told = None;
         } else if told.as_ref().is_none_or(|(at, what)| at.elapsed() >= PROGRESS_LOG_INTERVAL && *what != moving) {

@@ -22,7 +22,7 @@ const SCAN_BATCH_SIZE: usize = 32;
 const FINDINGS_PER_KIND_MAX: u64 = 1_000;
 /// The result of a scan for problems is cached for one second per this many scanned objects, so that scans take only a
 /// few percent of one core.
-const OBJECTS_PER_CACHED_SECOND: u64 = 1_000;
+const SCANNED_OBJECTS_PER_CACHE_SECOND: u64 = 1_000;
 /// A consumer without a worker is reported once its oldest job has waited this long, which allows for a worker's
 /// restart.
 const NO_WORKER_WARNING_MS: u64 = 60_000;
@@ -45,7 +45,7 @@ pub(super) struct Survey {
 impl Survey {
     /// Returns the time since boot until which requests reuse this survey instead of starting a new one.
     pub fn cached_until(&self) -> Duration {
-        self.began_at + Duration::from_secs(self.examined_objects / OBJECTS_PER_CACHED_SECOND)
+        self.began_at + Duration::from_secs(self.examined_objects / SCANNED_OBJECTS_PER_CACHE_SECOND)
     }
 
     /// Returns the number of findings of `kind` that were counted but not kept, because there were too many.

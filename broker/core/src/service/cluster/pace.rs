@@ -5,12 +5,12 @@ use std::time::Duration;
 /// Default rate of a backup, in bytes per second, while the cluster stores messages. At this rate the p99 latency of
 /// publishing grows by a quarter, with three nodes and the backup on one disk; without a limit it is many times as
 /// long.
-const RATE_UNDER_LOAD: u64 = 32 << 20;
+const BYTES_PER_SECOND_UNDER_LOAD: u64 = 32 << 20;
 /// Lowest rate that a caller can choose, in bytes per second. At lower rates, clients would time out between two
 /// chunks.
-const RATE_MIN: u64 = 64 << 10;
+const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Time without new entries after which the cluster is idle.
-const IDLE_AFTER: Duration = Duration::from_secs(1);
+const CLUSTER_IDLE_AFTER: Duration = Duration::from_secs(1);
 /// A backup that falls behind its rate, because of late timers or slow reads, sends faster to recover at most this much
 /// time.
 const RECOVERABLE_DELAY_MAX: Duration = Duration::from_millis(50);
@@ -37,11 +37,11 @@ impl BackupThrottle {
         if applied_entries != self.applied_entries {
             (self.applied_entries, self.last_busy_at) = (applied_entries, Some(now));
         }
-        let is_busy = self.last_busy_at.is_some_and(|at| now < at + IDLE_AFTER);
+        let is_busy = self.last_busy_at.is_some_and(|at| now < at + CLUSTER_IDLE_AFTER);
         let rate = match rate {
             0 if !is_busy => return Duration::ZERO,
-            0 => RATE_UNDER_LOAD,
-            chosen => chosen.max(RATE_MIN),
+            0 => BYTES_PER_SECOND_UNDER_LOAD,
+            chosen => chosen.max(BYTES_PER_SECOND_MIN),
         };
         self.next_send_at = self.next_send_at.max(now.saturating_sub(RECOVERABLE_DELAY_MAX))
             + Duration::from_secs_f64(bytes as f64 / rate as f64);

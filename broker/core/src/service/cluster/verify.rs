@@ -64,14 +64,14 @@ impl<E: Env> Service<E> {
     async fn request_replica_content(&self, node: NodeId, group: GroupId, index: u64) -> ReplicaContent {
         let content = match self.shards().peers().link(node) {
             _ if node == self.node() => self.replica_content(group, index).await,
-            None => missing_content("it is not a peer of the node that runs the comparison".into()),
+            None => unavailable_replica_content("it is not a peer of the node that runs the comparison".into()),
             Some(link) => {
                 let inspect = Request::Inspect(Inspect { group: group.0, index });
                 match link.request::<E>(inspect, CATCH_UP_TIMEOUT + RESPONSE_TIME_MARGIN).await {
                     Ok(Response::Inspected(Inspected { content: Some(content) })) => content,
-                    Ok(Response::Error(error)) => missing_content(error.message),
-                    Ok(_) => missing_content("it sent a response of an unexpected type".into()),
-                    Err(error) => missing_content(format!("it could not be asked: {error}")),
+                    Ok(Response::Error(error)) => unavailable_replica_content(error.message),
+                    Ok(_) => unavailable_replica_content("it sent a response of an unexpected type".into()),
+                    Err(error) => unavailable_replica_content(format!("it could not be asked: {error}")),
                 }
             }
         };
@@ -86,20 +86,20 @@ impl<E: Env> Service<E> {
     /// field `missing` says why.
     pub(in crate::service) async fn replica_content(&self, group: GroupId, index: u64) -> ReplicaContent {
         if let Some(why) = self.inner.parts.members.removed() {
-            return missing_content(why);
+            return unavailable_replica_content(why);
         }
         let Ok(replica) = self.shards().group(group) else {
-            return missing_content("it does not have the group".into());
+            return unavailable_replica_content("it does not have the group".into());
         };
         if let Err(behind) = replica.wait_applied(index, CATCH_UP_TIMEOUT).await {
-            return missing_content(format!(
+            return unavailable_replica_content(format!(
                 "the node is too far behind to be compared: it has only applied entry {} of the log, and did not \
                  reach entry {index} within {CATCH_UP_TIMEOUT:?}; verify again when it has caught up",
                 behind.applied
             ));
         }
         let Some(hash) = replica.state_hash_at(index) else {
-            return missing_content(format!(
+            return unavailable_replica_content(format!(
                 "the node caught up from a snapshot and skipped log entry {index}, at which the replicas are \
                      compared; run the verification again"
             ));
@@ -116,7 +116,7 @@ impl<E: Env> Service<E> {
 /// Maximum number of segments per replica that a verification response lists, oldest first.
 const LISTED_SEGMENTS_MAX: usize = 1_000;
 
-fn missing_content(missing: String) -> ReplicaContent {
+fn unavailable_replica_content(missing: String) -> ReplicaContent {
     ReplicaContent { missing, ..ReplicaContent::default() }
 }
 
@@ -173,7 +173,8 @@ mod tests {
 
     #[test]
     fn equal_replicas_and_those_that_could_not_be_asked_make_no_difference() {
-        let silent = ReplicaContent { name: "n3".into(), ..missing_content("it could not be asked".into()) };
+        let silent =
+            ReplicaContent { name: "n3".into(), ..unavailable_replica_content("it could not be asked".into()) };
         let same = [replica("n1", 1, &[(0, 7), (1, 8)]), replica("n2", 1, &[(0, 7)]), silent];
         assert_eq!(describe_replica_differences(GroupId(1), 512, &same), Vec::<String>::new());
     }

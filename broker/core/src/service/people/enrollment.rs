@@ -15,8 +15,8 @@ use crate::service::{Caller, Failure, Outcome, Service};
 const TOKEN_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of join tokens in use at the same time. More would be a mistake in a script.
 const JOIN_TOKENS_MAX: usize = 16;
-const APPLICATION_BYTES_MAX: usize = 16 << 10;
-const ADMISSION_BYTES_MAX: usize = 256 << 10;
+const JOIN_REQUEST_BYTES_MAX: usize = 16 << 10;
+const JOIN_ANSWER_BYTES_MAX: usize = 256 << 10;
 
 /// The join tokens that are in use, by token id.
 pub(in crate::service) struct Enrollments<E: Env>(BTreeMap<[u8; 16], Enrollment<E>>);
@@ -40,7 +40,7 @@ impl<E: Env> Service<E> {
     /// A newer request replaces an older one. This node only relays them: the admin's program that created the token
     /// checks the sender, and admits only one node per token.
     pub fn enroll(&self, request: EnrollRequest) -> Outcome<EnrollResponse> {
-        let application = validate_letter("application", request.application, APPLICATION_BYTES_MAX)?;
+        let application = validate_enrollment_message("application", request.application, JOIN_REQUEST_BYTES_MAX)?;
         let mut enrollments = self.lock_active_enrollments();
         let attended = parse_token_id(&request.token_id).ok().and_then(|id| enrollments.0.get_mut(&id));
         let attended = attended.ok_or_else(|| {
@@ -63,8 +63,9 @@ impl<E: Env> Service<E> {
     ) -> Outcome<AttendEnrollmentResponse> {
         self.admin_permit(caller, "serve a join token").await?;
         let id = parse_token_id(&request.token_id)?;
-        let admission =
-            request.admission.map(|admission| validate_letter("admission", Some(admission), ADMISSION_BYTES_MAX));
+        let admission = request
+            .admission
+            .map(|admission| validate_enrollment_message("admission", Some(admission), JOIN_ANSWER_BYTES_MAX));
         let admission = admission.transpose()?;
         let mut enrollments = self.lock_active_enrollments();
         if enrollments.0.len() >= JOIN_TOKENS_MAX && !enrollments.0.contains_key(&id) {
@@ -93,7 +94,7 @@ fn parse_token_id(bytes: &[u8]) -> Outcome<[u8; 16]> {
     bytes.try_into().map_err(wrong)
 }
 
-fn validate_letter(what: &str, letter: Option<Letter>, bytes_max: usize) -> Outcome<Letter> {
+fn validate_enrollment_message(what: &str, letter: Option<Letter>, bytes_max: usize) -> Outcome<Letter> {
     let letter = letter.ok_or_else(|| Failure::invalid(format!("{what}: not set, expected a Letter message")))?;
     let found = letter.payload.len() + letter.mac.len();
     match found > bytes_max {

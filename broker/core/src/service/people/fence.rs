@@ -26,7 +26,7 @@ use crate::shard::propose::to_peer_error_response;
 /// Pause before a node that has not confirmed a change of access is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of interrupted changes to access rights that the background task completes in one round.
-const FENCES_PER_ROUND_MAX: usize = 256;
+const ACCESS_CHANGES_PER_ROUND_MAX: usize = 256;
 
 impl<E: Env> Service<E> {
     /// Copies the current access rights of a user or role from the cluster's metadata into the log of every shard, so
@@ -129,7 +129,7 @@ impl<E: Env> Service<E> {
     /// A change is resumed only if the previous call already found it pending, because its original request may still
     /// be running. `seen` holds the users and roles of those changes, and is updated for the next call.
     pub(in crate::service) async fn resume_pending_fences(&self, seen: &mut BTreeSet<String>) {
-        let pending = self.shards().meta().view(|machine| machine.pending_access(FENCES_PER_ROUND_MAX));
+        let pending = self.shards().meta().view(|machine| machine.pending_access(ACCESS_CHANGES_PER_ROUND_MAX));
         let waiting = pending.iter().map(Principal::to_string).collect();
         for principal in pending.iter().filter(|principal| seen.contains(&principal.to_string())) {
             let missing = self.write_fences_and_confirm(principal).await;

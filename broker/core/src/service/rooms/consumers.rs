@@ -36,7 +36,7 @@ use crate::service::{Caller, Failure, Outcome, Service};
 const NON_JOBS_SKIPPED_MAX: u64 = 32;
 /// Two fetched jobs are read from disk in one operation if at most this many entries lie between them. The extra
 /// entries cost little, because the disk is read in whole records anyway.
-const READ_GAP_MAX: u64 = 16;
+const READ_GAP_ENTRIES_MAX: u64 = 16;
 /// Interval at which a waiting fetch checks that this node still receives entries. It is short compared to a failover.
 pub(super) const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before a fetch is proposed again after it found nothing. A message that is due by this node's clock may not be
@@ -614,7 +614,9 @@ impl<E: Env> Service<E> {
         bytes_max: usize,
     ) -> Outcome<FetchResponse> {
         let mut out = FetchResponseBuilder { bytes_max, ..FetchResponseBuilder::default() };
-        for runs in fetched.runs.chunk_by(|run, next| next.first_sequence <= end_sequence_of(run) + READ_GAP_MAX) {
+        for runs in
+            fetched.runs.chunk_by(|run, next| next.first_sequence <= end_sequence_of(run) + READ_GAP_ENTRIES_MAX)
+        {
             self.read_fetched_ranges(&target.permit, runs, &mut out).await?;
         }
         let FetchResponseBuilder { chunk, deliveries, own_settlements, .. } = out;

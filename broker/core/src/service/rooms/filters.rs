@@ -28,7 +28,7 @@ use crate::service::{Caller, Failure, Outcome, Service};
 const ROOMS_PER_RESPONSE_MAX: usize = 32;
 /// Minimum pause between two searches for jobs on behalf of a waiting worker. Without it, each applied log entry would
 /// start a search.
-const SEARCH_PAUSE: Duration = Duration::from_millis(2);
+const JOB_SEARCH_PAUSE: Duration = Duration::from_millis(2);
 /// Number of consumers that one step of a scan examines.
 const SCAN_BATCH_SIZE: usize = 1_000;
 /// Timeout for applying a change of a wildcard consumer to all the rooms that match its filter. A shard updates 32,000
@@ -243,7 +243,7 @@ impl<E: Env> Service<E> {
                 return Ok(FindWorkResponse::default());
             }
             self.shards().check_replicas_not_stale("find work", |group| !group.is_meta())?;
-            sleep::<E>(SEARCH_PAUSE).await;
+            sleep::<E>(JOB_SEARCH_PAUSE).await;
             let patience = pause.min(left).min(STALENESS_CHECK_INTERVAL);
             let waits =
                 replicas.iter().zip(applied).map(|(replica, at)| Box::pin(replica.wait_applied(at + 1, patience)));

@@ -28,7 +28,7 @@ pub(super) fn resume_positions(request: &SubscribeRequest) -> Outcome<BTreeMap<R
 impl<E: Env> Service<E> {
     /// Returns, for each room, the first sequence that the subscriber read from a restored cluster whose restore this
     /// cluster has no record of. The entries from that sequence on may differ here.
-    fn sequences_read_in_unknown_histories(&self, request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
+    fn first_sequences_after_unknown_restores(&self, request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
         let meta = self.shards().group(GroupId::META)?;
         let mut lowest = BTreeMap::new();
         for first in
@@ -61,7 +61,7 @@ impl<E: Env> Service<E> {
         if restore.history == read_in {
             return Ok(None);
         }
-        let lost_from = self.sequences_read_in_unknown_histories(request)?;
+        let lost_from = self.first_sequences_after_unknown_restores(request)?;
         for (room, next) in std::mem::take(resume) {
             let Some(permit) = self.local_permit(user, &RoomLookup::Id(room), Action::Read) else {
                 restore.missing_room_ids.push(room.to_bytes());
