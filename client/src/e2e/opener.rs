@@ -20,13 +20,15 @@ pub struct Opener<P: Platform = TokioPlatform> {
     /// The rooms known to be neither encrypted nor signed, with their subjects. Their messages need no further lookup.
     plain_rooms: BTreeMap<RoomId, Arc<str>>,
     has_opened: bool,
-    /// The error about a whole room, if the last item was refused because of one.
+    /// The error for which this device refuses a whole room, if that is why the last message was not delivered as
+    /// readable.
     room_error: Option<Error>,
-    /// The error text for each room of a wildcard filter that is refused because its creator lacks a certificate.
+    /// The error messages for the rooms under a wildcard filter that this device refuses because their creators have no
+    /// certificate, by room id.
     uncertified_room_errors: BTreeMap<RoomId, String>,
     /// True if the messages come from a wildcard filter, so that an error in one room must not end the reading.
     is_wildcard: AtomicBool,
-    /// The number of upcoming items that other threads are already decrypting, and the handle of that work.
+    /// The decryption that is running in the background, with the number of upcoming items that it covers.
     decrypting_ahead: Option<(usize, ParallelDecryption)>,
 }
 
@@ -61,7 +63,8 @@ impl<P: Platform> Opener<P> {
         }
     }
 
-    /// Fails if the keys of a message's room travel in letters, and this program has no key store for them.
+    /// Fails if a message's room sends its keys only from device to device, and this program has no key store on disk
+    /// in which to keep them.
     pub(crate) async fn require_store(&self, message: &Received) -> Result<(), Error> {
         let Ok(subject) = message.subject.parse() else { return Ok(()) };
         match self.sealer.resolve(&subject).await {
@@ -70,8 +73,8 @@ impl<P: Platform> Opener<P> {
         }
     }
 
-    /// Returns whether a message is known to need no decryption. A room can become encrypted, and workers are not shown
-    /// that change, so a body that looks encrypted always causes a lookup.
+    /// Returns whether a message is known to need no decryption. Returns false for any body that looks encrypted,
+    /// because a plaintext room can become encrypted, and workers are not notified of that change.
     fn is_plain(&self, message: &Received) -> bool {
         self.plain_rooms.get(&message.room_id) == Some(&message.subject) && !looks_sealed(message)
     }
@@ -82,8 +85,9 @@ impl<P: Platform> Opener<P> {
         self.sealer.open_ahead(self.messages_to_decrypt(items)).await;
     }
 
-    /// Like [`open_ahead`](Self::open_ahead), but waits only for up to `count_max` first items, and returns their
-    /// number. Other threads decrypt the following items meanwhile, so the next call must begin with those.
+    /// Decrypts the first items in advance, at most `count_max` of them, and returns how many are ready. Unlike
+    /// [`open_ahead`](Self::open_ahead), it leaves the following items to background threads, so the next call must
+    /// begin with those items.
     pub(crate) async fn open_first(&mut self, items: &[Item], count_max: usize) -> usize {
         let (count, ahead) = match self.decrypting_ahead.take() {
             Some((count, ahead)) => (count.min(items.len()), ahead),
@@ -192,7 +196,7 @@ impl<P: Platform> Opener<P> {
         self.room_error.take()
     }
 
-    /// Returns whether a message of an encrypted room was opened since the last [`finish`](Self::finish).
+    /// Returns whether a message of an encrypted room was decrypted since the last call of [`finish`](Self::finish).
     pub fn has_opened(&self) -> bool {
         self.has_opened
     }

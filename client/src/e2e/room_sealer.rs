@@ -27,7 +27,8 @@ impl<P: Platform> Clone for RoomSealer<P> {
 }
 
 impl<P: Platform> RoomSealer<P> {
-    /// Binds `sealer` to a room that it has already resolved. Both share their state.
+    /// Restricts `sealer` to one encrypted room that it has already looked up and verified. The result shares its state
+    /// with `sealer`.
     pub fn new(sealer: &Sealer<P>, room: RoomId) -> Self {
         let Sealer { client, shared, state } = sealer;
         Self { sealer: Sealer { client: client.clone(), shared: shared.clone(), state: state.clone() }, room }
@@ -44,8 +45,8 @@ impl<P: Platform> RoomSealer<P> {
         Arc::as_ptr(&self.sealer.state).addr()
     }
 
-    /// Returns the [`Digester`] for the content of this room's messages with ids. `room` is the nodes' description of
-    /// the room.
+    /// Returns the [`Digester`] that hashes the content of this room's messages, so that the nodes can detect a message
+    /// id that is reused for other content. `room` is the room as the nodes describe it.
     pub async fn digester(&self, room: &v1::Room) -> Digester {
         if room.keyrings && self.sealer.has_keyrings(self.room).await {
             Digester::secret(self.sealer.client(), self.room)

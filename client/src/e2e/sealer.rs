@@ -40,24 +40,25 @@ pub struct Sealer<P: Platform> {
     pub(super) state: Arc<Mutex<SealerState>>,
 }
 
-/// The state that a sealer shares with its [forks](Sealer::fork), the sealers of this program's other readers and
-/// publishers.
+/// The encryption state that all readers and publishers of this program share. Each of them has a sealer of its own,
+/// made with [`Sealer::fork`].
 pub(super) struct SharedByForks {
     pub(super) keys: KeyStore,
     pub(super) trust: Trust,
     pub(super) store: OnceLock<Store>,
     /// The stored keyring with which this device writes in each room.
     pub(super) writing_keyrings: parking_lot::Mutex<BTreeMap<RoomId, Arc<WritingKeyring>>>,
-    /// The verified creation events of the rooms whose creators this program has [accepted](Sealer::check_creator).
+    /// The verified creation events of the rooms whose creators have passed [the check](Sealer::check_creator) of their
+    /// right to create the room.
     pub(super) accepted_creations: parking_lot::Mutex<BTreeMap<RoomId, RoomCreation>>,
     pub(super) certified_guest_cache: parking_lot::Mutex<GuestCache>,
-    /// The newest history number under which this program has read a roster. Each restore of the cluster begins a new
-    /// history.
+    /// The highest history number that the nodes have reported to this program with a room's membership. The number
+    /// changes with each restore of the cluster from a backup.
     pub(super) history: AtomicU64,
-    /// The number of times that this program has saved a roster's hashes in the store.
+    /// The number of times that this program has updated the key store's record of any room's membership history.
     pub(super) roster_save_count: AtomicU64,
-    /// Tells the watchers of [`Sealer::uncompared_keys`] about each user for whom this device begins to encrypt under
-    /// an unverified new key.
+    /// Broadcasts the handle of each user for whom this device begins to encrypt with a new user key that nobody has
+    /// verified. See [`Sealer::uncompared_keys`].
     pub(super) uncompared_key_events: EventBroadcaster<Handle>,
 }
 
@@ -66,31 +67,32 @@ pub(super) struct SharedByForks {
 pub(super) enum LookupPurpose {
     Read,
     Publish,
-    /// Reading and writing keys, locks and schedules.
+    /// The room is looked up in order to read or write its key-value entries, locks and schedules.
     State,
 }
 
 #[derive(Default)]
 pub(super) struct SealerState {
-    /// True once the nodes hold one-time keys of this key store, so that it can receive letters.
+    /// True once the nodes hold one-time keys from this key store, so that other devices can send it session keys.
     pub(super) can_receive_letters: bool,
     /// True once this sealer has made its one attempt to publish one-time keys for rooms with keyrings.
     pub(super) has_offered_keys: bool,
     /// The last time at which the mailbox was found empty, by a node's clock, in milliseconds since the Unix epoch.
     pub(super) letters_read_ms: u64,
-    /// The id of the encrypted room that is pinned under each subject.
+    /// For each subject, the id of the encrypted room that this device has verified and remembers under it.
     pub(super) rooms: BTreeMap<String, RoomId>,
     pub(super) signed: SignedRooms,
     /// The verified rosters, which agree with everything that this device has seen before.
     pub(super) rosters: BTreeMap<RoomId, Roster>,
-    /// The [anchor](Roster::anchor) of each room's roster (the hash of its newest event that may have taken a right
-    /// away) when this program last compared the roster with the key store.
+    /// For each room, the hash of the newest membership event that may have taken a right away (the
+    /// [anchor](Roster::anchor)), as of this program's last comparison with the key store.
     pub(super) compared_anchors: BTreeMap<RoomId, [u8; 32]>,
-    /// The verified readers that were fetched with the lookup of a room. They are kept until the first publish needs
-    /// them.
+    /// The verified devices that may read a room, fetched together with the room's lookup. They are kept until the
+    /// first publish needs them.
     pub(super) audience: Option<Audience>,
     pub(super) reader_checks: BTreeMap<RoomId, ReadersCheck>,
-    /// The loaded inbound sessions, by [`session_cache_key`](super::messages::reading::session_cache_key).
+    /// The cached sessions for decrypting messages, by session id and sending device (see
+    /// [`session_cache_key`](super::messages::reading::session_cache_key)).
     pub(super) inbound_sessions: BTreeMap<Vec<u8>, InboundSession>,
     pub(super) keyring_cache: KeyringCache,
     pub(super) seen_firings: SeenFirings,
@@ -102,18 +104,19 @@ pub(super) struct SealerState {
     pub(super) last_sealed: BTreeMap<RoomId, (String, u32)>,
     /// For each room, the session id, index and sequence of this program's last stored message.
     pub(super) last_stored: BTreeMap<RoomId, (String, u32, u64)>,
-    /// For each room, the id of the outbound session that this program began last. Only an additional replica of a
-    /// device uses it.
+    /// For each room, the id of the encryption session that this program began last. It is used only if the program is
+    /// an additional replica, which shares its device's identity with other programs.
     pub(super) replica_sessions: BTreeMap<RoomId, Vec<u8>>,
     /// The sessions whose key was missing at the last lookup, by session id.
     pub(super) missing_keys: BTreeMap<Vec<u8>, MissingKey>,
-    /// The rooms whose stored outbound session was checked against this device's last message on the nodes.
+    /// The rooms for which this program has checked that the key store was not rolled back, by comparing the stored
+    /// encryption session with this device's last message on the nodes.
     pub(super) rollback_checked_rooms: BTreeSet<RoomId>,
     /// The monotonic time at which the mailbox was last checked for key requests.
     pub(super) mailbox_checked_at: Option<Duration>,
     /// True if the key store had unanswered key requests when it was last read.
     pub(super) has_key_requests: bool,
-    /// The cache keys of the sessions whose record of seen messages is not saved in the key store yet.
+    /// The cached sessions that have decrypted messages whose replay protection is not saved in the key store yet.
     pub(super) unsaved_sessions: BTreeSet<Vec<u8>>,
     /// True if an outbound session was begun whose key is not in the key backup yet.
     pub(super) has_new_keys: bool,
@@ -193,7 +196,8 @@ impl<P: Platform> Sealer<P> {
         Ok(self.shared.store.get_or_init(|| store))
     }
 
-    /// Returns whether the key store outlives this program. Without such a store, the program reads no letters.
+    /// Returns whether the key store is on disk, and so outlives this program. Without such a store, the program does
+    /// not receive the keys that other devices send to it directly.
     #[doc(hidden)]
     pub async fn is_lasting(&self) -> Result<bool, Error> {
         Ok(self.store().await?.unwritable()?.is_none())
@@ -247,8 +251,8 @@ impl<P: Platform> Sealer<P> {
         Ok(Some(id))
     }
 
-    /// Verifies the room that a node reports for a subject against its signed roster and this device's pins, and pins
-    /// it. Returns the room's id if it is encrypted.
+    /// Verifies the room that a node reports for a subject, against the room's signed membership history and against
+    /// what this device remembers. Then remembers the room as trusted. Returns the room's id if it is encrypted.
     pub(super) async fn verify_room(
         &self,
         state: &mut SealerState,
@@ -307,8 +311,8 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Applies a change of members that arrived with the messages, and returns the reason if it is not accepted.
-    /// Nodes are trusted for rooms that are neither encrypted nor signed.
+    /// Verifies and applies a change of a room's members that a subscription has delivered. Returns the reason if the
+    /// change is refused. For a room that is neither encrypted nor signed, the change is accepted unverified.
     #[doc(hidden)]
     pub async fn note(&self, change: &RosterChange) -> Result<Option<Refusal>, Error> {
         let mut state = self.state.lock().await;

@@ -38,8 +38,8 @@ const NONCE_BYTES: usize = 24;
 const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const FILE_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The location of a device's key store, which holds the rooms and user keys that the device trusts, and the keys that
-/// it has received in letters.
+/// The location of a device's key store. The store holds the rooms and user keys that the device trusts, and the
+/// session keys that other devices have sent to it.
 #[derive(Clone, Debug)]
 pub struct KeyStore {
     dir: Option<PathBuf>,
@@ -52,7 +52,8 @@ impl KeyStore {
         Self { dir: Some(dir.into()) }
     }
 
-    /// A store that ends with the program, and writes nothing to disk. It suffices for rooms with keyrings.
+    /// Creates a key store that writes nothing to disk, and is lost when the program ends. It suffices for encrypted
+    /// rooms that keep their keys on the nodes (in keyrings), but not for forward-secret rooms.
     pub fn in_memory() -> Self {
         Self { dir: None }
     }
@@ -156,8 +157,8 @@ impl Store {
         OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path).map(drop)
     }
 
-    /// Copies the store's file to `path`, through the temporary file of `draft`. Does nothing if another program
-    /// creates `path` first.
+    /// Copies the key store's file to `path`. The copy is first written to the file of the temporary store `draft`.
+    /// Does nothing if another program creates `path` first.
     async fn copy<P: Platform>(&self, platform: &P, draft: &Self, path: &Path) -> Result<(), Error> {
         let copy = || fs::copy(&self.path, &draft.path).and_then(|_| fs::File::open(&draft.path)?.sync_all());
         self.read(platform, |_| copy().map_err(|error| store_error(path, error))).await?;

@@ -8,8 +8,8 @@ use vodozemac::olm::{OlmMessage, Session, SessionPickle};
 use crate::e2e::store::Records;
 use crate::{Error, Platform};
 
-/// The number of newest Olm sessions that are kept per device. The same number of the newest sessions that have carried
-/// a key is kept too.
+/// The number of Olm sessions that are kept for each other device, counting from the newest. In addition, up to this
+/// many of the newest Olm sessions that have carried a room's session key are kept.
 const SESSIONS_PER_DEVICE_MAX: usize = 4;
 
 /// The prefix of the key store's records for Olm sessions that encrypt and decrypt.
@@ -23,11 +23,12 @@ const KEY_CARRIERS_RECORD_PREFIX: &str = "olm-carriers/";
 pub(super) struct OlmSessions {
     device: DeviceId,
     pub live: Vec<Session>,
-    /// Sessions from before this store was found to be out of date. A copy of the store may have sent in them, so they
-    /// must never encrypt again.
+    /// The Olm sessions from before the key store was found to be rolled back. They only decrypt: another copy of the
+    /// store may have encrypted with them, so encrypting again could reuse a key.
     retired: Vec<Session>,
-    /// The ids of the Olm sessions that have carried a session key. They are kept longer, because a key is sent again
-    /// only in its original Olm session, and each key request begins a new session that could evict it.
+    /// The ids of the Olm sessions in which a room's session key was sent or received. These sessions are kept longer
+    /// than others, because a key may be resent only in the Olm session that first carried it. Each key request begins
+    /// a new Olm session, which could otherwise evict the one that is needed.
     key_carrier_ids: Vec<String>,
 }
 
@@ -58,7 +59,8 @@ impl OlmSessions {
         }
     }
 
-    /// Records that a session has carried the key of a Megolm session.
+    /// Records that a room's session key was sent or received in the Olm session `session_id`, so that this Olm session
+    /// is kept longer.
     pub fn mark_as_key_carrier(&mut self, session_id: String) {
         self.key_carrier_ids.retain(|known| *known != session_id);
         self.key_carrier_ids.push(session_id);
@@ -86,8 +88,8 @@ pub(super) fn devices_with_session<P: Platform>(records: &Records<'_, P>) -> Res
     Ok(names.iter().filter_map(|name| name.strip_prefix(LIVE_RECORD_PREFIX)?.parse().ok()).collect())
 }
 
-/// Retires all Olm sessions, so that they never encrypt again. They still decrypt, so that other devices can send a key
-/// again in them.
+/// Marks all Olm sessions as decrypt-only (retired). They are not deleted, because other devices resend a lost key in
+/// the Olm session that first carried it.
 pub(super) fn retire_all_sessions<P: Platform>(records: &mut Records<'_, P>) -> Result<(), Error> {
     for device in devices_with_session(records)? {
         let mut sessions = OlmSessions::load(records, device)?;

@@ -31,7 +31,7 @@ pub(in crate::e2e) struct KeyLetters {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Returns a letter from this device to `to`, without content.
+    /// Creates a device-to-device message (a letter) from this device to `to`. The caller fills in the content.
     pub(in crate::e2e) fn empty_letter(&self, to: Option<&Recipient>) -> DeviceLetter {
         let identity = self.client.identity();
         let proof = identity.actor_proof(self.client.cluster_id());
@@ -45,8 +45,8 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Encrypts and sends one letter, in a new Olm session or in the newest one. Returns whether the letter is now
-    /// stored in the recipient's mailbox.
+    /// Encrypts and sends one device-to-device message (a letter), in a new Olm session or in the newest one. Returns
+    /// whether the letter is now stored in the recipient's mailbox.
     pub(super) async fn send_letter(
         &self,
         to: &Recipient,
@@ -62,8 +62,8 @@ impl<P: Platform> Sealer<P> {
         Ok(self.client.send_mail(to.room, vec![mail]).await?.is_empty())
     }
 
-    /// Encrypts a letter, and returns it with the id of its Olm session. Send it only after `records` is committed, so
-    /// that a ratchet is never used twice.
+    /// Encrypts a device-to-device message (a letter), and returns it with the id of its Olm session. Send it only
+    /// after `records` is committed, so that a crash cannot make the device use the same encryption key twice.
     pub(super) fn seal_letter(
         &self,
         records: &mut Records<'_, P>,
@@ -95,7 +95,8 @@ impl<P: Platform> Sealer<P> {
         Ok(keys)
     }
 
-    /// Seals the session's key for the recipients that lack it, and records that they may have it from now on.
+    /// Encrypts a session's key separately for each recipient device that lacks it, and records that those devices may
+    /// have the key from now on.
     pub(in crate::e2e) fn seal_letters(
         &self,
         records: &mut Records<'_, P>,
@@ -151,7 +152,8 @@ impl<P: Platform> Sealer<P> {
         Ok(letters)
     }
 
-    /// Sends the letters with a session's key, and records which devices they have reached.
+    /// Sends the encrypted copies of a session's key to the recipients' mailboxes, and records which of them the nodes
+    /// have stored.
     pub(in crate::e2e) async fn send_letters(
         &self,
         room: RoomId,
@@ -203,8 +205,8 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-/// Returns the key of an outbound session from the earlier message index `from` on. Returns `None` if this key store
-/// keeps no keys for reading.
+/// Exports the key of one of this device's own sessions, so that it decrypts the messages from the earlier index `from`
+/// on. Returns `None` if this key store has not kept the session's decryption key.
 fn export_key_from_index<P: Platform>(
     records: &Records<'_, P>,
     sealing: &OutboundSession,

@@ -21,7 +21,8 @@ const MAILBOX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// conflict a few times. More conflicts mean that both keep running.
 const KEY_UPLOAD_ATTEMPTS_MAX: u32 = 8;
 
-/// Evidence that the key store is out of date, in addition to what the nodes' pool of one-time keys shows.
+/// A sign that this device's key store was rolled back to an older copy. It supplements the comparison of the store
+/// with the one-time keys that the nodes hold.
 #[derive(PartialEq, Eq)]
 enum RollbackEvidence {
     None,
@@ -33,15 +34,18 @@ enum RollbackEvidence {
 
 /// The result of an attempt to make one-time keys.
 enum KeyGenerationResult {
-    /// The request that publishes the new keys, and the account's summary that includes them.
+    /// New keys were made. Holds the request that uploads them, and a summary of all keys that the Olm account has
+    /// generated, including the new ones.
     Keys(PublishKeysRequest, KeySummary),
     /// No keys were made, because the nodes have enough.
     NoKeysNeeded,
-    /// Another program has made or published keys meanwhile, so the pool must be read again.
+    /// Another program of this device has generated or uploaded keys meanwhile, so the nodes must be asked again how
+    /// many keys they hold.
     ChangedConcurrently,
 }
 
-/// Returns a request that publishes no keys, and so only queries the device's pool of one-time keys.
+/// Returns an upload request without keys, which only asks the nodes about the one-time keys that they hold for this
+/// device.
 fn key_pool_query() -> PublishKeysRequest {
     PublishKeysRequest { reads_keyrings: true, ..PublishKeysRequest::default() }
 }
@@ -57,9 +61,9 @@ impl<P: Platform> Sealer<P> {
         self.ensure_keys_published(&mut *self.state.lock().await).await
     }
 
-    /// Publishes one-time keys if no other key store of this device has done so, so that older clients can send it
-    /// letters in rooms with keyrings. Replicas of one identity read such rooms without letters, and must not keep
-    /// replacing each other's keys. Failures are only logged.
+    /// Uploads one-time keys, unless another key store of this device has done so. Older clients need them to send this
+    /// device session keys in rooms with keyrings. Replicas that share one identity can read such rooms without
+    /// one-time keys, and must not keep replacing each other's. Failures are only logged.
     pub(in crate::e2e) async fn publish_one_time_keys_if_first(&self, state: &mut SealerState) -> Result<(), Error> {
         if state.can_receive_letters || std::mem::replace(&mut state.has_offered_keys, true) {
             return Ok(());
@@ -105,8 +109,8 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Publishes one-time keys to replace those that others have claimed. Pass `set_back` if the key store is known to
-    /// be rolled back, so that the account is renewed.
+    /// Uploads one-time keys to replace those that other devices have used up. Set `set_back` if the key store is known
+    /// to be rolled back, in order to rebuild the Olm account first.
     pub(in crate::e2e) async fn publish_one_time_keys(&self, set_back: bool) -> Result<(), Error> {
         self.store().await?.check_lasting()?;
         let mut evidence = if set_back { RollbackEvidence::NodesHaveLaterMessage } else { RollbackEvidence::None };
@@ -126,8 +130,8 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Makes and saves the keys that the nodes lack. Returns the request that publishes them and the account's summary,
-    /// or `None` if the nodes have enough.
+    /// Generates and saves the one-time keys that the nodes lack for this device. Returns the request that uploads
+    /// them, with a summary of the Olm account's keys, or `None` if the nodes have enough.
     async fn prepare_key_upload(
         &self,
         evidence: &RollbackEvidence,
@@ -149,9 +153,11 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Fetches the state of the device's pool of one-time keys. It reports the fallback key as used only once the
-    /// waiting letters are read: the account keeps just one earlier fallback key, and after a restore of the cluster
-    /// the letters may need that one.
+    /// Fetches the state of the one-time keys that the nodes hold for this device.
+    ///
+    /// The fallback key is reported as unused while the mailbox has unread messages, so that it is not replaced yet.
+    /// The Olm account keeps only one earlier fallback key, and after a restore of the cluster those messages may need
+    /// it.
     async fn query_one_time_key_stock(&self, account: &OlmAccount) -> Result<PublishKeysResponse, Error> {
         let pool = self.client.publish_keys(key_pool_query()).await?;
         let fallback_used = pool.fallback_used && self.client.read_mailbox(account.read, 0).await?.mail.is_empty();
@@ -171,8 +177,9 @@ impl<P: Platform> Sealer<P> {
         .await
     }
 
-    /// Makes the keys that `pool` lacks, and saves them before they are published, because letters for a key whose
-    /// private half is lost could not be decrypted. `before` is the account's summary from before the pool was read.
+    /// Generates the one-time keys that the nodes lack according to `pool`. The keys are saved before they are
+    /// uploaded, because messages for a lost private key could not be decrypted. `before` summarises the account's keys
+    /// from before `pool` was fetched, in order to detect concurrent changes.
     fn generate_one_time_keys(
         &self,
         records: &mut Records<'_, P>,

@@ -25,7 +25,7 @@ const DECRYPTION_THREADS_MAX: usize = 8;
 /// A batch of messages that other threads are decrypting.
 #[derive(Default)]
 pub(crate) struct ParallelDecryption {
-    /// The cache keys of the sessions to which the messages belong.
+    /// Identifies the encryption sessions of the batch's messages, by their keys in the reader's session cache.
     sessions: Vec<Vec<u8>>,
     threads: Vec<thread::JoinHandle<Vec<DecryptedItem>>>,
 }

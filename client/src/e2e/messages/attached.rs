@@ -8,12 +8,12 @@ use unibus_proto::v1::SealedContent;
 
 use crate::transport::platform::{Platform, random};
 
-/// A body of at least this many bytes is attached outside of the Megolm message. Shorter ones are encrypted faster
-/// inside it.
+/// The size in bytes from which a body is encrypted with a separate key, and attached to the Megolm ciphertext. A
+/// shorter body is faster to encrypt with Megolm itself.
 const ATTACHED_BYTES_MIN: usize = 2 << 10;
 
-/// A message body that is prepared for Megolm: either short and in `inside`, or long and already encrypted in
-/// `attached`.
+/// A message body that is ready for Megolm encryption. A short body is plaintext in `inside`. A long body is already
+/// encrypted with a separate key, and is in `attached`.
 #[derive(Default)]
 pub(in crate::e2e) struct SplitBody {
     /// The plaintext that goes inside the Megolm message. Empty if the body is attached.
@@ -45,8 +45,8 @@ impl SplitBody {
     }
 }
 
-/// Returns the plaintext body of a message, from inside `content` or by decrypting `attached`. Returns `None` if
-/// `attached` is not what the sender attached.
+/// Returns the plaintext body of a message. A short body is part of the decrypted `content`. A long one is decrypted
+/// from `attached` with the key in `content`. Returns `None` if `attached` was altered.
 pub(in crate::e2e) fn open_body(content: SealedContent, attached: &[u8]) -> Option<Bytes> {
     if content.attached_key.is_empty() {
         return attached.is_empty().then_some(content.body);

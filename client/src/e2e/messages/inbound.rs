@@ -27,7 +27,8 @@ pub(in crate::e2e) const ALGORITHM: &str = "megolm1";
 /// clocks of hosts should be closer than this.
 pub(in crate::e2e) const EPHEMERAL_SKEW_MAX_MS: u64 = 5 * 60 * 1_000;
 
-/// An inbound Megolm session, which decrypts the messages of one session of a sending device and detects their replay.
+/// The key and the state for decrypting the messages that one device has encrypted in one Megolm session. It also
+/// detects replays of those messages.
 #[derive(Serialize, Deserialize)]
 pub(in crate::e2e) struct InboundSession {
     #[serde(with = "pickled_inbound")]
@@ -45,7 +46,8 @@ pub(in crate::e2e) struct InboundSession {
     is_passed_on: bool,
     /// For each message index that was decrypted: the message's sequence, and the short hash of its ciphertext.
     seen: BTreeMap<u32, (u64, [u8; 16])>,
-    /// The sequence from which `seen` is complete. An earlier copy of the session may have been evicted from memory.
+    /// The sequence from which on every decrypted message of this session is recorded in `seen`. Earlier records may
+    /// have been lost when the session was evicted from memory.
     #[serde(skip)]
     pub seen_from: u64,
     /// Messages that other threads have decrypted in advance, by the short hash of their ciphertext.
@@ -75,7 +77,7 @@ pub(in crate::e2e) struct ReportedMessage<'a> {
     pub user: &'a str,
     pub device: &'a [u8],
     pub headers: &'a [Header],
-    /// The reader has read all of the room's messages from this sequence up to this message.
+    /// The sequence from which the reader has read the room's messages without a gap, up to this message.
     pub read_from: u64,
 }
 
@@ -95,8 +97,8 @@ impl InboundSession {
         digits.chunks(2).filter_map(byte).collect()
     }
 
-    /// Creates an inbound session from the key in a letter, and returns the session's id with it. Returns `None` unless
-    /// the session belongs to the device that sent the letter.
+    /// Creates a session for decrypting from a key that another device has sent directly (in a letter). Returns the
+    /// session's id and the session, or `None` unless the session belongs to the sending device.
     pub fn from_letter(
         letter: &DeviceLetter,
         key: &SessionKey,
@@ -131,9 +133,9 @@ impl InboundSession {
         is_its_own.then(|| (cert.session_id.to_vec(), opening))
     }
 
-    /// Creates an inbound session from a key that another member has shared as history, and returns the session's id
-    /// with it. Returns `None` unless the owner's device has certified the session, and the owner has signed that
-    /// device.
+    /// Creates a session for decrypting from a key that another member has passed on as part of the room's history.
+    /// Returns the session's id and the session. Returns `None` unless the publishing device has signed the session,
+    /// and its user has signed that device.
     pub fn from_shared_key(shared: &SharedKey, cluster: ClusterId) -> Option<(Vec<u8>, Self)> {
         let key = shared.session.as_ref()?;
         let cert: SessionCert = key.cert.as_ref()?.decode_unverified().ok()?;
@@ -228,8 +230,9 @@ impl InboundSession {
         MegolmMessage::from_bytes(ciphertext).map_or(true, |message| message.message_index() >= self.first_index())
     }
 
-    /// Adopts the key of `other` if it is the same session from an earlier message on, or if it is the owner's key and
-    /// another member had shared a wrong one. Returns whether the key was adopted.
+    /// Replaces this session's key with that of `other` if the other key is better, and returns whether it did. The
+    /// other key is better if it also decrypts earlier messages, or if it comes from the session's owner and corrects a
+    /// wrong key that another member has passed on.
     pub fn extend(&mut self, mut other: Self) -> bool {
         let is_same = self.session.connected(&mut other.session);
         if !is_same && self.is_passed_on && !other.is_passed_on {
@@ -324,8 +327,9 @@ impl InboundSession {
         if roster.has_event_before(&self.roster, shown.sequence) { Ok(()) } else { Err(Refusal::Forked) }
     }
 
-    /// Returns whether the message says that an earlier message of its session was stored at another sequence than this
-    /// reader saw. That reveals a forked history.
+    /// Returns whether the nodes show the sender and this reader different histories of the room. That is so if the
+    /// message names a sequence for an earlier message of its session, and this reader saw that message at another
+    /// sequence.
     fn reveals_fork(&self, content: &SealedContent, shown: &ReportedMessage<'_>) -> bool {
         let (index, sequence) = (content.stored_index, content.stored_sequence);
         let was_read = sequence >= shown.read_from.max(self.seen_from) && index >= self.first_index();

@@ -19,22 +19,24 @@ use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
 
-/// The number of messages after which a session is replaced. The limit rises to [`MESSAGES_PER_DEVICE`] for each device
-/// that has the key, so that distributing the next key costs the same per message in a room of any size.
+/// The number of messages after which an encryption session is replaced. In a large room the limit is instead
+/// [`MESSAGES_PER_DEVICE`] times the number of devices that have the key. The cost per message of distributing new keys
+/// then does not grow with the room.
 const SESSION_MESSAGES_MAX: u32 = 1_000;
 const MESSAGES_PER_DEVICE: u32 = 100;
 const SESSION_AGE_MAX_MS: u64 = 24 * 3600 * 1_000;
 
-/// The devices that were given the key of one outbound session. This record outlives the session, because a device
-/// whose letter could not be sent may ask for the key later.
+/// The record of which devices were given the key of one of this device's encryption sessions. It is kept after the
+/// session ends, because a device that the key did not reach may ask for it later.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(in crate::e2e) struct KeyRecipients {
     /// The session's signed `SessionCert`, encoded.
     cert: Vec<u8>,
-    /// Each device whose letter was stored, with the index of the first message that it may read.
+    /// The devices in whose mailboxes the session's key was stored, each with the index of the first message that it
+    /// may read.
     pub to: BTreeMap<String, u32>,
-    /// Each device that may read the session but has no confirmed letter, with the index of the first message that it
-    /// may read. Its letter is on its way, or could not be sent.
+    /// The devices that are entitled to the session's key but are not known to have it, each with the index of the
+    /// first message that it may read. The key is on its way to them, or could not be sent.
     #[serde(default)]
     pub due: BTreeMap<String, u32>,
     /// For each device, the id of the Olm session in which it was last sent the key. The key is sent again only in that
@@ -79,16 +81,17 @@ pub(in crate::e2e) struct OutboundSession {
     epoch: u64,
     created_ms: u64,
     sealed: u32,
-    /// The cluster's history number, which each restore changes, when the session began. A later restore may have lost
-    /// the session's letters, messages or roster event.
+    /// The cluster's history number at the time when the session began. Each restore from a backup changes that number,
+    /// and may lose the session's messages, the keys that were sent for it, or the membership event that it relies on.
     #[serde(default)]
     pub history: u64,
     /// The devices that have the session's key. They are saved in a separate record, because the list rarely changes
     /// and may be long.
     #[serde(skip)]
     pub given: KeyRecipients,
-    /// The index and the sequence of a stored message of this session, which later messages name so that readers detect
-    /// a fork. `None` if another program used the session last.
+    /// A stored message of this session, as its index in the session and its sequence in the room. Later messages carry
+    /// this pair, so that readers notice if the nodes show them a different history. `None` if another program used the
+    /// session last.
     #[serde(skip)]
     pub stored: Option<(u32, u64)>,
 }
@@ -166,7 +169,7 @@ impl OutboundSession {
         decode_session_id(&self.session.session_id()).expect("of vodozemac").to_vec()
     }
 
-    /// Seals arbitrary content, as a sender could who ignores the protocol.
+    /// Encrypts arbitrary bytes in this session, to imitate a sender who ignores the protocol.
     #[cfg(test)]
     pub fn seal_anything(&mut self, content: &[u8]) -> Bytes {
         self.session.encrypt(content).to_bytes().into()
@@ -178,13 +181,13 @@ impl OutboundSession {
         self.sealed < messages_max && self.is_recent(now_ms)
     }
 
-    /// Returns whether the session may still be used: its epoch is `epoch`, and every device that may have its key is
-    /// in `live`.
+    /// Returns whether the session may still be used: it belongs to the room's key generation `epoch`, and every device
+    /// that may have its key is among the current readers in `live`.
     pub fn is_valid_for(&self, epoch: u64, live: &BTreeSet<String>) -> bool {
         self.epoch == epoch && self.given.to.keys().chain(self.given.due.keys()).all(|device| live.contains(device))
     }
 
-    /// Returns whether the session began under this roster event.
+    /// Returns whether the membership event with the hash `roster_hash` was the room's newest when this session began.
     pub fn began_under(&self, roster_hash: &[u8]) -> bool {
         self.given.cert().decode_unverified::<SessionCert>().is_ok_and(|cert| cert.roster_hash == roster_hash)
     }

@@ -51,7 +51,8 @@ pub struct Opened {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Reads the device's letters and returns whether there were any.
+    /// Reads and processes the device-to-device messages (letters) in this device's mailbox, which carry keys and key
+    /// requests. Returns whether there were any.
     pub(in crate::e2e) async fn read_letters(&self, state: &mut SealerState) -> Result<bool, Error> {
         let look = |records: &Records<'_, P>| {
             state.has_key_requests = questions::has_pending_key_requests(records)?;
@@ -229,9 +230,9 @@ impl<P: Platform> Sealer<P> {
         Ok(opened)
     }
 
-    /// Loads the key for a message from the key store, and reads the mailbox if needed. The sender puts the key there
-    /// before the message is stored, or later on request. Returns `None` if the key was loaded, and otherwise the
-    /// refusal.
+    /// Loads a message's session key from the key store, and checks this device's mailbox on the nodes if the store
+    /// lacks it. The sender puts the key into the mailbox before it publishes the message, or later on request. Returns
+    /// `None` on success, and otherwise the reason why the message is unreadable.
     async fn find_key(
         &self,
         state: &mut SealerState,
@@ -274,8 +275,8 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Loads a session's key from the key store into `state`. Returns whether the key is new there and starts early
-    /// enough for this message. A key that starts later is loaded too, for later messages of the session.
+    /// Loads a session's key from the key store into the cache in `state`. Returns true if the cache did not have that
+    /// key yet, and the key can decrypt `sealed`. A key that decrypts only later messages is cached too.
     async fn load_key(&self, state: &mut SealerState, name: Vec<u8>, sealed: &SealedBody) -> Result<bool, Error> {
         let id = &sealed.session_id[..];
         let kept: Option<InboundSession> = self.read(|records| records.get(&InboundSession::record_name(id))).await?;
@@ -288,8 +289,8 @@ impl<P: Platform> Sealer<P> {
         Ok(reaches && is_news)
     }
 
-    /// Says in whole sentences why this device lacks the key of a stored message that was refused with
-    /// [`Refusal::KeyPending`], and what helps.
+    /// Returns an explanation for people of why this device lacks the key of a stored message, and of what they can do.
+    /// Call it for a message that was refused with [`Refusal::KeyPending`].
     #[doc(hidden)]
     pub async fn missing_key(&self, message: &Received) -> Result<String, Error> {
         let Received { user, device, subject, .. } = message;
@@ -386,9 +387,11 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-/// Returns the key under which a message's session is cached: the session id followed by the sender's device id. The
-/// device is included because any member can put another member's session id into a ticket. The keyring is left out,
-/// because a node could otherwise replay a message by removing its keyring.
+/// Returns the lookup key of a message's session in the session cache: the session id followed by the sender's device
+/// id.
+///
+/// The device id is included because any member can claim another member's session id. The id of the message's keyring
+/// is left out, because a node could otherwise replay a message by removing that id.
 pub(in crate::e2e) fn session_cache_key(message: &Received, sealed: &SealedBody) -> Vec<u8> {
     [&sealed.session_id[..], &message.device.0].concat()
 }

@@ -19,16 +19,16 @@ use crate::e2e::trust::roster::{Roster, roster_sequence_of};
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Received};
 
-/// The prefix of the key store's records that pin a subject to a signed room.
+/// The name prefix of the key store's records that remember which signed room each subject belongs to.
 pub(in crate::e2e) const RECORD_PREFIX: &str = "signed/";
 /// The maximum number of publisher runs (series of messages that one publisher has numbered) that a reader remembers to
 /// detect replays. The oldest run is forgotten first.
 const PUBLISHER_RUNS_MAX: usize = 1_024;
-/// The number of newest messages per publisher run whose sequences a reader remembers. Only concurrent calls of one
-/// publisher reorder its messages.
+/// The number of each publisher's newest messages whose sequences a reader remembers in order to detect replays. A
+/// small window suffices, because only concurrent calls of one publisher reorder its messages.
 const REPLAY_WINDOW_MESSAGES: usize = 256;
 
-/// Returns the name of the key store's record that pins `subject` to a signed room.
+/// Returns the name of the key store's record that remembers which signed room `subject` belongs to.
 pub(in crate::e2e) fn signed_pin_record_name(subject: &str) -> String {
     format!("{RECORD_PREFIX}{subject}")
 }
@@ -39,7 +39,8 @@ type PublisherRunId = (RoomId, DeviceId, u64);
 #[derive(Default)]
 pub(in crate::e2e) struct SignedRooms {
     pub subjects: BTreeMap<String, RoomId>,
-    /// For each publisher run, the sequences of its newest messages, by the counter in their signatures.
+    /// The sequences of the newest messages of each publisher instance (a run). The inner map's key is the counter that
+    /// the publisher has signed with the message.
     sequences_by_run: BTreeMap<PublisherRunId, BTreeMap<u64, u64>>,
     runs_oldest_first: VecDeque<PublisherRunId>,
 }
@@ -82,9 +83,9 @@ impl SignedRooms {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Fails if this device has pinned `subject` to a signed room and the nodes now report another or an unsigned room,
-    /// unless an admin has replaced the pinned room. `is_signed` is what the nodes claim about room `id`. Returns
-    /// whether that room is pinned already.
+    /// Checks room `id` against the signed room that this device remembers under `subject`, if any. Fails if the nodes
+    /// report a different or an unsigned room, unless an admin has replaced the remembered one. `is_signed` is what the
+    /// nodes claim about room `id`. Returns whether the device already remembers room `id`.
     pub(in crate::e2e) async fn check_signed_room_pin(
         &self,
         state: &mut SealerState,
@@ -129,8 +130,8 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Verifies a message of a signed room. A valid message loses its signature header, and a refused one loses its
-    /// body.
+    /// Verifies the signature of a message in a signed plaintext room. Removes the signature header from a valid
+    /// message, and the body from an invalid one.
     pub(in crate::e2e) async fn open_signed(
         &self,
         state: &mut SealerState,

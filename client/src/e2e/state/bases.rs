@@ -16,13 +16,13 @@ use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 
-/// The minimum time between two saves of the keys' bases (the revisions that detect a rollback), because each save
-/// syncs the key store.
+/// The minimum time between two saves of the revisions with which this device detects a rollback of key-value entries.
+/// Each save costs an fsync of the key store.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Orders the values of one key. It consists of the value's basis (the revision that its writer had seen) and the first
-/// bytes of its signature. The signature breaks ties, so that a node cannot alternate between two values with the same
-/// basis.
+/// The place of a value in the order of all values of one key-value entry, used to detect rollbacks. It consists of the
+/// revision that the value's writer had seen (the basis), and the first bytes of the value's signature. The signature
+/// breaks ties, so that a node cannot alternate between two values with the same basis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ValueRank(u64, u64);
 
@@ -32,17 +32,19 @@ impl ValueRank {
         Self(basis, content.signature.first_chunk().copied().map_or(0, u64::from_be_bytes))
     }
 
-    /// Returns the lowest rank (place in the order of one key's values) that a value can have if it replaces a value of
-    /// this rank.
+    /// Returns the lowest possible rank of a value that overwrites this one. A rank is a value's place in the order of
+    /// all values of one key.
     pub fn of_successor(self) -> Self {
         Self(self.0.saturating_add(1), 0)
     }
 }
 
-/// The highest basis that this device has seen for each key of one room. A value's basis is the revision that its
-/// writer had seen, so a value with a lower basis has been rolled back.
+/// Detects when a node serves an outdated value of a room's key-value entry. Each value is signed with the revision
+/// that its writer had seen (its basis). This type remembers the highest basis seen for each key, so a lower one
+/// reveals a rollback.
 pub(crate) struct HighestBases {
-    /// The prefix of the key store's records that hold the highest known revision (the basis) of each key in this room.
+    /// The name prefix of the key store's records that protect this room's key-value entries against rollbacks, one
+    /// record for each key.
     record_prefix: String,
     /// The name of the record that counts how often any program with this key store has reset the room's rollback
     /// protection.
@@ -52,8 +54,8 @@ pub(crate) struct HighestBases {
 
 #[derive(Default)]
 struct BasesInMemory {
-    /// For each key, the highest basis (the revision that a value's writer had seen) that this program has seen or
-    /// loaded. A key that the key store lacks has the lowest possible value.
+    /// For each key, the place of the newest value that this program has seen or loaded, in the order of that key's
+    /// values. Any older value is a rollback. A key that the key store does not know has the lowest place.
     highest: BTreeMap<String, ValueRank>,
     unsaved: BTreeMap<String, ValueRank>,
     saved_at: Option<Duration>,
@@ -61,8 +63,8 @@ struct BasesInMemory {
     generation: u64,
 }
 
-/// Stores `basis`, the revision that a value's writer had seen, for `key` in a bounded map, unless the map has a higher
-/// one. Returns whether the key's entry has risen.
+/// Raises the entry of `key` in `bases` to `basis`, which marks the newest known value of that key, and returns whether
+/// the entry has risen. If a new key does not fit, the first key in the map is evicted.
 fn raise_basis(bases: &mut BTreeMap<String, ValueRank>, key: &str, basis: ValueRank) -> bool {
     if let Some(known) = bases.get_mut(key) {
         return std::mem::replace(known, basis.max(*known)) < basis;
@@ -88,8 +90,8 @@ impl HighestBases {
         self.in_memory.lock().generation
     }
 
-    /// Discards the revisions in memory if another program has [reset](Self::forget) the saved ones. Returns the
-    /// current generation, which is the number of resets.
+    /// Discards the cached revisions that detect rollbacks, if another program has [reset](Self::forget) the room's
+    /// rollback protection in the key store. Returns the number of resets so far.
     pub async fn refresh<P: Platform>(&self, sealer: &Sealer<P>) -> Result<u64, Error> {
         if sealer.store().await?.exists() {
             self.advance_generation(sealer.read(|records| self.saved_generation(records)).await?);
@@ -108,8 +110,8 @@ impl HighestBases {
         }
     }
 
-    /// Returns the lowest rank (place in the order of the key's values) that `key` may have in any answer that is
-    /// requested from now on. A lower one is a rollback.
+    /// Returns the place of the newest known value of `key` in the order of that key's values. If a later read returns
+    /// a value with a lower place, the node has rolled the key back.
     pub async fn of_key<P: Platform>(&self, sealer: &Sealer<P>, key: &str) -> Result<ValueRank, Error> {
         if let Some(known) = self.in_memory.lock().highest.get(key) {
             return Ok(*known);
@@ -124,8 +126,8 @@ impl HighestBases {
         Ok(saved)
     }
 
-    /// Returns, for each known key that begins with `prefix`, the lowest rank (place in the order of its values) that
-    /// is not a rollback.
+    /// Returns, for each known key that begins with `prefix`, the place of its newest known value in the order of that
+    /// key's values. A value with a lower place is a rollback.
     pub async fn of_prefix<P: Platform>(
         &self,
         sealer: &Sealer<P>,

@@ -32,12 +32,13 @@ pub(in crate::e2e) struct VerifiedEntry {
     pub body: Bytes,
 }
 
-/// The keyring with which this device writes a room's state, with its readers. It is not stored in advance: usually an
-/// earlier program has stored it, and otherwise the nodes refuse the write.
+/// The keyring with which this device encrypts a room's key-value entries, locks and schedules, together with the
+/// keyring's readers. The keyring is not uploaded before a write, because the nodes usually have it already. If they do
+/// not, they refuse the write.
 struct StateWriter {
     keyring: Keyring,
     readers: Vec<ReaderKey>,
-    /// True if later members may read the messages from the time of this keyring.
+    /// True if the room shared its history when this keyring was made, so that later members may read what it encrypts.
     shares_history: bool,
 }
 
@@ -49,8 +50,8 @@ pub(crate) struct StateSealer<P: Platform> {
     is_encrypted: bool,
     writer: tokio::sync::Mutex<Option<Arc<StateWriter>>>,
     renewals: AtomicU64,
-    /// The monotonic time at which the roster was last found to agree with the key store, and the value of
-    /// `SharedByForks::roster_save_count` at that time.
+    /// The last check that the key store knows no newer membership change than this program. Holds the monotonic time
+    /// of the check, and the value of `SharedByForks::roster_save_count` then.
     last_store_check: parking_lot::Mutex<Option<(Duration, u64)>>,
 }
 
@@ -81,15 +82,17 @@ impl<P: Platform> StateSealer<P> {
         &self.sealer
     }
 
-    /// Gives the keyrings of the room's state to the readers that lack them. See [`Sealer::share_state`].
+    /// Shares the encryption keys for the room's key-value entries, locks and schedules with the readers that lack
+    /// them. See [`Sealer::share_state`].
     pub async fn share(&self) -> Result<SharedState, Error> {
         let mut state = self.sealer.state.lock().await;
         self.sealer.load_roster(&mut state, self.room).await?;
         self.sealer.share_state(&mut state, self.room).await
     }
 
-    /// Encrypts a body if the room is encrypted, and signs it with its terms. After `EPOCH_STALE`, call
-    /// [`renew`](Self::renew).
+    /// Signs the body of a key-value entry, lock or schedule together with its metadata, and encrypts the body if the
+    /// room is encrypted. If the nodes refuse the write with `EPOCH_STALE`, call [`renew`](Self::renew) before trying
+    /// again.
     pub async fn seal(
         &self,
         kind: StateKind,
@@ -119,8 +122,9 @@ impl<P: Platform> StateSealer<P> {
         Ok(content)
     }
 
-    /// Stores a separate keyring for one schedule. Later members are given the keyrings of current entries, so a common
-    /// keyring would also let them decrypt messages that other schedules published before they joined.
+    /// Derives a keyring that encrypts only one schedule, and stores it on the nodes. New members get the keyrings of
+    /// all current schedules. With one keyring for all, they could also decrypt the messages that other schedules
+    /// published before they joined.
     async fn store_schedule_keyring(&self, writer: &StateWriter, name: &str, body: &[u8]) -> Result<Keyring, Error> {
         let terms = derive_schedule_terms(self.sealer.client.identity(), writer.keyring.terms(), name, body);
         let keyring = self.sealer.derive_keyring(self.room, terms)?;
@@ -158,9 +162,9 @@ impl<P: Platform> StateSealer<P> {
         Ok(writer.insert(next).clone())
     }
 
-    /// Returns whether the key store records a member's removal that `roster` lacks. A node sees even a write that it
-    /// refuses, so the removed member could read a write under the old keyring. This program's own removals count at
-    /// once, and those of other programs within a second.
+    /// Returns whether the key store knows of a member's removal that `roster` does not contain yet. Writing with such
+    /// a roster would expose the value to the removed member, because a node sees even a write that it refuses. A
+    /// removal by this program is noticed at once, and one by another program within a second.
     async fn is_roster_outdated(&self, roster: &Roster) -> Result<bool, Error> {
         let now = self.sealer.client.core.platform.now();
         let saved = self.sealer.shared.roster_save_count.load(Ordering::Relaxed);
@@ -252,8 +256,9 @@ impl<P: Platform> Sealer<P> {
         if state.rosters.contains_key(&room) { Ok(()) } else { self.read_roster(state, room).await }
     }
 
-    /// Verifies and decrypts a key, lock or schedule. The device that the nodes name must have signed the entry, and
-    /// its user must have had the right to publish under the roster event that the entry names.
+    /// Verifies and decrypts a key-value entry, lock or schedule. The device that the nodes name as its author must
+    /// have signed the entry. That device's user must have had the right to publish, as of the membership event that
+    /// the entry names.
     pub(in crate::e2e) async fn open_entry(
         &self,
         state: &mut SealerState,

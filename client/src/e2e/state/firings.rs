@@ -66,8 +66,9 @@ pub(in crate::e2e) fn is_firing(message: &Received) -> bool {
     message.headers.last().is_some_and(|header| header.name == PROOF_HEADER)
 }
 
-/// Reconstructs the signed schedule from a message that it has published, and returns it with the due time in
-/// milliseconds. Returns `None` unless the headers are exactly those of a firing.
+/// Reconstructs a signed schedule from a message that the schedule has published. Returns the schedule, and the time at
+/// which the message was due, in milliseconds. Returns `None` unless the message has exactly the headers that a
+/// schedule's message must have.
 fn parse_firing(message: &Received, is_encrypted: bool) -> Option<(StateEntry, u64)> {
     let (proof, shown) = message.headers.split_last()?;
     let mut content = StateContent::from_proof(&proof.value)?;
@@ -116,8 +117,8 @@ fn check_due_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, R
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Verifies and decrypts a message that a schedule has published. A valid message loses its proof header, and a
-    /// refused one loses its body.
+    /// Verifies and decrypts a message that a schedule has published. Removes the header with the schedule's signature
+    /// from a valid message, and the body from an invalid one.
     pub(in crate::e2e) async fn open_firing(
         &self,
         state: &mut SealerState,

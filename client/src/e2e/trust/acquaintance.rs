@@ -48,15 +48,16 @@ impl VerifiedDevices {
         }
     }
 
-    /// Removes the devices that this device knows to be retired or revoked. A list shows them as active only if a
-    /// restore has lost that change.
+    /// Removes the devices that this device remembers as retired or revoked. The nodes' list can show them as active
+    /// again only if a restore of the cluster has lost that change.
     pub fn exclude_ended(&mut self, known: &Acquaintance) {
         self.live.retain(|device| !known.ended.contains(&device.id.0));
     }
 
-    /// Returns the keys for which keyrings are wrapped: those of the active devices, or the user key if there is no
-    /// device list yet. Only a holder of the user key can sign the first list, so a member can read what was sent
-    /// before their first sign-in.
+    /// Returns the public keys for which a room's secrets are encrypted, so that this user can read the room. They are
+    /// the keys of the user's active devices, or the user key if the user has no device list yet. A member can thus
+    /// read what was sent before their first sign-in. That is safe, because only a holder of the user key can sign the
+    /// first device list.
     pub fn readers(&self, user_key: &[u8]) -> Result<Vec<ReaderKey>, Error> {
         if !self.has_all_bundles {
             return Err(node_lie_error(&self.user, "the node has left out a device that the user's list names"));
@@ -150,8 +151,8 @@ pub struct Acquaintance {
     pub verified_ms: Option<u64>,
     version: u64,
     hash: [u8; 32],
-    /// The versions and hashes of the user's recent device lists, to which a restore of the cluster can set the pin
-    /// back.
+    /// The versions and hashes of the user's recent device lists. After a confirmed restore of the cluster, this device
+    /// falls back to one of them as the newest list that it expects.
     #[serde(default)]
     trail: PinTrail<(u64, [u8; 32])>,
     /// The ids of the devices that any of the user's lists has named as retired or revoked.
@@ -160,9 +161,9 @@ pub struct Acquaintance {
 }
 
 impl Acquaintance {
-    /// Checks a user's `devices` against the earlier pin `before`, and returns the updated pin. An unknown user is
-    /// trusted on first use. Afterwards the user key must stay the same, and the version of the device list may only
-    /// grow.
+    /// Checks a user's `devices` against what this device remembered about the user (`before`), and returns the updated
+    /// record. An unknown user is trusted on first use. Afterwards the user key must stay the same, and the version of
+    /// the device list may only grow.
     pub(in crate::e2e) fn check_and_update(
         before: Option<Self>,
         devices: &VerifiedDevices,
@@ -182,7 +183,8 @@ impl Acquaintance {
         Ok(Self { version, hash, trail, ended: &before.ended | &devices.ended, ..before })
     }
 
-    /// Describes how a user's `devices` contradict this pin; `None` if they agree with it.
+    /// Describes how a user's `devices` contradict the key or the device list that this device remembers. Returns
+    /// `None` if they agree.
     pub(in crate::e2e) fn describe_contradiction(&self, devices: &VerifiedDevices) -> Option<String> {
         let version = devices.version;
         if self.fingerprint != devices.fingerprint {
@@ -199,14 +201,14 @@ impl Acquaintance {
         is_fork.then(|| format!("there are two lists with version {version}"))
     }
 
-    /// Records that the nodes have shown the pinned device list under this `history` number. The restore that began
-    /// that history then no longer sets the pin back.
+    /// Records that the remembered device list has survived a restore of the cluster, because the nodes have shown it
+    /// under the restore's `history` number. The list is then no longer rolled back for that restore.
     pub(in crate::e2e) fn confirm_in_history(self, history: u64) -> Self {
         Self { trail: self.trail.confirm_in_history(history), ..self }
     }
 
-    /// Sets the pinned device list back to before the restores that verified `notices` confirm. The user's key and the
-    /// ended devices stay pinned.
+    /// Forgets the versions of the user's device list that were lost in the restores that the verified `notices`
+    /// describe. The user's key, and the ids of retired or revoked devices, stay remembered.
     pub(in crate::e2e) fn roll_back_for_restores(self, notices: &[RestoreNotice]) -> Self {
         let Some(trail) =
             self.trail.clone().reconciled_with(Some((self.version, self.hash))).roll_back_for_restores(notices)

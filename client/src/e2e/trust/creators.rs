@@ -15,9 +15,9 @@ use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomCreation};
 
 impl<P: Platform> Sealer<P> {
-    /// Fails if a room's creator is not entitled, or if the room was created with more protection than the `reported`
-    /// policy has. Only services and agents with a root make this check, and they skip subjects that the trust file
-    /// pins.
+    /// Fails if a room's creator has no certified right to create it, or if the nodes' `reported` policy drops the
+    /// encryption or signing with which the room was created. Only services and agents that have a root of trust make
+    /// this check. They skip it for the rooms that their trust file lists.
     pub(crate) async fn check_creator(&self, subject: &Subject, id: RoomId, reported: RoomPolicy) -> Result<(), Error> {
         let is_unattended = self.client.identity().kind != DeviceKind::Person;
         if self.client.root().is_none() || !is_unattended || self.shared.trust.room(subject).is_some() {
@@ -54,7 +54,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Lists a room's members as [`room_with_members`](Self::room_with_members) does. Fails with `CORRUPT` unless the
-    /// room agrees with this device's pins and its roster begins with `creation`.
+    /// room agrees with what this device remembers, and its membership history begins with the event `creation`.
     #[doc(hidden)]
     pub async fn members_after(&self, creation: &RoomCreation) -> Result<Vec<RoomMember>, Error> {
         let RoomCreation { subject, policy, .. } = creation;
@@ -70,8 +70,8 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Fails if a roster does not begin with the creation event that this program has accepted. Anybody can sign
-    /// another creation for the same room id.
+    /// Fails if a room's membership history (`roster`) begins with another creation event than the one that this
+    /// program has accepted. The room id alone proves nothing, because anybody can sign a creation event for any id.
     pub(in crate::e2e) fn check_accepted_creation(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
         match self.shared.accepted_creations.lock().get(&id) {
             Some(accepted) if roster.creation() != Some(accepted.hash) => {

@@ -16,8 +16,8 @@ use crate::{Error, ErrorCode};
 
 const FORMAT: &str = "unibus.trust.v1";
 
-/// The remedy in the error for a room that breaks a rule of the trust file. It does not suggest a new export, which
-/// would keep the rule.
+/// The advice in the error message for a room that breaks a rule of the trust file. It does not suggest exporting the
+/// file again, because the new file would have the same rule.
 const RULE_REMEDY: &str = "Nothing was sent. Ask an admin of the cluster whether the room is genuine. If it is, have it \
     created again as the rule demands, or change the rule under \"encrypted\" in the trust file";
 
@@ -84,8 +84,8 @@ struct TrustFileJson {
 }
 
 impl PinnedRoom {
-    /// Creates the pin of a room from two hashes of its roster: that of the creation event, and that of the anchor, the
-    /// newest event that may have taken a right away.
+    /// Creates a trust file's entry for a room. `creation` is the hash of the room's first membership event, and
+    /// `anchor` is the hash of the newest event that may have taken a right away.
     pub fn new(subject: &str, id: RoomId, (creation, anchor): ([u8; 32], [u8; 32]), lineage: Lineage) -> Self {
         Self {
             subject: subject.into(),
@@ -118,13 +118,14 @@ impl PinnedRoom {
         RoomId(self.id)
     }
 
-    /// Returns the room's creation time and admins, by which a legitimate successor is recognised.
+    /// Returns the room's creation time and admins. A later room with the same subject is trusted only if one of those
+    /// admins has created it.
     pub fn lineage(&self) -> Lineage {
         Lineage { created_ms: self.created_ms, admins: self.admins.iter().map(|hash| hash.0).collect() }
     }
 }
 
-/// Returns the remedy for an error in which the nodes contradict the pins of a trust file.
+/// Returns the advice for the error message when the nodes contradict a room or user that a trust file lists.
 pub(in crate::e2e) fn pins_remedy() -> String {
     format!(
         "Nothing was sent. Either {NODE_LIES} (it is faulty or compromised), or the trust file is out of date, for \
@@ -202,7 +203,8 @@ impl Trust {
         }
     }
 
-    /// Adds the pins of another trust file, except for subjects and users that are pinned here.
+    /// Adds the trusted rooms and users of another trust file, except for subjects and users that this file lists
+    /// already.
     #[doc(hidden)]
     pub fn keep_pins_of(&mut self, other: Self) {
         for room in other.rooms.into_values() {
@@ -221,7 +223,8 @@ impl Trust {
         self.subjects.keys().filter_map(|subject| subject.parse().ok()).collect()
     }
 
-    /// Returns whether a rule covers the subject, but no room is pinned under it.
+    /// Returns whether a rule of this file requires encryption for `subject`, but the file lists no trusted room for
+    /// that subject.
     #[doc(hidden)]
     pub fn lacks_pin(&self, subject: &Subject) -> bool {
         self.requires_encryption(subject) && self.room(subject).is_none()
@@ -238,7 +241,7 @@ impl Trust {
         Self { cluster: Some(cluster), ..self.without_pins() }
     }
 
-    /// Pins a room as its roster shows it.
+    /// Adds a room to this trust file, with the hashes that identify its membership history (`roster`).
     pub(in crate::e2e) fn pin_room(&mut self, id: RoomId, roster: &Roster) {
         let hashes = (roster.creation().unwrap_or_default(), roster.anchor().unwrap_or_default());
         self.insert(PinnedRoom::new(roster.subject(), id, hashes, roster.lineage()).signed(roster.policy().sign));
@@ -249,7 +252,7 @@ impl Trust {
         self.rooms.values()
     }
 
-    /// Returns whether this file pins any room under the subject of `room`.
+    /// Returns whether this trust file lists any room, even a different one, under the subject of `room`.
     pub(in crate::e2e) fn has_subject_of(&self, room: &PinnedRoom) -> bool {
         self.subjects.contains_key(&room.subject)
     }
@@ -297,7 +300,8 @@ impl Trust {
         self.rules.iter().any(|(filter, _)| filter.matches(subject))
     }
 
-    /// Returns whether a rule names this key as a creator of the subject.
+    /// Returns whether a rule of this file allows the user key with the fingerprint `creator` to create a room for
+    /// `subject`.
     pub(in crate::e2e) fn names_creator(&self, subject: &Subject, creator: [u8; 32]) -> bool {
         self.rules.iter().any(|(filter, creators)| filter.matches(subject) && creators.contains(&HexHash(creator)))
     }
@@ -355,7 +359,7 @@ impl Trust {
         Err(Error::new(ErrorCode::Forbidden, message))
     }
 
-    /// Refuses a roster that contradicts the pins of its room.
+    /// Fails if a room's membership history (`roster`) contradicts what this trust file records about the room.
     pub(in crate::e2e) fn check_roster(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
         let Some(pinned) = self.rooms.get(&id) else { return Ok(()) };
         if roster.creation() != Some(pinned.creation.0) {
@@ -372,8 +376,8 @@ impl Trust {
         Ok(())
     }
 
-    /// Creates the error for a subject that the nodes map to another room than the pinned one, without proof that an
-    /// admin of the pinned room wanted that.
+    /// Creates the error for a subject under which the nodes report a different room than the trust file does, with no
+    /// proof that an admin of the trusted room has replaced it.
     pub(in crate::e2e) fn redirected_error(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {
         let kind = if is_encrypted { "encrypted" } else { "plaintext" };
         let (pinned_kind, article) = if pinned.signed { ("signed", "a") } else { ("encrypted", "an") };

@@ -291,8 +291,9 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Pins a joined room in `trust`, after checking that its roster continues the one that the inviting admin knew.
-    /// Also takes over the keyrings that were encrypted for the invitation's key.
+    /// Adds a room that this user has joined to the trust file `trust`, after checking that its membership history
+    /// continues the one that the inviting admin knew. Also re-encrypts for this device the room's keys that were
+    /// encrypted for the invitation.
     async fn pin_invited_room(
         &self,
         token: &InvitationToken,

@@ -21,8 +21,9 @@ use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, Reason, Situation};
 
 impl<P: Platform> Sealer<P> {
-    /// Returns a client that is bound to this sealer's key store and trust file. That client signs no change of a room
-    /// that contradicts their pins. It also pins the rooms that it creates and the changes that it makes.
+    /// Returns a client that checks room changes against this sealer's key store and trust file, and refuses to sign a
+    /// change that contradicts them. The client also records in the key store the rooms that it creates and the changes
+    /// that it makes.
     #[doc(hidden)]
     pub fn pinning_client(&self) -> Client<P> {
         let mut client = self.client.clone();
@@ -33,7 +34,8 @@ impl<P: Platform> Sealer<P> {
 
 struct SealerPins<P: Platform> {
     sealer: Sealer<P>,
-    /// The roster that was changed last, so that a series of changes verifies each signature once.
+    /// The verified membership history of the room that was changed last. It is cached, so that a series of changes
+    /// verifies each signature only once.
     last_changed_roster: Mutex<Option<Roster>>,
 }
 
@@ -109,8 +111,8 @@ impl<P: Platform> Pins for SealerPins<P> {
 }
 
 impl<P: Platform> SealerPins<P> {
-    /// Verifies the room of `chain` with the same checks as for reading. Afterwards `state` has the roster if the room
-    /// is encrypted or signed.
+    /// Verifies the room whose membership is about to be changed (`chain`), with the same checks as for reading. If the
+    /// room is encrypted or signed, `state` then holds its verified roster.
     async fn verify_room_of_chain(&self, state: &mut SealerState, chain: &RosterChain) -> Result<(), Error> {
         let last = self.last_changed_roster.lock().take().filter(|roster| roster.head() == chain.head);
         if let Some(roster) = last {
@@ -121,8 +123,8 @@ impl<P: Platform> SealerPins<P> {
         self.sealer.verify_room(state, &chain.subject, &room, LookupPurpose::Read).await.map(drop)
     }
 
-    /// Fetches the roster of a room that failed verification, as after a restore. Returns `None` unless the device has
-    /// pinned this very room for its subject.
+    /// Fetches the membership history of a room that has failed verification, for example because a restore has lost
+    /// some of its events. Returns `None` unless this device remembers exactly this room under its subject.
     async fn fetch_outdated_roster(&self, chain: &RosterChain) -> Result<Option<Roster>, Error> {
         let place =
             if chain.policy.sign { signed_pin_record_name } else { room_pin_record_name }(chain.subject.as_str());
@@ -153,13 +155,14 @@ impl<P: Platform> SealerPins<P> {
         Ok(())
     }
 
-    /// Pins a plaintext room that has become encrypted.
+    /// Records in the key store that a plaintext room has become encrypted, so that this device insists on encryption
+    /// from now on.
     async fn record_encryption(&self, chain: &RosterChain) -> Result<(), Error> {
         self.sealer.put(&room_pin_record_name(chain.subject.as_str()), &chain.room.to_string()).await
     }
 
-    /// Records the removal of a member from an outdated roster, so that the member gets no keys, whichever roster the
-    /// nodes show later.
+    /// Records that a member was removed from a room whose membership history on the nodes is outdated. This device
+    /// then gives the member no keys, whatever the nodes show later.
     async fn record_removal(&self, chain: &RosterChain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
         roster.extend(vec![entry])?;
         self.sealer.change(|records| rosters::save_ended_memberships(records, chain.room, &mut roster)).await?;
