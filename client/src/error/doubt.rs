@@ -22,8 +22,8 @@ impl Error {
         self.with_lost_answer().with_unknown_outcome(false)
     }
 
-    /// Converts the failure of a call's last attempt into the error of the whole call, if an earlier attempt got no
-    /// answer. The outcome is unknown.
+    /// Marks the error of a call's last attempt as having an unknown outcome, because an earlier attempt got no answer
+    /// and may have taken effect.
     pub(crate) fn after_lost_attempt(self) -> Self {
         let is_refusal = self.code.retry() != Retry::Safe;
         self.with_lost_answer().with_unknown_outcome(is_refusal)

@@ -98,15 +98,15 @@ impl Error {
         Self::new(ErrorCode::OutcomeUnknown, what.to_string())
     }
 
-    /// Chooses the more informative of two errors: `before` if it is a node's answer and `self` is only `UNREACHABLE`,
-    /// and otherwise `self`.
+    /// Chooses which error of two attempts to report. Returns the earlier error `before` if it is a node's answer while
+    /// `self` only says `UNREACHABLE`. Otherwise returns `self`.
     pub(crate) fn or_earlier_answer(self, before: Option<Self>) -> Self {
         let was_said = |error: &Self| !matches!(error.code, ErrorCode::Unreachable | ErrorCode::OutcomeUnknown);
         before.filter(|before| self.code == ErrorCode::Unreachable && was_said(before)).unwrap_or(self)
     }
 
-    /// Appends the total time of all attempts to an `OUTCOME_UNKNOWN` error, whose text names only the wait of the last
-    /// attempt. Other errors stay unchanged.
+    /// Appends the total time of all attempts (`waited`) to the message of an `OUTCOME_UNKNOWN` error, which otherwise
+    /// mentions only how long the last attempt waited. Other errors stay unchanged.
     pub(crate) fn after_retries(self, waited: Duration) -> Self {
         if self.code != ErrorCode::OutcomeUnknown {
             return self;
@@ -182,7 +182,8 @@ impl Error {
     }
 }
 
-/// Chooses the closest error code from the gRPC status, for a node that sent a code that this version does not know.
+/// Maps a gRPC status code to the closest error code. It is the fallback when a newer node sends an error code that
+/// this client does not know.
 fn closest_known_code(code: Code) -> ErrorCode {
     let same = |known: &&ErrorCode| known.grpc() as i32 == code as i32;
     match code {

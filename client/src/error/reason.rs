@@ -37,8 +37,8 @@ pub(super) const REFUSALS: [Refusal; 11] = [
     Refusal::Stale,
 ];
 
-/// The text before the original code in the message of an `OUTCOME_UNKNOWN` error. A closing parenthesis follows that
-/// code.
+/// The text that introduces the original error code in the message of an error whose code was replaced by
+/// `OUTCOME_UNKNOWN`. A closing parenthesis follows the original code.
 const LAST_CODE_PREFIX: &str = " (last error: ";
 
 /// Returns the prefix of the error message for a call whose answer was lost. The text of the last failure follows it.
@@ -65,8 +65,8 @@ impl Error {
         reason.is_in(&self.message)
     }
 
-    /// Appends the phrase of the cause called `name`, unless the message contains that phrase already. Ignores an
-    /// unknown name.
+    /// Appends the standard phrase for the [`Reason`] called `name` to the error's message, unless the message contains
+    /// that phrase already. Ignores an unknown name.
     pub(super) fn with_cause(self, name: &str) -> Self {
         match Reason::from_name(name).filter(|reason| !self.has(*reason)) {
             Some(reason) => Self { message: format!("{} ({})", self.message, reason.phrase()), ..self },
@@ -89,7 +89,8 @@ impl Error {
         named.and_then(|(_, rest)| rest.split_once(')')?.0.parse().ok()).unwrap_or(self.code)
     }
 
-    /// Restores the code of the last failure, and removes the mention of a lost answer.
+    /// Undoes the marking of an unknown outcome in the code and the message: restores the error code of the call's last
+    /// attempt, and removes the text about a lost answer.
     pub(super) fn into_last_failure(self) -> Self {
         let code = self.last_code();
         let message =
@@ -183,7 +184,8 @@ impl Error {
         Self::new(ErrorCode::OutOfRange, message)
     }
 
-    /// Converts the refusal of a reply into an `OUT_OF_RANGE` error with [`Reason::MessageLost`].
+    /// Converts the error with which a reply was refused into `OUT_OF_RANGE` with [`Reason::MessageLost`], which says
+    /// that a restore has lost the message that was replied to.
     pub(crate) fn into_lost_message(self) -> Self {
         Self::new(ErrorCode::OutOfRange, format!("{}{MESSAGE_LOST}; nothing was published", self.message))
     }
@@ -194,27 +196,29 @@ impl Error {
         Self { message: self.message + SOURCE_CONSUMED, ..self }
     }
 
-    /// Returns the sequence at which a room continues, if this error of a subscription or page reports that a restore
-    /// of the cluster has lost entries that were already delivered. The subscription goes on after such an error.
+    /// Returns a room's first lost sequence, if this error reports that a restore of the cluster has lost entries that
+    /// a subscription or a paged read had already delivered. The room's new entries begin at that sequence, and the
+    /// subscription continues after this error.
     pub fn cut(&self) -> Option<Sequence> {
         self.expected.filter(|_| self.code == ErrorCode::OutOfRange && self.range.is_none()).map(Sequence)
     }
 
-    /// Returns the room that a restore has [cut](Self::cut): its subject, or its id if the subscription has delivered
-    /// none of its entries.
+    /// Returns the name of the room whose entries a restore has lost, if this error [reports that](Self::cut). The name
+    /// is the room's subject, or its id if the subscription has delivered none of the room's entries.
     #[doc(hidden)]
     pub fn cut_room(&self) -> Option<&str> {
         self.cut()?;
         Some(self.message.strip_prefix("room ")?.split_once(": ")?.0)
     }
 
-    /// Returns whether the error reports a [cut](Self::cut) in a room that still exists. Sequence 0 is a room's
-    /// creation, so a cut at 0 means that the whole room was lost.
+    /// Returns whether the error reports that a restore has [lost](Self::cut) a room's newest entries, but not the room
+    /// itself. Sequence 0 is a room's creation, so a loss from 0 on means that the whole room is gone.
     pub(crate) fn is_cut_of_kept_room(&self) -> bool {
         self.cut().is_some_and(|cut| cut.0 > 0)
     }
 
-    /// Creates the error for which [`cut`](Self::cut) returns `sequence`. `message` must begin with `room NAME: `.
+    /// Creates the error which reports that a restore has lost a room's entries from `sequence` on (see
+    /// [`cut`](Self::cut)). `message` must begin with `room NAME: `.
     pub(crate) fn of_cut(sequence: u64, message: String) -> Self {
         Self { expected: Some(sequence), ..Self::new(ErrorCode::OutOfRange, message) }
     }

@@ -10,8 +10,8 @@ pub enum Refusal {
     /// This device does not have the key: the message was encrypted before its sender knew this device, or the key is
     /// still on its way.
     KeyPending,
-    /// The sender was asked for the key and refused: this device may not have the key, was already sent it, or the
-    /// sender has lost it.
+    /// This device asked the sender for the message's key, and the sender refused. Either this device is not entitled
+    /// to the key, or it was sent the key before, or the sender has lost the key.
     Withheld,
     /// The message's encryption session was certified for another room, user, device or key generation than the nodes
     /// report.

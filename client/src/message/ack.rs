@@ -18,7 +18,7 @@ pub struct Ack {
     pub sequence: Sequence,
     /// True if the message was already stored, by an earlier attempt or by an earlier run of a named producer.
     pub duplicate: bool,
-    /// The cluster's time of the acknowledgement (log time), in milliseconds since the Unix epoch.
+    /// The time of the acknowledgement by the cluster's replicated clock, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// Number of voters in the room's shard; 0 for an ephemeral room.
     pub voters: u32,

@@ -78,15 +78,16 @@ impl Message {
         self.in_thread_of(other).header(REPLY_TO, other.sequence.0.to_string())
     }
 
-    /// Like [`replying_to`](Self::replying_to), for the message that was read at `position`. From feature level 13 on,
-    /// publishing the reply fails with `OUT_OF_RANGE` if a restore has lost that message, or if it belongs to another
-    /// room.
+    /// Makes the message a reply to `other`, which was read at `position`. Unlike with
+    /// [`replying_to`](Self::replying_to), publishing the reply fails with `OUT_OF_RANGE` if a restore has lost
+    /// `other`, or if `other` belongs to another room. That check needs a cluster at feature level 13 or above.
     pub fn replying_at(self, other: &Received, position: Position) -> Self {
         self.in_thread_of(other).header(REPLY_TO, position.to_string())
     }
 
-    /// Returns the highest position in the headers [`REPLY_TO`] and [`REACTION_TO`]. Only that one needs checking: a
-    /// restore that keeps it also keeps the lower ones. Fails if the positions belong to different rooms or histories.
+    /// Returns the position of the newest message that this one replies or reacts to, from the headers [`REPLY_TO`] and
+    /// [`REACTION_TO`]. If that message has survived a restore, so have the earlier ones. Fails if the positions belong
+    /// to different rooms, or if the cluster was restored between their reads.
     pub(crate) fn reply_position(&self) -> Result<Option<Position>, Error> {
         let positions = || self.headers.iter().filter_map(position_in);
         let Some(last) = positions().max_by_key(|position| position.sequence) else { return Ok(None) };
@@ -100,8 +101,9 @@ impl Message {
         Err(Error::new(ErrorCode::Invalid, message))
     }
 
-    /// Replaces the positions in the reply and reaction headers with bare sequences, and returns the [highest
-    /// position](Self::reply_position). Invalid positions stay, so that [`check`](Self::check) refuses them.
+    /// Rewrites the reply and reaction headers from full positions (room, history number and sequence) to plain
+    /// sequence numbers, and returns the [highest position](Self::reply_position). Invalid positions stay, so that
+    /// [`check`](Self::check) refuses them.
     pub(crate) fn take_reply_position(&mut self) -> Option<Position> {
         let last = self.reply_position().ok()??;
         for header in &mut self.headers {

@@ -55,7 +55,7 @@ impl MessageId {
         ProducerId::from_bytes(&self.0.producer_id).ok()
     }
 
-    /// Sets the producer that deduplicated this id's messages before the cluster supported message ids.
+    /// Attaches the producer id by which these messages were deduplicated before the cluster supported message ids.
     pub(crate) fn with_producer(mut self, producer: ProducerId) -> Self {
         self.0.producer_id = producer.to_bytes();
         self
@@ -91,7 +91,8 @@ pub enum Comparison {
     Same,
     /// The content differs, so the room has discarded new content as a duplicate.
     Different,
-    /// The nodes cannot compare the two messages, and the first one is deleted or unreadable.
+    /// It is unknown whether the content is the same: the nodes cannot compare the two messages, and the client cannot
+    /// either, because the first one is deleted or unreadable.
     Unknown,
 }
 

@@ -41,8 +41,9 @@ impl Message {
         self
     }
 
-    /// Fails with `INVALID` if a node would refuse the message, so that such a message uses up no producer number.
-    /// Trace headers do not count, because they are [dropped](Self::drop_oversized_trace) if they do not fit.
+    /// Fails with `INVALID` if a node would refuse the message. Checking before sending keeps such a message from using
+    /// up one of the publisher's message numbers. Trace headers do not count towards the limits, because they are
+    /// [dropped](Self::drop_oversized_trace) if they do not fit.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if self.body.len() > BODY_BYTES_MAX {
             return fail_as_invalid(format!(

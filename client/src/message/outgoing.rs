@@ -32,8 +32,8 @@ impl From<(MessageId, Message)> for Outgoing {
 }
 
 impl Outgoing {
-    /// Fails with `INVALID` if a node would refuse the message or its id, so that such a message uses up no producer
-    /// number.
+    /// Fails with `INVALID` if a node would refuse the message or its id. Checking before sending keeps such a message
+    /// from using up one of the publisher's message numbers.
     pub fn check(&self) -> Result<(), Error> {
         self.id.as_ref().map_or(Ok(()), MessageId::check)?;
         self.message.check()
@@ -55,8 +55,8 @@ impl Outgoing {
         }
     }
 
-    /// Returns whether `ack` reports a duplicate of this message's id. Its sequence may then be that of an earlier
-    /// message with the same id.
+    /// Returns whether `ack` says that the room already had a message with this message's id. The sequence in `ack` may
+    /// then be that of the earlier message.
     pub fn is_duplicate_by_id(&self, ack: &Ack) -> bool {
         ack.duplicate && self.id.is_some()
     }

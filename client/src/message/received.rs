@@ -42,7 +42,8 @@ pub struct Received {
     pub device: DeviceId,
     /// The producer id of the message's publisher.
     pub producer: ProducerId,
-    /// The message's number within its producer. It is unrelated to the room's sequence numbers.
+    /// The number that the publisher gave this message, counting the messages under its producer id. It is unrelated to
+    /// the room's sequence numbers.
     pub number: u64,
     /// The headers, which are never encrypted.
     pub headers: Vec<Header>,

@@ -23,7 +23,8 @@ use crate::{Client, Error, ErrorCode};
 #[non_exhaustive]
 #[doc(hidden)]
 pub struct RoomCreation {
-    /// The creator's handle. Unless `is_entitled` is true, only the nodes' word connects it with the creator's key.
+    /// The creator's handle. It is verified only if `is_entitled` is true. Otherwise it is merely what the nodes claim
+    /// about the creator's key.
     pub creator: Handle,
     /// SHA-256 of the creator's user key.
     pub fingerprint: [u8; 32],
@@ -34,7 +35,8 @@ pub struct RoomCreation {
     /// True if the room is certified under the client's root of trust, or its creator is certified to create this
     /// subject.
     pub is_entitled: bool,
-    /// True if the creator chose to create the room without the spare admin.
+    /// True if the creator chose to create the room without the spare admin, the recovery user who by default is a
+    /// second admin of new rooms and can read them.
     pub is_private: bool,
     /// The room's subject.
     pub subject: Subject,
@@ -46,8 +48,8 @@ pub struct RoomCreation {
 }
 
 impl RoomCreation {
-    /// Fails with `INVALID` if the room holds an agent's answers to a user. Such a room cannot be certified: only the
-    /// agent or that user may create it, with a certified key.
+    /// Fails with `INVALID` if the room is one in which an agent answers a single user. Such a room cannot get a
+    /// certificate of its own, because only the agent or that user may create it.
     pub fn check_certifiable(&self) -> Result<(), Error> {
         if !is_agent_answer_room(&self.subject) {
             return Ok(());
@@ -68,15 +70,15 @@ impl<P: Platform> Client<P> {
         self.identity().root()
     }
 
-    /// Returns the cluster's root of trust as a node reports it. Use it only for advice, and never as the root to
-    /// trust.
+    /// Returns the cluster's root of trust as a node reports it. A node can lie, so use the result only in hints for
+    /// people, and never adopt it as the root to trust.
     #[doc(hidden)]
     pub async fn cluster_root(&self) -> Result<Option<v1::ClusterRoot>, Error> {
         Ok(self.get_certificates(v1::GetCertificatesRequest::default()).await?.root)
     }
 
-    /// Returns whether, according to a node, this key was the cluster's root of trust and has been replaced. Use it
-    /// only for advice.
+    /// Returns whether, according to a node, the key with this fingerprint was once the cluster's root of trust and has
+    /// been replaced. A node can lie, so use the result only in hints for people.
     #[doc(hidden)]
     pub async fn is_former_root(&self, fingerprint: [u8; 32]) -> Result<bool, Error> {
         let answer = self.fetch_certificates(Root(fingerprint), fingerprint).await?;

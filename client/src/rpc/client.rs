@@ -23,13 +23,14 @@ pub struct Client<P: Platform = TokioPlatform> {
     pub(crate) core: Arc<Core<P>>,
     /// The user whose consumers this handle's calls refer to. `None` means the signed-in user.
     pub(crate) consumers_of: Option<Arc<unibus_proto::id::Handle>>,
-    /// If true, moving a consumer forward does not delete the skipped jobs, even if the user may purge the room.
+    /// If true, advancing a consumer's position through this client leaves the skipped messages in the room, even if
+    /// the user has the right to delete them.
     pub(crate) keeps_skipped: bool,
-    /// The device's pins, which check and record each roster change that this handle signs. Only a handle that a sealer
-    /// has created has them.
+    /// Checks each membership change that this client signs against what the device remembers, and records the change
+    /// afterwards. `None` unless the client comes from `Sealer::pinning_client`.
     pub(crate) pins: Option<Arc<dyn Pins>>,
-    /// The roster chain of the room that was changed last. It is cached, so that a series of changes reads the roster
-    /// only once.
+    /// The state of the membership history of the room that this client changed last. It is cached, so that a series of
+    /// changes reads that history only once.
     pub(crate) last_chain: Arc<Mutex<Option<RosterChain>>>,
 }
 

@@ -19,7 +19,8 @@ use crate::{Client, Error, ErrorCode};
 
 /// The time for which the version of the caller's own device list is cached.
 const LIST_VERSION_CACHE_TIME: Duration = Duration::from_secs(10);
-/// The maximum number of attempts to change the caller's device list while concurrent changes come first.
+/// The maximum number of attempts to change the caller's device list. An attempt is repeated if another change of the
+/// list was stored first.
 const LIST_CHANGE_ATTEMPTS_MAX: u32 = 10;
 
 unary!(
@@ -51,8 +52,9 @@ impl<P: Platform> Client<P> {
         self.core.devices_publish(&self.core.target(Target::Any), request).await
     }
 
-    /// Returns the version of the caller's own device list, which each roster event names. The version is cached, so it
-    /// may be a few seconds old. The signing device is active in it.
+    /// Returns the version of the caller's own device list, which the caller includes in each membership event that it
+    /// signs. The version is cached, so it may be a few seconds old, but that version of the list shows this device as
+    /// active.
     pub(crate) async fn own_list_version(&self) -> Result<u64, Error> {
         let now = self.core.platform.now();
         let known =

@@ -25,7 +25,8 @@ impl<P: Platform> Client<P> {
         self.core.keys_publish(&self.core.target(Target::Any), request).await
     }
 
-    /// Claims one one-time key of each device. The devices' users must be in `room` together with the caller.
+    /// Takes one one-time key of each device from the nodes, in order to begin an encrypted session with that device.
+    /// The caller and the devices' users must be in `room`.
     #[doc(hidden)]
     pub async fn claim_keys(
         &self,
@@ -51,8 +52,8 @@ impl<P: Platform> Client<P> {
         self.core.sealed_last(&self.core.target(Target::Any), request).await
     }
 
-    /// Puts letters into the mailboxes of devices whose users are in `room` together with the caller. Returns the
-    /// letters that were not accepted.
+    /// Puts encrypted device-to-device messages (letters) into the mailboxes of other devices. The caller and the
+    /// devices' users must be in `room`. Returns the letters that the nodes did not accept.
     #[doc(hidden)]
     pub async fn send_mail(
         &self,
@@ -63,15 +64,15 @@ impl<P: Platform> Client<P> {
         Ok(self.core.mail_send(&self.core.target(Target::Any), request).await?.undelivered)
     }
 
-    /// Returns the letters in this device's mailbox after the sequence `after`. If there are none, waits up to
-    /// `wait_ms` for some.
+    /// Returns the device-to-device messages (letters) in this device's mailbox that follow the mailbox sequence
+    /// `after`. If there are none, waits up to `wait_ms` milliseconds for some.
     #[doc(hidden)]
     pub async fn read_mailbox(&self, after: u64, wait_ms: u32) -> Result<v1::ReadMailboxResponse, Error> {
         let request = v1::ReadMailboxRequest { after, wait_ms };
         self.core.mailbox_read(&self.core.target(Target::Any), request).await
     }
 
-    /// Deletes this device's letters up to a sequence.
+    /// Deletes the messages in this device's mailbox up to the mailbox sequence `up_to`.
     #[doc(hidden)]
     pub async fn take_mail(&self, up_to: u64) -> Result<(), Error> {
         self.core.mail_take(&self.core.target(Target::Any), v1::TakeMailRequest { up_to }).await.map(drop)

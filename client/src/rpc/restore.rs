@@ -38,10 +38,11 @@ pub struct HistoryCut {
     pub room_id: RoomId,
     /// The subject of the affected room.
     pub subject: String,
-    /// The first sequence that may name another entry than before the restore.
+    /// The room's first sequence whose entry the restore may have lost. From here on, a sequence may refer to a
+    /// different entry than before the restore.
     pub sequence: Sequence,
-    /// Members whose removal the restore has lost. This device gives them no keys until they are removed and added
-    /// again.
+    /// The users who are members again only because the restore has lost their removal. This device gives them no keys
+    /// until they are removed and added again.
     pub excluded: Vec<Handle>,
 }
 
@@ -86,7 +87,8 @@ impl<P: Platform> Client<P> {
         Ok(self.fetch_restore_cut(room.into(), history).await?.sequence.map(Sequence))
     }
 
-    /// Returns the first lost sequence of the position's room, if a restore has cut the room at or before the position.
+    /// Returns the room's first lost sequence if a restore of the cluster has lost the entry at `position`, and
+    /// otherwise `None`.
     pub(crate) async fn cut_before(&self, position: Position) -> Result<Option<Sequence>, Error> {
         let found = self.fetch_restore_cut(position.room_id.into(), position.history).await?;
         let cut = if found.is_history_unknown { Some(1) } else { found.sequence };

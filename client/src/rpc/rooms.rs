@@ -66,10 +66,10 @@ impl RoomKey {
     }
 }
 
-/// The end of a purge: the oldest entry that the purge keeps.
+/// The point up to which a purge deletes a room's entries. It identifies the oldest entry that is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PurgeBefore {
-    /// Keeps the entries from this sequence on. The room's head plus one deletes everything.
+    /// Keeps the entries from this sequence on. To delete everything, pass the room's newest sequence plus one.
     Sequence(Sequence),
     /// Keeps the entries stored at or after this time, by the cluster's clock, in milliseconds since the Unix epoch.
     TimeMs(u64),
@@ -293,8 +293,8 @@ impl<P: Platform> Client<P> {
         Ok(self.read_roster(room.into(), from_height, 0).await?.entries)
     }
 
-    /// Like [`roster`](Self::roster), and also returns up to 1,000 changes of the key epoch that no roster event
-    /// caused, starting at `from_epoch`.
+    /// Fetches a page of a room's membership events, like [`roster`](Self::roster). Also returns up to 1,000 changes of
+    /// the room's key generation (epoch) that no membership event has caused, starting at `from_epoch`.
     pub(crate) async fn read_roster(
         &self,
         room: RoomKey,
@@ -377,8 +377,9 @@ impl<P: Platform> Client<P> {
         self.append_roster_event(room.into(), removal_event).await.map(drop)
     }
 
-    /// Like [`remove_room`](Self::remove_room), with the id that a lookup of `subject` has returned. It removes neither
-    /// a later room with that subject, nor a room with another subject that a node has passed off as this one.
+    /// Removes the room `id`, which a lookup of `subject` has returned. Unlike [`remove_room`](Self::remove_room), it
+    /// verifies both, so it cannot remove a newer room with the same subject, or another room whose id a lying node has
+    /// returned.
     #[doc(hidden)]
     pub async fn remove_room_with_id(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
         self.append_event_checking_subject(&id.into(), Some(subject), removal_event).await.map(drop)
@@ -484,8 +485,8 @@ impl<P: Platform> Client<P> {
     }
 }
 
-/// Creates a room id that begins with the time, as a UUIDv7 does (RFC 9562, section 5.7): nodes order rows by room,
-/// and so write those of new rooms side by side.
+/// Creates a room id that begins with the current time, like a UUIDv7 (RFC 9562, section 5.7). Nodes sort their stored
+/// rows by room id, so the rows of new rooms are then written next to each other.
 fn new_room_id(now_ms: u64, mut random: [u8; 16]) -> RoomId {
     random[..6].copy_from_slice(&now_ms.to_be_bytes()[2..]);
     RoomId(random)

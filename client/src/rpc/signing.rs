@@ -36,11 +36,13 @@ pub(crate) struct RosterChain {
     /// SHA-256 of the newest event.
     pub head: Bytes,
     pub keyrings: bool,
-    /// Whether the creator chose to add the spare admin. `None` if the creation states no choice.
+    /// Whether the creator chose to add the recovery user as a second admin (the spare admin). `None` if the creation
+    /// event states no choice.
     pub spare_admin: Option<bool>,
     /// True if this client's root of trust is or was a member of the room.
     pub root_was_ever_member: bool,
-    /// The key fingerprint of each user who joined the room as an admin, by handle. Any earlier root is among them.
+    /// The key fingerprint of each user who was added to the room as an admin, by handle. It includes any former root
+    /// of trust that was the room's spare admin.
     pub admin_keys: BTreeMap<String, Bytes>,
     pub members: Memberships,
 }
@@ -83,14 +85,15 @@ impl RosterChain {
     }
 }
 
-/// A callback that pins a roster event on this device after the nodes have stored the event.
+/// A callback that records a membership event as trusted on this device, after the nodes have stored the event.
 pub(crate) type PinRecorder<'a> = Box<dyn FnOnce(RosterEntry) -> BoxFuture<'a, Result<(), Error>> + Send + 'a>;
 
 /// What a device has pinned about rooms and users, in its key store and its trust file. A client consults it before
 /// signing a roster change.
 pub(crate) trait Pins: Send + Sync {
-    /// Checks `event`, the next event of `chain`, and fails if it contradicts what the device has pinned. Returns the
-    /// callback that pins the event once it is stored, or `None` if the roster has newer events than `chain`.
+    /// Checks a membership `event` that is about to be appended to `chain`, and fails if it contradicts what the device
+    /// remembers. Returns a callback that records the event once it is stored, or `None` if `chain` is outdated because
+    /// the room has newer events.
     fn approve<'a>(
         &'a self,
         chain: &'a RosterChain,
@@ -111,8 +114,9 @@ pub(crate) trait Pins: Send + Sync {
 }
 
 impl<P: Platform> Client<P> {
-    /// Checks that the roster's hash chain leads to the head that a node reports in `room`, and returns the chain. If
-    /// `subject` is given, the room must have been created with it.
+    /// Fetches a room's membership events, checks that their hash chain ends at the newest event that a node has named
+    /// in `room`, and returns the resulting state. If `subject` is given, the room must have been created with that
+    /// subject.
     pub(crate) async fn verify_chain(&self, room: &v1::Room, subject: Option<&Subject>) -> Result<RosterChain, Error> {
         let id = RoomId::from_bytes(&room.room_id)
             .map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))?;
@@ -142,8 +146,8 @@ impl<P: Platform> Client<P> {
         Ok(chain)
     }
 
-    /// Extends `chain` with fetched events up to the head that `room` names. Returns `None` if the events do not lead
-    /// to that head.
+    /// Fetches the membership events that follow `chain`, and applies them up to the newest event that `room` names.
+    /// Returns `None` if their hashes do not lead to that event.
     async fn follow_chain(
         &self,
         mut chain: Option<RosterChain>,
@@ -223,7 +227,8 @@ impl<P: Platform> Client<P> {
         Err(Error::new(ErrorCode::SequenceMismatch, message))
     }
 
-    /// Signs and sends the next event of a chain. Returns `None` if a concurrent change came first.
+    /// Signs a membership event and asks the nodes to append it to the room's history. Returns `None` if another change
+    /// was appended first.
     async fn try_append_event(
         &self,
         chain: &RosterChain,

@@ -18,8 +18,8 @@ pub(crate) fn is_agent_answer_room(subject: &Subject) -> bool {
 }
 
 impl RoomSettings {
-    /// Returns whether a room with these settings and this subject gets the spare admin. Private rooms, forward-secret
-    /// rooms and rooms for an agent's answers do not.
+    /// Returns whether a new room with these settings and this subject gets the recovery user as a second admin (the
+    /// spare admin). Private rooms, forward-secret rooms and rooms for an agent's answers do not.
     #[doc(hidden)]
     pub fn takes_spare_admin(&self, subject: &Subject) -> bool {
         let is_forward_secret = self.policy.encrypt && self.keyrings == Some(false);
@@ -28,8 +28,8 @@ impl RoomSettings {
 }
 
 impl RosterChain {
-    /// Returns whether the room qualifies for the spare admin and has never had it. A room from which an admin has
-    /// removed the root does not get it again.
+    /// Returns whether the room should have the recovery user as a second admin (the spare admin), and has never had
+    /// that user as a member. Once an admin has removed that user, it is not added again.
     fn lacks_spare_admin(&self) -> bool {
         let settings = RoomSettings::new(self.policy).keyrings(self.keyrings).private(self.spare_admin == Some(false));
         !self.root_was_ever_member && settings.takes_spare_admin(&self.subject)
@@ -43,8 +43,8 @@ impl RosterChain {
 }
 
 impl<P: Platform> Client<P> {
-    /// Returns the verified handle of the spare admin. Returns `None` if this client has no root, or the root was
-    /// created without that role.
+    /// Returns the verified handle of the spare admin: the user of the root of trust, who is a second admin of new
+    /// rooms. Returns `None` if this client has no root, or the root was created without that role.
     #[doc(hidden)]
     pub async fn spare_admin(&self) -> Result<Option<Handle>, Error> {
         Ok(self.root_certificate().await?.filter(|root| root.is_spare_admin).map(|root| root.user))
@@ -118,7 +118,8 @@ impl<P: Platform> Client<P> {
         Ok(subjects)
     }
 
-    /// Returns whether a room lacks the spare admin, and no admin has opted out by removing an earlier root.
+    /// Returns whether the recovery user should be added to a room as a second admin (the spare admin). That is so if
+    /// the room lacks that user, and no admin has opted out by removing an earlier recovery user.
     pub(crate) async fn wants_spare_admin(&self, chain: &RosterChain) -> Result<bool, Error> {
         let Some(root) = self.root().filter(|_| chain.lacks_spare_admin()) else { return Ok(false) };
         if chain.members.awaits_key(root.0) {
@@ -134,8 +135,9 @@ impl<P: Platform> Client<P> {
         Ok(true)
     }
 
-    /// Removes the user of a replaced root from a room, to make way for this client's root. Any other removal of a root
-    /// keeps the room out of [`rooms_without_spare_admin`](Self::rooms_without_spare_admin).
+    /// Removes the user of a former root of trust from a room, so that this client's root can become the room's spare
+    /// admin instead. Removing a root in any other way counts as opting out, and the room is then not listed by
+    /// [`rooms_without_spare_admin`](Self::rooms_without_spare_admin).
     #[doc(hidden)]
     pub async fn remove_replaced_root(&self, subject: &Subject, user: &Handle) -> Result<(), Error> {
         let removal = RosterEvent {
@@ -147,8 +149,9 @@ impl<P: Platform> Client<P> {
         self.append_roster_event(subject.into(), |_| removal.clone()).await.map(drop)
     }
 
-    /// Adds the spare admin if the room lacks it and `is_wanted` agrees. The decision uses the same chain that the
-    /// signed event continues, so a node cannot show one room for the decision and another for the signature.
+    /// Adds the recovery user to a room as a second admin (the spare admin), if the room lacks that user and
+    /// `is_wanted` returns true. The decision and the signed event use the same verified membership history, so a node
+    /// cannot substitute another room in between.
     pub(crate) async fn append_spare_admin(
         &self,
         room: RoomKey,

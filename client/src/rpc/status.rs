@@ -52,7 +52,8 @@ impl<P: Platform> Client<P> {
         self.core.probe(PEER_STATUS_TIMEOUT, &Target::Only(address), attempt).await
     }
 
-    /// Returns the target for the node with this name or address, or for any node if `node` is `None`.
+    /// Returns the `Target` that sends a call to the node with this name or address, or to any node if `node` is
+    /// `None`.
     pub(crate) fn target_for_node(&self, node: Option<&str>) -> Target {
         node.map_or_else(|| self.core.target(Target::Any), |node| Target::Only(node.into()))
     }
@@ -103,8 +104,9 @@ fn reachable_count(status: &v1::GetStatusResponse) -> usize {
     status.nodes.iter().filter(|node| node.reachable).count()
 }
 
-/// Returns the client addresses of the nodes that may reach more nodes than the one that sent `status`. These are the
-/// reachable nodes that hear an unreachable one and, if the sender reaches no majority, all unreachable nodes.
+/// Returns the client addresses of the nodes that may have a better view of the cluster than the node that sent
+/// `status`. They include each node that is in contact with both the sender and a node that the sender cannot reach. If
+/// the sender reaches no majority, they also include all nodes that it cannot reach.
 fn better_connected_nodes(status: &v1::GetStatusResponse) -> Vec<String> {
     let has_majority = 2 * reachable_count(status) > status.nodes.len();
     let is_missed = |id: u64| status.nodes.iter().any(|node| node.node_id == id && !node.reachable);

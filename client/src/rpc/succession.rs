@@ -44,8 +44,8 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Records a permanent error of one room in `left`. Returns a transient error instead, which ends the whole
-    /// handover, because each further room would wait for the same outage.
+    /// Handles the result of one step for `room`. A permanent error is recorded in `left`, and the handover goes on. A
+    /// transient error is returned and ends the handover, because each further room would wait for the same outage.
     pub(crate) fn note(&mut self, room: &Subject, result: Result<(), Error>) -> Result<(), Error> {
         match result {
             Err(error) if !error.is_transient() => self.left.push((room.clone(), error)),
@@ -92,7 +92,8 @@ impl Memberships {
         !self.0.contains_key(user)
     }
 
-    /// Returns whether a member was removed in order to be replaced by the key with this fingerprint.
+    /// Returns whether a member was removed only in order to be added again with the user key that has this
+    /// fingerprint.
     pub(super) fn awaits_key(&self, key: [u8; 32]) -> bool {
         self.0.values().any(|member| member.is_returning && member.key == key[..])
     }
@@ -158,8 +159,9 @@ impl<P: Platform> Client<P> {
         self.core.consumer_hand_over(&self.core.target(Target::Any), request).await.map(drop)
     }
 
-    /// Removes a room whose admins are all revoked or have a new key. Needs the cluster's admin role. Devices that have
-    /// pinned the room refuse the next one with its subject until they [accept it](crate::e2e::Sealer::replacement).
+    /// Removes a room that nobody can manage any more, because each of its admins is revoked or has a new key. Needs
+    /// the cluster's admin role. Devices that remember the room refuse a new room with the same subject until they
+    /// [accept it](crate::e2e::Sealer::replacement).
     #[doc(hidden)]
     pub async fn free_room(&self, room: RoomId) -> Result<(), Error> {
         self.check_level("remove room", SUCCESSION_LEVEL, "remove a room without a working admin").await?;

@@ -11,14 +11,15 @@ use crate::transport::nodes::Node;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// The interval at which a signed-in client refreshes the addresses of the nodes. It is shorter than moving a node to
-/// another host takes, and cheap, because nodes answer from memory.
+/// The interval at which a signed-in client refreshes the addresses of the nodes. Moving a node to another host takes
+/// longer than this interval. A refresh is cheap, because nodes answer from memory.
 #[doc(hidden)]
 pub const ADDRESS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 impl<P: Platform> Core<P> {
-    /// Starts a task that refreshes the nodes' addresses periodically. The task ends when the token of this
-    /// `generation` is replaced, the nodes refuse the credentials, or the client is dropped.
+    /// Starts a task that refreshes the nodes' addresses periodically. `generation` is the number of the current
+    /// sign-in. The task ends when the client signs in again, the nodes refuse the credentials, or the client is
+    /// dropped.
     pub(super) fn spawn_address_refresh(&self, generation: u64) {
         if self.config.pin.is_some() {
             return;

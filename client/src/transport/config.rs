@@ -19,14 +19,14 @@ pub struct ClientConfig {
     pub cluster_id: Option<ClusterId>,
     /// The name ("n2") or address of the only node to use. If set, the client does not fail over.
     pub pin: Option<String>,
-    /// The time limit of a call with all its retries. Every call is safe to repeat. An attempt may run past this limit
-    /// if it has already lasted for `answer_timeout` and still makes progress.
+    /// The time limit of a call, including all its retries. Every call is safe to repeat. A slow attempt may exceed
+    /// this limit while it still makes progress, provided that it has already lasted for `answer_timeout`.
     pub patience: Duration,
-    /// An attempt fails once the node has been silent for this long. This also applies to older nodes, which report no
-    /// progress.
+    /// The time for which a node may be silent before an attempt of a call fails. It also applies to older nodes, which
+    /// send no progress reports while they work.
     pub attempt_timeout: Duration,
-    /// A publish is sent again through another node once its node has been silent for this long. If the node reports
-    /// progress, this timeout applies to all calls and subscriptions.
+    /// The time for which a node may be silent before a publish is resent through another node. For a node that sends
+    /// progress reports while it works, the same limit applies to all calls and subscriptions.
     pub answer_timeout: Duration,
     /// Time without any message, heartbeats included, after which a subscription moves to another node.
     pub silence_timeout: Duration,

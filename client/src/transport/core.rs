@@ -68,7 +68,8 @@ enum CallKind {
     Change,
     /// A call that changes nothing, so it is also sent to another node while the first is silent.
     Read,
-    /// A long poll or stream. It takes a stream permit, so that it does not hold up other calls on its connection.
+    /// A long poll or a stream. It reserves one of a connection's limited places for streams, so that it does not hold
+    /// up other calls.
     Wait,
     /// A call that needs no sign-in, and carries no token.
     Anonymous,
@@ -162,8 +163,8 @@ impl<P: Platform> Core<P> {
         self.cluster.get().copied().unwrap_or_default()
     }
 
-    /// Returns the node to which the configuration restricts this client, or `preferred` if there is no such
-    /// restriction.
+    /// Chooses where a call is sent: to the one node that the configuration restricts this client to, if any, and
+    /// otherwise to `preferred`.
     pub fn target(&self, preferred: Target) -> Target {
         self.config.pin.clone().map_or(preferred, Target::Only)
     }
@@ -261,8 +262,9 @@ impl<P: Platform> Core<P> {
         self.call_with_retries(self.config.patience.min(patience), target, CallKind::Probe, attempt)
     }
 
-    /// Returns the deadline for the retries of a step that begins now and may take `patience`. Returns `Duration::MAX`
-    /// if the client's own time limit is at least as strict.
+    /// Returns the monotonic time after which a step that begins now must stop retrying, given its time limit
+    /// `patience`. Returns `Duration::MAX`, meaning no additional deadline, unless `patience` is shorter than the
+    /// client's own time limit.
     pub fn deadline_for_step(&self, patience: Duration) -> Duration {
         if patience < self.config.patience { self.platform.now() + patience } else { Duration::MAX }
     }
@@ -396,7 +398,8 @@ impl<P: Platform> Core<P> {
         if link.reports_progress() { attempt_timeout.min(answer_timeout) } else { attempt_timeout }
     }
 
-    /// Avoids a node that has timed out, as each further attempt there would cost another timeout.
+    /// Records that the node at `address` has timed out, so that calls avoid it for a while. Each further attempt there
+    /// would cost another timeout.
     pub fn note_silence(&self, address: &str) {
         self.vitals.suspect_outage();
         let mut nodes = self.nodes();

@@ -9,13 +9,15 @@ use crate::transport::link::CallWatchdog;
 use crate::transport::platform::{Platform, random};
 use crate::{ClientEvent, Error};
 
-/// The maximum number of new sign-ins in a row. If tokens are refused more often, expiry is not the cause.
+/// The maximum number of times in a row that the client signs in again after a node has refused its token. If tokens
+/// are refused more often, their expiry is not the cause.
 const SIGN_INS_MAX: u32 = 2;
 /// The upper bound of the first backoff pause. It is short, so that the next node is tried almost at once.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// The longest backoff pause. An election takes about half a second, so a longer pause would only delay the recovery.
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
-/// A node fails a request that makes no progress within this time: 2 s plus ten round trips of 300 ms.
+/// The longest time for which a node lets a request make no progress before it answers with an error: 2 s plus ten
+/// round trips of 300 ms.
 const STALLED_REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -27,7 +29,8 @@ pub(crate) struct Failover {
 }
 
 impl Failover {
-    /// Discards the refused token if a new sign-in may cure `error`. Returns whether the caller should retry at once.
+    /// Returns whether the caller should sign in again and retry at once, because `error` may only mean that the token
+    /// has expired. If so, also discards the refused token.
     pub async fn should_sign_in_again<P: Platform>(&mut self, core: &Core<P>, generation: u64, error: &Error) -> bool {
         let anew = error.code == ErrorCode::Unauthenticated && self.may_sign_in();
         if anew {
@@ -80,7 +83,8 @@ impl Failover {
 #[derive(Debug)]
 pub(crate) struct Deadline {
     at: Duration,
-    /// The extension of the deadline: the duration of the longest attempt that made progress but then failed.
+    /// The extra time that is added to the deadline. It is the duration of the longest attempt that made progress but
+    /// then failed.
     extension: Duration,
 }
 

@@ -7,13 +7,14 @@ use unibus_proto::limits::REQUEST_BYTES_TARGET;
 
 use crate::transport::link::LONG_ROUND_TRIP;
 
-/// The lowest limit of bytes in flight: two full requests with their overhead, so that one travels while the other is
-/// stored.
+/// The lower bound of the adaptive limit on bytes that are sent but not yet acknowledged. It fits two full requests
+/// with their overhead, so that one can travel while a node stores the other.
 const IN_FLIGHT_BYTES_MIN: usize = 5 * REQUEST_BYTES_TARGET / 2;
-/// The highest limit of bytes in flight. It equals a connection's flow-control window, and allows 220 Mbit/s at a round
-/// trip of 300 ms.
+/// The upper bound of the adaptive limit on bytes that are sent but not yet acknowledged. It equals a connection's
+/// flow-control window, and allows 220 Mbit/s at a round trip of 300 ms.
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
-/// Extra latency that is attributed to disks and schedulers, and not to queueing in the network.
+/// The extra latency that is tolerated as jitter of disks and schedulers, before a slow answer counts as a sign of
+/// queueing in the network.
 const LATENCY_JITTER: Duration = Duration::from_millis(50);
 
 /// An adaptive limit of the bytes in flight. It is the measured throughput times twice the shortest latency, so it

@@ -14,13 +14,16 @@ use crate::transport::nodes::Node;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
-/// The result of one attempt. An error comes with the generation of the sign-in token that the attempt used.
+/// The result of one attempt of a call. An error is paired with the number of the sign-in whose token the attempt used,
+/// so that exactly that token can be discarded.
 pub(crate) type AttemptResult<T> = Result<T, (u64, Error)>;
 
-/// The nodes to which a hedged request has been sent so far.
+/// The state of a request that is sent to further nodes while the first ones are slow to answer (hedging). It records
+/// the nodes that were asked so far.
 struct HedgedRequest {
     nodes: Vec<(Node, CallWatchdog)>,
-    /// The nodes that failed with an error that another node may not have, in the order of their answers.
+    /// The nodes whose attempts failed with an error that is specific to that node, each with its error, in the order
+    /// in which they answered.
     failed: Vec<(Node, (u64, Error))>,
 }
 
@@ -77,7 +80,8 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// Avoids the nodes that failed before `winner` answered, or were silent for longer than `hedge`.
+    /// Makes later calls avoid the nodes that did worse than `winner`, the node that answered a request sent to
+    /// several. Those are the nodes that failed first, or were silent for longer than `hedge`.
     fn avoid_slower_nodes(&self, asked: &HedgedRequest, winner: &Node, hedge: Duration, step: &str) {
         let now = self.platform.now();
         for (node, watch) in asked.nodes.iter().filter(|(node, _)| node.address != winner.address) {
@@ -109,8 +113,9 @@ impl HedgedRequest {
     }
 }
 
-/// Returns whether an error ends a hedged request without waiting for the other nodes. `NO_LEADER` does: the node has
-/// waited long for a leader, so a node that knows one would have answered by now.
+/// Returns whether an error from one node ends a request that was sent to several, without waiting for the others.
+/// `NO_LEADER` is such an error: the node has already waited long for a leader, so a node that knows the leader would
+/// have answered by now.
 fn ends_hedging(error: &Error) -> bool {
     error.code == ErrorCode::NoLeader || !error.is_transient()
 }

@@ -20,8 +20,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// The maximum number of streams and long polls on a node's main connection, which also carries all other calls.
 const MAIN_CONNECTION_STREAMS_MAX: usize = REQUESTS_PER_CONNECTION_MAX / 2;
-/// The maximum number of streams and long polls on each overflow connection. It suits older nodes too, which carry 100
-/// streams per connection and let 64 calls wait.
+/// The maximum number of streams and long polls on each additional connection, which the client opens when a node's
+/// main connection is full. The limit also suits older nodes, which serve 100 streams per connection and queue 64 more
+/// calls.
 const OVERFLOW_CONNECTION_STREAMS_MAX: usize = REQUESTS_PER_CONNECTION_MAX - 4;
 
 /// Selects the node to which a call is sent.
@@ -88,7 +89,8 @@ struct KnownNode {
     overflow: Vec<OverflowConnection>,
     consecutive_failures: u32,
     backoff_until: Duration,
-    /// The node is avoided until this time. Unlike `backoff_until`, a successful call does not reset it.
+    /// The monotonic time until which calls avoid this node because it was slow or silent. Unlike `backoff_until`, a
+    /// successful call does not reset it.
     avoided_until: Duration,
 }
 
@@ -313,8 +315,8 @@ impl NodeDirectory {
         self.find_or_add_node(address).avoided_until = now + BACKOFF_MAX;
     }
 
-    /// Drops the connections to a node that have been silent for `time`, so that new ones are opened. This machine's
-    /// own address may have changed.
+    /// Drops the connections to a node that have received nothing for `time`, so that the next calls open new ones. The
+    /// old connections may be dead because this machine's own address has changed.
     pub fn drop_silent_links(&mut self, address: &str, time: Duration) {
         let entry = self.find_or_add_node(address);
         entry.link.take_if(|link| link.has_fallen_silent(time));

@@ -34,8 +34,8 @@ pub trait Platform: Clone + Send + Sync + 'static {
         + Sync
         + 'static;
 
-    /// Returns the platform value that a new client stores, so that each client can get resources of its own. By
-    /// default it returns `self`.
+    /// Adapts the platform for a new client. An implementation can use this to give each client resources of its own.
+    /// The default returns `self` unchanged.
     #[must_use]
     fn for_client(self) -> Self {
         self

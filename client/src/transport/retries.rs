@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::transport::platform::Platform;
 
-/// The time for which a call is still retried after its requested wait has ended. It exceeds a failover with an
-/// election.
+/// The extra time for which a call that waits for a job or a lock is retried after its requested wait has ended. It is
+/// longer than a failover that includes a leader election.
 const FAILOVER_TIME: Duration = Duration::from_secs(5);
 
 tokio::task_local! {

@@ -34,8 +34,8 @@ const TOPOLOGY_TIMEOUT: Duration = Duration::from_millis(500);
 /// one call).
 const SIGN_IN_HEDGE_DELAY: Duration = Duration::from_millis(300);
 
-/// If the times in two consecutive challenges differ by more than this many milliseconds, the node's clock was
-/// corrected between them.
+/// The client assumes that a node's clock was corrected if the timestamps of two consecutive sign-in challenges differ
+/// by more than this many milliseconds.
 const CLOCK_JUMP_THRESHOLD_MS: u64 = 2_000;
 
 /// The sign-in token that a call sends as its `authorization` metadata.
@@ -151,12 +151,13 @@ impl<P: Platform> Core<P> {
         self.tokens.current.lock().await.1.as_ref().map(|current| current.authorization.clone())
     }
 
-    /// Returns the generation of the newest token, even if a node has refused that token since.
+    /// Returns the number of the sign-in that produced the newest token, even if a node has refused that token since.
     pub(super) async fn token_generation(&self) -> u64 {
         self.tokens.current.lock().await.0
     }
 
-    /// Drops the token of this generation after a node has refused it.
+    /// Discards the cached token after a node has refused it, unless a later sign-in than number `generation` has
+    /// already replaced it.
     pub async fn forget_token(&self, generation: u64) {
         let mut slot = self.tokens.current.lock().await;
         slot.1.take_if(|current| current.authorization.generation == generation);

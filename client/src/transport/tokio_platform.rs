@@ -21,20 +21,22 @@ use crate::error::cause::describe_cause;
 use crate::transport::task_group::TaskGroup;
 use crate::{Error, ErrorCode, Platform};
 
-/// Time limit for connecting. A dead host does not answer a SYN, and the next node must still be tried within the
-/// promised 3 s.
+/// The time limit for opening a TCP connection to a node. A dead host does not answer at all, and the client must still
+/// try the next node within 3 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit for the TLS handshake. Pings begin only after it, so a connection that falls silent earlier would block
-/// all later calls to its node.
+/// The time limit for the TLS handshake. Keep-alive pings begin only after the handshake, so without this limit a
+/// stalled handshake would block all later calls to that node.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval of HTTP/2 pings. An idle connection that has stalled is closed within this interval plus
-/// [`KEEP_ALIVE_TIMEOUT`], which lets a ping queue behind 1 MiB at 1 Mbit/s. Calls notice silence sooner by themselves.
+/// The interval of HTTP/2 keep-alive pings. An idle connection that has stalled is closed within this interval plus
+/// [`KEEP_ALIVE_TIMEOUT`]. That timeout is long enough for a ping to wait behind 1 MiB of data at 1 Mbit/s. Running
+/// calls have their own, shorter timeouts.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP/2 flow-control window of a stream. It lets a subscriber's full queue (4 MiB) be in flight.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// The HTTP/2 flow-control window of a connection. A stream's unread bytes count against it too, so it covers the
-/// windows of all calls and of as many subscriptions. No stream then holds up another.
+/// The HTTP/2 flow-control window of a connection, in bytes. The unread bytes of every stream count against it. It
+/// therefore fits the full windows of the maximum number of calls plus as many subscriptions, so that no stream holds
+/// up another.
 const CONNECTION_WINDOW_BYTES: u32 = 2 * REQUESTS_PER_CONNECTION_MAX as u32 * STREAM_WINDOW_BYTES;
 /// The maximum size of an HTTP/2 frame. A subscription's batch needs only a few such frames, and another answer on the
 /// same connection waits for at most one.

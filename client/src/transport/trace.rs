@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-/// The maximum number of traces that one request names. Nodes ignore further ones.
+/// The maximum number of trace contexts (`traceparent`s) that one request carries for its messages. Nodes ignore
+/// further ones.
 const TRACES_MAX: usize = 16;
 /// The offsets of the dashes in a `traceparent`, which has the form `00-<trace id>-<span id>-<flags>`.
 const DASH_OFFSETS: [usize; 3] = [2, 35, 52];

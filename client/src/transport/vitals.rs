@@ -15,7 +15,7 @@ use crate::transport::event::EventBroadcaster;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionState {
-    /// The bus has not reached the cluster yet, and has not tried for long.
+    /// The bus has not reached the cluster yet, but has not tried long enough for that to count as an outage.
     Connecting,
     /// No outage is known.
     Connected,

@@ -19,23 +19,25 @@ use crate::{Error, ErrorCode};
 
 /// The prefix of the key store's records for replaced user keys.
 const REPLACED_KEY_PREFIX: &str = "replaced/";
-/// The time in milliseconds until an uncertified guest is looked up again, so that a burst of messages costs one
-/// lookup.
+/// The time in milliseconds for which this device remembers that a guest (a publisher who is not a member) has no
+/// certificate. A burst of the guest's messages thus costs only one lookup.
 const GUEST_RECHECK_MS: u64 = 10_000;
-/// Maximum number of remembered guests, which take less than 1 MiB.
+/// The maximum number of guests (publishers who are not members) whose certificate lookups are cached. They take less
+/// than 1 MiB.
 const GUESTS_MAX: usize = 4096;
 
 /// A cache of certificate lookups for guests. It maps a handle and a key fingerprint to whether the key is certified,
 /// and to the time of the lookup in milliseconds since the Unix epoch.
 pub(in crate::e2e) type GuestCache = BTreeMap<(Handle, [u8; 32]), (bool, u64)>;
 
-/// Returns the name of the record for a user's key that a person has verified or supplied. That record is separate from
-/// the pin of the key for which this device encrypts, which follows the rosters.
+/// Returns the name of the key store's record for a user's key that a person has verified or supplied. The key for
+/// which this device encrypts has a separate record, because it follows the rooms' signed membership.
 fn compared_key_record_name(user: &Handle) -> String {
     format!("compared/{user}")
 }
 
-/// Loads the pin of the user's key that a person has verified on this device, or else has supplied to it.
+/// Loads the record of a user's key that a person has verified on this device. If there is none, loads the record of a
+/// key that a person has supplied, such as from a public card.
 fn load_verified_or_supplied_pin<P: Platform>(
     records: &Records<'_, P>,
     user: &Handle,
@@ -56,9 +58,9 @@ fn compared_key_mismatch_error(user: &Handle) -> Error {
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Pins a key that did not come from the nodes, such as that of a user whom the caller has added.
-    /// [`Unibus::add_member`](crate::Unibus::add_member) signs no other key for that user, except a
-    /// [verified](Self::verify) one.
+    /// Remembers the key in `card` as the trusted key of its user. Use it for a key that did not come from the nodes,
+    /// such as that of a user whom the caller has added. [`Unibus::add_member`](crate::Unibus::add_member) then accepts
+    /// no other key for that user, except a [verified](Self::verify) one.
     #[doc(hidden)]
     pub async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
         self.put(
@@ -91,15 +93,17 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Returns whether the signer of a change is certified as an admin. Without a root, any signer counts.
+    /// Returns whether the replacement of a user's key was signed by a certified cluster admin. Always true if this
+    /// client has no root of trust.
     async fn is_signed_by_admin(&self, change: &ReplacedKey) -> Result<bool, Error> {
         let Ok(admin) = change.by.parse() else { return Ok(false) };
         let certified = self.client.certified(&admin, change.by_fingerprint).await?;
         Ok(self.client.root().is_none() || certified.is_some_and(|certified| certified.is_admin))
     }
 
-    /// Fails if a key change would replace a key that this device knows, unless its signer is a certified admin or the
-    /// new key is certified. A replaced root's signature no longer counts, but the new root certifies the key again.
+    /// Fails if `change` would replace a user key that this device knows, unless a certified admin has signed the
+    /// change or the new key has a certificate. The second case covers a change that a former root of trust has signed:
+    /// that signature no longer counts, but the new root certifies the key again.
     async fn check_key_replacement(&self, user: &Handle, change: &ReplacedKey) -> Result<(), Error> {
         let replaces = self.known(user).await?.is_some_and(|known| known.fingerprint != change.fingerprint);
         if !replaces
@@ -116,9 +120,9 @@ impl<P: Platform> Sealer<P> {
         Err(self.client.not_certified_error(message).await)
     }
 
-    /// Returns a channel that reports each user for whom this sealer or a fork begins to encrypt under an unverified
-    /// new key. That happens if a room's admin has signed the new key, while another key was verified or
-    /// [pinned](Self::pin_key) on this device.
+    /// Returns a channel that reports each user for whom this program's readers and publishers begin to encrypt with a
+    /// new, unverified user key. That happens if a room's admin has signed the new key, although a different key was
+    /// verified or [supplied](Self::pin_key) on this device.
     #[doc(hidden)]
     pub fn uncompared_keys(&self) -> mpsc::Receiver<Handle> {
         self.shared.uncompared_key_events.watch()
@@ -131,7 +135,7 @@ impl<P: Platform> Sealer<P> {
         VerifiedDevices::read(self.client.cluster_id(), user.clone(), &answer, self.client.core.platform.wall_ms())
     }
 
-    /// Loads the pins that the key store has for `users`. Unknown users are left out.
+    /// Loads the user keys and device lists that the key store remembers for `users`. Unknown users are left out.
     pub(in crate::e2e) async fn load_user_pins(
         &self,
         users: impl IntoIterator<Item = &Handle>,
@@ -223,9 +227,9 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Saves a change of a user's key, and returns it. Returns `None` if the signer's key differs from the one that
-    /// this device has pinned for that admin, and the admin's key was never replaced.
-    /// [`replaced_keys`](Self::replaced_keys) lists the change until one of the user's devices is verified.
+    /// Saves that a user's key was replaced, and returns that change. Returns `None` if the signature is suspect: this
+    /// device remembers a different key for the signing admin, and that admin's key was never replaced.
+    /// [`replaced_keys`](Self::replaced_keys) lists the change until a person verifies one of the user's devices.
     pub(in crate::e2e) async fn record_key_replacement(
         &self,
         user: &Handle,

@@ -21,15 +21,15 @@ use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Reason, Situation};
 
-/// The prefix of the key store's records that pin a subject to an encrypted room.
+/// The name prefix of the key store's records that remember which encrypted room each subject belongs to.
 const RECORD_PREFIX: &str = "room/";
 
-/// Returns the name of the key store's record that pins `subject` to an encrypted room.
+/// Returns the name of the key store's record that remembers which encrypted room `subject` belongs to.
 pub(in crate::e2e) fn room_pin_record_name(subject: &str) -> String {
     format!("{RECORD_PREFIX}{subject}")
 }
 
-/// The pins of all rooms that the store knows.
+/// Loads all rooms that the key store remembers as trusted, in the form of a trust file's entries.
 fn load_room_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoom>, Error> {
     let mut pins = Vec::new();
     for prefix in [RECORD_PREFIX, signed::RECORD_PREFIX] {
@@ -43,8 +43,8 @@ fn load_room_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoo
 }
 
 impl<P: Platform> Sealer<P> {
-    /// Checks the room that the nodes report for a subject against the trust file and the key store. If the room is
-    /// encrypted, pins it. Its roster must then be in `state`.
+    /// Checks the room that the nodes report for a subject against the trust file and the key store. Remembers an
+    /// encrypted room as trusted; the caller must have loaded its verified roster into `state`.
     pub(in crate::e2e) async fn check_and_pin_room(
         &self,
         state: &mut SealerState,
@@ -115,8 +115,9 @@ impl<P: Platform> Sealer<P> {
         .await
     }
 
-    /// Returns the latest signed creation time among the rooms that are pinned under `subject`, in the trust file or
-    /// the key store, and the removed room that last had the subject. The time is in milliseconds since the Unix epoch.
+    /// Returns the creation time of the newest room that this device knows under `subject`, in milliseconds since the
+    /// Unix epoch. It considers the trust file, the key store, and the removed room that last had the subject, and uses
+    /// the times that the creators have signed.
     pub(in crate::e2e) async fn latest_creation_ms(&self, subject: &Subject) -> Result<Option<u64>, Error> {
         let mut known = Vec::from_iter(self.shared.trust.room(subject).map(PinnedRoom::lineage));
         known.extend(self.former_lineage(subject).await?);
@@ -171,7 +172,8 @@ impl<P: Platform> Sealer<P> {
         if agrees { Ok(()) } else { Err(Trust::redirected_error(pinned, id, is_encrypted)) }
     }
 
-    /// Returns whether `subject` is pinned to an encrypted room other than `id`, and no admin has replaced that room.
+    /// Returns whether this device remembers an encrypted room other than `id` under `subject`, and no admin has
+    /// replaced that room.
     pub(in crate::e2e) async fn is_pinned_to_other_room(
         &self,
         state: &mut SealerState,
@@ -185,14 +187,15 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Returns whether this sealer has pinned the subject of `message` to another room than the message's.
+    /// Returns whether this sealer remembers a different room under the subject of `message` than the room that the
+    /// message came from.
     pub(crate) async fn knows_other_room(&self, message: &crate::Received) -> bool {
         self.state.lock().await.rooms.get(&*message.subject).is_some_and(|known| *known != message.room_id)
     }
 
-    /// Drops the in-memory pin of `subject` to a room other than `id`, if another program of this device has already
-    /// replaced that room in the key store. That program has also removed the records with which this one could verify
-    /// the replacement.
+    /// Forgets the room that this program has cached for `subject`, if that room is not `id` and another program of
+    /// this device has already replaced it in the key store. This program cannot verify the replacement itself, because
+    /// the other program has removed the records needed for that.
     async fn sync_pin_with_store(&self, state: &mut SealerState, subject: &str, id: RoomId) -> Result<(), Error> {
         let Some(known) = state.rooms.get(subject).copied().filter(|known| *known != id) else { return Ok(()) };
         let place = room_pin_record_name(subject);
@@ -204,9 +207,10 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Unpins `subject` from the room `old` if that room was legitimately replaced, and returns whether it was. That is
-    /// so if an admin of `old` has signed its removal, or has later created the room `new`, or if a restore has lost
-    /// `old`. The second case serves former members, who are not shown the removal.
+    /// Forgets that `subject` belongs to the room `old` if that room was legitimately replaced, and returns whether it
+    /// was. A replacement is legitimate in three cases: an admin of `old` has signed its removal, such an admin has
+    /// later created the room `new`, or a restore has lost `old`. Former members need the second case, because they are
+    /// not shown the removal.
     pub(in crate::e2e) async fn unpin_if_replaced(
         &self,
         state: &mut SealerState,
@@ -230,7 +234,7 @@ impl<P: Platform> Sealer<P> {
         Ok(is_replaced)
     }
 
-    /// Removes the pin of `subject` to `room`. The device still remembers that the subject was encrypted.
+    /// Forgets that `subject` belongs to `room`. The device still remembers that the subject's room was encrypted.
     pub(in crate::e2e) async fn unpin_room(
         &self,
         state: &mut SealerState,
@@ -311,8 +315,8 @@ impl<P: Platform> Sealer<P> {
         self.build_trust_file(&rooms, |pinned| subjects.iter().any(|subject| subject.as_str() == pinned)).await
     }
 
-    /// Builds a trust file that pins the encrypted and signed rooms among `rooms`, and their members. It also keeps
-    /// this device's existing pins of the subjects for which `is_wanted` is true.
+    /// Builds a trust file that lists the encrypted and signed rooms among `rooms`, and their members. It also includes
+    /// the rooms that this device already trusts under subjects for which `is_wanted` returns true.
     async fn build_trust_file(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
         let mut trust = self.shared.trust.with_rules_only_for(self.client.cluster_id());
         let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
@@ -374,8 +378,9 @@ impl<P: Platform> Sealer<P> {
         Ok(roster.is_some() && trust.check_rules(&subject, id, roster).is_err())
     }
 
-    /// Verifies a room from a listing, and returns its id with a state that holds its roster. Returns `None` if the
-    /// room is not encrypted, its creator is not entitled, or this user has lost access since the listing.
+    /// Verifies a room from a listing, and returns its id with a new `SealerState` that holds its verified roster.
+    /// Returns `None` if the room is not encrypted, its creator has no certified right to create it, or this user has
+    /// lost access since the listing.
     pub(in crate::e2e) async fn verify_listed_encrypted(
         &self,
         room: &Room,

@@ -41,26 +41,28 @@ pub(in crate::e2e) struct Roster {
     height: u64,
     creation: Option<[u8; 32]>,
     anchor: Option<[u8; 32]>,
-    /// The key epochs (generations of the room's keys) that a roster event began: the event's sequence, and the epoch
-    /// from then on without counting `epoch_bumps`.
+    /// The changes of the room's key generation (epoch) that membership events have caused. Each pair is the event's
+    /// sequence and the new epoch. That epoch does not count the unsigned changes in `epoch_bumps`.
     signed_epochs: Vec<(u64, u64)>,
-    /// The key epochs that began without a roster event: the epoch, and the first sequence to which it applies.
+    /// The changes of the room's key generation (epoch) that no membership event has caused. Each pair is the new epoch
+    /// and the first sequence to which it applies.
     epoch_bumps: Vec<(u64, u64)>,
     roles_and_keys_by_sequence: BTreeMap<Handle, Vec<(u64, RoleAndKey)>>,
     /// The sequence of each roster event, by the event's SHA-256.
     event_sequences: BTreeMap<[u8; 32], u64>,
-    /// The hashes of the roster events after which the room's policy shared its history.
+    /// The hashes of the membership events right after which the room's settings let new members read earlier messages.
     shared_history_events: BTreeSet<[u8; 32]>,
     /// The height (position in the roster's chain) of each event, by the event's SHA-256. Unlike sequences, heights are
     /// signed.
     event_heights: BTreeMap<[u8; 32], u64>,
     roles_and_keys_by_height: BTreeMap<Handle, Vec<(u64, RoleAndKey)>>,
-    /// The heights (positions in the roster's chain) of the events that removed a member only so that the member could
-    /// return with a new key.
+    /// The positions in the membership history (heights) of the events that removed a member only in order to add them
+    /// again with a new user key.
     rekey_removal_heights: BTreeSet<u64>,
     /// Each change of whether the room takes guests: the event's sequence, and the new setting.
     guest_setting_changes: Vec<(u64, bool)>,
-    /// Whether the room shares its history after each change of its policy: the event's sequence, and the setting.
+    /// For each change of the room's policy: the event's sequence, and whether new members may read earlier messages
+    /// from then on.
     history_sharing_changes: Vec<(u64, bool)>,
     /// For each user, the sequence and the signed time in milliseconds of the event that last added the user.
     latest_joins: BTreeMap<String, (u64, u64)>,
@@ -73,9 +75,11 @@ pub(in crate::e2e) struct Roster {
     node_keeps_keyrings: bool,
     /// The cluster's history number when the events were read. Each restore of the cluster begins a new history.
     history: u64,
-    /// The id of each current member's membership: the first eight bytes of the hash of the event that began it.
+    /// For each current member, an id of their current period of membership. It is the first eight bytes of the hash of
+    /// the event that added them.
     membership_ids: BTreeMap<Handle, u64>,
-    /// The ids of the memberships that this device has seen end, in this roster or before a restore.
+    /// The ids of the periods of membership that this device knows to have ended, even if a restore of the cluster has
+    /// since lost the member's removal.
     ended_membership_ids: BTreeSet<u64>,
 }
 
@@ -113,7 +117,8 @@ impl Roster {
         }
     }
 
-    /// Applies a page of roster events and epoch bumps from a node, and returns whether it was the last page.
+    /// Applies a page of membership events and changes of the key generation that a node has sent. Returns whether it
+    /// was the last page.
     pub fn apply_page(&mut self, page: ReadRosterResponse) -> Result<bool, Error> {
         let is_last = page.is_complete || (page.entries.is_empty() && page.bumps.is_empty());
         self.node_knows_keyrings = page.is_complete;
@@ -136,21 +141,22 @@ impl Roster {
         self.history
     }
 
-    /// Adds the ids of memberships that this device has seen end before. Returns the ids of all memberships known to
-    /// have ended.
+    /// Adds `ended` to the ids of the periods of membership that are known to have ended, and returns the combined set.
     pub fn merge_ended_memberships(&mut self, ended: &BTreeSet<u64>) -> BTreeSet<u64> {
         self.ended_membership_ids.extend(ended);
         self.ended_membership_ids.clone()
     }
 
-    /// Returns whether any of these membership ids belongs to a current member who is still given keys.
+    /// Returns whether any member who is currently given keys has one of these ids. Each id identifies one period of
+    /// one user's membership.
     pub fn has_reader_among(&self, memberships: &BTreeSet<u64>) -> bool {
         self.membership_ids
             .values()
             .any(|membership| memberships.contains(membership) && !self.ended_membership_ids.contains(membership))
     }
 
-    /// Returns the members who are given no keys, because this device saw their removal and a restore has lost it.
+    /// Returns the members from whom this device withholds keys. It saw them removed, and they are members again only
+    /// because a restore of the cluster has lost the removal.
     pub fn excluded(&self) -> Vec<Handle> {
         self.membership_ids.keys().filter(|user| self.is_excluded(user)).cloned().collect()
     }
@@ -166,13 +172,15 @@ impl Roster {
         has_ended && !mutants::is(mutants::LOST_REMOVAL_FORGOTTEN)
     }
 
-    /// Returns whether writers use keyrings in this room. A node can deny that it stores keyrings, which only costs
-    /// convenience. It cannot impose them on a room whose admins chose forward secrecy.
+    /// Returns whether publishers store this room's keys on the nodes, encrypted for the members (in keyrings). A node
+    /// can falsely deny that it supports keyrings, which is only inconvenient. It cannot impose them on a room whose
+    /// admins chose forward secrecy.
     pub fn uses_keyrings(&self) -> bool {
         uses_keyrings(&self.room_row) && self.node_keeps_keyrings
     }
 
-    /// Returns whether the nodes may hold keyrings of the room, including those from before it switched to letters.
+    /// Returns whether the nodes may hold encrypted keys (keyrings) of this room, even if the room has since become
+    /// forward secret.
     pub fn may_have_keyrings(&self) -> bool {
         self.had_keyrings && self.node_knows_keyrings
     }
@@ -222,8 +230,8 @@ impl Roster {
         last.is_some_and(|(from, standing)| standing.is_some() || self.rekey_removal_heights.contains(from))
     }
 
-    /// Returns the hash of each roster event with the range of sequences between it and the next event. The range of
-    /// the newest event stops before `end`.
+    /// Returns the hash of each membership event, with the range of sequences from that event to the next one. For the
+    /// newest event, the range stops before the sequence `end`.
     pub fn sequence_ranges_by_event(&self, end: u64) -> Vec<([u8; 32], Range<u64>)> {
         let mut events: Vec<_> = self.event_sequences.iter().map(|(event, sequence)| (*sequence, *event)).collect();
         events.sort_unstable();
@@ -236,14 +244,14 @@ impl Roster {
         self.height
     }
 
-    /// Returns the first key epoch to request from a node, when reading the changes of keys that no roster event
-    /// caused.
+    /// Returns the lowest key generation (epoch) to request from a node, in order to fetch only the unsigned changes of
+    /// the room's keys that this roster does not have yet.
     pub fn next_bump_epoch(&self) -> u64 {
         self.epoch_bumps.last().map_or(0, |(epoch, _)| epoch.saturating_add(1))
     }
 
-    /// Adds key epochs that began without a roster event. Nobody signs these bumps. A node that invents one only causes
-    /// new keys, or keeps messages from being read, which it could do anyway.
+    /// Records changes of the room's key generation (epoch) that no membership event has caused. Such changes are not
+    /// signed. By inventing one, a node can only force new keys or make messages unreadable, which it could do anyway.
     pub fn add_bumps(&mut self, bumps: Vec<EpochBump>) {
         for EpochBump { epoch, from_sequence, .. } in bumps {
             if epoch >= self.next_bump_epoch() {
@@ -348,8 +356,8 @@ impl Roster {
         self.creation
     }
 
-    /// Returns the anchor: the SHA-256 of the newest event that may have taken a right away. All events after the
-    /// anchor only add members.
+    /// Returns the SHA-256 of the newest membership event that may have taken a right away, such as a member's removal.
+    /// That event is called the anchor. All later events only add members.
     pub fn anchor(&self) -> Option<[u8; 32]> {
         self.anchor
     }
@@ -364,8 +372,8 @@ impl Roster {
         self.room_row.closed_ms > 0
     }
 
-    /// Returns whether the room shared its history right after the roster event with the hash `event`. Members may then
-    /// pass on the keys of sessions that began under that event.
+    /// Returns whether the room let new members read earlier messages, right after the membership event with the hash
+    /// `event`. If so, members may pass on the keys of sessions that began while that event was the newest.
     pub fn shares_history_after(&self, event: &[u8; 32]) -> bool {
         self.shared_history_events.contains(event)
     }
@@ -433,7 +441,8 @@ impl Roster {
         event.is_some_and(|event| self.event_sequences.get(&event) == Some(&change.sequence.0))
     }
 
-    /// Returns whether the room's admins had let guests in when a message at `sequence` was stored.
+    /// Returns whether the room allowed guests (publishers who are not members) when the message at `sequence` was
+    /// stored.
     pub fn takes_guests_at(&self, sequence: u64) -> bool {
         value_before(&self.guest_setting_changes, sequence).is_some_and(|guests| *guests)
     }

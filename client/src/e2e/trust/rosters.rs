@@ -77,10 +77,11 @@ impl<P: Platform> Sealer<P> {
         self.read_roster_from_page(state, room, None).await
     }
 
-    /// Like [`read_roster`](Self::read_roster), with the next page if a node has sent it already.
+    /// Updates a room's membership history in `state`, like [`read_roster`](Self::read_roster), but can start with a
+    /// page of events that a node has sent already.
     ///
-    /// A new roster stays out of `state` until it is checked: otherwise a node could plant its first page there by
-    /// failing the request for the second.
+    /// A new roster is put into `state` only after it is checked. Otherwise a node could plant an unchecked first page
+    /// there by failing the request for the second page.
     pub(in crate::e2e) async fn read_roster_from_page(
         &self,
         state: &mut SealerState,
@@ -126,8 +127,8 @@ impl<P: Platform> Sealer<P> {
         roster.creation().map(drop).ok_or_else(|| Error::new(ErrorCode::Corrupt, empty()))
     }
 
-    /// Fetches and applies all remaining pages of a roster, starting with `sent` if given. Returns false if a page
-    /// belongs to another history of the cluster.
+    /// Fetches and applies all remaining pages of a room's membership history, starting with the page `sent` if given.
+    /// Returns false if a page shows that the cluster was restored since the earlier events were read.
     async fn fetch_roster_pages(
         &self,
         room: RoomId,
@@ -148,9 +149,9 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Checks a roster against the pins in the trust file and the key store, updates the stored pins, and puts the
-    /// roster into `state`. The roster is `new`, or else the one already in `state`. After an error, `state` has no
-    /// roster of the room.
+    /// Checks a room's membership history (roster) against what the trust file and the key store remember, updates the
+    /// key store, and puts the roster into `state`. It checks `new` if given, and otherwise the roster that `state` has
+    /// already. After an error, `state` has no roster of the room.
     pub(in crate::e2e) async fn check_roster(
         &self,
         state: &mut SealerState,
@@ -188,8 +189,9 @@ impl<P: Platform> Sealer<P> {
         Ok(())
     }
 
-    /// Tells the client's watchers from which sequence on a restore has lost a room's entries. `history` is the
-    /// cluster's history number when this device last used the room.
+    /// Logs and broadcasts that a restore of the cluster has lost a room's newest entries, with the first lost
+    /// sequence. `history` is the cluster's history number, which each restore changes, from when this device last used
+    /// the room.
     async fn report_cut(&self, room_id: RoomId, roster: &Roster, history: u64) {
         // The room may have been removed, and the news is no reason to fail the call that has found it.
         let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
@@ -198,8 +200,8 @@ impl<P: Platform> Sealer<P> {
         self.client.cut_events().emit(cut);
     }
 
-    /// Returns whether a signed notice says that a restore has lost a room: it was created after the backup, and this
-    /// device has not seen it since the restore.
+    /// Returns whether a restore of the cluster has lost a whole room. That is so if, according to a signed notice of
+    /// the restore, the room was created after the backup, and this device has not seen the room since the restore.
     pub(in crate::e2e) async fn is_room_lost_in_restore(&self, room: RoomId) -> Result<bool, Error> {
         let seen = self.read(|records| RosterPins::load(records, room)).await?;
         let Some(Lineage { created_ms, .. }) = seen.lineage else { return Ok(false) };
@@ -208,13 +210,14 @@ impl<P: Platform> Sealer<P> {
         Ok(seen.trail.roll_back_for_restores(&notices).is_some_and(|rest| rest.pin().is_none()))
     }
 
-    /// Refuses a roster from a backup of the cluster whose creation is not the one that this device has seen.
+    /// Fails if a room's membership history from a cluster backup begins with a different creation event than the one
+    /// that this device remembers.
     pub(in crate::e2e) async fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
         self.read(|records| RosterPins::load(records, room)).await?.check_creation(room, roster)
     }
 
-    /// Fails if a roster contradicts the pins in `seen`, or lacks a pinned event whose loss no signed restore notice
-    /// explains. Returns the recently pinned event hashes (anchors) that remain valid.
+    /// Fails if a room's membership history contradicts what this device remembers (`seen`), or lacks a remembered
+    /// event whose loss no signed notice of a restore explains. Returns the remembered event hashes that remain valid.
     async fn compare_roster_with_pins(
         &self,
         room: RoomId,
@@ -250,8 +253,8 @@ impl<P: Platform> Sealer<P> {
 }
 
 impl SealerState {
-    /// Returns whether a room's roster has a new anchor (an event that may have taken a right away) that was not
-    /// compared with the key store yet.
+    /// Returns whether a room's membership history has a new event that may have taken a right away (an anchor), and
+    /// that was not compared with the key store yet.
     pub(in crate::e2e) fn has_new_anchor(&self, room: RoomId) -> bool {
         self.rosters.get(&room).and_then(Roster::anchor) != self.compared_anchors.get(&room).copied()
     }
@@ -263,14 +266,15 @@ impl SealerState {
     }
 }
 
-/// The pins that the key store holds for one room's roster.
+/// What the key store remembers about one room's membership history, so that a node cannot replace that history or roll
+/// it back.
 #[derive(PartialEq, Eq)]
 struct RosterPins {
     creation: Option<[u8; 32]>,
     anchor: Option<[u8; 32]>,
     lineage: Option<Lineage>,
-    /// The roster's recent anchors (hashes of events that may have taken a right away), to which a restore of the
-    /// cluster can set the pin back.
+    /// The hashes of the room's recent membership events that may have taken a right away. The nodes must show the
+    /// newest one. After a confirmed restore of the cluster, an earlier one suffices.
     trail: PinTrail<[u8; 32]>,
     /// The ids of the memberships that this device has seen end.
     ended: BTreeSet<u64>,
@@ -289,8 +293,8 @@ impl RosterPins {
         })
     }
 
-    /// Returns the pins to store after `roster` was accepted, given the `trail` of the anchors that remain valid. Also
-    /// tells the roster which memberships have ended.
+    /// Returns the updated record to save after `roster` was accepted. `trail` holds the remembered event hashes that
+    /// remain valid. Also adds to `roster` the memberships that this device knows to have ended.
     fn updated_for_roster(&self, roster: &mut Roster, trail: PinTrail<[u8; 32]>, now_ms: u64) -> Self {
         let trail = roster.anchor().into_iter().fold(trail, |trail, anchor| trail.push_if_changed(anchor, now_ms));
         Self {
@@ -302,8 +306,8 @@ impl RosterPins {
         }
     }
 
-    /// Saves these pins if the stored ones still equal `expected`, that is, if no other program has changed them.
-    /// Returns the pins that were stored before.
+    /// Saves this record of a room's membership history if the stored record still equals `expected`, that is, if no
+    /// other program has changed it. Returns the record that was stored before.
     fn save_if_unchanged<P: Platform>(
         &self,
         records: &mut Records<'_, P>,
@@ -340,8 +344,8 @@ impl RosterPins {
     }
 }
 
-/// Pins the roster of a room that this device has created. If another program of the device has pinned the room
-/// already, only checks that the creation is the same.
+/// Remembers the membership history of a room that this device has just created. If another program of the device has
+/// recorded the room already, only checks that the creation event is the same.
 pub(in crate::e2e) fn pin_created_roster<P: Platform>(
     records: &mut Records<'_, P>,
     room: RoomId,
@@ -355,7 +359,8 @@ pub(in crate::e2e) fn pin_created_roster<P: Platform>(
     seen.updated_for_roster(roster, seen.trail.clone(), now_ms).save_if_unchanged(records, room, &seen).map(drop)
 }
 
-/// Adds the memberships that have ended in a roster to those in the store.
+/// Records in the key store which memberships have ended according to a roster, in addition to those that are recorded
+/// already.
 pub(in crate::e2e) fn save_ended_memberships<P: Platform>(
     records: &mut Records<'_, P>,
     room: RoomId,
@@ -366,7 +371,8 @@ pub(in crate::e2e) fn save_ended_memberships<P: Platform>(
     Ok(())
 }
 
-/// Removes the pins of a removed room's roster. Its ended memberships stay, because a restore may bring the room back.
+/// Deletes what the key store remembers about a removed room's membership history. The record of which members were
+/// removed stays, because a restore may bring the room back.
 pub(in crate::e2e) fn remove_roster_pins<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
     records.remove(&creation_record_name(room));
     records.remove(&anchor_record_name(room));
@@ -383,8 +389,8 @@ pub(in crate::e2e) fn load_anchor<P: Platform>(
     records.get::<Option<[u8; 32]>>(&anchor_record_name(room)).map(Option::flatten)
 }
 
-/// Returns whether the key store pins a change that `roster` lacks, or the removal of a member who is still a reader in
-/// `roster`.
+/// Returns whether `roster` is outdated: the key store knows of a membership change that `roster` lacks, or of the
+/// removal of a member to whom `roster` would still give keys.
 pub(in crate::e2e) fn is_roster_behind_pins<P: Platform>(
     records: &Records<'_, P>,
     room: RoomId,
@@ -394,8 +400,8 @@ pub(in crate::e2e) fn is_roster_behind_pins<P: Platform>(
     Ok(seen.is_ahead_of(roster) || roster.has_reader_among(&seen.ended))
 }
 
-/// Returns a room's pin from the key store in the form of a trust file, or `None` if its creation or anchor is not
-/// stored.
+/// Loads what the key store remembers about a room, as an entry for a trust file. Returns `None` if the store lacks the
+/// hash of the room's creation, or of its newest event that may have taken a right away.
 pub(in crate::e2e) fn load_room_pin<P: Platform>(
     records: &Records<'_, P>,
     subject: &str,
@@ -431,7 +437,8 @@ fn anchor_record_name(room: RoomId) -> String {
     format!("anchor/{room}")
 }
 
-/// Returns the name of the record with the recent values of a room's roster pin (its [`PinTrail`]).
+/// Returns the name of the key store's record with the hashes of a room's recent membership events (a [`PinTrail`]), to
+/// which the device can fall back after a restore.
 fn trail_record_name(room: RoomId) -> String {
     format!("anchors/{room}")
 }

@@ -8,14 +8,16 @@
 use serde::{Deserialize, Serialize};
 use unibus_proto::v1::RestoreNotice;
 
-/// Largest difference between this device's clock and the clocks that dated a notice, in milliseconds.
+/// The tolerated difference between this device's clock and the times in a signed notice of a cluster's restore, in
+/// milliseconds.
 const CLOCK_SKEW_MAX_MS: u64 = 5 * 60 * 1_000;
-/// The maximum number of values in a trail: the first one and the newest ones. If a restore has lost more, the pin
-/// falls back to the first value.
+/// The maximum number of values that a [`PinTrail`] remembers for falling back after a restore. It keeps the first
+/// value and the newest ones. If a restore has lost all of the newest ones, the device falls back to the first.
 const TRAIL_ENTRIES_MAX: usize = 8;
 
-/// The recent values of a pin, oldest first. They let a device set the pin back after a confirmed restore of the
-/// cluster.
+/// The recent values, oldest first, of something that a device remembers so that nodes cannot roll it back (a pin),
+/// such as the version of a device list. After a confirmed restore of the cluster, the device falls back to an earlier
+/// value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(in crate::e2e) struct PinTrail<T>(Vec<TrailEntry<T>>);
@@ -26,8 +28,8 @@ struct TrailEntry<T> {
     /// The time at which this device learnt the value, in milliseconds since the Unix epoch. It is 0 if an older
     /// release of the SDK saved the value.
     learnt_ms: u64,
-    /// The newest history number under which the nodes have shown this value. Each restore of the cluster begins a new
-    /// history.
+    /// The cluster's history number when the nodes last showed this value. Each restore changes that number, so it
+    /// tells which restores the value has survived.
     history: u64,
 }
 
@@ -50,14 +52,14 @@ impl<T: Copy + PartialEq> PinTrail<T> {
         self.0.last().map(|step| step.pin)
     }
 
-    /// Returns the newest history number under which the nodes have shown the pin. Each restore of the cluster begins a
-    /// new history.
+    /// Returns the cluster's history number when the nodes last showed the current value. Each restore changes that
+    /// number, so it tells which restores the value has survived.
     pub fn history(&self) -> u64 {
         self.0.last().map_or(0, |step| step.history)
     }
 
-    /// Returns this trail if it ends with the pin's `stored` value, and otherwise a new trail with only that value.
-    /// They differ if an older release, which keeps no trail, has changed the pin.
+    /// Returns this list of recent values if its newest value equals `stored`, and otherwise a new list with only
+    /// `stored`. The two differ if an older release, which does not maintain the list, has changed the stored value.
     pub fn reconciled_with(self, stored: Option<T>) -> Self {
         if self.pin() == stored {
             return self;
@@ -76,8 +78,8 @@ impl<T: Copy + PartialEq> PinTrail<T> {
         self
     }
 
-    /// Records that the nodes have shown the current value in this `history` of the cluster. The notice of the restore
-    /// that began that history then no longer discards the value.
+    /// Records that the current value has survived a restore of the cluster, because the nodes have shown it under the
+    /// restore's `history` number. The value is then no longer rolled back for that restore.
     pub fn confirm_in_history(mut self, history: u64) -> Self {
         if let Some(newest) = self.0.last_mut() {
             newest.history = newest.history.max(history);

@@ -18,7 +18,8 @@ use unibus_proto::progress::CALL_DURATION_MAX;
 use crate::transport::nodes::NodeLabel;
 use crate::transport::platform::{Channel, Platform, erase_channel_type, timeout};
 
-/// A node counts as far away from this round-trip time on. A LAN and a busy node stay below it.
+/// The round-trip time at or above which a node counts as far away. A node on a LAN stays below it, even when it is
+/// busy.
 pub(crate) const LONG_ROUND_TRIP: Duration = Duration::from_millis(15);
 /// The largest round-trip time by which timeouts are scaled: twice the supported 300 ms. A slower answer indicates a
 /// slow node, and not a distant one.
@@ -28,7 +29,8 @@ const ROUND_TRIPS_PER_TIMEOUT: u32 = 5;
 /// A frame of at least this size counts as bulk data, behind which other calls may queue. It is half a default HTTP/2
 /// frame.
 const BULK_FRAME_BYTES_MIN: usize = 8 << 10;
-/// Maximum time that a silent call is assumed to queue behind others: 2 MiB of buffers at 1 Mbit/s.
+/// The longest time for which a call's silence is excused because it may be queued behind other traffic on its
+/// connection. It is the time to drain 2 MiB of buffers at 1 Mbit/s.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(17);
 /// The minimum size of a message whose download time is used to measure the rate. Jitter dominates the time of smaller
 /// ones.
@@ -51,7 +53,8 @@ struct LinkMeter {
 #[derive(Clone, Copy, Default)]
 struct LinkMeasurements {
     heard_at: Option<Duration>,
-    /// Last time at which the connection carried bulk data, or had so many calls that some had to wait.
+    /// The last time at which the connection was congested: it carried bulk data, or had so many calls that some had to
+    /// wait.
     congested_at: Option<Duration>,
     /// Shortest time from a request to its response headers.
     round_trip: Option<Duration>,
@@ -116,7 +119,8 @@ impl Link {
         self.measurements().download_rate
     }
 
-    /// Returns whether the node sends progress frames, according to its last response.
+    /// Returns whether the node reports progress while it works on a call, as its last response showed. Older nodes do
+    /// not.
     pub fn reports_progress(&self) -> bool {
         self.measurements().reports_progress
     }
@@ -126,8 +130,8 @@ impl Link {
         self.measurements().heard_at.is_some_and(|at| at + time <= self.meter.now())
     }
 
-    /// Extends a timeout for a distant node. Returns half of `limit` for the node's work plus several round trips, and
-    /// at least `limit`.
+    /// Adapts the timeout `limit` to the distance of the node. Returns half of `limit` (for the node's work) plus
+    /// [`ROUND_TRIPS_PER_TIMEOUT`] round trips, but never less than `limit`.
     pub fn scale_timeout(&self, limit: Duration) -> Duration {
         limit.max(limit / 2 + ROUND_TRIPS_PER_TIMEOUT * self.round_trip())
     }
@@ -153,7 +157,8 @@ pub(crate) struct CallWatchdog {
 struct CallProgress {
     /// The time at which the call last received any bytes, including progress frames.
     heard_at: Option<Duration>,
-    /// The time at which the call last received bytes of a real message, or else the start of the call.
+    /// The time at which the call last received bytes of a response message, not counting progress reports. Before
+    /// that, it is the time at which the call began.
     last_data_at: Duration,
     /// While a message is partly received: the time of its first frame, and the number of bytes received since.
     partial_download: Option<(Duration, usize)>,
@@ -220,8 +225,8 @@ impl CallWatchdog {
         self.link.meter.measurements.lock().heard_at = now;
     }
 
-    /// Records that response headers have arrived. `sent_at` is the time of the request, or `None` if the headers'
-    /// delay is no measure of the round trip.
+    /// Records that response headers have arrived, and measures the round-trip time from `sent_at`, the time of the
+    /// request. Pass `None` if the headers' delay says nothing about the round trip.
     fn note_headers(&self, sent_at: Option<Duration>, reports_progress: bool) {
         self.note_bytes_received();
         let mut measurements = self.link.meter.measurements.lock();
