@@ -16,9 +16,9 @@ pub const ALLOWANCE_MAX: Duration = ROUND_TRIP_MAX.saturating_mul(TIMEOUT_ROUND_
 /// Round-trip time up to which a peer counts as local. For local peers, few large requests are faster than a deep
 /// pipeline.
 const LOCAL_ROUND_TRIP_MAX: Duration = Duration::from_millis(5);
-/// Determines how many requests may be in flight to a distant peer: one more for each multiple of this duration in the
-/// round-trip time.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(2);
+/// A distant peer may have one more request in flight for each multiple of this duration by which its round-trip time
+/// exceeds that of a local peer.
+const ROUND_TRIP_PER_EXTRA_REQUEST: Duration = Duration::from_millis(2);
 
 /// Returns the measured round-trip time to a peer, capped at 500 ms, or zero if it is not known yet.
 pub fn round_trip<E: Env>(env: &E, peer: NodeId) -> Duration {
@@ -34,7 +34,7 @@ pub fn allowance(round_trip: Duration) -> Duration {
 /// Returns the number of additional requests that may be in flight to a peer with this round-trip time, beyond the
 /// limit for a peer on the local network.
 pub fn extra_depth(round_trip: Duration) -> usize {
-    (round_trip.saturating_sub(LOCAL_ROUND_TRIP_MAX).as_micros() / REQUEST_INTERVAL.as_micros()) as usize
+    (round_trip.saturating_sub(LOCAL_ROUND_TRIP_MAX).as_micros() / ROUND_TRIP_PER_EXTRA_REQUEST.as_micros()) as usize
 }
 
 /// Runs `future` with a timeout of `local` plus the [`allowance`] for the peer's round-trip time, which may become

@@ -11,10 +11,10 @@ use crate::env::{Env, Instant, WatchReceiver};
 use crate::group::Group;
 
 /// Maximum number of entries by which the target of a leadership transfer may lag, since it must catch up first.
-const TRANSFER_LAG_MAX: u64 = 64;
+const SUCCESSOR_LAG_ENTRIES_MAX: u64 = 64;
 /// Bytes of log by which a distant follower may lag and still be given the leadership. This is a quarter of a second at
 /// 1 Mbit/s.
-const TRANSFER_LAG_BYTES: u64 = 32 << 10;
+const SUCCESSOR_TOLERATED_LAG_BYTES: u64 = 32 << 10;
 
 impl<E: Env> Group<E> {
     /// Transfers the leadership to the voter `to`. Refuses a transfer that is unlikely to succeed, since the group
@@ -91,7 +91,7 @@ impl<E: Env> Group<E> {
         let matched = metrics.replication.as_ref().and_then(|matched| *matched.get(&to)?).map(|id| id.index);
         let transport = &self.0.peers.transport;
         let in_flight = extra_depth(transport.round_trip(to)) as u64;
-        if matched.unwrap_or(0) + in_flight + TRANSFER_LAG_MAX < metrics.last_log_index.unwrap_or(0) {
+        if matched.unwrap_or(0) + in_flight + SUCCESSOR_LAG_ENTRIES_MAX < metrics.last_log_index.unwrap_or(0) {
             return refused(format!(
                 "the target's log has only reached {matched:?}, but the leader's ends at {:?}",
                 metrics.last_log_index
@@ -101,7 +101,7 @@ impl<E: Env> Group<E> {
         let time = transport.round_trip(to) + transport.timing.election_min / 2;
         let in_time = self.0.peers.progress.link_rate(to, time) as f64 * time.as_secs_f64();
         let missing = self.0.log.bytes_after(matched.unwrap_or(0));
-        if in_flight > 0 && missing > TRANSFER_LAG_BYTES + in_time as u64 {
+        if in_flight > 0 && missing > SUCCESSOR_TOLERATED_LAG_BYTES + in_time as u64 {
             return refused(format!("{missing} bytes of the log are still on their way to it; try again"));
         }
         let heard = metrics.heartbeat.as_ref().and_then(|heard| *heard.get(&to)?);

@@ -255,8 +255,8 @@ impl<E: Env> Snapshots<E> {
     }
 
     /// Starts or resumes receiving a snapshot from a peer. `encoded` is the snapshot's manifest. Completed files that
-    /// already exist in `segments` are not transferred again. If another snapshot is still being received, that
-    /// transfer is cancelled.
+    /// already exist in `segments` are not transferred again. This does not cancel an earlier transfer;
+    /// [`begin_receiving`](Self::begin_receiving) does.
     pub(crate) async fn stage(&self, encoded: Bytes, segments: &Segments<E>) -> Result<Staging<E>, StoreError> {
         let _changing = self.files_lock.lock().await;
         let own = |entry: &SegmentEntry| entry.sealed && segments.sealed(entry.id) == Some(*entry);

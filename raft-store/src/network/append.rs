@@ -36,7 +36,7 @@ use crate::types::{LogId, TypeConfig};
 const COMMIT_INDEX_DELAY_MAX: Duration = Duration::from_millis(10);
 /// Time for which the leader keeps sending commit indexes to a follower without delay, after the follower last reported
 /// that a reader on its node waits for commits.
-const READER_WAIT_GRACE: Duration = Duration::from_secs(1);
+const PROMPT_COMMIT_NOTICE_PERIOD: Duration = Duration::from_secs(1);
 /// An answer is late if it takes longer than `LATE_ANSWER_FACTOR` times the average latency plus `LATE_ANSWER_MARGIN`.
 const LATE_ANSWER_FACTOR: u32 = 2;
 const LATE_ANSWER_MARGIN: Duration = Duration::from_micros(500);
@@ -360,7 +360,7 @@ where
     fn record_reader_waiting(&mut self, said: Option<bool>) {
         let now = now::<E>();
         if said == Some(true) {
-            self.reader_waiting_until = Some(now + READER_WAIT_GRACE);
+            self.reader_waiting_until = Some(now + PROMPT_COMMIT_NOTICE_PERIOD);
         }
         self.has_waiting_reader = said.map(|_| self.reader_waiting_until.is_some_and(|until| now < until));
         self.context.slot.record_answer(self.has_waiting_reader.unwrap_or(true));

@@ -12,7 +12,7 @@ use crate::wal::GroupLog;
 
 /// Maximum number of log ids in the summary of its log that a leader sends to a follower, one for each recent leader.
 /// If the follower has missed more leaders than that, a binary search finds where the logs match.
-const LEADERSHIPS_SENT_MAX: usize = 64;
+const LOG_SUMMARY_IDS_MAX: usize = 64;
 
 /// How far a follower's log matches the leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) struct Position {
 pub(super) fn leadership_last_log_ids<E: Env>(log: &GroupLog<E>) -> Vec<LogId> {
     let mut ends = Vec::from_iter(log.state().purged);
     ends.extend(log.key_log_ids(0, u64::MAX));
-    ends.split_off(ends.len().saturating_sub(LEADERSHIPS_SENT_MAX))
+    ends.split_off(ends.len().saturating_sub(LOG_SUMMARY_IDS_MAX))
 }
 
 impl Position {

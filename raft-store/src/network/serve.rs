@@ -50,7 +50,7 @@ pub(crate) async fn serve<E: Env>(
 type RefusalSlot = Arc<Mutex<Option<String>>>;
 /// A queue with one flag for each append request that Raft is still processing, oldest first. A flag is true if the
 /// leader asked for no answer to that request.
-type SilentRequestFlags = Arc<Mutex<VecDeque<bool>>>;
+type SkipAnswerFlags = Arc<Mutex<VecDeque<bool>>>;
 
 async fn serve_append_stream<E: Env>(
     group: &GroupInner<E>,
@@ -58,7 +58,7 @@ async fn serve_append_stream<E: Env>(
     (mut tx, rx): Duplex<E::Net>,
 ) -> Result<(), NetError> {
     let raft = &group.raft;
-    let (refusal, silent) = (RefusalSlot::default(), SilentRequestFlags::default());
+    let (refusal, silent) = (RefusalSlot::default(), SkipAnswerFlags::default());
     let (progress_sender, mut reports) = mpsc::channel(1);
     let reader = AppendReader::<E> { rx, progress_sender, admission, refusal: refusal.clone(), silent: silent.clone() };
     // A task of openraft reads the requests one by one, as it has room for them, until `answers` is dropped.
@@ -177,7 +177,7 @@ struct AppendReader<E: Env> {
     progress_sender: mpsc::Sender<u64>,
     admission: AppendAdmission<E>,
     refusal: RefusalSlot,
-    silent: SilentRequestFlags,
+    silent: SkipAnswerFlags,
 }
 
 impl<E: Env> AppendReader<E> {

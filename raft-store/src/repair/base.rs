@@ -16,7 +16,7 @@ use crate::snapshot::{SnapshotData, Staging};
 
 /// Maximum number of times that all peers are asked for a snapshot. A running peer builds a new snapshot when it is
 /// asked, so asking again helps. A peer that is also starting can offer only what it has.
-const FETCH_ROUNDS_MAX: u32 = 30;
+const SNAPSHOT_FETCH_ATTEMPTS_MAX: u32 = 30;
 
 impl<E: Env> Repair<E> {
     /// Downloads a snapshot from a peer into a group's directories, to replace unusable local state. The snapshot must
@@ -42,11 +42,11 @@ impl<E: Env> Repair<E> {
                     return Ok(true);
                 }
             }
-            if all && (self.peers().is_empty() || round == FETCH_ROUNDS_MAX) {
+            if all && (self.peers().is_empty() || round == SNAPSHOT_FETCH_ATTEMPTS_MAX) {
                 return Ok(false);
             }
             self.wait(round, &what).await;
-            round = FETCH_ROUNDS_MAX.min(round + 1);
+            round = SNAPSHOT_FETCH_ATTEMPTS_MAX.min(round + 1);
         }
     }
 

@@ -36,7 +36,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before the peers are asked again for missing data.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of repair attempts between two warnings that data is still missing.
-const ROUNDS_PER_WARNING: u32 = 30;
+const REPAIR_ATTEMPTS_PER_WARNING: u32 = 30;
 
 /// The node's repair service. It fetches intact copies of damaged data from peers, and answers the peers' requests for
 /// such copies.
@@ -91,7 +91,7 @@ impl<E: Env> Repair<E> {
 
     /// Sleeps before the next repair attempt, and periodically logs that no reachable peer has the `missing` data.
     pub(crate) async fn wait(&self, round: u32, missing: &str) {
-        if round.is_multiple_of(ROUNDS_PER_WARNING) {
+        if round.is_multiple_of(REPAIR_ATTEMPTS_PER_WARNING) {
             tracing::warn!(
                 missing,
                 "data on this node is damaged, and no reachable node has an intact copy; this node keeps asking. If \

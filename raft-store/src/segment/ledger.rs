@@ -17,8 +17,8 @@ use super::format::{FileOwner, last_segment, record_bytes, rewrite_number};
 use super::horizon::Horizon;
 use crate::file_hash::FileHasher;
 
-/// Maximum size in bytes of a run, which is a series of one room's consecutive records with a single index entry. A
-/// read scans at most this much to find its first record.
+/// Size in bytes at which a run is ended. A run is a series of one room's consecutive records that share one index
+/// entry, so this limits how much a read must scan to find its first record.
 const RUN_BYTES_MAX: u32 = 64 << 10;
 
 /// Size of the buffers that small appends share. An append larger than a quarter of this size gets its own buffer.

@@ -209,9 +209,9 @@ impl DeliveryBatch {
         count < self.count_max && self.bytes + (run.bytes as usize) < self.bytes_max
     }
 
-    /// Marks the batch as full once it has reached three quarters of a limit. Call it after each run (consecutive
-    /// records of one room). This avoids ending a batch in the middle of a run, which the next read would have to read
-    /// and verify again from its start.
+    /// Marks the batch as full once it has reached three quarters of its byte limit. Call it after each run
+    /// (consecutive records of one room). This avoids ending a batch in the middle of a run, which the next read would
+    /// have to read and verify again from its start.
     fn close_if_nearly_full(&mut self) {
         self.is_closed_early |= self.bytes >= self.bytes_max / 4 * 3 && !self.deliveries.is_empty();
     }

@@ -54,8 +54,8 @@ impl<E: Env> Snapshots<E> {
         create_dir_durable(env.disk(), &segments_dir).await.map_err(io_at("create", &segments_dir))?;
         Box::pin(stage::resume_staged_install(env, &dir, &segments_dir, owner)).await?;
         let opening =
-            BaseSelector { env, owner, dir: &dir, segments_dir: &segments_dir, tail_bytes_max: tail_bytes_max, repair };
-        let mut based = Box::pin(opening.select_base(purged, tree)).await;
+            StartingStateSelector { env, owner, dir: &dir, segments_dir: &segments_dir, tail_bytes_max, repair };
+        let mut based = Box::pin(opening.select_starting_state(purged, tree)).await;
         let mut lacking = Vec::new();
         for round in 0.. {
             let (Err(StoreError::Damaged(damage)), Some(repair)) = (&based, repair) else { break };
@@ -72,7 +72,7 @@ impl<E: Env> Snapshots<E> {
             if !repair.early(repair.base(owner, &dir, &segments_dir, purged)).await? {
                 break;
             }
-            based = Box::pin(opening.select_base(purged, tree)).await;
+            based = Box::pin(opening.select_starting_state(purged, tree)).await;
         }
         based
     }
@@ -89,7 +89,7 @@ impl<E: Env> Snapshots<E> {
 }
 
 /// The directories and settings needed to choose the saved state from which a group starts.
-struct BaseSelector<'a, E: Env> {
+struct StartingStateSelector<'a, E: Env> {
     env: &'a E,
     owner: FileOwner,
     dir: &'a Path,
@@ -98,12 +98,12 @@ struct BaseSelector<'a, E: Env> {
     repair: Option<&'a Repair<E>>,
 }
 
-impl<E: Env> BaseSelector<'_, E> {
+impl<E: Env> StartingStateSelector<'_, E> {
     /// Finds the newest usable saved state on this node.
-    async fn select_base(&self, purged: Option<u64>, tree: Option<&Manifest>) -> Result<Base<E>, StoreError> {
+    async fn select_starting_state(&self, purged: Option<u64>, tree: Option<&Manifest>) -> Result<Base<E>, StoreError> {
         let (found, mut damage) = self.read_valid_manifests().await?;
         // A tree below the log's beginning is no base, and opening it would cut the segments.
-        let mut based = self.try_tree_as_base(tree.filter(|tree| tree.index() >= purged), &found).await?;
+        let mut based = self.try_start_from_checkpoint(tree.filter(|tree| tree.index() >= purged), &found).await?;
         let is_tree = based.is_some();
         let mut kept: Vec<SnapshotData> = vec![];
         for data in found.iter().rev() {
@@ -166,7 +166,7 @@ impl<E: Env> BaseSelector<'_, E> {
 
     /// Tries to start the group from its last checkpoint, by opening the segment files that the checkpoint lists.
     /// Returns `None` if a snapshot is newer than the checkpoint, or if those files are damaged.
-    async fn try_tree_as_base(
+    async fn try_start_from_checkpoint(
         &self,
         tree: Option<&Manifest>,
         found: &[SnapshotData],

@@ -13,7 +13,7 @@ use crate::watched::WatchReceiverOf;
 const PAUSE_BETWEEN_PASSES: Duration = Duration::from_secs(60);
 
 /// Minimum duration of a pass over all segments, so that an idle node does not reread a small store constantly.
-const PASS_SECONDS_MIN: u64 = 3600;
+const SCRUB_PASS_SECONDS_MIN: u64 = 3600;
 
 /// Verifies sealed segments continuously until the store stops, at no more than `bytes_per_second`. A rate of 0
 /// disables this.
@@ -50,7 +50,7 @@ async fn scrub_forever<E: Env>(groups: &[Group<E>], bytes_per_second: u64) {
 
 /// Returns the rate for verifying `bytes` of segments: slow enough to take an hour, and at most `bytes_per_second`.
 fn scrub_rate(bytes: u64, bytes_per_second: u64) -> u64 {
-    (bytes / PASS_SECONDS_MIN).clamp(1, bytes_per_second)
+    (bytes / SCRUB_PASS_SECONDS_MIN).clamp(1, bytes_per_second)
 }
 
 /// Requests a new snapshot of a group whenever a peer asks for the group's state for a repair. The existing snapshot

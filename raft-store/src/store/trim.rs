@@ -47,7 +47,7 @@ const LOG_FILES_MIN: usize = 2;
 /// for this purpose.
 const DISK_FULL_SNAPSHOT_ROUNDS: u32 = 3;
 /// Minimum interval between two requests for snapshots of all groups on a full disk.
-const DISK_FULL_ROUND_INTERVAL: Duration = Duration::from_secs(5);
+const DISK_FULL_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Requests snapshots that free old log files and dropped segments, until the store stops. `log_bytes` is the growth of
 /// the shared log between two rounds of snapshots, and `file_bytes` is the size of one log file.
@@ -139,7 +139,7 @@ impl<E: Env> LogTrimmer<E> {
         }
         let (rounds, last) = self.disk_full_rounds;
         let is_time =
-            rounds < DISK_FULL_SNAPSHOT_ROUNDS && last.is_none_or(|last| last.elapsed() >= DISK_FULL_ROUND_INTERVAL);
+            rounds < DISK_FULL_SNAPSHOT_ROUNDS && last.is_none_or(|last| last.elapsed() >= DISK_FULL_SNAPSHOT_INTERVAL);
         let spare = stats.files.saturating_sub(LOG_FILES_MIN) as u64 * self.file_bytes;
         let frees_space = is_full && is_time && spare > rows;
         if !frees_space && length < self.bytes_at_last_trim + snapshot_interval(self.log_bytes, rows) {

@@ -54,7 +54,7 @@ const QUERY_RETRY_DELAY: Duration = Duration::from_millis(50);
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Upper limit of the random number that is added to each group's Raft term at startup. Terms are raised only if too
 /// few peers answer to rule out that the node was started from an old copy of its data.
-const TERMS_SKIPPED_MAX: u64 = 1 << 16;
+const RANDOM_TERM_INCREASE_MAX: u64 = 1 << 16;
 
 /// Exchanges log lengths and histories with peers, to detect a node that was started from an old copy of its directory.
 pub(crate) struct Witness<E: Env> {
@@ -168,7 +168,7 @@ impl<E: Env> Witness<E> {
         let is_led =
             |group: u32| answers.iter().flat_map(|(_, answer)| &answer.logs).any(|log| log.group == group && log.leads);
         let logs = (0..self.groups).filter(|group| !is_led(*group)).map(|group| self.wal.group(GroupId(group)));
-        let skipped = 1 + self.env.rng().next_u64() % TERMS_SKIPPED_MAX;
+        let skipped = 1 + self.env.rng().next_u64() % RANDOM_TERM_INCREASE_MAX;
         let saved = logs.filter_map(|log| {
             let term = log.state().vote?.leader_id.term + skipped;
             Some(async move { log.save_vote(Vote::new(term, self.identity.node)).await })

@@ -11,7 +11,7 @@ use crate::tree::TreeRow;
 
 /// Minimum and maximum number of rows per read of the tree. The first read asks for the caller's limit, clamped to this
 /// range.
-const PAGE_ROWS_MIN_MAX: (usize, usize) = (4, 512);
+const ROWS_PER_READ_BOUNDS: (usize, usize) = (4, 512);
 
 /// The rows of the tree in a range, page by page.
 struct TreeRange<'a> {
@@ -31,7 +31,7 @@ impl TreeRange<'_> {
             if let Some((last, _)) = page.last() {
                 self.from = [last, &[0][..]].concat();
             }
-            self.page_rows = PAGE_ROWS_MIN_MAX.1;
+            self.page_rows = ROWS_PER_READ_BOUNDS.1;
             self.page = page.into_iter();
         }
         Ok(self.page.next())
@@ -46,7 +46,7 @@ pub(super) fn merge_layers(
     (from, to): (&[u8], &[u8]),
     limit: usize,
 ) -> io::Result<Vec<TreeRow>> {
-    let page_rows = limit.clamp(PAGE_ROWS_MIN_MAX.0, PAGE_ROWS_MIN_MAX.1);
+    let page_rows = limit.clamp(ROWS_PER_READ_BOUNDS.0, ROWS_PER_READ_BOUNDS.1);
     let mut range =
         TreeRange { tree, from: from.to_vec(), to, page: vec![].into_iter(), page_rows, has_more_pages: true };
     let [mut newest, mut older] =

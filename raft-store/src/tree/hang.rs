@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of consecutive watchdog checks without progress after which an on-disk key-value map counts as hung. A check
 /// finds no progress if a read is running and none has finished since the previous check.
-const STUCK_CHECKS_MAX: u32 = 6;
+const CHECKS_WITHOUT_PROGRESS_MAX: u32 = 6;
 
 /// Counts the reads of a tree that have begun and that have ended.
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl HangDetector {
         let is_stuck = reads.reads_begun.load(Ordering::Relaxed) > reads_ended && reads_ended == self.reads_ended;
         self.stuck_checks = if is_stuck { self.stuck_checks + 1 } else { 0 };
         self.reads_ended = reads_ended;
-        self.stuck_checks >= STUCK_CHECKS_MAX
+        self.stuck_checks >= CHECKS_WITHOUT_PROGRESS_MAX
     }
 }
 
@@ -120,7 +120,7 @@ mod tests {
             drop(reading);
         }
         let stuck = reads.begin();
-        assert!((0..STUCK_CHECKS_MAX).all(|_| !hang_detector.detect_hang(&reads)), "it may only be slow");
+        assert!((0..CHECKS_WITHOUT_PROGRESS_MAX).all(|_| !hang_detector.detect_hang(&reads)), "it may only be slow");
         assert!(hang_detector.detect_hang(&reads), "it hangs");
         drop(stuck);
         assert!(!hang_detector.detect_hang(&reads));

@@ -29,7 +29,7 @@ const BATCH_FILE_BYTES_MAX: u64 = 64 << 20;
 /// the default timeout of a worker's job.
 const DEFAULT_TIMEOUT_MS: u64 = 3_600_000;
 /// The failure reason that is recorded for jobs whose batch the host program cancelled without reporting their results.
-const UNSETTLED_REASON: &str = "the batch ended without a result for the job";
+const MISSING_JOB_RESULT_REASON: &str = "the batch ended without a result for the job";
 
 /// The arguments of the `fetch` call, which leases a batch of jobs.
 #[derive(Deserialize)]
@@ -177,7 +177,7 @@ async fn hold_job_batch(
     match ended {
         None => return Ok(Frame::empty()),
         Some(EndReason::Released) if is_handed_over => {
-            join_all(unsettled_jobs.into_iter().map(|job| job.retry_later(UNSETTLED_REASON).boxed())).await;
+            join_all(unsettled_jobs.into_iter().map(|job| job.retry_later(MISSING_JOB_RESULT_REASON).boxed())).await;
         }
         Some(_) => drop(source.settle(unsettled_jobs, JobOutcome::Release).await),
     }

@@ -35,11 +35,11 @@ impl Request {
     /// Parses a JSON request from the host program. Its field `op` selects the kind of request.
     pub fn parse(json: &[u8]) -> Result<Self, Error> {
         #[derive(Deserialize)]
-        struct OpField<'a> {
+        struct RequestKindField<'a> {
             op: &'a str,
         }
 
-        let op = serde_json::from_slice::<OpField>(json).map_or("call", |named| named.op);
+        let op = serde_json::from_slice::<RequestKindField>(json).map_or("call", |named| named.op);
         let parsed = match op {
             "publish" => serde_json::from_slice(json).map(Self::Publish),
             "settle" => serde_json::from_slice(json).map(Self::Settle),

@@ -32,10 +32,10 @@ use survey::Survey;
 /// Interval at which the leader checks whether a wipe (removal of deleted data from the files) has begun.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval at which the leader looks for segment files of which at least a third is deleted.
-const SURVEY_PERIOD: Duration = Duration::from_secs(2);
+const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Extra time, per segment file, between two searches for files to compact. It keeps a shard with many files from being
 /// examined constantly.
-const SURVEY_PERIOD_PER_FILE: Duration = Duration::from_millis(2);
+const COMPACTION_CHECK_INTERVAL_PER_FILE: Duration = Duration::from_millis(2);
 /// Timeout for committing a proposal. After a timeout, the next round of compaction plans again.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -111,7 +111,8 @@ impl<E: Env> Compactor<E> {
         while self.group.view(|machine| machine.wipes()).asked == asked {
             let index = self.group.applied_index();
             let files = self.measure_files().await?;
-            self.next_survey_at = now::<E>() + SURVEY_PERIOD + SURVEY_PERIOD_PER_FILE * files.len() as u32;
+            self.next_survey_at =
+                now::<E>() + COMPACTION_CHECK_INTERVAL + COMPACTION_CHECK_INTERVAL_PER_FILE * files.len() as u32;
             let Some(chosen) = choice::choose_files_to_rewrite(&files, self.segment_bytes) else {
                 self.last_clean_index = Some(index).filter(|_| !files.iter().any(FileUsage::is_sparse));
                 break;

@@ -15,7 +15,7 @@ use crate::codec::{decode_log_id, encode_log_id};
 use crate::env::{Disk, DiskFile, Env, OpenMode};
 use crate::wal::Lineage;
 
-const FILE_NAMES: [&str; 2] = ["known-logs.0", "known-logs.1"];
+const KNOWN_LOGS_FILE_NAMES: [&str; 2] = ["known-logs.0", "known-logs.1"];
 /// Size of a file's header, which holds the length and the checksum of the body.
 const HEADER_BYTES: usize = 8;
 
@@ -35,7 +35,7 @@ pub(super) struct KnownLogStore {
 impl KnownLogStore {
     /// Loads the newer of the two files that is intact. Starts empty if neither is.
     pub async fn load<E: Env>(env: &E, dir: &Path) -> Self {
-        let read = FILE_NAMES.map(|name| read_known_logs_file(env, dir, name));
+        let read = KNOWN_LOGS_FILE_NAMES.map(|name| read_known_logs_file(env, dir, name));
         let found = futures::future::join_all(read).await.into_iter().flatten();
         found.max_by_key(|known| known.number).map(Self::of).unwrap_or_default()
     }
@@ -118,7 +118,7 @@ impl KnownLogStore {
         bytes.put_u32_le(body.len() as u32);
         bytes.put_u32_le(crc32c::crc32c(&body));
         bytes.put_slice(&body);
-        Some((FILE_NAMES[(self.number % 2) as usize], bytes.freeze()))
+        Some((KNOWN_LOGS_FILE_NAMES[(self.number % 2) as usize], bytes.freeze()))
     }
 
     /// Marks the changes as unwritten again, after a failed write.
