@@ -12,7 +12,7 @@ const ALL_HOURS_MASK: u32 = (1 << 24) - 1;
 /// Number of days that are searched for a calendar's next occurrence. Two leap days can be eight years apart.
 const SEARCH_HORIZON_DAYS: i64 = 8 * 366;
 /// Maximum number of missed firings that a calendar schedule counts after an outage, so that the counting stays fast.
-const MISSED_COUNTED_MAX: u64 = 1_000;
+const MISSED_FIRINGS_COUNTED_MAX: u64 = 1_000;
 /// Maximum number of UTC offsets in a calendar. It covers ten years of a time zone that changes its offset six times a
 /// year.
 pub const OFFSETS_MAX: usize = 64;
@@ -75,7 +75,9 @@ impl Timetable {
         }
         let mut latest = due_ms;
         let mut missed = 0;
-        while let Some(next) = self.next_after(latest).filter(|next| *next <= now_ms && missed < MISSED_COUNTED_MAX) {
+        while let Some(next) =
+            self.next_after(latest).filter(|next| *next <= now_ms && missed < MISSED_FIRINGS_COUNTED_MAX)
+        {
             latest = next;
             missed += 1;
         }
@@ -256,7 +258,7 @@ mod tests {
         }
         assert_eq!(
             of(daily(ALL_HOURS_MASK, 1)).catch_up(0, 1_000 * DAY),
-            (MISSED_COUNTED_MAX * HOUR, MISSED_COUNTED_MAX)
+            (MISSED_FIRINGS_COUNTED_MAX * HOUR, MISSED_FIRINGS_COUNTED_MAX)
         );
     }
 }

@@ -23,7 +23,7 @@ use crate::rows::Rows;
 
 /// While a consumer has other work, only one in this many fetches starts with the entries in its overflow rows.
 /// Otherwise overflow entries that are always due would starve the other entries.
-const OVERFLOW_TURN_INTERVAL: u32 = 8;
+const FETCHES_PER_OVERFLOW_TURN: u32 = 8;
 /// Maximum number of ranges of entries with one ordering key that move together from a consumer's overflow rows back to
 /// its main row. Moving several at once avoids rewriting the overflow row for each job.
 const REFILL_RUNS_MAX: usize = 16;
@@ -45,7 +45,7 @@ pub(super) fn hand_out_entries<R: Rows>(
     cursor.keys_in_overflow.retain(|key| overflow.has_key(rows, *key));
 
     let is_due = (1..=cursor.now).contains(&summary.due_ms) && count_max > 0;
-    if !is_due || summary.turns_passed + 1 < OVERFLOW_TURN_INTERVAL {
+    if !is_due || summary.turns_passed + 1 < FETCHES_PER_OVERFLOW_TURN {
         let handed_out = cursor.hand_out_new_and_due(count_max, room, keys);
         if !is_due || !handed_out.is_empty() {
             cursor.row.overflow.iter_mut().for_each(|summary| summary.turns_passed += u32::from(is_due));

@@ -29,7 +29,7 @@ use crate::step::{CommandReply, Step, done};
 
 /// Maximum total size of one key's certificates, in bytes, because they are sent in a single reply. A typical path
 /// takes about 1.5 KiB.
-const ROW_BYTES_MAX: usize = 512 << 10;
+const CERTIFICATES_PER_KEY_BYTES_MAX: usize = 512 << 10;
 
 impl<R: Rows> Machine<R> {
     /// Returns the cluster's root of trust, if it has one. Call it only on the cluster's metadata group.
@@ -283,7 +283,7 @@ fn store_certificate_path<R: Rows>(
     paths.retain(|known| !supersedes(&new, known));
     paths.push(new);
     let row = CertificatesRow { paths };
-    require(row.paths.len() <= CERTIFICATE_PATHS_MAX && row.encoded_len() <= ROW_BYTES_MAX, || {
+    require(row.paths.len() <= CERTIFICATE_PATHS_MAX && row.encoded_len() <= CERTIFICATES_PER_KEY_BYTES_MAX, || {
         let message = format!(
             "certificate: the key's certificates would exceed the limit of {CERTIFICATE_PATHS_MAX}, or of 512 KiB; grant \
              `create` on one filter that covers several earlier ones"

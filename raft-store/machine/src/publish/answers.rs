@@ -18,12 +18,12 @@ use crate::rows::{self, Rows};
 
 /// Number of publish results that one stored page holds for a producer, so that retries get the same results. A page is
 /// small enough to rewrite for one message, and large enough that few pages are needed.
-const NUMBERS_PER_PAGE: u64 = 64;
+const ANSWERS_PER_PAGE: u64 = 64;
 /// Page number of the special page that keeps a producer's oldest publish results, without their messages' checksums.
 const OLDEST_PAGE: u64 = 0;
 /// Number of pages of a producer's publish results that are kept with their messages' checksums: the current page, and
 /// enough full pages to cover [`PRODUCER_WINDOW`].
-const PAGES_KEPT: u64 = PRODUCER_WINDOW / NUMBERS_PER_PAGE + 1;
+const PAGES_KEPT: u64 = PRODUCER_WINDOW / ANSWERS_PER_PAGE + 1;
 const OLDEST_PAGE_RUNS_MAX: usize = 64;
 const DIGEST_BYTES: usize = 4;
 
@@ -60,12 +60,12 @@ struct AnswerPage {
 /// Returns the number of the page that stores the publish result for a producer's message number. Pages are counted
 /// from 1.
 fn page_of(number: u64) -> u64 {
-    number / NUMBERS_PER_PAGE + 1
+    number / ANSWERS_PER_PAGE + 1
 }
 
 /// Returns the first message number whose publish result `page` stores. A producer's message numbers start at 1.
 fn first_number_of(page: u64) -> u64 {
-    ((page - 1) * NUMBERS_PER_PAGE).max(1)
+    ((page - 1) * ANSWERS_PER_PAGE).max(1)
 }
 
 /// Returns the producer's message number that follows a range of consecutive publish results.

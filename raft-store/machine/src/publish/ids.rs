@@ -42,7 +42,7 @@ const ROOM_IDS_EXCESS_MAX: u64 = 10_000;
 const PAGES_PER_TICK_MAX: usize = 32;
 /// Maximum number of sequence ranges that are recorded for the messages of a batch with one id. It keeps the id's row
 /// below 1 KiB.
-const BATCH_RUNS_MAX: usize = 64;
+const BATCH_SEQUENCE_RANGES_MAX: usize = 64;
 
 /// The hash under which a message id is stored: the first 16 bytes of the SHA-256 of the id and its scope.
 type IdHash = [u8; 16];
@@ -167,9 +167,9 @@ impl ScopedId<'_> {
 
         let is_batch = self.sent.batch_size > 0;
         let earlier = if is_batch {
-            self.stored_as_legacy_line(step.rows, crc)
+            self.find_legacy_batch_answer(step.rows, crc)
         } else {
-            self.stored_by_legacy_producer(step.rows, crc)
+            self.find_legacy_producer_answer(step.rows, crc)
         };
         let (claim, sequence, content) = match earlier {
             None => (IdVerdict::New, next, self.sent.digest),
@@ -202,7 +202,7 @@ impl ScopedId<'_> {
 
     /// Returns the earlier result for this message if it was stored before the cluster supported message ids. Clients
     /// then sent it as the first message of a producer that stood in for the id.
-    fn stored_by_legacy_producer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
+    fn find_legacy_producer_answer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
         let (producer, _) = self.legacy_producer(rows)?;
         let stored =
             answers::read_all_answers(rows, self.room, producer).0.into_iter().find(|run| run.reject.is_empty())?;
@@ -213,7 +213,7 @@ impl ScopedId<'_> {
     /// Returns the earlier result for this message of a batch if it was stored before the cluster supported batch ids.
     /// Clients then gave each message an id of its own ([`line_id`]), or sent the batch through a producer that stood
     /// in for the id.
-    fn stored_as_legacy_line<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
+    fn find_legacy_batch_answer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
         let line = Key::MessageId(self.room, self.hash(&line_id(&self.sent.text, self.sent.batch_index)));
         if let Some(row) = rows::get::<MessageIdRow>(rows, &line) {
             let differs = row.digest.zip(crc).is_some_and(|(first, sent)| first != sent);
@@ -251,7 +251,7 @@ impl ScopedId<'_> {
 
 /// Records in a batch's progress that its next message was stored at `sequence`.
 fn record_batch_message(batch: &mut BatchProgress, Sequence(sequence): Sequence) {
-    let has_space = batch.runs.len() < BATCH_RUNS_MAX;
+    let has_space = batch.runs.len() < BATCH_SEQUENCE_RANGES_MAX;
     match batch.runs.last_mut() {
         Some(run) if run.first_sequence + u64::from(run.count) == sequence => run.count += 1,
         _ if has_space => batch.runs.push(PartRun { first_sequence: sequence, count: 1 }),

@@ -32,7 +32,7 @@ use crate::step::Step;
 
 /// Maximum number of deletions per log entry, where each span (a range of a room's entries that retention counts
 /// together) and each row of a removed room counts as one. The next tick continues with the rest.
-const SPANS_DROPPED_MAX: usize = 1_000;
+const DELETIONS_PER_LOG_ENTRY_MAX: usize = 1_000;
 /// Retention tracks a room's entries in ranges (spans), each of which covers the policy's age or size limit divided by
 /// this number. The number thus sets the precision of retention by age.
 const SPANS_PER_RETENTION_LIMIT: u64 = 16;
@@ -52,7 +52,7 @@ pub(crate) struct DeletionBudget {
 
 impl Default for DeletionBudget {
     fn default() -> Self {
-        Self { left: SPANS_DROPPED_MAX, dropped_by_segment: BTreeMap::new() }
+        Self { left: DELETIONS_PER_LOG_ENTRY_MAX, dropped_by_segment: BTreeMap::new() }
     }
 }
 

@@ -77,13 +77,13 @@ impl FiredOccurrences {
         // A long gap is not recorded as fired, because the clocks may have jumped over it.
         let first_ms = if last_ms - open_ms > REWIND_MIN_MS { last_ms } else { open_ms };
         self.row.runs.insert(begun, FiredRun { first_ms, last_ms });
-        self.join_runs();
+        self.merge_fired_ranges();
         Some((last_ms, missed))
     }
 
     /// Merges the recorded ranges of past firing times if the schedule has no firing time between them. If there are
     /// still too many ranges, merges the two oldest.
-    fn join_runs(&mut self) {
+    fn merge_fired_ranges(&mut self) {
         let runs = &mut self.row.runs;
         runs.dedup_by(|later, earlier| {
             let is_adjacent = self.timetable.next_after(earlier.last_ms).is_none_or(|next| next >= later.first_ms);

@@ -31,7 +31,7 @@ const DROP_BATCH_SIZE: usize = 256;
 const REVISIONS_PER_SHARED_ROW: u64 = 8;
 /// Size in bytes at which a row that holds several state changes accepts no further ones, because each addition copies
 /// the whole row.
-const SHARED_ROW_BYTES: usize = 4 << 10;
+const SHARED_ROW_BYTES_TARGET: usize = 4 << 10;
 
 /// Returns the revision that keys the row in which the state change `revision` is stored together with its neighbours:
 /// `revision` rounded down to a multiple of [`REVISIONS_PER_SHARED_ROW`].
@@ -74,7 +74,7 @@ fn store_change<R: Rows>(rows: &mut R, state: &RoomState, change: &StateEntry) {
     let run = shared_row_revision(change.revision);
     let shared = rows.get(&Key::Change(state.id, run).encode()).unwrap_or_default();
     // A shared row that has lost changes may be small again, although later rows of its run exist.
-    let is_shared = shared.len() < SHARED_ROW_BYTES && state.row.floor < run;
+    let is_shared = shared.len() < SHARED_ROW_BYTES_TARGET && state.row.floor < run;
     let (revision, earlier) = if is_shared { (run, &shared[..]) } else { (change.revision, &[][..]) };
 
     // This extends `ChangesRow::changes`, which is field 1, without decoding the earlier ones.
