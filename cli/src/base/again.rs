@@ -28,7 +28,7 @@ impl CommandLine {
         self.without(option).with_flag(option).with_flag(value)
     }
 
-    /// Removes an option that takes a value.
+    /// Removes `option` and its value from the command line.
     pub fn without(mut self, option: &str) -> Self {
         let end = self.end_of_options();
         if let Some(at) = self.0[..end].iter().position(|word| word == option) {
@@ -41,7 +41,7 @@ impl CommandLine {
         self
     }
 
-    /// Removes a flag.
+    /// Removes `flag`, an option without a value, from the command line.
     pub fn without_flag(mut self, flag: &str) -> Self {
         if let Some(at) = self.0[..self.end_of_options()].iter().position(|word| word == flag) {
             self.0.remove(at);
@@ -49,7 +49,7 @@ impl CommandLine {
         self
     }
 
-    /// Adds a flag.
+    /// Adds `flag`, an option without a value, to the command line.
     pub fn with_flag(mut self, flag: &str) -> Self {
         let end = self.end_of_options();
         self.0.insert(end, flag.into());

@@ -124,7 +124,7 @@ impl Failure {
         }
     }
 
-    /// Creates a failure whose `code` is not an [`ErrorCode`], as for a failed condition or a lost lock.
+    /// Creates a failure with an error code of the CLI's own, such as `CONDITION_FAILED`, instead of an [`ErrorCode`].
     pub fn named(code: &str, message: impl Into<String>) -> Self {
         Self { code: code.into(), ..Self::local(message) }
     }
@@ -178,12 +178,12 @@ impl Failure {
         self
     }
 
-    /// Prefixes the error message with `step`, unless the message already starts with it.
+    /// Prefixes the error message with `step`, the name of the action that failed, unless that prefix is already there.
     pub fn during_once(self, step: impl AsRef<str>) -> Self {
         if self.message.starts_with(step.as_ref()) { self } else { self.during(step) }
     }
 
-    /// Returns the remedy, or `None` if it is only the generic advice to read the help.
+    /// Returns the advice on what to do next. `None` if there is none, or if it only tells the user to read the help.
     pub fn specific_remedy(&self) -> Option<&str> {
         self.remedy.as_deref().filter(|remedy| *remedy != Self::USAGE_REMEDY)
     }
@@ -246,7 +246,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// The remedy for a change whose outcome is unknown.
+/// The advice that is shown to the user when a change may or may not have taken effect.
 const UNKNOWN_OUTCOME_REMEDY: &str = "check whether the change took effect before you run the command again; \
                                       `unibusctl status` shows what the cluster is waiting for";
 

@@ -63,7 +63,8 @@ pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     read_at_most(File::open(path)?, FILE_BYTES_MAX)
 }
 
-/// Returns `NAME` if `key` looks like `NAME=VALUE`. Trailing `=` signs, as in base64 padding, do not count.
+/// Returns the `NAME` part if the argument `key` has the form `NAME=VALUE`. Trailing `=` signs, as in base64 padding,
+/// do not count as the separator.
 pub fn assigned_name(key: &str) -> Option<&str> {
     key.trim_end_matches('=').split_once('=').map(|(name, _)| name)
 }
@@ -76,7 +77,7 @@ pub fn without_line_endings(mut value: &[u8]) -> &[u8] {
     value
 }
 
-/// Returns whether a value is one line of text with its line ending, as `echo` prints it.
+/// Returns whether `value` is a single line of text followed by a line ending, which `echo` may have added unnoticed.
 pub fn has_stray_newline(value: &[u8]) -> bool {
     let line = without_line_endings(value);
     line.len() < value.len() && !line.contains(&b'\n') && std::str::from_utf8(line).is_ok()

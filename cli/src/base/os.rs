@@ -17,7 +17,7 @@ pub fn stdin_path() -> Option<PathBuf> {
     fs::read_link("/proc/self/fd/0").ok().filter(|path| path.is_file())
 }
 
-/// Returns true if standard input is known to differ from that of the parent process, as it does after a `|`.
+/// Returns true if standard input is known to be redirected, as by `|`, and not inherited from the parent process.
 pub fn has_own_stdin() -> bool {
     let parents = fs::read_link(format!("/proc/{}/fd/0", std::os::unix::process::parent_id()));
     parents.is_ok_and(|parents| fs::read_link("/proc/self/fd/0").is_ok_and(|own| own != parents))

@@ -15,8 +15,8 @@ const WRAP_WIDTHS: [u16; 2] = [24, 12];
 /// Number of spaces that surround the text of a table cell, on both sides together.
 const CELL_PADDING: u16 = 2;
 
-/// A table column, as its heading and a number that decides when it is dropped. On a narrow terminal, the column with
-/// the highest number is dropped first, and columns with 0 are never dropped.
+/// A table column: its heading, and its priority for being hidden. If the terminal is too narrow, the column with the
+/// highest value is hidden first. A column with the value 0 is always shown.
 pub type Column<'a> = (&'a str, u8);
 
 /// The columns of a table that shows a single object, with one field and its value in each row.
@@ -49,7 +49,7 @@ impl Output {
         self.line(&with_schema(thing, value).to_string())
     }
 
-    /// Prints the JSON object from `value` under `--json`, and otherwise the line from `text`.
+    /// Prints one line: the JSON object that `value` returns if `--json` was given, and otherwise what `text` returns.
     pub fn json_or_text(
         &self,
         thing: &str,
@@ -103,7 +103,8 @@ impl Output {
         }
     }
 
-    /// Warns on standard error that a restore of the cluster has lost entries of a room.
+    /// Warns on standard error that a room has lost its newest entries because the cluster was restored. `cut` is the
+    /// text of the warning.
     pub fn warn_of_cut(&self, cut: &impl std::fmt::Display) {
         if self.json {
             self.notify(

@@ -24,7 +24,8 @@ pub enum StartAt {
 }
 
 impl StartAt {
-    /// Converts this to the SDK's [`Start`]. For a position, it first checks that the position is valid in `room`.
+    /// Converts this starting point to the SDK's [`Start`]. If it names a message by [position](MessageRef), that
+    /// position is first checked to be still valid in `room`.
     pub async fn resolve(self, client: &Client, room: impl Into<RoomKey>) -> Result<Start, unibus_client::Error> {
         match self {
             Self::Message(message) => client.resolve(room, message).await.map(Start::Sequence),
@@ -32,7 +33,8 @@ impl StartAt {
         }
     }
 
-    /// Converts this to the SDK's [`Start`]. A position is reduced to its sequence number without being checked.
+    /// Converts this starting point to the SDK's [`Start`] without asking the cluster. Of a message's
+    /// [position](MessageRef), only the sequence number is kept.
     pub fn unchecked(self) -> Start {
         match self {
             Self::Latest => Start::Latest,
@@ -105,7 +107,7 @@ pub fn is_plain_file_name(name: &str) -> bool {
 pub struct MessagePlace {
     /// The subject of the message's room.
     pub subject: Subject,
-    /// The message's sequence or position.
+    /// The message's sequence number, or its position, which stays unambiguous after a restore of the cluster.
     pub sequence: MessageRef,
 }
 
@@ -138,7 +140,8 @@ pub fn message_id(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses the name of a Raft group: `meta`, or a shard such as `s3` or `3`. Rejects `s0`.
+/// Parses the name of a Raft group: `meta` for the cluster's metadata, or a shard such as `s3` or `3`. Shards are
+/// numbered from 1.
 pub fn group(text: &str) -> Result<GroupId, String> {
     let number = text.strip_prefix('s').unwrap_or(text);
     match (text, number.parse()) {
@@ -236,7 +239,7 @@ pub fn size(text: &str) -> Result<usize, String> {
         .ok_or_else(|| format!("found {text:?}, expected a size in bytes, such as 1024, 64KiB or 1MiB"))
 }
 
-/// Parses `earliest`, `latest`, a sequence or a position.
+/// Parses where to start reading a room: `earliest`, `latest`, or a message's sequence number or position.
 pub fn start_at(text: &str) -> Result<StartAt, String> {
     match text {
         "earliest" => Ok(StartAt::Earliest),

@@ -43,8 +43,8 @@ impl Summary {
         self
     }
 
-    /// Adds a warning that `what` was dropped as a duplicate, unless `content` shows that it equals the message that
-    /// was first published with the same id.
+    /// Adds a warning that the message described by `what` was dropped because its id had been used before. No warning
+    /// is added if `content` shows that both messages are equal.
     pub fn warn_of_duplicate(self, what: &str, content: Comparison) -> Self {
         let (finding, remedy) = match content {
             Comparison::Same => return self,

@@ -93,7 +93,7 @@ pub enum Moment {
     Ago(Duration),
     /// An absolute time.
     At(Timestamp),
-    /// A local time of day on the date that is this many days before today.
+    /// A local time of day on a recent date, as the number of days before today and the time on that day.
     DaysAgo(u8, Time),
     /// A local date and time.
     Local(DateTime),
