@@ -74,15 +74,15 @@ fn describe_file_owner(path: &Path) -> String {
     seen.map_or_else(String::new, |metadata| format!("(it belongs to user {})", metadata.uid()))
 }
 
-/// Returns the `unibus` data folder that contains `path`, or else `path` itself. If `sudo` created that folder,
-/// everything in it belongs to root.
+/// Returns the `unibus` data folder that contains `path`, or `path` itself if it is not inside such a folder. Advice on
+/// file ownership names this folder, because `sudo` may have created all of it.
 fn data_folder_of(path: &Path) -> &Path {
     path.ancestors().find(|path| path.ends_with("unibus")).unwrap_or(path)
 }
 
-/// Decides whether a command can continue after `error` without the key store. A plaintext room can, with a warning: it
-/// needs the file only to check whether its subject once named an encrypted room. Returns `error` if the room is
-/// encrypted, or if the error has another cause.
+/// Returns `Ok`, after a warning, if `error` comes from the device's key store and the room `subject` is plaintext.
+/// Such a room needs the key store only to check that its subject never named an encrypted room. In all other cases, it
+/// returns `error`.
 pub async fn try_continue_without_store(client: &Client, subject: &Subject, error: Error) -> Result<(), Error> {
     if error.key_store_file().is_none() || client.room(subject).await?.policy.is_some_and(|policy| policy.encrypt) {
         return Err(error);

@@ -30,7 +30,7 @@ pub use global::Global;
 
 /// Time for which a call must have been retrying before the user is told about the wait.
 const WAIT_REPORT_DELAY: Duration = Duration::from_millis(500);
-/// Minimum interval between two reports of a wait with the same error code.
+/// Minimum interval between two "waiting" messages for retries that have the same error code.
 const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The credentials of this process. They are loaded once, because loading may run a command or ask for a passphrase.
@@ -140,7 +140,8 @@ fn credentials() -> Result<&'static Credentials> {
         .ok_or_else(|| Failure::local("no credentials were loaded"))
 }
 
-/// Returns a [`Unibus`] for `client`, with the key store and the trust file of this process's credentials.
+/// Returns a [`Unibus`] for `client`. It uses the stored encryption keys and the trusted rooms and user keys that
+/// belong to this process's credentials.
 pub fn bus(client: Client) -> Result<Unibus> {
     // A key store in memory must last as long as the process, so all callers with the process's client share one.
     static FIRST: OnceLock<Unibus> = OnceLock::new();
@@ -178,8 +179,8 @@ pub async fn publisher_on(
     with_keys(bus, subject, open).await
 }
 
-/// Runs `prepare`, a step that comes before publishing to `subject`. If the key store is unusable and the room is
-/// plaintext, the step runs again with keys in memory.
+/// Runs `prepare`, which sets up publishing to `subject`. If it fails because the device's key store on disk is
+/// unusable, and the room is plaintext, it runs again with a key store in memory.
 pub async fn with_keys<'a, T>(
     bus: &Unibus,
     subject: &Subject,

@@ -18,7 +18,7 @@ use crate::session::{Session, describe_failover, warn_of_trust};
 const OUTAGE_REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Time without a failed attempt after which an outage counts as over. An attempt takes up to 5 s, and the pause before
 /// the next one half a second.
-const OUTAGE_END_SILENCE: Duration = Duration::from_secs(8);
+const OUTAGE_OVER_AFTER: Duration = Duration::from_secs(8);
 
 /// Tracks whether a long-running command is waiting for its cluster, and reports the start and end of each wait.
 #[derive(Clone)]
@@ -65,7 +65,7 @@ impl OutageReporter {
 
     async fn report_client_events(self, client: Client, mut events: mpsc::Receiver<ClientEvent>, verbose: bool) {
         loop {
-            let ends = self.lock_outage().as_ref().map(|wait| wait.last_failure + OUTAGE_END_SILENCE);
+            let ends = self.lock_outage().as_ref().map(|wait| wait.last_failure + OUTAGE_OVER_AFTER);
             let silence = async {
                 match ends {
                     Some(ends) => tokio::time::sleep_until(ends.into()).await,
