@@ -12,12 +12,15 @@ use unibus_proto::v1::{Room, RoomPolicy, RoomRole};
 use crate::base::exit::{Failure, Result};
 use crate::session::During;
 
-/// Maximum number of attempts to open an answer room while the other party is creating it.
+/// Maximum number of attempts to open the room for an agent's answers to a user, while the other of the two is still
+/// creating it.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
-/// Returns the subject of the room in which `agent` answers `user`. Once either has a new user key, the subject ends
-/// with a hash of both keys. The new key cannot read the earlier room, which may have no admin left to change that.
+/// Returns the subject of the room in which `agent` answers `user`.
+///
+/// If the user key of either has been replaced, the subject ends with a hash of both keys, and so names a new room. The
+/// new key cannot read the earlier room, which may have no admin left to grant access.
 pub async fn subject(bus: &Unibus, agent: &str, user: &str) -> Result<Subject> {
     let no_room = |why: String| Failure::local(format!("the answers of {agent} to {user} have no room: {why}"));
     let mut keys = Vec::new();

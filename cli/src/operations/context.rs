@@ -14,8 +14,8 @@ pub trait Dialog: Send + Sync {
     /// Shows progress or a warning.
     fn notify(&self, text: &str);
 
-    /// Asks the user to accept `consequence` by typing `name`, and fails if they do not. If the front end cannot ask,
-    /// it fails when `is_loss` is true, and succeeds otherwise.
+    /// Shows `consequence`, and asks the user to confirm it by typing `name`. Fails if they do not. If nobody can be
+    /// asked, as in a script, it fails only if `is_loss` says that data would be lost.
     fn confirm(&self, consequence: &str, name: &str, is_loss: bool) -> Result<()>;
 
     /// Returns the command line that would run this operation.

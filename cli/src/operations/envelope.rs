@@ -18,8 +18,8 @@ use unibus_proto::subject::Subject;
 const SCHEMA: &str = "unibus.agent.v1.message";
 /// The name of the consumer that delivers an agent's tasks.
 pub const INBOX_CONSUMER: &str = "inbox";
-/// The header that marks a reply as something other than the task's result. Its value is
-/// [`OUTCOME_LATER`] or [`OUTCOME_FAILED`].
+/// The name of the header that marks an agent's reply as postponing a task ([`OUTCOME_LATER`]) or giving it up
+/// ([`OUTCOME_FAILED`]). A reply with the task's result does not have this header.
 pub const OUTCOME_HEADER: &str = "unibus-outcome";
 /// The value of the header [`OUTCOME_HEADER`] if the agent will work on the task again later.
 pub const OUTCOME_LATER: &str = "later";
@@ -30,12 +30,13 @@ pub const TASK_HEADER: &str = "unibus-task";
 /// The field names of a JSON message between agents.
 const ENVELOPE_FIELDS: [&str; 5] = ["schema", "text", "thread", "reply_to", "files"];
 
-/// The value of a message's header [`OUTCOME_HEADER`].
+/// Returns the value of the header [`OUTCOME_HEADER`], with which an agent's reply says that a task was postponed or
+/// has failed.
 pub fn outcome_of(message: &Received) -> Option<&str> {
     message.headers.iter().find(|header| header.name == OUTCOME_HEADER).map(|header| header.value.as_str())
 }
 
-/// The value of a message's header [`TASK_HEADER`].
+/// Returns the id of the task that `message` answers, from the header [`TASK_HEADER`].
 pub fn answered_task(message: &Received) -> Option<&str> {
     message.headers.iter().find(|header| header.name == TASK_HEADER).map(|header| header.value.as_str())
 }
@@ -81,8 +82,8 @@ impl AgentRoom {
     }
 }
 
-/// Returns whether `agent` takes tasks from the room `subject`, in addition to its inbox. The standard rooms of agents
-/// are excluded, except for this agent's own answer rooms, in which users can follow up.
+/// Returns whether `agent` may take tasks from the room `subject`, besides its inbox. This is true of all rooms except
+/// the three standard rooms of any agent, and the rooms in which other agents answer their users.
 pub fn is_shared_with(agent: &str, subject: &str) -> bool {
     match subject.strip_prefix("agent.").and_then(|rest| rest.split_once('.')) {
         Some((owner, place)) if place.starts_with("to.") => owner == agent,
@@ -110,8 +111,8 @@ impl Envelope {
         self.with_thread(Message::new(self.to_bytes()))
     }
 
-    /// Builds a message for people. Its body is the bare text, or JSON if bare text would not parse back to the same
-    /// envelope.
+    /// Builds a message for people to read. Its body is plain text, unless that would lose a field or be mistaken for
+    /// JSON of this type. In those cases the body is JSON.
     pub fn to_readable_message(&self) -> Message {
         let bare = Self { thread: self.thread_header().map(str::to_owned), ..Self::read(&self.text) };
         if bare == *self { self.with_thread(Message::new(self.text.clone())) } else { self.to_message() }
@@ -124,7 +125,7 @@ impl Envelope {
         }
     }
 
-    /// The thread, if it can be the value of a header.
+    /// Returns the name of the conversation thread, if there is one and it is valid as a header value.
     fn thread_header(&self) -> Option<&str> {
         let fits = |thread: &&str| thread.len() <= HEADER_VALUE_BYTES_MAX && !thread.contains(char::is_control);
         self.thread.as_deref().filter(fits)

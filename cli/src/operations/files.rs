@@ -30,8 +30,8 @@ pub struct StoredFile {
     pub place: MessagePlace,
     pub name: String,
     pub size: u64,
-    /// Set if a file with the same id was already stored, with the result of comparing the two. `place` then names the
-    /// earlier file.
+    /// `Some` if the room already had a file with the same id. The value says whether the two files are equal, and
+    /// `place` is then the address of the earlier file.
     pub duplicate: Option<Comparison>,
 }
 

@@ -17,8 +17,8 @@ pub struct OriginHeaders {
 }
 
 impl OriginHeaders {
-    /// Returns a copy of `message` with the origin headers and the header `other`. If those would exceed the header
-    /// limits, the copy has only its original headers, and the returned flag is true.
+    /// Returns a copy of `message` for republishing, with added headers that record its origin, and with the header
+    /// `other`. The returned flag is true if those headers were left out because they would exceed the header limits.
     pub fn add(&self, message: Received, subject: &str, other: Option<Header>) -> (Message, bool) {
         let Received { sequence, time_ms, user, headers, body, .. } = message;
         let mut origin = vec![Header { name: self.from.into(), value: place(subject, sequence.0) }];

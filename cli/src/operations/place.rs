@@ -8,10 +8,10 @@ use crate::base::time::{self, Disambiguation, Moment};
 use crate::operations::Context;
 use crate::session::During;
 
-/// A point in a room's timeline, as a user names it.
+/// A point in a room's log, as a user gives it on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// The lowest sequence that can be read.
+    /// The oldest entry that can still be read.
     Earliest,
     /// The point after the newest entry.
     Latest,

@@ -28,7 +28,8 @@ pub struct CreatedAgent {
     pub root_file: Option<String>,
     pub is_encrypted: bool,
     wants_plaintext: bool,
-    /// The name of the spare admin, if that user can read the agent's inbox.
+    /// The name of the spare admin (a second admin that new rooms get by default), if that user can read the agent's
+    /// inbox.
     spare_admin: Option<String>,
 }
 

@@ -24,8 +24,8 @@ use crate::session::During;
 /// which takes several round trips.
 const PRESENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lists the agents that the caller can see, by name. Each comes with its announcement room if the caller may read that
-/// room.
+/// Lists the agents that the caller can see, by name. The value is the room in which the agent publishes its
+/// announcements, or `None` if the caller may not read that room.
 pub async fn list(bus: &Unibus) -> Result<BTreeMap<String, Option<Room>>> {
     let rooms = bus.client().list_rooms(Some(&parse_valid_filter("agent.*.*"))).await.during("list the agents")?;
     let mut agents = BTreeMap::new();

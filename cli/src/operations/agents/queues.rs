@@ -7,7 +7,8 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 
 use crate::operations::envelope::INBOX_CONSUMER;
 
-/// Sets whether the work queues to which an agent is added keep their jobs for it. An older cluster ignores this.
+/// Sets whether the agent automatically gets a consumer in each work queue to which it is added, so that the queue
+/// keeps jobs for it. This does nothing on a cluster that is too old for the setting.
 pub async fn join_queues(agent: &Client, inbox: &Subject, joins: bool) -> Result<(), Error> {
     let known = agent.filter_consumers().await?;
     if joins == known.iter().any(|known| known.name == INBOX_CONSUMER && known.joins_queues) {

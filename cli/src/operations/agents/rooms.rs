@@ -99,8 +99,8 @@ async fn create_or_reuse_room(
     }
 }
 
-/// Returns an existing room of the agent. Fails unless the caller, the agent or the agent's owner created it, because
-/// any other creator could read the tasks.
+/// Returns one of the agent's rooms that already exists, after checking who created it. Fails unless that was the
+/// caller, the agent or the agent's owner, because any other creator could read the tasks.
 async fn verify_existing_room(
     bus: &Unibus,
     as_agent: &Unibus,
@@ -141,8 +141,9 @@ async fn verify_existing_room(
     )))
 }
 
-/// Returns whether a room's creation was signed with a current or former key of its named creator. The nodes are
-/// trusted for that key only if there is no root of trust, and neither the caller nor the agent knows the creator.
+/// Returns whether a room's creation record was signed with a current or former key of the user that it names as
+/// creator. The key is taken from the nodes unverified only if there is no root of trust, and neither the caller nor
+/// the agent has seen that user's key before.
 async fn is_signed_by_creator(
     bus: &Unibus,
     as_agent: &Unibus,
@@ -197,8 +198,8 @@ async fn grant_agent_rights(bus: &Unibus, agent: &Handle, step: &str) -> Result<
     Ok(())
 }
 
-/// Adds every active user as a reader of the agent's announcement room, and the agent as a reader of the announcement
-/// rooms of the caller's other agents. Membership is needed because grants cannot open an encrypted room.
+/// Lets every active user read the agent's announcements, and lets the agent read those of the caller's other agents.
+/// They are added to those rooms as readers, because only members can decrypt an encrypted room.
 async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
     let own = AgentRoom::Out.of_user(agent).map_err(Failure::usage)?;
     let rooms = bus.client().list_rooms(Some(&parse_valid_filter("agent.*.out"))).await.during(step)?;
@@ -234,8 +235,8 @@ async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &
     Ok(())
 }
 
-/// Warns about each member whose current user key differs from the key in the room's roster. Only a person can decide
-/// to trust the new key.
+/// Warns about each member whose current user key differs from the key in the room's signed member list. Only a person
+/// can decide to trust the new key.
 fn warn_of_new_keys(cx: &Context, subject: &Subject, members: &[RoomMember], users: &[User]) {
     let keys: BTreeMap<_, _> = users.iter().map(|user| (&user.handle, sha256(&user.user_key))).collect();
     for member in members.iter().filter(|it| keys.get(&it.user).is_some_and(|key| it.key_fingerprint != key[..])) {

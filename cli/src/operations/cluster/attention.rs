@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// Once the list "Needs attention" is this many milliseconds old, a note shows its age.
 const AGE_NOTE_THRESHOLD_MS: u64 = 5_000;
 
-/// The result of asking a node for the list "Needs attention".
+/// The result of asking a node for the problems that the status shows under "Needs attention".
 #[derive(Clone, Default)]
 pub enum Attention {
     /// The node's version is too old to provide the list.

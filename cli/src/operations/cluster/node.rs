@@ -12,7 +12,7 @@ use crate::session::During;
 
 /// Interval at which the progress of a node change is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Minimum interval between progress messages. Without it, every entry that a node receives would cause one.
+/// Minimum interval between progress messages. Without it, every log entry that a node copies would print a message.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Time within which a starting node must become reachable. After that, it counts as down.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,8 +71,8 @@ pub async fn record(cx: &Context, node: &str, change: Change<'_>) -> Result<Chan
     Ok(ChangedNode { node, outcome: IN_BACKGROUND_NOTE })
 }
 
-/// Waits until the cluster has carried out the change that was requested for the node `recorded`, and reports the
-/// progress.
+/// Waits until the cluster has finished adding, draining or removing a node, and reports the progress. `recorded` is
+/// the node as the request for that change returned it.
 pub async fn wait(cx: &Context, recorded: NodeInfo) -> Result<ChangedNode> {
     let client = &cx.client;
     let watch = async {
@@ -114,8 +114,8 @@ pub async fn wait(cx: &Context, recorded: NodeInfo) -> Result<ChangedNode> {
     Ok(ChangedNode { outcome: completion_message(&done, count), node: done })
 }
 
-/// Finds the current entry for the `recorded` node in `all`. If the node has healed under a new id, it is found by its
-/// name.
+/// Returns the current description of the node `recorded` from the list `all`. A member is matched by name, because a
+/// node that has lost its disk rejoins under a new id.
 fn find_current_entry<'a>(recorded: &'a NodeInfo, all: &'a ListNodesResponse) -> &'a NodeInfo {
     let member = all.nodes.iter().find(|node| is_member(recorded) && is_member(node) && node.name == recorded.name);
     member.or_else(|| all.nodes.iter().find(|node| node.node_id == recorded.node_id)).unwrap_or(recorded)
@@ -126,7 +126,7 @@ pub fn is_member(node: &NodeInfo) -> bool {
     matches!(node.state(), NodeState::Voter | NodeState::Draining)
 }
 
-/// The reason why a node change is not complete yet, although every Raft group has reached the wanted state.
+/// The reason why adding or draining a node is not complete yet, although all Raft groups have applied the change.
 #[derive(Debug, PartialEq)]
 struct Blocker {
     description: String,
@@ -135,8 +135,8 @@ struct Blocker {
     is_down: bool,
 }
 
-/// Returns what a node change is still waiting for, if anything. A voter must be ready. A drained node must be safe to
-/// stop: the other ready nodes must form a majority, provided that the cluster has enough nodes.
+/// Returns what a change of `node` still waits for, if anything. A voting node must be ready. For a drained node, the
+/// other ready nodes must form a majority so that it is safe to stop, unless the cluster is too small for that.
 fn find_blocker(node: &NodeInfo, status: &GetStatusResponse) -> Option<Blocker> {
     let is_it = |other: &&NodeStatus| other.node_id == node.node_id;
     let remedy = |names: &[&str]| format!("start {}, then check: unibusctl status", names.join(", "));

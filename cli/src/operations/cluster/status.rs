@@ -50,7 +50,7 @@ pub struct Group {
     pub term: u64,
     /// The highest committed log index that any replica reports.
     pub committed: u64,
-    /// The applied index on each reachable node.
+    /// The index of the last applied Raft log entry on each reachable node.
     pub applied: Vec<u64>,
     /// The number of rooms in the group.
     pub rooms: u64,
@@ -137,8 +137,8 @@ fn describe_hash_agreement(groups: &BTreeMap<u32, Group>) -> String {
     }
 }
 
-/// The network link between two nodes. Of the measurements at its two ends, it has the shorter round trip and the
-/// higher loss.
+/// The network link between two nodes. Both nodes measure it, and this keeps the shorter round-trip time and the higher
+/// packet loss of the two.
 pub struct Link<'a> {
     /// The names of the nodes, in alphabetical order.
     pub ends: [&'a str; 2],

@@ -15,7 +15,7 @@ use crate::base::output::thousands;
 use crate::operations::rooms::usage;
 use crate::session::During;
 
-/// Maximum number of rooms in a sample. To see other rooms, the user must give a filter.
+/// Maximum number of rooms that `top` fetches for one screen. To see other rooms, the user must give a filter.
 const ROOMS_MAX: usize = 5_000;
 /// Timeout for asking a node for its connected users.
 const USER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,8 +98,9 @@ async fn fetch_rooms(client: &Client, filter: Option<&SubjectFilter>) -> Result<
     }
 }
 
-/// Asks every reachable node for its connected users, and returns them by node name. Returns `None` if the node that
-/// answered `status` lists none: the caller itself is connected there, so the node must be withholding the list.
+/// Asks every reachable node for its connected users, and returns them by node name. Returns `None` if the lists are
+/// withheld from the caller. That is detected when the node that answered `status` lists nobody, although the caller is
+/// connected to it.
 async fn fetch_connected_users(
     client: &Client,
     status: &GetStatusResponse,
@@ -132,7 +133,7 @@ pub struct Frame {
     pub has_more_rooms: bool,
     /// The consumers of the selected rooms. `None` if the node's version is too old to list the consumers of all rooms.
     pub consumers: Option<Vec<Consumer>>,
-    /// The connected users; `None` if the nodes do not name them.
+    /// The connected users. `None` if the caller is not an admin, or the nodes are too old to list them.
     pub users: Option<Vec<UserRow>>,
     /// Notes that explain which figures are missing, and why.
     pub notes: Vec<String>,
@@ -171,7 +172,8 @@ pub fn rate(now: Option<u64>, before: Option<u64>, time: Duration) -> Option<f64
 }
 
 impl Frame {
-    /// Builds a frame from the sample `now`, with rates relative to `before`, and sorts its rooms in the order `by`.
+    /// Builds one screen of `top` from the sample `now`. Rates are computed against the previous sample `before`, and
+    /// the rooms are sorted in the order `by`.
     pub fn of(now: &Sample, before: Option<&Sample>, by: TopOrder) -> Self {
         let time = before.map_or(Duration::ZERO, |before| now.at - before.at);
         let node = |status: &NodeStatus| {

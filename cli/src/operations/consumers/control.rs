@@ -17,7 +17,8 @@ use crate::operations::place::{self, Place};
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
-/// Moves the selected consumers to `to`, so that delivery continues from there.
+/// Moves the read position of the selected consumers to `to`, so that delivery continues from there. `each` gets the
+/// result for each room.
 pub async fn reset(cx: &Context, selection: &ConsumerSelection, to: Place, each: OnRoomChanged<'_>) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
     let is_one = rooms.as_subject().is_some();
@@ -101,9 +102,10 @@ pub async fn pause(cx: &Context, selection: &ConsumerSelection, paused: bool, ea
 /// The result of removing a consumer.
 pub struct RemovedConsumer {
     pub existed: bool,
-    /// Number of rooms that keep the consumer, because another filter selects them.
+    /// Number of rooms in which the consumer was not removed, because it is also defined for another filter that
+    /// matches them.
     pub kept: u64,
-    /// The narrower filters whose consumer of the same name was removed as well.
+    /// The subject filters that lie within the removed one, and whose consumer of the same name was removed too.
     narrower: Vec<String>,
     selection: ConsumerSelection,
 }
@@ -163,8 +165,8 @@ impl RemovedConsumer {
     }
 }
 
-/// Returns the narrower filters within `rooms` over which the consumer `name` also exists. The list is empty unless the
-/// consumer exists over `rooms` itself.
+/// Returns the subject filters that lie within the filter `rooms` and have their own consumer called `name`. The list
+/// is empty unless that consumer is also defined for `rooms` itself.
 async fn list_narrower_filters(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<String>> {
     if rooms.as_subject().is_some() {
         return Ok(Vec::new());

@@ -37,7 +37,8 @@ pub fn consumer_arguments(client: &Client, subject: &Subject, name: &ConsumerNam
     format!("{subject} {name}{}", owner_flag(client))
 }
 
-/// The failure for dead messages whose content is gone, such as a file without its parts. They can only be dropped.
+/// Returns the error for dead letters whose message or file has expired or was erased, and advises dropping them.
+/// `named` has the arguments that identify the consumer in the suggested command.
 pub fn missing_content_error(named: &str, sequences: &[u64]) -> Failure {
     let sequences = sequences.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
     Failure::local(format!(

@@ -52,8 +52,8 @@ pub enum Change<'a> {
         moved_from: Option<u64>,
         has_settings: bool,
     },
-    /// The consumer was moved from the sequence `from`. Resetting it to `undo_to` reverts the move without losing a
-    /// message.
+    /// The consumer's read position was moved away from the sequence number `from`. A reset to `undo_to` reverts the
+    /// move without losing a message.
     Reset {
         consumer: &'a Consumer,
         from: u64,
@@ -139,9 +139,9 @@ pub fn oldest_message_age(consumer: &Consumer) -> Duration {
     Duration::from_millis(now_ms().saturating_sub(consumer.oldest_ms))
 }
 
-/// Runs `change`, which applies to a whole filter, and returns true if the cluster made it. Returns false if the caller
-/// must change each room separately: `rooms` has no wildcard, the consumer is another user's, or the cluster is too
-/// old.
+/// Tries to change a consumer in all rooms of the filter `rooms` with the single request `change`, and returns true if
+/// that worked. Returns false if the caller must change each room separately, because `rooms` has no wildcard, the
+/// consumer is another user's, or the cluster is too old.
 async fn try_for_whole_filter(
     client: &Client,
     rooms: &SubjectFilter,
@@ -156,7 +156,8 @@ async fn try_for_whole_filter(
     }
 }
 
-/// Lists the caller's filter consumers whose filter either covers `rooms` or is covered by it.
+/// Lists the caller's consumers that are defined for a subject filter, if that filter includes `rooms` or lies within
+/// it.
 pub async fn related_filter_consumers(client: &Client, rooms: &SubjectFilter) -> Result<Vec<FilterConsumer>> {
     if client.consumers_of().is_some() {
         return Ok(Vec::new());
@@ -166,7 +167,8 @@ pub async fn related_filter_consumers(client: &Client, rooms: &SubjectFilter) ->
     Ok(found)
 }
 
-/// Returns whether the caller has a consumer of this name over a filter that `rooms` covers.
+/// Returns whether the caller has a consumer `name` that is defined for the wildcard filter `rooms`, or for a filter
+/// within it.
 async fn has_filter_consumer(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<bool> {
     let is_meant =
         |found: &FilterConsumer| found.name == name.as_str() && found.filter.parse().is_ok_and(|it| rooms.covers(&it));
@@ -182,8 +184,8 @@ pub async fn subjects(client: &Client, rooms: &SubjectFilter) -> Result<Vec<Subj
     }
 }
 
-/// Returns the subject itself if `rooms` has no wildcard, and otherwise the matching rooms that have the consumer
-/// `name`. Fails if neither a room nor a filter has that consumer.
+/// Returns the subjects of the rooms that match `rooms` and have the consumer `name`. A subject without a wildcard is
+/// returned unchecked. Fails if the consumer is defined neither for a matching room nor for a filter.
 pub async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<Subject>> {
     let found = subjects(client, rooms).await?;
     if rooms.as_subject().is_some() {
@@ -198,7 +200,7 @@ pub async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &Consum
     Ok(with)
 }
 
-/// The rooms that a filter selects and that have the consumer now.
+/// Returns the subjects of the rooms that match the filter `rooms` and currently have the consumer `name`.
 pub async fn rooms_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerName) -> Result<Vec<Subject>> {
     let found = find_in_rooms(client, list_matching_stored_rooms(client, rooms).await?, name).await?;
     Ok(found.into_iter().map(|(subject, _)| subject).collect())
@@ -250,8 +252,8 @@ pub async fn require_stored_rooms(client: &Client, filter: &SubjectFilter) -> Re
     Ok(stored)
 }
 
-/// Fails unless `rooms` matches a stored room, or the caller has a filter consumer that will apply to such rooms once
-/// they exist. Nothing is checked if the client acts on another user's consumers.
+/// Fails if `rooms` matches no stored room, unless the caller has a consumer for a related filter, which also applies
+/// to rooms that are created later. Nothing is checked if the client acts on another user's consumers.
 pub async fn check_rooms(client: &Client, rooms: &SubjectFilter) -> Result<()> {
     if related_filter_consumers(client, rooms).await?.is_empty() && client.consumers_of().is_none() {
         require_stored_rooms(client, rooms).await?;
@@ -266,8 +268,8 @@ fn sequence_with_filter_error(sequence: u64, rooms: &SubjectFilter) -> Failure {
     ))
 }
 
-/// Converts the user's message references to sequence numbers. A position is validated in its room, so it cannot be
-/// combined with a wildcard filter.
+/// Converts the sequence numbers or positions that the user gave to sequence numbers. A position belongs to one room,
+/// so it is an error if `rooms` has a wildcard.
 async fn resolve_sequences(client: &Client, rooms: &SubjectFilter, messages: &[MessageRef]) -> Result<Vec<u64>> {
     let mut sequences = Vec::with_capacity(messages.len());
     for &message in messages {

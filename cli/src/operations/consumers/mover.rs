@@ -86,9 +86,11 @@ impl<'a> DeadLetterMover<'a> {
         Err(partly(missing_content_error(&named, &empty).during(format!("{step}: moved {moved}")), moved))
     }
 
-    /// Publishes a dead letter to the destination room. The idempotency key includes the time of the failure, so a
-    /// command that is repeated within a day publishes nothing twice, but a message that fails again can be moved
-    /// again. If that time is unknown, no key is used, because a duplicate is better than a loss.
+    /// Publishes a dead letter to the destination room.
+    ///
+    /// The idempotency key includes the time at which the message failed. Repeating the command within a day therefore
+    /// stores no duplicate, but a message that fails again can be moved again. If that time is unknown, no key is used,
+    /// because a duplicate is better than a loss.
     async fn publish_dead_letter(
         &mut self,
         found: DeadLetter,

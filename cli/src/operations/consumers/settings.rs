@@ -185,8 +185,8 @@ fn report_changed_consumer(
     Ok(())
 }
 
-/// Warns if the value of `--key` looks like `NAME:VALUE`. This is not an error, because a header's name may contain a
-/// colon.
+/// Warns if `--key`, which takes the name of a header, was given something like `NAME:VALUE`. This is not an error,
+/// because a header's name may contain a colon.
 fn warn_of_suspicious_key(cx: &Context, key: &str) {
     if let Some((header, _)) = key.split_once(':') {
         cx.notify(format!(

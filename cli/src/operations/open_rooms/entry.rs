@@ -11,15 +11,15 @@ use unibus_client::{Notice, Position, Received};
 
 use crate::base::time::rfc3339;
 
-/// A message that has been rendered as a server-sent event once, and can be shared by any number of readers.
+/// A message that is rendered as a server-sent event only once, so that all HTTP readers can share the bytes.
 #[derive(Debug)]
 pub struct Entry {
     /// The message's sequence number. In an ephemeral room, it is a counter that starts with the subscription.
     pub place: u64,
     /// The message's position. `None` in an ephemeral room.
     pub position: Option<Position>,
-    /// The message as a server-sent event. User data is on one line of JSON, so it can neither end an event nor begin
-    /// one.
+    /// The message as a server-sent event. The data is one line of JSON, so a message's content cannot inject another
+    /// event.
     pub event: Bytes,
     json: Range<usize>,
 }

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use unibus_proto::id::RoomId;
 
-/// Time for which a reconnecting reader's sequence number may still be taken to date from before a restore or a
-/// recreated room. It counts from the first reader of the new numbering. Without this limit, readers of the new
-/// numbering would be sent back at every reconnect.
+/// How long a reconnecting reader's sequence number is treated as possibly outdated after a restore or a recreated room
+/// has reused the numbers. Such a reader is sent back so that it misses nothing. The period starts with the first
+/// reader of the new messages, and must end because those readers would otherwise be sent back at every reconnect.
 const AMBIGUITY_PERIOD: Duration = Duration::from_secs(15 * 60);
 
-/// Identifies one numbering of a subject's messages. A restore of the cluster, or a recreated room, begins a new
-/// timeline.
+/// Identifies a period in which a subject's sequence numbers are unique. Restoring the cluster or recreating the room
+/// reuses sequence numbers, and so begins a new timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeline {
     /// The id of the room.
@@ -22,19 +22,21 @@ pub struct Timeline {
     pub history: u64,
 }
 
-/// Records how far live readers have read in each recent sequence numbering (timeline) of a subject, oldest first.
+/// Records how far a subject's streaming readers got before and after each recent restore or recreation of its room,
+/// oldest first.
 #[derive(Default)]
 pub(super) struct FollowedTimelines(VecDeque<TimelineProgress>);
 
 struct TimelineProgress {
     timeline: Timeline,
     since: Instant,
-    /// The highest sequence number that any live reader may have reached under this numbering.
+    /// The highest sequence number that a streaming reader may have reached in this [`Timeline`].
     end: u64,
 }
 
 impl FollowedTimelines {
-    /// Records that live readers may have reached the sequence number `end` in the numbering `timeline`.
+    /// Records that streaming readers may have read up to the sequence number `end` in `timeline`, which identifies the
+    /// room and the cluster's latest restore.
     pub(super) fn record_progress(&mut self, timeline: Timeline, end: u64, now: Instant) {
         self.drop_expired(now);
         match self.0.iter_mut().find(|stretch| stretch.timeline == timeline) {
@@ -43,8 +45,8 @@ impl FollowedTimelines {
         }
     }
 
-    /// Returns the oldest sequence numbering (timeline), other than `current`, in which a live reader may have reached
-    /// the sequence number `next`.
+    /// Finds out whether a reader's sequence number `next` could be from before a restore or a recreated room. Returns
+    /// the oldest [`Timeline`] other than `current` in which readers got that far, if there is one.
     pub(super) fn find_earlier_timeline(&mut self, current: Timeline, next: u64, now: Instant) -> Option<Timeline> {
         self.drop_expired(now);
         let found = self.0.iter().find(|stretch| stretch.timeline != current && next <= stretch.end);

@@ -42,27 +42,28 @@ struct PendingWrite {
 /// The record of an idempotency key that has been used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyRecord {
-    /// The sequence number of the first message under this key. It is 0 until the messages are known to be stored.
+    /// The sequence number of the first message that was published with this idempotency key. It is 0 until the publish
+    /// is confirmed.
     pub first: u64,
-    /// The sequence number of the last message under this key. Until the messages are known to be stored, it is 0 or
-    /// [`PENDING_WITH_MESSAGE_ID`].
+    /// The sequence number of the last message that was published with this idempotency key. Until the publish is
+    /// confirmed, it is 0 or [`PENDING_WITH_MESSAGE_ID`].
     pub last: u64,
-    /// The time at which the first message was stored, or else at which the key was recorded, in milliseconds since the
-    /// Unix epoch.
+    /// The time at which the first message was stored, in milliseconds since the Unix epoch. Until the publish is
+    /// confirmed, it is the time at which the idempotency key was recorded.
     pub time_ms: u64,
     /// A hash of the messages' headers and bodies. It is 0 for a file, and in an encrypted room.
     pub digest: u64,
 }
 
-/// The value of [`KeyRecord::last`] while a publish is pending whose key is sent as a message id, and not as a producer
-/// name.
+/// A marker in [`KeyRecord::last`] for an unconfirmed publish whose idempotency key was sent to the nodes as a message
+/// id. The marker is 0 if the key was sent as a producer name, as older clusters require.
 pub const PENDING_WITH_MESSAGE_ID: u64 = 1;
 
 /// The hash under which the database stores an idempotency key of a room.
 pub type KeyId = u128;
 
-/// Hashes the idempotency key `name` with its room and with `history`, a number that changes at each restore of the
-/// cluster. A restore therefore invalidates the key.
+/// Returns the database key for the idempotency key `name` in `room`. The hash includes `history`, the id of the
+/// cluster's latest restore, so keys from before a restore are not found again.
 pub fn hash_idempotency_key(room: RoomId, history: u64, name: &str) -> KeyId {
     let history = if history == 0 { Vec::new() } else { history.to_be_bytes().into() };
     let hash = sha256(&[&room.0[..], &history, name.as_bytes()].concat());
@@ -94,8 +95,8 @@ impl KeyRecord {
         Self { first: first.sequence.0, last: last.sequence.0, time_ms: first.time_ms, digest }
     }
 
-    /// Rebuilds the acknowledgements of the key's messages, marked as duplicates. `None` unless they are known to be
-    /// stored.
+    /// Rebuilds the acknowledgements of the messages that were published with this idempotency key, marked as
+    /// duplicates. `None` if that publish was never confirmed.
     pub fn published(&self) -> Option<Published> {
         let ack = |sequence| Ack {
             sequence: Sequence(sequence),
@@ -130,8 +131,9 @@ impl IdempotencyKeys {
         Ok(used.filter(|used| used.time_ms + DAY_MS > now_ms))
     }
 
-    /// Records the use of an idempotency key. A pending use is synced to disk before this returns. A completed use is
-    /// synced only with a later write, because the room also knows its outcome.
+    /// Records the use of an idempotency key. The record of an unconfirmed publish is synced to disk before this
+    /// returns. The record of a confirmed one is synced with a later write, because the nodes can also report its
+    /// result.
     pub async fn record(&self, key: KeyId, used: KeyRecord, now_ms: u64) -> Result<()> {
         self.queue_and_write_record(key, used, used.first == 0, now_ms).await
     }
@@ -207,7 +209,8 @@ fn write_key_records(
     Ok(())
 }
 
-/// A token bucket that limits the rate at which one room uses new idempotency keys in a particular way.
+/// A token bucket that limits how fast the gate accepts new idempotency keys for one room, either as producer names or
+/// as message ids that it records on disk.
 pub struct TokenBucket {
     max: u32,
     refill_interval: Duration,
@@ -216,15 +219,15 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Creates the bucket for keys that are sent as producer names, which the nodes remember for a day. With two gates,
-    /// it leaves a third of a user's 10,000 producers unused. It starts empty, so that a gate in a restart loop cannot
-    /// exhaust that limit.
+    /// Creates the rate limiter for idempotency keys that are sent to the nodes as producer names. The nodes remember
+    /// each name for a day, and allow 10,000 per user. At this rate, two gates together use about two thirds of those.
+    /// The bucket starts empty, so that a gate in a restart loop cannot exceed the limit.
     pub fn for_producer_names() -> Self {
         Self { max: 1_000, refill_interval: Duration::from_secs(40), state: Mutex::new((Instant::now(), 0)) }
     }
 
-    /// Creates the bucket for message ids that the gate also records on disk. It allows 100 a second, which is about 1
-    /// GB a day.
+    /// Creates the rate limiter for idempotency keys that are sent as message ids and also recorded on the gate's disk.
+    /// It allows 100 keys a second, which take about 1 GB a day.
     pub fn for_recorded_ids() -> Self {
         Self { max: 10_000, refill_interval: Duration::from_millis(10), state: Mutex::new((Instant::now(), 10_000)) }
     }

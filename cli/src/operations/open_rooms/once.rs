@@ -19,14 +19,15 @@ use crate::base::exit::{Failure, Happened, Result};
 use crate::base::time::now_ms;
 use crate::session::During;
 
-/// Safety margin in milliseconds for assuming that the nodes still remember an idempotency key. They keep each key for
-/// at least a minute.
+/// Safety margin, in milliseconds, when the gate estimates whether the nodes still remember an idempotency key. They
+/// remember every key for at least a minute.
 const KEY_MEMORY_MARGIN_MS: u64 = 30_000;
 
 /// A key that the caller chooses so that a repeated publish is stored only once.
 pub struct IdempotencyKey {
     pub name: String,
-    /// A second name under which the room also recognises the message. It is empty if there is none.
+    /// An alternative idempotency key: a message that was stored under either key counts as a duplicate. It is empty if
+    /// there is none.
     pub alias: String,
 }
 
@@ -45,13 +46,13 @@ impl IdempotencyKey {
 /// An idempotency key that was found in the gate's database.
 struct RecordedKey {
     used: KeyRecord,
-    /// True if the nodes would still remember the key.
+    /// True if the key is recent enough that the nodes still remember it, and would detect a duplicate.
     is_remembered_by_nodes: bool,
 }
 
 impl Published {
-    /// If the messages were duplicates, adds the result of comparing them with the originals, unless that is known. A
-    /// failed comparison is ignored.
+    /// If the nodes reported the messages as duplicates, compares them with the stored originals and sets `content` to
+    /// the result. Nothing changes if `content` is already set or the comparison fails.
     async fn with_comparison(self, publisher: &RoomPublisher, key: &IdempotencyKey, messages: &[Message]) -> Self {
         if !self.first.duplicate || self.content.is_some() {
             return self;
@@ -60,15 +61,16 @@ impl Published {
         Self { content: compared.ok().map(|compared| compared[0]), ..self }
     }
 
-    /// Returns whether these acknowledgements belong to the content that was first sent under the key. An encrypted
-    /// room also reports different content as duplicates, even while the first batch is incomplete.
-    fn is_outcome_of_key(&self) -> bool {
+    /// Returns whether these acknowledgements can be recorded as the result for their idempotency key. Duplicates
+    /// qualify only if they were compared and not found to differ, because an encrypted room also reports different
+    /// content under the same key as a duplicate.
+    fn can_be_recorded_for_key(&self) -> bool {
         let is_dropped = self.first.duplicate && self.last.duplicate;
         !is_dropped || self.content.is_some_and(|content| content != Comparison::Different)
     }
 
     /// Sets `content` to `Unknown` for a duplicate that has not been compared with its original.
-    fn or_not_compared(self) -> Self {
+    fn mark_uncompared_as_unknown(self) -> Self {
         Self { content: self.content.or(self.first.duplicate.then_some(Comparison::Unknown)), ..self }
     }
 }
@@ -100,7 +102,7 @@ impl Room {
         let published = self.send_unless_recorded(&publisher, key, digest, send).await?;
 
         // An outcome from the file is not compared yet.
-        Ok(compare(published).await.or_not_compared())
+        Ok(compare(published).await.mark_uncompared_as_unknown())
     }
 
     /// Starts the upload of a file. Pass a dedicated `publisher`, because a shared one may fail during a long upload.
@@ -144,7 +146,7 @@ impl Room {
         match published {
             // The gate has refused the key, but parts may be stored already.
             Err(failure) if !has_finished => Err(Failure { happened: Happened::Unknown, ..failure }),
-            published => published.map(Published::or_not_compared),
+            published => published.map(Published::mark_uncompared_as_unknown),
         }
     }
 
@@ -204,9 +206,11 @@ impl Room {
         }
     }
 
-    /// Returns the outcome that the gate's database has for `key`, or else runs `send` and records its outcome. `send`
-    /// gets the time for which a cluster without message ids should remember the key. `digest` is the hash of the
-    /// messages, or 0 if there is none.
+    /// Publishes with `send` and records the result under the idempotency key `key`. If the gate's database already has
+    /// a result for that key, it is returned and nothing is sent.
+    ///
+    /// The argument of `send` is the time for which an older cluster, which has no message ids, should remember the
+    /// key. `digest` is the hash of the messages, or 0 if there is none.
     ///
     /// The outcome is returned even if it cannot be recorded. The key's record then stays pending, as it does after a
     /// crash.
@@ -248,7 +252,7 @@ impl Room {
             keys.record(id, begun, begun_ms).await?;
         }
         let sent = send(PRODUCER_OPENING + 2 * self.patience.min(Duration::from_secs(600))).await;
-        let outcome = sent.as_ref().ok().filter(|published| published.is_outcome_of_key());
+        let outcome = sent.as_ref().ok().filter(|published| published.can_be_recorded_for_key());
         let may_be_stored = sent
             .as_ref()
             .is_err_and(|failure| failure.happened != Happened::No && failure.code != ErrorCode::IdReused.as_str());

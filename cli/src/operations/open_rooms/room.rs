@@ -27,8 +27,8 @@ use crate::session::During;
 const ROOMS_MAX: usize = 1_000;
 /// Size in bytes at which a rendered page of messages ends. Its last message may exceed the limit.
 const PAGE_BYTES_MAX: usize = 4 << 20;
-/// Time for which the lookup of a subject's room is cached. A subject can pass to a new room, but a busy room should
-/// not need a lookup for each request.
+/// Time for which the room id behind a subject is cached. It is short because a room can be recreated under the same
+/// subject, but it saves a busy room a lookup for each request.
 const LOOKUP_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A cache of the rooms that a server's requests have used.
@@ -53,7 +53,7 @@ pub struct Room {
     pub subject: Subject,
     /// True if messages are stored; otherwise they are sent to the current subscribers.
     pub is_stored: bool,
-    /// The bus that has opened the room.
+    /// The connection to the cluster through which the room was opened.
     pub bus: Unibus,
     /// The room's id.
     pub id: RoomId,
@@ -66,10 +66,10 @@ pub struct Room {
     pub(super) keys: Option<IdempotencyKeys>,
     pub(super) producer_name_budget: TokenBucket,
     pub(super) recorded_id_budget: TokenBucket,
-    /// A number that changes each time the cluster is restored, as of the room's last lookup.
+    /// The id of the cluster's latest restore, as seen when the room was last looked up.
     pub(super) history: AtomicU64,
-    /// How far live readers have read under this subject. The record is shared with earlier rooms that had the same
-    /// subject.
+    /// How far streaming readers have read under this subject. It is shared with earlier rooms of the same subject, to
+    /// recognise a reader that reconnects with one of their sequence numbers.
     pub(super) followed: Arc<Mutex<FollowedTimelines>>,
     pub(super) tail: tokio::sync::Mutex<Weak<SharedSubscription>>,
     /// True if any lookup has found the room to be encrypted.
@@ -112,9 +112,8 @@ impl Rooms {
         self.get_with_max_lookup_age(subject, Duration::MAX).await
     }
 
-    /// Publishes under an idempotency key to the room that currently has this subject. The keys of a removed room with
-    /// the
-    /// same subject do not count.
+    /// Publishes messages to the room that currently has this subject, unless their idempotency key was already used
+    /// there. Keys that were used in a removed room with the same subject do not count.
     pub async fn publish_once(
         &self,
         subject: &Subject,
@@ -185,8 +184,8 @@ impl Rooms {
 }
 
 impl Room {
-    /// Returns the number that identifies the cluster's latest restore (its history number), as of the room's last
-    /// lookup. Entries that are read afterwards date from that restore or a later one.
+    /// Returns the id of the cluster's latest restore, as seen when the room was last looked up. The cluster may have
+    /// been restored again since.
     pub fn known_history(&self) -> u64 {
         self.history.load(Ordering::Relaxed)
     }

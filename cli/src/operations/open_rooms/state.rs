@@ -32,8 +32,9 @@ impl Room {
 }
 
 impl Rooms {
-    /// Runs `call` on the keys, locks and schedules of a room. It is retried once if it had no effect because the room
-    /// was replaced or encrypted since its lookup. The outer error means that the lookup failed.
+    /// Runs `call` on the keys, locks and schedules of a room. If the cached room turns out to have been recreated or
+    /// encrypted, so that the call had no effect, the call is retried once. The outer error is that of looking up the
+    /// room, and the inner one is that of `call`.
     pub async fn with_state<T, F>(
         &self,
         subject: &Subject,

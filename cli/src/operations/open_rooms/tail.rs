@@ -22,9 +22,9 @@ const BUFFERED_MESSAGES_MAX: usize = 1_024;
 const BUFFERED_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of buffered messages that a live reader gets at a time.
 const BATCH_SIZE: usize = 64;
-/// Number of stored messages that all live readers of a room together fetch at a time, in equal shares. Each page costs
-/// round trips to a node.
-const STORED_READ_BUDGET: usize = 1_024;
+/// Number of stored messages that the streaming readers of one room may fetch at a time to catch up. It is divided
+/// equally among them. It is large because each fetch costs round trips to a node.
+const CATCH_UP_MESSAGES_MAX: usize = 1_024;
 /// Maximum number of messages in a burst that are buffered before the live readers are notified.
 const NOTIFY_BATCH_SIZE: usize = 256;
 /// Pause before a subscription or a read is tried again.
@@ -50,10 +50,10 @@ struct RecentMessages {
     cut: Option<u64>,
 }
 
-/// The result of looking up a follower's position in the buffer of newest messages.
+/// The result of looking for a streaming reader's next messages in the buffer of a room's newest messages.
 enum BufferLookup {
     Entries(Vec<Arc<Entry>>),
-    /// The follower has fallen behind the buffer, which now begins at this sequence number.
+    /// The reader's next message is no longer buffered. The value is the first sequence number in the buffer.
     Behind(u64),
     Nothing,
 }
@@ -90,15 +90,15 @@ impl Drop for SharedSubscription {
     }
 }
 
-fn lock_ring(ring: &Mutex<RecentMessages>) -> MutexGuard<'_, RecentMessages> {
+fn lock_message_buffer(ring: &Mutex<RecentMessages>) -> MutexGuard<'_, RecentMessages> {
     ring.lock()
 }
 
 impl Room {
     /// Returns the room's shared subscription, and starts it if needed. It ends when its last holder drops it.
-    async fn shared_tail(self: &Arc<Self>) -> Result<Arc<SharedSubscription>> {
+    async fn get_or_start_subscription(self: &Arc<Self>) -> Result<Arc<SharedSubscription>> {
         let mut shared = self.tail.lock().await;
-        if let Some(tail) = shared.upgrade().filter(|tail| lock_ring(&tail.ring).ended.is_none()) {
+        if let Some(tail) = shared.upgrade().filter(|tail| lock_message_buffer(&tail.ring).ended.is_none()) {
             return Ok(tail);
         }
         let step = format!("follow {}", self.subject);
@@ -109,8 +109,8 @@ impl Room {
         let (change, changed) = watch::channel(());
         let (room, kept) = (self.clone(), ring.clone());
         let task = tokio::spawn(async move {
-            let failure = room.fill_ring(messages, &kept, || change.send_replace(())).await;
-            lock_ring(&kept).ended = Some(failure.during(step));
+            let failure = room.fill_message_buffer(messages, &kept, || change.send_replace(())).await;
+            lock_message_buffer(&kept).ended = Some(failure.during(step));
             change.send_replace(());
         });
         let tail = Arc::new(SharedSubscription { ring, changed, task: task.abort_handle() });
@@ -120,7 +120,7 @@ impl Room {
 
     /// Fills the buffer `ring` from the subscription `messages`, and calls `notify_followers` to wake the live readers.
     /// Returns the reason why the subscription ended.
-    async fn fill_ring(
+    async fn fill_message_buffer(
         &self,
         mut messages: Messages,
         ring: &Mutex<RecentMessages>,
@@ -130,9 +130,9 @@ impl Room {
         loop {
             match messages.next_item().await {
                 Some(Ok((Item::Message(message), refusal))) => {
-                    let place = if message.ephemeral { lock_ring(ring).next } else { message.sequence.0 };
+                    let place = if message.ephemeral { lock_message_buffer(ring).next } else { message.sequence.0 };
                     let entry = Entry::new(place, messages.last_position(), &message, refusal);
-                    lock_ring(ring).push(entry);
+                    lock_message_buffer(ring).push(entry);
                 }
                 Some(Ok(_)) => {}
                 // The next call tries the same message again.
@@ -141,7 +141,7 @@ impl Room {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Some(Err(error)) => {
-                    lock_ring(ring).cut = error.cut().map(|cut| cut.0);
+                    lock_message_buffer(ring).cut = error.cut().map(|cut| cut.0);
                     return error.into();
                 }
                 None => return Failure::of_code(ErrorCode::Draining, "the subscription has ended"),
@@ -155,7 +155,7 @@ impl Room {
                 && let Some(next) = messages.position(self.id)
             {
                 // Other entries take a sequence as well.
-                let mut ring = lock_ring(ring);
+                let mut ring = lock_message_buffer(ring);
                 ring.next = ring.next.max(next.0);
                 self.record_follower_progress(&messages, ring.next);
             }
@@ -170,18 +170,20 @@ impl Room {
         }
     }
 
-    /// Returns the subject's sequence numbering from before a restore or a recreated room, if a live reader may have
-    /// reached the sequence number `next` in it.
+    /// Finds out whether a reader's sequence number `next` could be from before a restore or a recreated room. If so,
+    /// returns the [`Timeline`] (the room id and restore) to which the number may belong.
     pub fn earlier_timeline_at(&self, next: u64) -> Option<Timeline> {
         let current = Timeline { room: self.id, history: self.known_history() };
         self.followed.lock().find_earlier_timeline(current, next, Instant::now())
     }
 
-    /// Returns a follower that reads the room from the position `from`, or only new messages if that is `None`. With
-    /// `skips_deleted`, it is not an error if retention deletes that position before the first message is read.
+    /// Returns a streaming reader of the room that starts at the position `from`, or at the next new message if that is
+    /// `None`. If `skips_deleted` is true and retention has already deleted the first messages, the reader skips them
+    /// instead of failing.
     pub async fn follow(self: &Arc<Self>, from: Option<Position>, skips_deleted: bool) -> Result<Follower> {
-        let tail = self.shared_tail().await?;
-        let next = from.filter(|_| self.is_stored).unwrap_or_else(|| self.position(lock_ring(&tail.ring).next));
+        let tail = self.get_or_start_subscription().await?;
+        let next =
+            from.filter(|_| self.is_stored).unwrap_or_else(|| self.position(lock_message_buffer(&tail.ring).next));
         let changed = tail.changed.clone();
         Ok(Follower { room: self.clone(), changed, tail, next, skips_deleted, reading: JoinSet::new() })
     }
@@ -192,10 +194,11 @@ pub struct Follower {
     room: Arc<Room>,
     tail: Arc<SharedSubscription>,
     changed: watch::Receiver<()>,
-    /// The position of the next message to return. In an ephemeral room, its sequence is the counter [`Entry::place`].
+    /// The position of the next message to return. An ephemeral room has no sequence numbers, so the subscription's own
+    /// message counter is used instead.
     next: Position,
-    /// True if the follower may skip messages that retention has deleted. It is cleared once the first messages are
-    /// returned.
+    /// True if the reader skips messages that retention has deleted, instead of failing. This holds only until it has
+    /// returned its first messages.
     skips_deleted: bool,
     /// The task that is reading the page of stored messages at `next`, if one is running.
     reading: JoinSet<Result<Page>>,
@@ -206,7 +209,7 @@ impl Follower {
     pub async fn next(&mut self) -> Result<Vec<Arc<Entry>>> {
         loop {
             self.changed.borrow_and_update();
-            let found = lock_ring(&self.tail.ring).after(self.next.sequence.0)?;
+            let found = lock_message_buffer(&self.tail.ring).after(self.next.sequence.0)?;
             match found {
                 BufferLookup::Entries(entries) => {
                     if let Some(last) = entries.last() {
@@ -244,7 +247,7 @@ impl Follower {
                 false => PageStart::FromPosition(self.next),
             };
             let followers = Arc::strong_count(&self.tail);
-            let count = BATCH_SIZE.max(STORED_READ_BUDGET / followers);
+            let count = BATCH_SIZE.max(CATCH_UP_MESSAGES_MAX / followers);
             self.reading.spawn(async move { room.page(start, count).await.during(format!("read {}", room.subject)) });
         }
         let read = self.reading.join_next().await.expect("a page is being read");
@@ -254,7 +257,7 @@ impl Follower {
     /// Returns the position to which this reader must go back, if a restore of the cluster has lost entries that it has
     /// already read.
     pub fn cut(&self) -> Option<Position> {
-        let cut = Sequence(lock_ring(&self.tail.ring).cut?);
+        let cut = Sequence(lock_message_buffer(&self.tail.ring).cut?);
         (self.room.is_stored && cut < self.next.sequence).then(|| self.next.at(cut))
     }
 

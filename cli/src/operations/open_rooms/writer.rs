@@ -12,9 +12,10 @@ use crate::base::exit::{Failure, Result};
 use crate::session::publisher_on;
 
 /// Maximum number of publishers that a room keeps open. Beyond that, the least recently used one is closed.
-const WRITERS_MAX: usize = 8;
+const CACHED_PUBLISHERS_MAX: usize = 8;
 
-/// The open publishers of a room, one for each message time to live. The most recently used one is last.
+/// The open publishers of a room, each with the time to live that it gives its messages. The most recently used one is
+/// last.
 #[derive(Default)]
 pub(super) struct PublisherCache(Vec<(Option<Duration>, Arc<RoomPublisher>)>);
 
@@ -23,7 +24,7 @@ impl PublisherCache {
     fn get(&mut self, ttl: Option<Duration>, new: Option<Arc<RoomPublisher>>) -> Option<Arc<RoomPublisher>> {
         let known = self.0.iter().position(|(known, _)| *known == ttl).map(|at| self.0.remove(at).1);
         let writer = known.or(new)?;
-        if self.0.len() >= WRITERS_MAX {
+        if self.0.len() >= CACHED_PUBLISHERS_MAX {
             self.0.remove(0);
         }
         self.0.push((ttl, writer.clone()));
@@ -40,12 +41,14 @@ impl PublisherCache {
 pub struct Published {
     pub first: Ack,
     pub last: Ack,
-    /// If the idempotency key was used before, how this content compares with the content of that first use.
+    /// Whether the messages equal those that were first published with the same idempotency key. `None` if the key is
+    /// new, or no comparison was made.
     pub content: Option<Comparison>,
 }
 
 impl Published {
-    /// Adds the field `content` to the JSON response `answer`, if a duplicate was compared with its original.
+    /// Adds the field `content` to the JSON response `answer`. It says whether a duplicate equals the original message,
+    /// and is omitted if they were not compared.
     pub fn with_content(&self, mut answer: Value) -> Value {
         if let Some(content) = self.content {
             answer["content"] = content.as_str().into();

@@ -83,7 +83,8 @@ fn validate_filter_consumer(placed: ScopedConsumer<'_>) -> CheckResult {
     validate_consumer(placed.consumer).map_err(|why| format!("consumer {}: {why}", placed.name))
 }
 
-/// Checks that a room's consumer does not ask for an earlier start than the filter that creates it.
+/// Fails if a consumer of `room` sets `from_earliest`, but a consumer of the same name for a matching subject filter
+/// does not. The filter's consumer decides where reading starts, so the setting would be ignored.
 fn check_start_against_filters(org: &Org, subject: &str, room: &Room) -> CheckResult {
     let is_later = |given: &ScopedConsumer<'_>| {
         let wants_earliest = get(&room.consumers, given.name).is_some_and(|own| own.from_earliest);
@@ -147,8 +148,8 @@ fn validate_consumer(consumer: &Consumer) -> CheckResult {
     check_count("bytes in `key`", consumer.key.len(), HEADER_NAME_BYTES_MAX)
 }
 
-/// Checks that a consumer's setting is within `range`, unless it is 0, which means not given. `words` formats the
-/// values for the error.
+/// Checks that the value `found` of a consumer's setting is within `range`. The value 0 means that the setting was
+/// omitted, and is accepted. `words` formats a value for the error message.
 fn check_range(setting: &str, found: u64, range: RangeInclusive<u64>, words: impl Fn(u64) -> String) -> CheckResult {
     if found == 0 || range.contains(&found) {
         return Ok(());

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use super::quotas::Quotas;
 use super::schedules::Schedule;
 
-/// Rights by user or role, then by filter.
+/// Granted rights, by the user or role that has them, and then by the subject filter to which they apply.
 pub type Grants = BTreeMap<String, BTreeMap<String, BTreeSet<GrantedRight>>>;
 
 /// A TOML table of objects by name. `None` means that the file omits the table, whereas an empty map declares that
@@ -33,7 +33,8 @@ pub struct Org {
     /// The quotas on room sizes and on the number of rooms per user.
     #[serde(skip_serializing_if = "is_zero")]
     pub quotas: Quotas,
-    /// The filter consumers of the user who runs the command, by filter and then by name.
+    /// The consumers that the user who runs the command has for all rooms matching a subject filter, by filter and then
+    /// by name.
     #[serde(skip_serializing_if = "is_empty")]
     pub consumers: Table<BTreeMap<String, Consumer>>,
     /// Rooms, by subject.
@@ -104,13 +105,14 @@ pub struct Room {
     /// True if later members can read earlier messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share_history: Option<bool>,
-    /// True if the room is forward-secret, and false if it uses keyrings.
+    /// True if the room is forward-secret, so that a stolen identity file cannot decrypt its old messages. False if the
+    /// nodes store its message keys, encrypted for each member's devices (keyrings).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forward_secret: Option<bool>,
     /// True if users with a publish grant may write to the encrypted room.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guests: Option<bool>,
-    /// True if a new room gets no spare admin.
+    /// True if the room is created without the spare admin, the user who is otherwise added as a second admin.
     #[serde(skip_serializing_if = "is_false")]
     pub private: bool,
     /// True if messages are deleted once every consumer has acknowledged them.
@@ -299,8 +301,9 @@ impl Org {
 }
 
 impl Room {
-    /// Converts a room of the cluster to its form in the file. Every setting that applies to its kind of room is filled
-    /// in, except `forward_secret = false`, which a cluster without keyrings would refuse.
+    /// Converts the cluster's description of a room to its form in the organisation file. All settings that apply to
+    /// that kind of room are filled in. Only `forward_secret = false` is left out, because an older cluster would
+    /// refuse it.
     pub fn of(room: &v1::Room) -> Self {
         let RoomPolicy { encrypt, persist, sign, share_history, retention } = room.policy.unwrap_or_default();
         let RoomRetention { max_age_ms, max_bytes, max_messages } = retention.unwrap_or_default();
@@ -340,7 +343,8 @@ impl Room {
         v1::Room { policy: Some(policy), until_acked: self.is_work(), keyrings, guests, ..v1::Room::default() }
     }
 
-    /// Returns the settings from the file, with the values of `base` for the policy settings that the file omits.
+    /// Returns the room's settings from the organisation file. A setting that the file omits is taken from `base`, if
+    /// `base` has it.
     pub fn settings_over(&self, base: RoomPolicy) -> RoomSettings {
         let before = base.retention.unwrap_or_default();
         let retention = RoomRetention {
@@ -390,8 +394,8 @@ impl Consumer {
         }
     }
 
-    /// Returns a consumer with only those settings that are given here and differ from `known`, or `None` if there are
-    /// none.
+    /// Returns the settings that the file gives for this consumer and that differ from `known`, its state in the
+    /// cluster. All other fields of the result are unset. `None` if nothing differs.
     pub fn changes_to(&self, known: &Self) -> Option<Self> {
         let changes = Self {
             ack_wait: if self.ack_wait == known.ack_wait { 0 } else { self.ack_wait },

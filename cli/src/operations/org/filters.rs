@@ -10,7 +10,7 @@ use super::file::{Consumer, Org, entries, get};
 /// A consumer together with its name and the filter or room subject that it belongs to.
 #[derive(Clone, Copy)]
 pub struct ScopedConsumer<'a> {
-    /// The filter of a filter consumer, or the subject of a single room.
+    /// The rooms that the consumer is defined for: a subject filter, or the subject of a single room.
     pub filter: &'a str,
     /// The consumer's name.
     pub name: &'a str,
@@ -18,27 +18,29 @@ pub struct ScopedConsumer<'a> {
     pub consumer: &'a Consumer,
 }
 
-/// Iterates over all filter consumers, ordered by filter and name.
+/// Iterates over the consumers that are defined for a subject filter and not for a single room, ordered by filter and
+/// name.
 pub fn all_filter_consumers(org: &Org) -> impl Iterator<Item = ScopedConsumer<'_>> {
     entries(&org.consumers)
         .flat_map(|(filter, named)| named.iter().map(move |(name, consumer)| ScopedConsumer { filter, name, consumer }))
 }
 
-/// Returns all filter consumers, with each filter before the narrower ones whose settings it would overwrite.
+/// Returns the consumers that are defined for a subject filter, wider filters first. They must be applied in this
+/// order, because a wider filter overwrites the settings of narrower ones.
 pub fn widest_first(org: &Org) -> Vec<ScopedConsumer<'_>> {
     let mut found: Vec<_> = all_filter_consumers(org).collect();
     found.sort_by_cached_key(|one| all_filter_consumers(org).filter(|other| covers(other.filter, one.filter)).count());
     found
 }
 
-/// Iterates over all consumers named `name`, both filter consumers and those of single rooms.
+/// Iterates over all consumers called `name`, whether they are defined for a subject filter or for a single room.
 pub fn consumers_named<'a>(org: &'a Org, name: &'a str) -> impl Iterator<Item = ScopedConsumer<'a>> {
     let in_rooms = entries(&org.rooms)
         .filter_map(move |(filter, room)| Some(ScopedConsumer { filter, name, consumer: get(&room.consumers, name)? }));
     all_filter_consumers(org).filter(move |found| found.name == name).chain(in_rooms)
 }
 
-/// Returns the filter consumer `name` whose filter is exactly `filter`, if there is one.
+/// Returns the consumer `name` that is defined for exactly the subject filter `filter`, if there is one.
 pub fn find_filter_consumer<'a>(org: &'a Org, filter: &str, name: &str) -> Option<&'a Consumer> {
     get(&org.consumers, filter)?.get(name)
 }
@@ -61,8 +63,8 @@ pub fn overlap(one: &str, other: &str) -> bool {
     one.split('.').count() == other.split('.').count()
 }
 
-/// Returns the consumers that filter consumers create in the room `subject`, by name. If several filters match, the
-/// narrowest one provides the settings.
+/// Returns, by name, the consumers that the room `subject` gets because they are defined for a filter that matches it.
+/// If several filters match, the narrowest one provides the settings.
 pub fn consumers_inherited_by(org: &Org, subject: &str) -> BTreeMap<String, Consumer> {
     let mut narrowest = BTreeMap::new();
     for found in all_filter_consumers(org).filter(|found| covers(found.filter, subject)) {
@@ -74,8 +76,8 @@ pub fn consumers_inherited_by(org: &Org, subject: &str) -> BTreeMap<String, Cons
     narrowest.into_iter().map(|(name, found)| (name.into(), found.consumer.clone())).collect()
 }
 
-/// Creates or updates a filter consumer in the model `state`, together with all consumers of the same name that its
-/// filter covers.
+/// Simulates creating or updating a consumer for a subject filter in `state`, an in-memory copy of the cluster. As in
+/// the cluster, this also updates the consumers of that name in all matching rooms and narrower filters.
 pub fn put_filter_consumer(state: &mut Org, ScopedConsumer { filter, name, consumer }: ScopedConsumer<'_>) {
     let is_new = find_filter_consumer(state, filter, name).is_none();
     let filters = state.consumers.get_or_insert_default();
@@ -97,8 +99,8 @@ pub fn put_filter_consumer(state: &mut Org, ScopedConsumer { filter, name, consu
     state.rooms = rooms;
 }
 
-/// Removes each room's consumer that equals the one that a filter consumer creates, so that an export has each setting
-/// once.
+/// Removes from an export each room's consumer that only repeats the consumer of a matching subject filter, so that
+/// each setting appears once.
 pub fn omit_inherited_consumers(org: &mut Org) {
     let mut rooms = org.rooms.take();
     for (subject, room) in rooms.iter_mut().flatten() {
@@ -114,8 +116,8 @@ pub fn omit_inherited_consumers(org: &mut Org) {
     omit_unlimited_rates(org);
 }
 
-/// Removes the setting `rate = "none"` from an export's consumers, except where it may override the rate of a filter
-/// consumer.
+/// Removes the redundant setting `rate = "none"` from an export's consumers. It stays if a consumer of the same name
+/// has a rate limit for some subject filter, which the setting may override.
 fn omit_unlimited_rates(org: &mut Org) {
     let limited = all_filter_consumers(org).filter(|found| found.consumer.rate.is_some_and(|rate| rate.count > 0));
     let limited: BTreeSet<String> = limited.map(|found| found.name.into()).collect();

@@ -32,7 +32,7 @@ pub use plan::Removal;
 /// The options of `export`, which add parts that are omitted by default.
 #[derive(Clone, Copy, Default)]
 pub struct ExportOptions {
-    /// Includes the settings that have their default.
+    /// If true, settings are exported even if they have their default value.
     pub all_settings: bool,
     /// Includes the bodies of encrypted schedules.
     pub with_bodies: bool,
@@ -117,7 +117,8 @@ pub struct ApplyInput {
     pub remove: Vec<Removal>,
     /// If true, nothing is changed, and the result lists what would be changed or refused.
     pub dry_run: bool,
-    /// The plan id from a dry run. If it is set, `apply` fails unless it would make exactly the same changes.
+    /// The hash of the planned changes that a dry run has printed. If it is set, `apply` fails unless it would make
+    /// exactly those changes.
     pub plan: Option<String>,
 }
 

@@ -71,18 +71,20 @@ pub struct Plan {
     pub changes: Vec<Change>,
     /// The differences that `apply` cannot resolve, each with the reason or with the command that a person must run.
     pub unresolved: Vec<String>,
-    /// The objects that the file would remove, but that are kept because `--remove` does not name their kind.
+    /// The objects that exist in the cluster but not in the file, and are kept because `--remove` does not name their
+    /// kind.
     pub kept: Vec<(Removal, String)>,
-    /// The tables that the file omits. Their objects are kept even though `--remove` names their kind.
+    /// The TOML tables that are missing from the file altogether. Their objects stay in the cluster even though
+    /// `--remove` names their kind.
     pub missing_tables: Vec<String>,
     /// Notes on the meaning of changes, and warnings of settings that have no effect.
     pub notes: Vec<String>,
 }
 
 impl Plan {
-    /// Compares the `present` state, as `me` sees it, with the `wanted` one. Only removals of the kinds in
-    /// `allowed_removals` are
-    /// planned, and only the revoked users in `users_to_reinstate` get their access back.
+    /// Plans the changes that turn the cluster's `present` state, as the user `me` sees it, into the `wanted` one.
+    /// Objects are removed only if their kind is in `allowed_removals`. Revoked users get their access back only if
+    /// they are in `users_to_reinstate`.
     pub fn of(
         present: &Org,
         wanted: &Org,
@@ -122,8 +124,8 @@ impl PlanBuilder<'_> {
         }
     }
 
-    /// Returns whether the file has the table `wanted`. If it is missing although removals of this `kind` were
-    /// requested, its `path` is recorded for a note.
+    /// Returns whether the TOML table `wanted` is present in the file. If it is absent although `--remove` names this
+    /// `kind`, its `path` is recorded so that the user can be told why nothing was removed.
     fn has_table<T>(&mut self, wanted: &Table<T>, kind: Removal, path: &str) -> bool {
         if wanted.is_none()
             && self.allowed_removals.contains(&kind)
@@ -201,8 +203,8 @@ impl PlanBuilder<'_> {
         }
     }
 
-    /// Plans the changes to filter consumers, and updates `present` with the effect that creating or changing them will
-    /// have on the rooms.
+    /// Plans the changes to the consumers that are defined for subject filters. Creating or changing one also affects
+    /// the matching rooms, and `present` is updated to show that effect.
     fn plan_filter_consumers(&mut self, present: &mut Org, wanted: &Org) {
         for placed in filters::widest_first(wanted) {
             self.plan_filter_put(present, placed);

@@ -14,7 +14,7 @@ use crate::base::output::hex;
 /// which the organisation file cannot do.
 #[derive(Default)]
 pub struct ObjectIdentities {
-    /// Each room's id, and the number that changes when the cluster is restored, by subject.
+    /// For each subject, the room's id and the id of the cluster's latest restore.
     rooms: BTreeMap<String, (String, u64)>,
     /// The time at which each consumer was created, by its subject or filter and its name.
     consumers: BTreeMap<(String, String), u64>,
@@ -27,7 +27,7 @@ impl ObjectIdentities {
         self.consumers.extend(consumers.iter().map(|it| ((room.subject.clone(), it.name.clone()), it.created_ms)));
     }
 
-    /// Records the creation time of a filter consumer.
+    /// Records the creation time of a consumer that is defined for a subject filter.
     pub fn add_filter(&mut self, consumer: &FilterConsumer) {
         self.consumers.insert((consumer.filter.clone(), consumer.name.clone()), consumer.created_ms);
     }

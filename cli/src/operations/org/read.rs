@@ -21,8 +21,8 @@ use crate::session::{During, sealer};
 /// Maximum number of rooms that are read concurrently.
 const CONCURRENT_ROOM_READS: usize = 16;
 
-/// Reads the cluster's users, grants, filter consumers and rooms. If a `wanted` state is given, members and consumers
-/// are read only in the rooms for which planning its changes needs them.
+/// Reads the cluster's users, grants, consumers and rooms. If the `wanted` state from a file is given, a room's members
+/// and consumers are read only if they are needed to compare the room with that file.
 pub async fn read_present_state(cx: &Context, wanted: Option<&Org>) -> Result<(Org, ObjectIdentities)> {
     let client = &cx.client;
     let users = client.list_users().await.during("list users")?;
@@ -79,7 +79,7 @@ pub async fn read_present_state(cx: &Context, wanted: Option<&Org>) -> Result<(O
     Ok((org, origins))
 }
 
-/// Adds the grants of the admin role, which decide whether the user may create rooms.
+/// Adds the grants of the `admin` role to `present`. They are needed to decide whether the caller may create rooms.
 pub async fn with_admin_grants(client: &Client, mut present: Org) -> Result<Org> {
     add_role_grants(client, UserRole::Admin, present.grants.get_or_insert_default()).await?;
     Ok(present)
@@ -145,7 +145,8 @@ async fn read_room(
     Ok((Room { consumers: Some(consumers), ..found }, listed))
 }
 
-/// The policy and the members of a room, from its verified roster if it is encrypted or signed.
+/// Reads a room's settings and members. For an encrypted or signed room, they come from its signed history, which is
+/// verified.
 async fn read_verified_room(client: &Client, subject: &Subject) -> Result<Room> {
     let step = format!("members of room {subject}");
     let (room, members) = sealer(client.clone())?.room_with_members(subject).await.during(&step)?;
@@ -160,8 +161,8 @@ async fn read_verified_room(client: &Client, subject: &Subject) -> Result<Room> 
     Ok(found)
 }
 
-/// Reads the repeating schedules of a room. If this device cannot verify the room, it warns and returns `None`, unless
-/// `is_listed` says that the file lists schedules for the room.
+/// Reads the repeating schedules of a room. If this device cannot verify the room, that is an error only if `is_listed`
+/// is true, which means that the file has schedules for the room. Otherwise it warns and returns `None`.
 async fn read_schedules(cx: &Context, room: &v1::Room, is_listed: bool) -> Result<Table<Schedule>> {
     let client = &cx.client;
     match Box::pin(schedules::read_repeating_schedules(client, room)).await {
@@ -173,7 +174,7 @@ async fn read_schedules(cx: &Context, room: &v1::Room, is_listed: bool) -> Resul
     }
 }
 
-/// Refuses members and grantees that are neither in the file nor in the cluster.
+/// Fails if the file `wanted` gives a membership or a grant to a user who is neither in the file nor in the cluster.
 pub fn refuse_unknown_users(present: &Org, wanted: &Org) -> std::result::Result<(), String> {
     let is_known =
         |user: &str| user.starts_with('@') || get(&wanted.users, user).or(get(&present.users, user)).is_some();

@@ -27,7 +27,8 @@ impl<'a> DryRun<'a> {
         Self { state: present, policy, me }
     }
 
-    /// Makes a change in the copy, or returns the reason why the cluster would refuse it.
+    /// Applies a change to the dry run's model of the cluster, or returns the reason why the real cluster would refuse
+    /// it.
     pub fn make(&mut self, change: &Change) -> Result<(), String> {
         match change {
             Change::AddUser { user, key, role } => {

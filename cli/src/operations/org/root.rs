@@ -14,8 +14,8 @@ use crate::session::During;
 
 const STEP: &str = "look up the root";
 
-/// Adds the root of trust's user to the `wanted` state, as a user and as a room member, so that `apply` keeps it.
-/// Returns a message for each part of the file that contradicts this.
+/// Makes sure that `apply` keeps the user who holds the cluster's root key (the root of trust), by adding that user and
+/// its room memberships to `wanted`. Returns a message for each part of the file that conflicts with this.
 pub async fn keep_root_user(client: &Client, present: &Org, wanted: &mut Org) -> Result<Vec<String>> {
     let mut unresolved = Vec::new();
     let Some(root) = client.root_certificate().await.during(STEP)? else { return Ok(unresolved) };
@@ -53,8 +53,9 @@ pub async fn keep_root_user(client: &Client, present: &Org, wanted: &mut Org) ->
     Ok(unresolved)
 }
 
-/// Blocks the planned removals of the user whom the nodes report as the root of trust, for a caller whose credentials
-/// lack that root. Each is reported to the user, because only a node vouches for that name.
+/// Marks as unresolved each planned change that would revoke the holder of the cluster's root key, or remove that user
+/// from a room. This is for callers whose credentials lack the root, and who therefore have only a node's word for who
+/// holds it.
 pub async fn block_root_removals(client: &Client, plan: &mut Plan) -> Result<()> {
     let Some(root) = client.cluster_root().await.during(STEP)? else { return Ok(()) };
     let removes_root = |change: &mut Change| matches!(change, Change::Revoke { user } | Change::RemoveMember { user, .. } if *user == root.user);
@@ -66,7 +67,8 @@ pub async fn block_root_removals(client: &Client, plan: &mut Plan) -> Result<()>
     Ok(())
 }
 
-/// Adds the spare admin to the file's rooms whose creation was interrupted before that step.
+/// Adds the spare admin (the default second admin of new rooms) to each room in the file that lacks it because the
+/// room's creation was interrupted.
 pub async fn add_missing_spare_admins(cx: &Context, present: &Org, wanted: &Org) -> Result<()> {
     let client = &cx.client;
     let Some(spare) = client.spare_admin().await.during(STEP)? else { return Ok(()) };
@@ -82,8 +84,8 @@ pub async fn add_missing_spare_admins(cx: &Context, present: &Org, wanted: &Org)
     Ok(())
 }
 
-/// Warns about the users who lack a certificate. `apply` certifies only its own changes, because the rest of a file may
-/// come from an export, for which only a node vouches.
+/// Warns about users whose key or rights are not certified under the cluster's root of trust. `apply` certifies only
+/// what it changes itself, because the rest of the file may have been exported from an unverified node.
 pub async fn warn_of_uncertified(cx: &Context) {
     let client = &cx.client;
     warn_if_missing(cx).await;

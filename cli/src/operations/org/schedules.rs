@@ -135,7 +135,7 @@ impl Schedule {
     pub fn notes(&self, known: Option<&Self>, what: &str) -> Vec<String> {
         let warning = |text: &str| format!("warning: {what}: {text}");
         if self.suspended {
-            return Vec::from_iter(self.ignored_while_suspended(known).map(warning));
+            return Vec::from_iter(self.explain_skip_if_suspended(known).map(warning));
         }
         if let Some(known) = known.filter(|known| self.has_same_times_as(known)) {
             return Vec::from_iter(known.has_other_zone_rules.then(|| warning(ZONE_RULES_REPLACED)));
@@ -152,9 +152,9 @@ impl Schedule {
         notes
     }
 
-    /// For a schedule with `suspended = true` in the file, explains how the cluster will keep differing from the file.
-    /// `None` if they agree.
-    fn ignored_while_suspended(&self, known: Option<&Self>) -> Option<&'static str> {
+    /// Returns a warning if `apply` skips this schedule because the file says `suspended = true`, and the schedule in
+    /// the cluster (`known`) is missing or different. `None` if the two agree.
+    fn explain_skip_if_suspended(&self, known: Option<&Self>) -> Option<&'static str> {
         Some(match known {
             None => "it is not created, because it has `suspended = true`; to create it, delete that line",
             Some(known) if !known.suspended => {
@@ -168,8 +168,9 @@ impl Schedule {
         })
     }
 
-    /// Returns the schedule to put, including its body, so that `known` matches this one. Returns `None` if no change
-    /// is needed, and an error with the reason if the change is impossible.
+    /// Returns the schedule that must be written so that the cluster's version (`known`) matches the file's. If the
+    /// file gives no body, that of `known` is used. Returns `None` if no change is needed, and an error with the reason
+    /// if the change is impossible.
     pub fn change_from(&self, known: Option<&Self>) -> std::result::Result<Option<Self>, &'static str> {
         let is_same = |known: &Self| self.has_same_fields_as(known) && !known.suspended && !known.has_other_zone_rules;
         if self.suspended || known.is_some_and(is_same) {
@@ -210,7 +211,8 @@ pub async fn read_repeating_schedules(client: &Client, room: &v1::Room) -> Resul
     Ok(found.entries.iter().filter_map(|entry| Some((entry.name.clone(), Schedule::of(entry)?))).collect())
 }
 
-/// Leaves out the bodies of the schedules in encrypted rooms, unless they are empty, which the nodes know anyway.
+/// Removes the message bodies of encrypted rooms' schedules from an export. Empty bodies stay, because the nodes can
+/// tell that they are empty anyway.
 pub fn omit_secret_bodies(org: &mut Org) {
     let rooms = org.rooms.iter_mut().flatten().filter(|(_, room)| room.policy().encrypt);
     for (_, schedule) in rooms.flat_map(|(_, room)| room.schedules.iter_mut().flatten()) {

@@ -15,8 +15,8 @@ use crate::base::exit::{Failure, Result};
 use crate::operations::Context;
 use crate::session::During;
 
-/// Timeout for the TLS handshake that tests an address that the cluster does not list. It allows for a lost packet on a
-/// slow link.
+/// Timeout for the TLS handshake that tests whether a node address works before it is put into new credentials. It
+/// allows for a lost packet on a slow link.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The failure for a file that cannot be read or written.
@@ -24,8 +24,8 @@ pub fn file_failure(error: FileError) -> Failure {
     Failure::local(error.to_string())
 }
 
-/// Returns the path to which the bundle is written: `out`, or `NAME.credentials` by default. `None` means standard
-/// output.
+/// Returns the path to which a service's credentials are written: `out`, or `NAME.credentials` by default. `None` means
+/// standard output.
 pub fn output_file(name: &Handle, out: Option<&Path>) -> Option<PathBuf> {
     match out {
         Some(path) if path == Path::new("-") => None,
@@ -67,23 +67,27 @@ pub fn client_of(caller: &Client, identity: &Identity) -> Client {
     client
 }
 
-/// Returns a [`Keeper`] that signs in with the `keeper` bundle and reaches the nodes as `caller` does.
+/// Returns a [`Keeper`], which can rotate a service's credentials. It signs in with the credentials `keeper`, and uses
+/// the same node addresses as `caller`.
 pub fn keeper(caller: &Client, keeper: &CredentialBundle) -> Result<Keeper> {
     Ok(Keeper::new(Unibus::from_client(client_of(caller, &keeper.identity)).keys_in_memory())?)
 }
 
-/// Returns a [`Unibus`] that signs in with a service's `bundle` and uses that bundle's trust file.
+/// Returns a [`Unibus`] that signs in with a service's credentials `bundle`, and trusts the rooms and user keys that
+/// they record.
 pub fn bus_of(caller: &Client, bundle: &CredentialBundle) -> Result<Unibus> {
     Ok(Unibus::from_client(client_of(caller, &bundle.identity)).keys_in_memory().trusting(trust_of(bundle)?))
 }
 
-/// Parses the trust file in a bundle. A bundle without one gives an empty [`Trust`].
+/// Parses the trusted rooms and user keys that a service's credentials contain. The result is empty if they contain
+/// none.
 pub fn trust_of(bundle: &CredentialBundle) -> Result<Trust> {
     Ok(bundle.trust.as_deref().map(Trust::parse).transpose()?.unwrap_or_default())
 }
 
-/// Returns the node addresses for a new bundle or invitation. The caller's own addresses come first, because they work
-/// from outside the cluster. Any of those that the cluster does not list and that does not answer is dropped.
+/// Returns the node addresses to put into new credentials or an invitation. The addresses in the caller's credentials
+/// come first, because they are known to work from outside, followed by those that the cluster lists. An address that
+/// the cluster does not list is included only if it answers.
 pub async fn collect_node_addresses(cx: &Context, step: &str) -> Result<Vec<String>> {
     let Context { client, credentials, .. } = cx;
     let topology = client.topology().await.during(step)?;
@@ -105,8 +109,8 @@ pub async fn collect_node_addresses(cx: &Context, step: &str) -> Result<Vec<Stri
     Ok(nodes)
 }
 
-/// Builds a bundle for `identity` with the caller's node addresses, certificate authorities and root of trust, but
-/// without pins.
+/// Builds credentials for `identity` with the caller's node addresses, certificate authorities and root of trust. They
+/// have no trust file yet, and so no record (pins) of known rooms and user keys.
 pub async fn build_without_pins(cx: &Context, identity: Identity) -> Result<CredentialBundle> {
     let Context { client, credentials, .. } = cx;
     let nodes = collect_node_addresses(cx, "list the nodes").await?;
@@ -114,8 +118,8 @@ pub async fn build_without_pins(cx: &Context, identity: Identity) -> Result<Cred
     Ok(CredentialBundle::new(identity.with_root(root), credentials.ca().into(), nodes))
 }
 
-/// Builds a bundle for `identity` with the current node addresses, certificate authorities and root of trust, and with
-/// a renewed copy of the `earlier` trust file.
+/// Builds credentials for `identity` with the current node addresses, certificate authorities and root of trust. They
+/// include the trusted rooms and user keys of `earlier`, brought up to date.
 pub async fn renewed(cx: &Context, identity: Identity, earlier: Trust) -> Result<CredentialBundle> {
     let mut bundle = build_without_pins(cx, identity).await?;
     let name = &bundle.identity.handle;
@@ -134,8 +138,8 @@ pub async fn renewed(cx: &Context, identity: Identity, earlier: Trust) -> Result
     Ok(bundle)
 }
 
-/// Warns about each of `rooms` that the service would refuse to use because of its bundle's trust file or root of
-/// trust.
+/// Warns about each of `rooms` that a service with the credentials `bundle` would not trust, and would therefore refuse
+/// to use.
 pub async fn warn_of_refusals(cx: &Context, bundle: &CredentialBundle, rooms: &[Subject]) {
     let Ok(bus) = bus_of(&cx.client, bundle) else { return };
     for subject in rooms {
@@ -152,8 +156,8 @@ pub async fn warn_of_refusals(cx: &Context, bundle: &CredentialBundle, rooms: &[
     }
 }
 
-/// Returns whether the command that created this keeper was interrupted before its last step, which adds the trust
-/// file.
+/// Returns whether `keeper`, the secret that rotates a service's credentials, was left incomplete by an interrupted
+/// command. It then lacks the trust file, which is added last.
 pub fn is_unfinished(keeper: &CredentialBundle) -> bool {
     is_keeper(&keeper.identity) && keeper.trust.is_none()
 }

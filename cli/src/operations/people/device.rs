@@ -42,7 +42,7 @@ impl Device {
     }
 }
 
-/// The evidence that this device has for or against a user's key.
+/// What this device knows about whether a user's public key is genuine.
 pub struct KeyTrust<'a> {
     /// The user whose key is assessed.
     pub user: &'a Handle,
@@ -130,7 +130,7 @@ pub async fn devices(client: &Client, user: &Handle, step: &str) -> Result<(Vec<
     Ok((live.chain(ended).collect::<Result<_>>()?, fingerprint))
 }
 
-/// The kind of a device, with the owner of an agent.
+/// Describes the kind of a device for display. For an agent's device, the text also names the agent's owner.
 pub fn kind(bundle: &DeviceBundle) -> String {
     match bundle.kind() {
         DeviceKind::Agent => format!("agent of {}", bundle.owner),

@@ -34,8 +34,8 @@ pub fn membership(text: &str) -> Result<Membership, String> {
     Ok(Membership { subject: subject.parse().map_err(|why| format!("{why}"))?, role })
 }
 
-/// Adds to `summary` whether a change of access has reached every node. If so, it suggests the command `next`. If some
-/// nodes are `missing`, it lists them and marks the result as partly done.
+/// Adds a remark to `summary` on whether every node has confirmed a change of access. If `missing` is empty, the remark
+/// suggests the command `next`. Otherwise it lists the nodes in `missing`, and the result is marked as partly done.
 pub fn with_confirmation_status(summary: Summary, missing: &[String], next: &str) -> Summary {
     if missing.is_empty() {
         return summary.hint(format!("the change is in effect on every node\nnext: {next}"));

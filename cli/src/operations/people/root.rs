@@ -12,12 +12,13 @@ use unibus_proto::v1::UserRole;
 use crate::base::exit::{Failure, Result};
 use crate::operations::Context;
 
-/// The advice on how to add the root of trust to a user's credentials. It deliberately omits the fingerprint that a
-/// node reports.
+/// The advice on how to add the cluster's root of trust to a user's credentials. It does not quote the root's
+/// fingerprint, because that would come from a node, which could lie.
 pub const ADOPT_ROOT_ADVICE: &str =
     "ask an admin for the fingerprint that `unibusctl trust root` prints, and run: unibusctl trust root FINGERPRINT";
 
-/// Warns if the cluster has a root that the caller's credentials lack. This is only advice, so a failure is ignored.
+/// Warns if the cluster has a root of trust that is missing from the caller's credentials. Errors are ignored, because
+/// this is only advice.
 pub async fn warn_if_missing(cx: &Context) {
     let client = &cx.client;
     let Ok(Some(reported)) = client.cluster_root().await else { return };
@@ -35,9 +36,11 @@ pub async fn warn_if_missing(cx: &Context) {
     }
 }
 
-/// Returns a note for a user whose certificate still has a withdrawn right: they can now create the affected rooms only
-/// with a grant by name. These are the rooms under `filter`, or all rooms for a former admin. Errors give `None`,
-/// because this is only advice.
+/// Returns a note for an admin who has just withdrawn a user's right to create rooms, if that user's certificate still
+/// states the right. The note says that the user now needs a personal grant to create those rooms.
+///
+/// `filter` selects the affected rooms, and is `None` if the admin role was withdrawn. Errors give `None`, because this
+/// is only advice.
 pub async fn withdrawal_note(client: &Client, user: &Handle, filter: Option<&SubjectFilter>) -> Option<String> {
     client.cluster_root().await.ok()??;
     let found = client.user(user).await.ok()?;
@@ -65,7 +68,7 @@ pub async fn former_root_warning(client: &Client, user: &Handle) -> Option<Strin
     })
 }
 
-/// Writes the root, if there is one, beside an identity file.
+/// Saves the cluster's root of trust, if there is one, in a file next to the identity file `identity`.
 pub fn save_beside(identity: &Path, root: Option<Root>) -> Result<()> {
     let Some(root) = root else { return Ok(()) };
     root.save_beside(identity).map_err(|error| Failure::local(format!("save the root: {error}")))

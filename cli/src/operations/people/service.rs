@@ -28,7 +28,8 @@ pub struct NewService {
     pub rooms: Vec<Membership>,
     /// The file to which the credential bundle is written. If it is `None`, the result has the only copy of the bundle.
     pub file: Option<PathBuf>,
-    /// The file for the service's keeper, the secret that can rotate its bundle. `None` if the service gets no keeper.
+    /// The file for the service's keeper, a second secret with which admins can rotate the service's credentials.
+    /// `None` if no keeper is wanted.
     pub keeper: Option<PathBuf>,
     /// Filters for the rooms that the service may create.
     pub creates: Vec<SubjectFilter>,
@@ -102,8 +103,9 @@ impl CreatedService<'_> {
     }
 }
 
-/// Creates a service, or finishes an interrupted creation. If it fails midway and has no output file, it passes the
-/// bundle to `rescue`. The caller must then show the bundle, which has the only copy of the user's keys.
+/// Creates a service, or finishes an interrupted creation. If it fails midway and no output file was given, it calls
+/// `rescue` with the service's credentials. `rescue` must show them, because they are the only copy of the new user's
+/// keys.
 pub async fn create<'a>(cx: &Context, input: &'a NewService, rescue: &dyn Fn(&str)) -> Result<CreatedService<'a>> {
     let created = Box::pin(run_creation_steps(cx, input, rescue)).await;
     created.map_err(|failure| failure.during(format!("create the service {}", input.name)))
@@ -162,7 +164,8 @@ async fn run_creation_steps<'a>(
     Ok(CreatedService { input, bundle, roles, user_existed, forward_secret })
 }
 
-/// The bundle that an earlier run wrote for this service; `None` if the file does not exist.
+/// Loads the credentials that an interrupted earlier run wrote to `path` for this service. `None` if the file does not
+/// exist.
 fn load_earlier_bundle(cx: &Context, input: &NewService, path: &Path) -> Result<Option<CredentialBundle>> {
     if path.symlink_metadata().is_err() {
         return Ok(None);
@@ -180,7 +183,7 @@ fn load_earlier_bundle(cx: &Context, input: &NewService, path: &Path) -> Result<
 }
 
 /// Loads the service's keeper (the secret that can rotate its credentials) if an earlier run wrote one to `path`. Fails
-/// if the `deployed` bundle does not belong to that keeper.
+/// if the service's existing credentials, `deployed`, do not belong to that keeper.
 fn load_earlier_keeper(
     input: &NewService,
     path: &Path,
@@ -198,7 +201,8 @@ fn load_earlier_keeper(
     Ok(keeper)
 }
 
-/// Uses the `keeper` to issue the bundle that is deployed with the service, and saves it to `output` if that is given.
+/// Issues the credentials with which the service will run, using its `keeper` (the secret that can rotate them). They
+/// are saved to `output` if that is given.
 async fn issue_service_bundle(
     cx: &Context,
     keeper: &CredentialBundle,
@@ -210,8 +214,8 @@ async fn issue_service_bundle(
     Ok(bundle)
 }
 
-/// Asks the user to confirm each room whose creator is not entitled to create it. Pinning such a room exempts it from
-/// the check against the root of trust.
+/// Asks the user to confirm each of the service's rooms whose creator has no certificate to create it. A service
+/// normally refuses such a room, but accepts it once the room is recorded in its credentials.
 async fn confirm_unentitled_rooms(cx: &Context, input: &NewService) -> Result<()> {
     let client = &cx.client;
     for Membership { subject, .. } in &input.rooms {
@@ -238,7 +242,8 @@ pub fn shares_certificate(ours: &str, theirs: &str) -> bool {
     certificates.filter_map(|rest| rest.split_once("-----END")).any(|(digits, _)| theirs.contains(digits))
 }
 
-/// Checks that the caller can add a member to each room, before anything is changed. Returns the forward-secret ones.
+/// Checks that the caller can add a member to each of `rooms`, before anything is changed. Returns the subjects of
+/// those rooms that are forward-secret.
 async fn check_can_add_members<'a>(client: &Client, rooms: &'a [Membership]) -> Result<Vec<&'a Subject>> {
     let mut forward_secret = Vec::new();
     for (index, Membership { subject, .. }) in rooms.iter().enumerate() {
@@ -261,7 +266,8 @@ async fn check_can_add_members<'a>(client: &Client, rooms: &'a [Membership]) -> 
     Ok(forward_secret)
 }
 
-/// Checks that the name is free or belongs to the bundle of an earlier run, and returns whether the user exists.
+/// Checks that no user has the service's name, unless an interrupted earlier run created that user. Returns whether the
+/// user exists.
 async fn check_user_is_new_or_resumed(
     client: &Client,
     input: &NewService,
@@ -286,8 +292,8 @@ async fn check_user_is_new_or_resumed(
     Ok(true)
 }
 
-/// Generates the identity that holds the new user's key: a keeper if one was requested, and otherwise the service's own
-/// device.
+/// Generates the identity that holds the new service's user key. It is a keeper (a separate secret for rotating the
+/// credentials) if one was requested, and otherwise the device that the service runs as.
 fn generate_identity(input: &NewService) -> Identity {
     match input.keeper {
         Some(_) => keeper_identity(input.name.clone(), DeviceKind::Service, now_ms(), fill),
@@ -295,8 +301,8 @@ fn generate_identity(input: &NewService) -> Identity {
     }
 }
 
-/// Registers the service's device, adds the service to its rooms, and completes the bundle with their trust file.
-/// Returns the service's role in each room.
+/// Registers the service's device, adds the service to its rooms, and records those rooms as trusted in the credentials
+/// `bundle`. Returns the service's role in each room.
 async fn register_and_join_rooms(
     client: &Client,
     input: &NewService,
@@ -337,8 +343,8 @@ async fn register_and_join_rooms(
     Ok(roles)
 }
 
-/// Adds the remedy to a failure that occurred after the user may have been added. If no `file` has the bundle, it is
-/// passed to `rescue`.
+/// Adds advice to `failure` on how to finish creating the service. The credentials `bundle` are needed for that, so
+/// they are passed to `rescue` to be shown unless they were saved in `file`.
 fn with_resume_remedy(
     failure: Failure,
     bundle: &CredentialBundle,

@@ -16,8 +16,8 @@ use crate::operations::rooms::role_name;
 use crate::operations::{Context, Summary};
 use crate::session::{During, sealer};
 
-/// Timeout for listing a user's rooms after a change of access. The list needs all shards, and must not hold up a
-/// revocation.
+/// Timeout for listing the rooms of a user who is revoked or reinstated. The listing needs every shard, and an
+/// unavailable one must not delay a revocation.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A user who has lost access.
@@ -116,7 +116,8 @@ pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
     Ok(ReinstatedUser { user: answer.user.unwrap_or_default(), missing: answer.missing, shared: keys.shared, left })
 }
 
-/// Warns about each room in which the caller's role still belongs to a user key that has been replaced.
+/// Warns about each room in which the caller is still a member under a former user key, and must be admitted again with
+/// the new key.
 pub async fn warn_of_earlier_key(cx: &Context) {
     let client = &cx.client;
     let user = &client.identity().handle;
@@ -129,8 +130,8 @@ pub async fn warn_of_earlier_key(cx: &Context) {
     }
 }
 
-/// Lists the rooms that depend on `user`. It omits rooms that programs recreate by themselves: those of `check` and
-/// `bench`, and agents' answer rooms.
+/// Lists the rooms of `user` for handing them over to another user. It omits rooms that programs recreate by
+/// themselves: those of `check` and `bench`, and those in which agents answer users.
 pub async fn list(client: &Client, user: &Handle) -> Result<Vec<Dependency>> {
     let mut rooms = client.dependencies(user).await.during(format!("list the rooms of {user}"))?;
     let allows_successor = |subject: Subject| RoomSettings::new(RoomPolicy::default()).takes_spare_admin(&subject);
@@ -138,7 +139,8 @@ pub async fn list(client: &Client, user: &Handle) -> Result<Vec<Dependency>> {
     Ok(rooms)
 }
 
-/// Lists the rooms that depend on `user`, as [`list`] does. After an error or a timeout, it warns and returns `None`.
+/// Lists the rooms of `user` for handing them over, as [`list`] does. After an error or a timeout, it warns and returns
+/// `None`.
 pub async fn try_list(cx: &Context, user: &Handle) -> Option<Vec<Dependency>> {
     let why = match tokio::time::timeout(LIST_TIMEOUT, list(&cx.client, user)).await {
         Ok(Ok(rooms)) => return Some(rooms),
@@ -156,7 +158,8 @@ pub fn has_work(room: &Dependency) -> bool {
     room.schedules > 0 || !room.consumers.is_empty()
 }
 
-/// Returns whether somebody must take the user's place in the room.
+/// Returns whether a departing user needs a successor in the room, because the user is an admin or has schedules or
+/// consumers there.
 pub fn needs_successor(room: &Dependency) -> bool {
     room.role() == RoomRole::Admin || has_work(room)
 }

@@ -12,15 +12,15 @@ use crate::base::exit::{Failure, Result};
 use crate::operations::Context;
 use crate::session::{During, sealer};
 
-/// The name of the action with which error messages about trust files begin.
+/// The phrase that begins the error messages from building a trust file.
 pub const STEP: &str = "export the trust file";
 
-/// Builds the trust file for a user whom `creator` has just added. `user` is a client that is signed in as the new
-/// user.
+/// Builds the trust file, the list of known rooms and user keys, for a user whom `creator` has just added. `user` is a
+/// client that is signed in as the new user.
 ///
-/// The new user's rooms are checked against the pins of `creator`, so that a node cannot show the new identity false
-/// rooms at its first contact. The file pins the named `rooms`. Of the user's other rooms, it pins only those that
-/// `creator` has pinned, because anybody can add a room to the user's list.
+/// The new user's rooms are checked against what `creator` already knows, so that a node cannot show the new identity
+/// false rooms at its first contact. The file records the named `rooms`. Of the user's other rooms, it records only
+/// those that `creator` has verified before, because anybody can add a room to the user's list.
 pub async fn build_for_new_user(creator: &Client, user: Client, rooms: Vec<Subject>) -> Result<Trust> {
     build_trust_for_user(creator, user, rooms, &Trust::default()).await
 }
@@ -36,8 +36,8 @@ pub async fn build_renewed(author: &Client, user: Client, earlier: Trust) -> Res
     Ok(trust)
 }
 
-/// Returns the room's creator if the caller's root of trust does not entitle that user to create it. Returns `None` if
-/// the creator is entitled, or the caller has no root.
+/// Returns the user who created the room `subject`, if no certificate under the caller's root of trust allows that user
+/// to create it. Returns `None` if one does, or if the caller has no root of trust.
 pub async fn unentitled_creator(client: &Client, subject: &Subject) -> Result<Option<Handle>> {
     if client.root().is_none() {
         return Ok(None);

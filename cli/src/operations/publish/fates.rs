@@ -6,14 +6,16 @@ use unibus_proto::code::{ErrorCode, Outcome, Retry};
 use super::{InputSource, PublishOptions};
 use crate::base::again::CommandLine;
 
-/// Tracks which input lines of a publish run have failed, and whether they may be stored anyway.
+/// Tracks which input lines of `unibusctl pub` have failed, and whether the cluster may have stored them despite the
+/// error.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailedLines {
     /// The numbers of the first and the last input line whose message failed.
     missing: Option<(u64, u64)>,
-    /// True if one of the failed messages may be stored anyway.
+    /// True if the cluster may have stored one of the failed messages despite the error.
     is_doubtful: bool,
-    /// True if the first failed message was refused permanently. A retry gets the same refusal, and continues after it.
+    /// True if the first failed message was refused permanently. A resumed run gets the same refusal for that message,
+    /// and continues with the next.
     is_refused: bool,
     /// True if any message failed for a reason other than reusing an id with different content.
     has_other_failure: bool,
@@ -30,19 +32,20 @@ impl FailedLines {
         self.has_other_failure |= code != ErrorCode::IdReused;
     }
 
-    /// Returns the first line whose id was already used for different content, if no line failed for another reason.
-    /// Each line has its own id, so the other lines are unaffected.
+    /// Returns the number of the first input line that failed because its message id was already used for different
+    /// content. `None` unless lines are published with ids and all failures are of that kind.
     pub fn changed_line(&self, input: &PublishOptions) -> Option<u64> {
         let (first, _) = self.missing.filter(|_| input.lines && input.id.is_some() && !self.has_other_failure)?;
         Some(first)
     }
 
-    /// Records that a message was stored. If an earlier one has failed, only the nodes know which messages are stored.
+    /// Records that a message was stored. If an earlier message has failed, it is now uncertain which messages are
+    /// stored.
     pub fn stored(&mut self) {
         self.is_doubtful |= self.missing.is_some();
     }
 
-    /// Returns whether any failed message may be stored anyway.
+    /// Returns whether the cluster may have stored a failed message despite the error.
     pub fn is_doubtful(&self) -> bool {
         self.is_doubtful
     }
@@ -74,7 +77,7 @@ impl FailedLines {
         let redirection = input.source.redirection();
         let may_be_live = input.lines && input.source == InputSource::Pipe;
         let from = if input.source == InputSource::Argument { "" } else { ", with the same input from its beginning" };
-        let if_live = if may_be_live { self.live_input_advice(input) } else { String::new() };
+        let if_live = if may_be_live { self.piped_input_advice(input) } else { String::new() };
         let repeat = |again: CommandLine| {
             format!("{}{redirection}   continues{from}: nothing is stored twice{if_live}", again.line())
         };
@@ -106,7 +109,7 @@ impl FailedLines {
     }
 
     /// Returns the advice on how to continue if the input came from a pipe and cannot be replayed.
-    fn live_input_advice(&self, input: &PublishOptions) -> String {
+    fn piped_input_advice(&self, input: &PublishOptions) -> String {
         let new_run = match (&input.id, &input.producer) {
             (Some(_), _) => "with another --id",
             (_, Some(_)) => "with another --producer name",

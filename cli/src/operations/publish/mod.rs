@@ -31,8 +31,8 @@ use crate::base::stop::interrupted;
 use crate::operations::Context;
 use crate::session::{During, publisher};
 
-/// Timeout for telling the nodes that a run's producer is finished. It is short, because the only cost of a failure is
-/// that the nodes remember the producer for a day.
+/// Timeout for telling the nodes that they can forget the deduplication state (the producer) of a finished `pub`
+/// command. It is short, because after a failure they only keep that state for a day.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options of one run of `unibusctl pub`.
@@ -48,9 +48,10 @@ pub struct PublishOptions {
     pub id: Option<String>,
     /// If true, the id is shared by all users of the room instead of belonging to this user.
     pub is_id_room_wide: bool,
-    /// The producer name, under which the run can be repeated without storing duplicates.
+    /// The name under which the nodes deduplicate this command's messages, so that repeating the command stores none
+    /// twice.
     pub producer: Option<String>,
-    /// The resume point of the failed run that this run continues.
+    /// The point at which an earlier, failed `pub` command stopped, if this command continues it (`--resume`).
     pub resume: Option<ResumePoint>,
 }
 
@@ -94,7 +95,8 @@ impl InputSource {
     }
 }
 
-/// Returns the error for an input line that exceeds the message size limit. `stored` is appended to its message.
+/// Returns the error for an input line that exceeds the message size limit. `stored` is a phrase that says which lines
+/// were stored, and is appended to the error message.
 pub fn line_too_long_error(line: u64, size: u64, stored: &str, again: CommandLine, source: &InputSource) -> Failure {
     let message = format!(
         "line {line} has {size} bytes ({}), but a message may have at most {BODY_BYTES_MAX}{stored}",
@@ -105,7 +107,8 @@ pub fn line_too_long_error(line: u64, size: u64, stored: &str, again: CommandLin
     Failure::of_code(ErrorCode::Invalid, message).remedy(format!("{command}{input}   skips lines that are too long"))
 }
 
-/// Configures `publisher` to continue the earlier run that `input` names, or to start a run that can be resumed.
+/// Sets up deduplication for `publisher`. It continues the earlier `pub` command that `input` names, if any, and
+/// otherwise lets a later command resume this one.
 fn configure_producer(
     publisher: PublisherBuilder<TokioPlatform>,
     input: &PublishOptions,
@@ -120,7 +123,8 @@ fn configure_producer(
     }
 }
 
-/// A publish run in progress. It sends messages, while a task collects their acknowledgements in order.
+/// A running `unibusctl pub` command. It sends messages, while a background task collects their acknowledgements in
+/// order.
 pub struct PublishRun {
     pub publisher: Arc<RoomPublisher>,
     pub tally: Arc<Mutex<Tally>>,
@@ -194,7 +198,7 @@ impl PublishRun {
         self.receipts.closed().await;
     }
 
-    /// Sends the only message of a run, unless an earlier run has stored it.
+    /// Sends the message of a `pub` command that publishes only one, unless an earlier attempt has already stored it.
     pub async fn send_one(&mut self, body: Vec<u8>) -> InputEnd {
         if let Err(failure) = SizeLimit::MESSAGE.check(&body) {
             return InputEnd::Bad(failure);
@@ -213,8 +217,9 @@ impl PublishRun {
         self.input.headers.iter().fold(Message::new(body), |message, (name, value)| message.header(name, value))
     }
 
-    /// Checks that `body`, the last of `count` skipped messages, equals what the earlier run stored. Returns `Some` if
-    /// the run must end because the input differs or the check failed.
+    /// Checks that a repeated `pub` command has the same input as before. It compares `body`, the last of the `count`
+    /// messages that are skipped as already stored, with the stored message. Returns `Some` if publishing must stop
+    /// because they differ or the check failed.
     pub async fn check_earlier(&self, count: u64, body: Vec<u8>) -> Option<InputEnd> {
         let compared = self.publisher.check_earlier(count, &self.build_message(body)).await;
         if compared == Ok(false) && self.publisher.room().policy.is_some_and(|policy| policy.encrypt) {

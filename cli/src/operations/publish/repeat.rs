@@ -11,7 +11,7 @@ use super::PublishOptions;
 use crate::base::exit::Failure;
 use crate::base::output::count;
 
-/// Counts how many of an earlier run's messages this run has sent again.
+/// Counts how many messages of an earlier `pub` command have been sent again by the command that repeats it.
 #[derive(Default)]
 pub(super) struct ReplayProgress {
     sent_by_earlier_run: u64,
@@ -32,8 +32,8 @@ impl ReplayProgress {
         self.sent == self.sent_by_earlier_run
     }
 
-    /// Returns an error if the input was so much shorter than the earlier run's that the nodes could not compare any of
-    /// it.
+    /// Returns an error if a repeated `pub` command had far fewer messages than the original. The nodes remember only
+    /// the latest messages of the original, so they could not check that the input is the same.
     pub fn short_input_error(&self) -> Option<Failure> {
         (self.sent > 0 && self.sent + PRODUCER_WINDOW <= self.sent_by_earlier_run).then(|| {
             let message = format!(

@@ -13,11 +13,11 @@ use crate::base::output::{bytes, count, thousands};
 use crate::base::time::format_duration;
 use crate::operations::Summary;
 
-/// The counters and statistics of a publish run.
+/// The counters and statistics of one `unibusctl pub` command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// True if this run may repeat an earlier one. If false, a duplicate is this run's own resend after a lost
-    /// acknowledgement.
+    /// True if this `pub` command may be a repetition of an earlier one. If false, a duplicate can only be a message
+    /// that this command resent after a lost acknowledgement.
     pub is_repeated: bool,
     pub first: Option<u64>,
     pub last: u64,
@@ -25,7 +25,8 @@ pub struct Tally {
     pub known: u64,
     pub bytes: u64,
     pub voters: u32,
-    /// For an ephemeral room: the number of sent messages, and the largest number of nodes that one was sent to.
+    /// For an ephemeral room: the number of messages that were sent, and the highest number of nodes that any one
+    /// message reached.
     pub sent: Option<(u64, u32)>,
     /// Longest time without an acknowledgement while a message waited for one.
     pub longest_gap: Duration,
@@ -33,11 +34,11 @@ pub struct Tally {
     pub unanswered: u64,
     /// The numbers of the input lines that were skipped because they are too long.
     pub left_out: Vec<u64>,
-    /// Which messages have failed, and whether they may be stored anyway.
+    /// The input lines that have failed, and whether the cluster may have stored them despite the error.
     pub failed_lines: FailedLines,
-    /// Duplicates that differ from the first message under their id.
+    /// The input lines whose message id was already used for different content.
     pub different: LineCount,
-    /// Duplicates that could not be compared with the first message under their id.
+    /// The input lines whose message id was already used, and which could not be compared with the stored message.
     pub not_compared: LineCount,
 }
 
@@ -146,7 +147,8 @@ impl Report {
         self.failure.is_none() && matches!(self.ended, InputEnd::Input)
     }
 
-    /// The failure of a message or of the input, apart from a line that is too long.
+    /// Returns the error that ended publishing: a failed message, or invalid input. A line that is too long does not
+    /// count.
     fn refusal(&self) -> Option<&Failure> {
         match &self.ended {
             // A publisher that has ended refuses the next message; the collector has the reason.
@@ -155,20 +157,22 @@ impl Report {
         }
     }
 
-    /// Returns whether a producer name was reused with different input. Such a run cannot be resumed, because lines
-    /// that the nodes treated as duplicates may differ too.
+    /// Returns whether the `--producer` name of an earlier command was reused with different input. Publishing cannot
+    /// be resumed then, because lines that were skipped as duplicates may differ too.
     fn is_producer_reused_with_other_input(&self, input: &PublishOptions) -> bool {
         let is_reused = self.refusal().is_some_and(|failure| failure.code == ErrorCode::IdReused.as_str());
         is_reused && input.producer.is_some() && self.tally.stored == 0
     }
 
-    /// Returns whether there are counts to show, which a failed run may have too.
+    /// Returns whether the message counts should be printed. After a failure, they are printed only if some messages
+    /// are known to be published.
     pub fn has_result(&self, input: &PublishOptions) -> bool {
         let has_failed = self.refusal().is_some() || matches!(self.ended, InputEnd::TooLong { .. });
         !has_failed || (self.tally.total() > 0 && !self.is_producer_reused_with_other_input(input))
     }
 
-    /// Fails unless the whole input is stored. `again` is the command of this run.
+    /// Fails unless the whole input was stored. `again` is this command line, from which the error builds the command
+    /// to resume with.
     pub fn verdict(&self, input: &PublishOptions, again: CommandLine) -> Result<()> {
         let failure = match (self.refusal().cloned(), &self.ended) {
             (Some(failure), _) if self.is_producer_reused_with_other_input(input) => {

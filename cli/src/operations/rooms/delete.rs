@@ -49,8 +49,8 @@ impl Deleted {
         }
     }
 
-    /// Returns a note on when the deleted bytes leave the nodes' files, with the next step. `is_wiped` says that they
-    /// already have.
+    /// Returns a note that says when the deleted data will be removed from the nodes' disks, and what to do next.
+    /// `is_wiped` is true if it has been removed already.
     pub fn hint(&self, is_wiped: bool) -> String {
         let bytes = match self.part {
             _ if is_wiped => "the deleted bytes are gone from the files of every node",
@@ -118,8 +118,8 @@ async fn describe_count(client: &Client, room: &Room, kind: StateKind) -> String
     }
 }
 
-/// Returns a note that a removed room's values may stay on disk, if the cluster's feature level is too low to wipe
-/// them.
+/// Returns a note that the values of a removed room's keys, locks and schedules may stay on the nodes' disks. `None`
+/// unless the cluster's version supports such values but cannot wipe them yet.
 fn unwiped_values_note(room: &Room, is_wiped: bool) -> Option<String> {
     let level = room.feature_level;
     let is_stored = room.policy.is_some_and(|policy| policy.persist);

@@ -47,7 +47,7 @@ impl ChangedMember {
     }
 }
 
-/// Adds a member, and warns of the user's schedules that stay suspended.
+/// Adds a member to a room. Warns if the user has schedules there that are still suspended.
 pub async fn add(cx: &Context, member: Member, role: RoomRole) -> Result<ChangedMember> {
     let Member { subject, user } = &member;
     let done = add_with_history(&cx.client, subject, user, role).await?;
@@ -107,8 +107,8 @@ pub struct SharedHistory {
     shares_history: bool,
 }
 
-/// Gives a member the keys of the earlier messages that the member may read. With `earlier_key`, this includes the time
-/// in which the user was a member under a former user key.
+/// Gives a member the decryption keys for the earlier messages that the member may read. If `earlier_key` is true, that
+/// includes the messages from when the user was a member under a former user key.
 pub async fn share(cx: &Context, member: Member, earlier_key: bool) -> Result<SharedHistory> {
     let Member { subject, user } = &member;
     let client = &cx.client;
@@ -145,7 +145,8 @@ impl SharedHistory {
     }
 }
 
-/// Warns that a removed member may still know the values of the keys in an encrypted room, and lists those keys.
+/// Warns that a removed member may still know the values in an encrypted room's key-value store, and lists the names of
+/// those values.
 async fn warn_of_known_values(cx: &Context, subject: &Subject, user: &Handle) {
     let keys = match list_state_entries(&cx.client, subject, StateKind::Key).await {
         Ok(keys) if keys.is_empty() => return,

@@ -25,7 +25,7 @@ pub struct RoomPage {
     pub rooms: Vec<Room>,
     /// The token of the next page; empty after the last one.
     pub token: String,
-    /// Number of the rooms of `check` and `bench` that were omitted.
+    /// Number of rooms that were left out of the page because they are temporary rooms of `unibusctl check` or `bench`.
     pub left_out: usize,
 }
 
@@ -57,7 +57,7 @@ pub async fn page(
     Ok(RoomPage { rooms, token, left_out })
 }
 
-/// Returns whether a filter names the rooms of `check` or `bench`.
+/// Returns whether a filter explicitly selects the temporary rooms that `unibusctl check` or `bench` creates.
 fn names_scratch_rooms(filter: &SubjectFilter) -> bool {
     ["check.", "bench."].iter().any(|beginning| filter.as_str().starts_with(beginning))
 }

@@ -9,10 +9,11 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomPolicy, RoomRetention, RoomRole};
 
 const MINUTE_MS: u64 = 60_000;
-/// The retention of the room of a single check. A check has one message in flight at a time, but other checks of the
-/// same device may run in parallel.
+/// The retention limits of the temporary room of `unibusctl check`. A check sends one message at a time, but the limits
+/// leave space for parallel checks from the same device.
 const CHECK_RETENTION: RoomRetention = RoomRetention { max_age_ms: MINUTE_MS, max_bytes: 0, max_messages: 32 };
-/// The retention of the room of `check --loop`, which continues from its position after an outage.
+/// The retention limits of the room of `unibusctl check --loop`. Messages are kept for an hour, so that the loop can
+/// continue reading after an outage.
 const LOOP_RETENTION: RoomRetention = RoomRetention { max_age_ms: 60 * MINUTE_MS, max_bytes: 0, max_messages: 0 };
 /// The retention of the rooms of `bench`. It lets `bench replay --room` read a room again for a while.
 const BENCH_RETENTION: RoomRetention = LOOP_RETENTION;
@@ -27,7 +28,7 @@ pub struct CheckRoom {
 }
 
 impl CheckRoom {
-    /// The room's subject for the checks of a device.
+    /// Returns the subject of the room in which `device` runs this kind of check.
     pub fn subject(self, device: DeviceId) -> Subject {
         let sealed = if self.is_encrypted { "sealed." } else { "" };
         let repeated = if self.is_loop { "loop." } else { "" };
@@ -56,8 +57,8 @@ pub fn bench_policy() -> RoomPolicy {
     RoomPolicy { persist: true, retention: Some(BENCH_RETENTION), ..RoomPolicy::default() }
 }
 
-/// Returns whether the cluster's policy forbids a plaintext room under one of these subjects. It asks for the status,
-/// because nodes of every version answer that.
+/// Returns whether the cluster's policy forbids a plaintext room under any of `subjects`. The policy is read from the
+/// cluster's status, because nodes of every version support that request.
 pub async fn must_encrypt(client: &Client, subjects: &[Subject]) -> Result<bool, Error> {
     let policy = client.status(None).await?.policy.unwrap_or_default();
     Ok(subjects.iter().any(|subject| !policy.allows_plaintext(subject)))

@@ -40,12 +40,13 @@ pub fn parse_place(text: &str) -> Result<LockPlace, String> {
     Ok(LockPlace { subject, name: name.into() })
 }
 
-/// Opens the state of a lock's room. If the default room for locks is missing, the error says how to create it.
+/// Opens the keys, locks and schedules of the room `subject`. If that is the default room for locks and it is missing,
+/// the error says how to create it.
 pub async fn open(client: &Client, subject: &Subject) -> Result<RoomState, Failure> {
     state_of(client, subject).await.map_err(|failure| with_room_remedy(failure, subject))
 }
 
-/// Adds the remedy for a missing default room, which the user may never have named.
+/// If `failure` says that the default room `locks` was not found, adds advice on how to create or join that room.
 pub fn with_room_remedy(failure: Failure, subject: &Subject) -> Failure {
     if subject.as_str() != LOCKS_ROOM || failure.code != ErrorCode::RoomNotFound.as_str() {
         return failure;
@@ -86,8 +87,8 @@ pub async fn renew(source: StateSource<'_>, fence: &Fence) -> Result<(), StateFa
     source.call(format!("renew {}/{}", source.subject(), fence.lock), renew).await
 }
 
-/// Releases a lock, but only if this user holds it. Without that check, the callers of a server whose user is a room
-/// admin could break any lock.
+/// Releases a lock, but only if the signed-in user holds it. The nodes let a room admin release any lock, so without
+/// this check every caller of a gate or MCP server that runs as an admin could do so too.
 pub async fn release(source: StateSource<'_>, fence: &Fence) -> Result<(), StateFailure> {
     let user = source.client().identity().handle.as_str();
     let release = |state: RoomState| async move {

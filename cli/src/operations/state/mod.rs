@@ -20,7 +20,7 @@ use crate::base::output::preview;
 use crate::base::time::rfc3339;
 use crate::session::{During, bus, key_store};
 
-/// No entry has this revision, so a write that requires it changes nothing.
+/// A revision that no key, lock or schedule ever has, so a conditional write that requires it always fails.
 pub const IMPOSSIBLE_REVISION: u64 = u64::MAX;
 /// Maximum number of names that a warning lists.
 const LISTED_NAMES_MAX: usize = 20;
@@ -28,9 +28,9 @@ const LISTED_NAMES_MAX: usize = 20;
 /// The room on whose keys, locks or schedules an operation works, and whether its handle is opened anew or cached.
 #[derive(Clone, Copy)]
 pub enum StateSource<'a> {
-    /// The operation opens the room's state itself, with this client.
+    /// The operation opens the room itself, with this client.
     Direct(&'a Client, &'a Subject),
-    /// The operation uses the state that a server keeps open between requests.
+    /// The operation uses the room from the cache that the gate or the MCP server keeps between requests.
     Cached(&'a Rooms, &'a Subject),
 }
 
@@ -48,8 +48,8 @@ impl<'a> StateSource<'a> {
         }
     }
 
-    /// Runs `call` on the room's state. `step` describes it in errors. With a cached room, a call that had no effect
-    /// may be retried.
+    /// Runs `call` on the room's keys, locks and schedules. `step` names the operation in error messages. If the cached
+    /// room was outdated and the call had no effect, the call is retried.
     async fn call<T, F>(self, step: String, call: impl Fn(RoomState) -> F) -> Result<T, StateFailure>
     where
         F: Future<Output = Result<T, StateError>>,
@@ -65,7 +65,8 @@ impl<'a> StateSource<'a> {
     }
 }
 
-/// Opens the state of a room. A plaintext room also works if the key store is unusable.
+/// Opens the keys, locks and schedules of a room. For a plaintext room, this works even if the device's file of
+/// encryption keys is unusable.
 pub async fn state_of(client: &Client, subject: &Subject) -> Result<RoomState, Failure> {
     let step = format!("open room {subject}");
     let bus = bus(client.clone())?;
@@ -83,7 +84,7 @@ pub async fn get(source: StateSource<'_>, kind: StateKind, name: &str) -> Result
     source.call(step, |state| async move { state.get_of(kind, name).await }).await
 }
 
-/// Returns the entries whose names begin with a prefix, as they were at one moment.
+/// Returns a consistent snapshot of a room's keys, locks or schedules whose names begin with `prefix`.
 pub async fn list(source: StateSource<'_>, kind: StateKind, prefix: &str) -> Result<Snapshot, StateFailure> {
     let step = format!("list the {}s of {}", kind.noun(), source.subject());
     source.call(step, |state| async move { state.list_of(kind, prefix).await }).await

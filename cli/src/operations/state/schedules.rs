@@ -17,7 +17,8 @@ use crate::base::time::{now_ms, rfc3339};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
 
-/// The warning for a schedule that is put again on a machine whose time zone rules differ from the stored ones.
+/// The warning for replacing a schedule from a machine whose time zone rules differ from those stored with the
+/// schedule.
 pub const ZONE_RULES_REPLACED: &str = "this machine's rules for the time zone replace the different ones that the \
                                        schedule has stored, which can move its times; if this machine's tzdata is the \
                                        older one, update it and repeat the command";
@@ -33,7 +34,7 @@ pub struct PutSchedule {
     pub body: Bytes,
     /// The headers of the scheduled messages, as pairs of name and value.
     pub headers: Vec<(String, String)>,
-    /// The id under which the room applies the put only once.
+    /// An id for deduplication. The room applies only the first request with this id.
     pub id: Option<MessageId>,
     /// The conditions under which the write is applied.
     pub conditions: Conditions,
@@ -83,8 +84,8 @@ impl Scheduled {
         self.warnings.iter().fold(summary, |summary, warning| summary.hint(format!("warning: {warning}")))
     }
 
-    /// Adds the schedule's upcoming times and its warnings to the JSON response `answer`. A duplicate gets only the due
-    /// time of the original put.
+    /// Adds the schedule's upcoming times and its warnings to the JSON response `answer`. If the request was a
+    /// duplicate, only the due time from the original request is added.
     pub fn with_times(&self, mut answer: Value) -> Value {
         answer["next"] = self.written.due_ms.map(rfc3339).into();
         if self.written.duplicate.is_none() {
@@ -199,8 +200,8 @@ fn schedule_not_found_error(subject: &Subject) -> Failure {
     Failure::named("SCHEDULE_NOT_FOUND", why).remedy(format!("unibusctl schedule list {subject}"))
 }
 
-/// Resumes schedules by signing them again as the caller. It resumes those in `names`, or else all of the caller's
-/// suspended ones, in the room `subject` or in all rooms.
+/// Resumes suspended schedules by signing them again as the caller. With a room `subject`, it resumes the schedules in
+/// `names`, or all of the caller's there if `names` is empty. Without a room, it resumes the caller's in all rooms.
 pub async fn resume(cx: &Context, subject: Option<&Subject>, names: &[String]) -> Result<Handover, Failure> {
     let client = &cx.client;
     let mut done = match subject {

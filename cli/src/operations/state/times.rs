@@ -38,7 +38,8 @@ pub struct Timing {
     pub zone: Option<String>,
 }
 
-/// The names under which a front end offers the fields of a [`Timing`]. Error messages use them.
+/// What the command line, the gate or the MCP server calls the options for a schedule's [`Timing`]. Error messages use
+/// these names.
 pub struct FieldNames {
     /// The front end's name for [`Timing::at`].
     pub at: &'static str,
@@ -116,9 +117,10 @@ impl TimingRule {
     }
 }
 
-/// Converts `moment` to milliseconds since the Unix epoch, with an optional note about a clock change. It uses this
-/// machine's clock, because a node must not choose a time that the device signs. That clock may be wrong too, so a time
-/// without a date is refused if the nodes have another date.
+/// Converts `moment` to milliseconds since the Unix epoch, with an optional note about a daylight saving change.
+///
+/// It uses this machine's time, `own_ms`, because a node must not influence a time that this device signs. If `moment`
+/// has no date and the nodes' time, `nodes_ms`, would give a different day, it fails.
 fn resolve_with_local_clock(
     moment: Moment,
     field: &str,
@@ -184,8 +186,8 @@ pub fn describe_upcoming(when: &When, first_ms: Option<u64>) -> String {
     upcoming_times_ms(when, first_ms).map(in_words).collect::<Vec<_>>().join(", ")
 }
 
-/// Explains why a message cannot be read yet if the cause is that a schedule published it too early. Returns `None` for
-/// any other cause.
+/// Returns an explanation if `message` is unreadable because its schedule published it before it was due. Returns
+/// `None` if it is unreadable for another reason.
 pub fn fired_early(message: &Received, refusal: Refusal) -> Option<String> {
     let header = |name: &str| message.headers.iter().find(|header| header.name == name);
     let due_ms: u64 = header(PROOF_HEADER).and(header(DUE_HEADER))?.value.parse().ok()?;
