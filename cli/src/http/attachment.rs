@@ -10,8 +10,8 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use unibus_client::{Error, ErrorCode, FileReader};
 
-/// Returns a response that streams a stored file as a download. An error before the first byte is returned. A later
-/// error aborts the response before it reaches its `Content-Length`.
+/// Returns a response that streams a stored file as a download. Fails if the start of the file cannot be read. A read
+/// error after that aborts the response, so the client gets fewer bytes than `Content-Length` announces.
 pub async fn of_file(file: FileReader) -> Result<Response, Error> {
     let name = file.name().to_owned();
     let size = file.size();

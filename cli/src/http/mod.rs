@@ -33,10 +33,11 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum size of a connection's buffer for request headers and for unsent output.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Maximum number of overflow connections. These exceed the server's connection limit, and get one response each.
+/// Maximum number of connections that are accepted beyond the server's connection limit. Each gets a single response,
+/// so that health probes still work when the server is full.
 const OVERFLOW_CONNECTIONS_MAX: usize = 64;
-/// Time for which an overflow connection stays open while newer ones wait for its slot. It covers a TLS handshake and a
-/// request, and is below the 1 s timeout of a Kubernetes probe.
+/// Time that a connection beyond the connection limit gets before it is closed to make room for a newer one. It is
+/// enough for a TLS handshake and a request, and is below the 1 s timeout of a Kubernetes probe.
 const OVERFLOW_GRACE: Duration = Duration::from_millis(500);
 /// Number of file descriptors that regular connections must leave free. They are needed for overflow connections, the
 /// configuration, the key store, and connections to nodes and webhook receivers.
@@ -65,7 +66,7 @@ pub trait HttpServer: Send + Sync + 'static {
     fn count(&self, _event: ConnectionEvent) {}
 }
 
-/// The opening or closing of a connection, for metrics. Overflow connections are not counted.
+/// The opening or closing of a connection, for metrics. Connections beyond the connection limit are not counted.
 pub enum ConnectionEvent {
     /// A connection was accepted.
     Opened,
@@ -134,8 +135,8 @@ fn fit_connections_to_file_limit(site: &impl HttpServer) -> usize {
     allowed
 }
 
-/// Frees a slot for an overflow connection. If all slots are taken, it closes the oldest connection after a short wait,
-/// so that idle connections cannot block health probes.
+/// Makes room for one more connection beyond the server's connection limit. If there are too many of those already, the
+/// oldest is closed after a short wait, so that idle connections cannot block health probes.
 async fn free_overflow_slot(overflow: &mut VecDeque<(Instant, JoinHandle<()>)>) {
     overflow.retain(|(_, task)| !task.is_finished());
     if overflow.len() == OVERFLOW_CONNECTIONS_MAX
