@@ -56,8 +56,9 @@ fn is_encrypted(room: &Room) -> bool {
     room.policy.is_some_and(|policy| policy.encrypt)
 }
 
-/// Returns whether `user` may direct an answer to the room `subject`. That is refused if the room does not exist, or if
-/// only members may write there and the user is not one. Otherwise the user could make the agent write on their behalf.
+/// Returns whether `user` may ask the agent to send its answer to the room `subject`. It is false if the room does not
+/// exist, or if only members may write there and the user may not. This keeps users from writing to such rooms through
+/// the agent.
 async fn may_direct_answer_to(bus: &Unibus, subject: &Subject, user: &str) -> Result<bool> {
     let step = format!("look at the room for the answer, {subject}");
     let room = match bus.room(subject.as_str()).await {
@@ -71,8 +72,8 @@ async fn may_direct_answer_to(bus: &Unibus, subject: &Subject, user: &str) -> Re
     Ok(members.iter().any(|member| member.user == user && member.role() >= RoomRole::Member))
 }
 
-/// Returns the subject of the inbox of `user`, if it exists. For a confidential task it must be an agent's inbox,
-/// because anybody can create a room under the subject of a person's inbox.
+/// Returns the subject of the inbox room of `user`, if that room exists. If `is_confidential` is true, the user must
+/// also be an agent, because anybody could have created a room that is named like a person's inbox.
 async fn find_user_inbox(bus: &Unibus, user: &str, is_confidential: bool) -> Result<Option<Subject>> {
     let (Ok(room), Ok(handle)) = (AgentRoom::In.of(user), user.parse::<Handle>()) else { return Ok(None) };
     let step = format!("find the inbox of {user}");

@@ -22,12 +22,14 @@ use crate::operations::envelope::{Envelope, answered_task};
 use crate::operations::stored;
 use crate::session::During;
 
-/// Number of tasks that are fetched when looking for an answer to acknowledge. It is the maximum size of one fetch.
+/// Number of inbox messages that are fetched in order to find and acknowledge an answer that the `ask` tool has
+/// returned. It is the most that one fetch allows.
 const ANSWER_SEARCH_BATCH_SIZE: u32 = 256;
-/// Maximum number of answers that `ask` has returned and that are remembered until the consumer delivers them.
+/// Maximum number of answers that are remembered after the `ask` tool has returned them, so that they are not shown
+/// again as tasks when the inbox delivers them.
 const REMEMBERED_ANSWERS_MAX: usize = 1_024;
 /// Delay before a message is delivered again if an `ask` call is waiting for an answer in the same thread.
-const AWAITED_THREAD_DELAY: Duration = Duration::from_secs(1);
+const AWAITED_ANSWER_REDELIVERY_DELAY: Duration = Duration::from_secs(1);
 
 /// A room's subject and a sequence number in that room.
 type RoomSequence = (Subject, u64);
@@ -43,13 +45,16 @@ pub struct Inbox {
 struct InboxState {
     /// The tasks that were shown to the model, which has not finished them.
     held: BTreeMap<TaskId, HeldTask>,
-    /// The subjects and sequence numbers under which the model was shown more than one task.
+    /// The rooms and sequence numbers that have named more than one of the tasks shown to the model. A restore or a
+    /// recreated room reuses sequence numbers.
     reused_sequences: BTreeSet<RoomSequence>,
-    /// True if the cluster was restored. An earlier server process may then have shown a different task under any id.
+    /// True if the cluster has been restored, which reuses sequence numbers. An earlier MCP server process may then
+    /// have shown the model another task under the same id.
     is_restored: bool,
     /// The threads in which an `ask` call is waiting for an answer.
     awaited_threads: BTreeSet<String>,
-    /// Answers that `ask` has returned before the consumer delivered them, with the times at which they were stored.
+    /// The answers that the `ask` tool has already returned, and that must not be shown again as tasks. The value is
+    /// the time at which the answer was stored, in milliseconds since the Unix epoch.
     returned_answers: BTreeMap<RoomSequence, u64>,
 }
 
@@ -109,8 +114,8 @@ impl Inbox {
         &self.sources
     }
 
-    /// Waits for tasks and returns up to `limit` of them, which `call` then holds. The result is empty if no task
-    /// arrives by the deadline `until`.
+    /// Waits for tasks, returns up to `limit` of them, and records that the tool call `call` took them. The result is
+    /// empty if no task arrives by the deadline `until`.
     pub async fn take(&self, limit: u32, until: Instant, call: &RequestId) -> Result<TakenTasks> {
         let mut wait = Duration::ZERO;
         loop {
@@ -142,8 +147,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Removes from `batch` the messages that the model should not see. Those in a thread that `ask` is waiting on are
-    /// deferred, and the others are acknowledged. Returns whether any were acknowledged.
+    /// Removes from `batch` the messages that are not tasks for the model, and acknowledges them. A message that may be
+    /// the answer to a waiting `ask` call is postponed instead. Returns whether any message was acknowledged.
     async fn remove_non_tasks(&self, batch: &mut Batch) -> Result<bool> {
         let mut finished = Vec::new();
         let mut awaited_threads = Vec::new();
@@ -163,7 +168,7 @@ impl Inbox {
         let has_finished = !finished.is_empty();
         let step = format!("read {}", batch.room);
         batch.jobs.settle(finished, JobOutcome::Done).await.during(&step)?;
-        batch.jobs.settle(awaited_threads, JobOutcome::Defer(AWAITED_THREAD_DELAY)).await.during(&step)?;
+        batch.jobs.settle(awaited_threads, JobOutcome::Defer(AWAITED_ANSWER_REDELIVERY_DELAY)).await.during(&step)?;
         Ok(has_finished)
     }
 
@@ -177,7 +182,8 @@ impl Inbox {
         is_in_inbox || !(&*message.user == agent || message.reaction_to().is_some() || is_for_other)
     }
 
-    /// Takes the oldest jobs out of `batches`, as many as fit into one tool result, and records them as held by `call`.
+    /// Takes the oldest jobs out of `batches`, up to `limit` and as many as fit into one tool result. They are recorded
+    /// as unfinished tasks of the tool call `call`.
     fn hold_oldest_jobs(&self, batches: &mut [Batch], limit: usize, call: &RequestId) -> TakenTasks {
         let mut state = self.state.lock();
         let mut shown = Vec::new();
@@ -210,8 +216,8 @@ impl Inbox {
         open.map(TaskId::to_string).collect()
     }
 
-    /// Returns the id that this process uses for the task at `position`. It can differ from `id`, which an earlier
-    /// server process may have issued.
+    /// Returns the id under which this process knows the task at `position`. `id` is the id that the model gave. The
+    /// two can differ if the model got its id from an earlier MCP server process.
     pub async fn id_at_position(&self, id: TaskId, position: Position) -> Result<TaskId> {
         if position.sequence.0 != id.sequence {
             let message = format!("position: found that of sequence {}, expected that of {id}", position.sequence);
@@ -239,8 +245,8 @@ impl Inbox {
         Ok(held.unwrap_or(TaskId { time_ms: Some(time_ms), ..id }))
     }
 
-    /// Returns the id of a task that the model is working on, has the subject and sequence number of `id`, and
-    /// satisfies `is_wanted`.
+    /// Searches the model's unfinished tasks for one that has the room and sequence number of `id` and satisfies
+    /// `is_wanted`. Returns that task's id.
     fn find_held(&self, id: &TaskId, is_wanted: impl Fn(&Job) -> bool) -> Option<TaskId> {
         let state = self.state.lock();
         let mut at_place = state.held.iter().filter(|(other, _)| other.place() == id.place());
@@ -266,7 +272,8 @@ impl Inbox {
         Ok(message)
     }
 
-    /// Fails if `id` has no timestamp and its sequence number may have been reused for another task.
+    /// Fails if `id` could name more than one task: it has no timestamp, and a restore or a recreated room may have
+    /// reused its sequence number.
     async fn check_unambiguous(&self, id: &TaskId) -> Result<()> {
         if id.time_ms.is_some() {
             return Ok(());
@@ -275,8 +282,8 @@ impl Inbox {
         if self.state.lock().is_ambiguous(id) { Err(replaced_task_error(id)) } else { Ok(()) }
     }
 
-    /// Returns the message of a held task if its sequence number may have been reused, so that reading the room could
-    /// return another message.
+    /// Returns the cached message of the unfinished task `id`, but only if its sequence number may have been reused. In
+    /// that case, reading the room at that number could give a different message.
     pub fn message_if_ambiguous(&self, id: &TaskId) -> Option<Received> {
         let is_ambiguous = self.state.lock().is_ambiguous(id);
         self.held(id).filter(|_| is_ambiguous).map(|job| job.message)
@@ -312,9 +319,11 @@ impl Inbox {
         ThreadReservation(self, thread.to_owned())
     }
 
-    /// Waits for the answer to `question`, which is the first message for the agent in `thread` that does not answer
-    /// another task. `starts` has the rooms to read, each with its first sequence number. It subscribes instead of
-    /// using the consumers, so that no task is leased during the wait.
+    /// Waits for the answer to the message with the id `question`. The answer is the first message for this agent in
+    /// `thread` that is not marked as answering something else.
+    ///
+    /// `starts` gives the rooms to read, each with the sequence number to start at. They are read by subscription, so
+    /// that the wait takes no tasks from the agent's consumers.
     pub async fn answer(&self, thread: &str, question: &str, starts: &BTreeMap<Subject, u64>) -> Result<Received> {
         const STEP: &str = "wait for the answer";
         let mut rooms = Vec::new();

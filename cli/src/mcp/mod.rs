@@ -45,8 +45,8 @@ const CONCURRENT_CALLS_MAX: usize = 32;
 const TOOL_LIST_TTL_MS: u64 = 3_600_000;
 /// Interval between progress notifications. It is well below one minute, after which MCP hosts abandon a silent call.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// Pause before the agent subscribes to its presence room again after an outage. A refusal, such as a missing room, is
-/// followed by the longer `REFUSAL_PAUSE`.
+/// Pause after an outage before the agent resubscribes to the room that shows others that it is running. After a
+/// refusal, for example because the room is missing, the longer `REFUSAL_PAUSE` applies.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(30);
 

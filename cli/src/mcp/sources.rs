@@ -33,13 +33,14 @@ pub struct TaskSources {
 struct ConsumerCache {
     jobs: BTreeMap<Subject, Jobs>,
     rooms_listed_at: Option<Instant>,
-    /// The version (height) of each room's member list at which the agent's membership was last checked, by room id.
+    /// For each room id, the version of the room's member list in which the agent's membership was last checked.
     checked_roster_heights: BTreeMap<Bytes, u64>,
-    /// The ids of the rooms that the agent can access only through grants. It takes no tasks from them.
+    /// The ids of the rooms that the agent can access without being a member, through a grant. It takes no tasks from
+    /// them.
     grant_only_rooms: BTreeSet<Bytes>,
     /// The error for each room from which the agent should take tasks but cannot.
     problems: BTreeMap<Subject, String>,
-    /// A warning that is shown to the model once, with the next list of problems.
+    /// A warning for the model. It is shown once, the next time that the problems with the agent's rooms are reported.
     warning: Option<String>,
 }
 
@@ -239,8 +240,8 @@ impl TaskSources {
         Ok(batches)
     }
 
-    /// Returns whether a shared room's roster has changed since it was last checked, and if so forces a new check. The
-    /// agent may have been removed and added again in the meantime.
+    /// Returns whether the member list of a room other than the inbox has changed since it was last checked. If so, the
+    /// agent's rooms will be listed again, because the agent may have been removed and added again in the meantime.
     async fn has_new_roster(&self, subject: &Subject) -> bool {
         if self.inbox().is_ok_and(|inbox| inbox == subject) {
             return false;
@@ -254,8 +255,9 @@ impl TaskSources {
         is_new
     }
 
-    /// Handles a failed fetch. A transient error is returned. After any other error the room's consumer is forgotten,
-    /// so that it is opened again, and only an inbox that still exists fails the call.
+    /// Handles an error from fetching the tasks of `room`. A transient error is returned to the caller. Any other error
+    /// drops the room's cached consumer, so that it is opened again later. Such an error is returned only if the room
+    /// is the inbox, and neither it nor its consumer is gone.
     async fn handle_fetch_failure(&self, room: Subject, error: Error) -> Result<()> {
         if error.is_transient() {
             return Err(error).during(format!("read {room}"));

@@ -336,9 +336,9 @@ impl Tools {
         Envelope::of(task).reply_to.is_some_and(|room| room.as_str().starts_with(&private))
     }
 
-    /// Publishes the answer to a task, and returns the answer's id. A task gets only one final answer, even if it is
-    /// delivered twice and the model words its answers differently. Replies with the outcome `later` or `failed` do not
-    /// count as final.
+    /// Publishes the answer to a task, and returns the answer's id. Only the first final answer is stored, even if the
+    /// task is delivered twice and the model answers differently. A reply with the outcome `later` or `failed` is not
+    /// final.
     async fn publish_reply(
         &self,
         task_id: &TaskId,
