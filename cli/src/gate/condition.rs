@@ -92,8 +92,8 @@ impl Preconditions {
         self.satisfies_if_match(revision) && !self.if_none_match.as_ref().is_some_and(|tags| tags.matches(revision))
     }
 
-    /// Returns the revision that the first attempt at a conditional write should require, or `None` if the request has
-    /// no preconditions.
+    /// Returns the revision that a conditional write should expect the key or schedule to have on its first attempt.
+    /// `None` if the request has neither `If-Match` nor `If-None-Match`.
     pub fn initial_revision(&self) -> Option<u64> {
         match &self.if_match {
             None => self.if_none_match.as_ref().map(|_| ABSENT_REVISION),

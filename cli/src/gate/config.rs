@@ -64,10 +64,11 @@ pub struct Config {
 /// The gate's configuration after the secrets and certificates that it refers to have been read.
 #[derive(PartialEq)]
 pub struct LoadedConfig {
-    /// The settings. If a referenced file is unusable, the hook that needs it has no secret, or the forward stays
-    /// paused.
+    /// The settings. If a secret or certificate file is unusable, the incoming webhook that needs it has no secret, and
+    /// the outgoing webhook that needs it stays paused.
     pub config: Config,
-    /// The errors of referenced files that are unusable, and of files whose previous content is still in use.
+    /// The errors from reading the files. A file with an error is either unusable, or replaced by its content from an
+    /// earlier read.
     pub failures: Vec<Failure>,
 }
 
@@ -117,10 +118,10 @@ pub struct Token {
     /// The rooms whose messages the token may read.
     #[serde(default, deserialize_with = "all_parsed")]
     pub subscribe: Vec<SubjectFilter>,
-    /// The rooms whose keys the token may read.
+    /// The rooms whose key-value entries the token may read.
     #[serde(default, deserialize_with = "all_parsed")]
     pub read_keys: Vec<SubjectFilter>,
-    /// The rooms whose keys the token may put and delete.
+    /// The rooms whose key-value entries the token may write and delete.
     #[serde(default, deserialize_with = "all_parsed")]
     pub write_keys: Vec<SubjectFilter>,
     /// The rooms whose locks the token may use.

@@ -14,24 +14,25 @@ use crate::base::exit::Failure;
 const TRANSIENT_ERRORS: [Errno; 7] =
     [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::IO, Errno::STALE, Errno::TIMEDOUT, Errno::AGAIN];
 
-/// Reads the gate's files on each reload. If a read fails with a transient error, the file's content from the previous
-/// round of reads is used.
+/// Reads the gate's configuration, secret and certificate files, and caches their content. If a read fails with a
+/// transient error during a reload, the content from the previous reload is used.
 #[derive(Default)]
 pub struct FileCache {
     previous_round: BTreeMap<PathBuf, Zeroizing<Vec<u8>>>,
     current_round: BTreeMap<PathBuf, Zeroizing<Vec<u8>>>,
-    /// The transient errors of this round for which cached content was used instead, by path.
+    /// The errors of the current reload, by path, for the files whose cached content had to be used instead.
     transient_errors: BTreeMap<PathBuf, io::Error>,
 }
 
 impl FileCache {
-    /// Starts a new round of reads, and forgets the files that the previous round did not read.
+    /// Starts a reload of the gate's files, and drops the cached content of files that the previous reload did not
+    /// read.
     pub fn begin_round(&mut self) {
         self.previous_round = mem::take(&mut self.current_round);
         self.transient_errors.clear();
     }
 
-    /// Reads a file. After a transient error, it returns the content from the previous round if there is any.
+    /// Reads a file. After a transient error, it returns the content cached by the previous reload, if there is any.
     pub fn read(&mut self, path: &Path) -> io::Result<&[u8]> {
         self.cache_or_fall_back(path, fs::read(path))
     }
@@ -49,7 +50,8 @@ impl FileCache {
         Ok(self.current_round[path].as_slice())
     }
 
-    /// Returns a failure for each file whose cached content was used in this round because of a transient error.
+    /// Returns a failure for each file that the current reload could not read, and whose cached content it used
+    /// instead.
     pub fn failures(&self) -> Vec<Failure> {
         let describe = |(path, error): (&PathBuf, &io::Error)| {
             Failure::local(format!("read {}: {error}; the gate keeps the file's last content", path.display()))

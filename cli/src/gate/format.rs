@@ -15,7 +15,7 @@ const POSTS_MAX: usize = 5;
 const ZERO_WIDTH_SPACE: char = '\u{200b}';
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// The format in which a forward posts each message.
+/// The format in which an outgoing webhook (a forward) posts each message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
@@ -36,7 +36,7 @@ pub enum Format {
     Ntfy,
 }
 
-/// The body of one HTTP request that a forward sends.
+/// The body of one HTTP request that an outgoing webhook sends.
 pub struct Post {
     /// The value of the `Content-Type` header.
     pub content_type: HeaderValue,
@@ -154,7 +154,8 @@ impl Alert {
     }
 }
 
-/// Splits a text into escaped parts whose `length` is at most `limit`, at line ends where possible.
+/// Splits a text into parts, at line ends where possible, and escapes each part. The function `length` measures an
+/// escaped part, which may be at most `limit` long.
 fn split_into_escaped_parts(
     text: &str,
     limit: usize,

@@ -39,31 +39,33 @@ use crate::base::exit::{Failure, Result};
 use crate::base::time::{format_duration, now_ms};
 use crate::session::During;
 
-/// Number of messages that a forward fetches in advance, in addition to the one that it posts next.
+/// Number of messages that an outgoing webhook fetches in advance, in addition to the one that it posts next.
 const PREFETCH_MESSAGE_COUNT: usize = 31;
-/// The acknowledgement timeout of a forward's new consumer. After a crash of the gate, the forward stalls for this
-/// long.
+/// The acknowledgement timeout, in milliseconds, of the consumer that is created for an outgoing webhook. After a crash
+/// of the gate, posting stalls for this long.
 const ACK_WAIT_MS: u64 = 10_000;
-/// Time for which a forward must have run without a cluster error before the next such error is logged.
-const RECOVERY_TIME: Duration = Duration::from_secs(5);
-/// Pause before a forward tries again after a cluster error.
+/// Time for which an outgoing webhook must have run without a cluster error before another such error is logged.
+const ERROR_LOG_RESET_TIME: Duration = Duration::from_secs(5);
+/// Pause before an outgoing webhook tries again after an error from the cluster.
 const CLUSTER_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Pause after the first failed post. It is short because all later messages wait, and it doubles with each failure.
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Time after which a message whose posts keep failing is released and fetched again, in case it was skipped or erased.
+/// Time after which a message that cannot be posted is handed back to its consumer and fetched again. This ends the
+/// retries if somebody has skipped or erased the message in the meantime.
 const REFETCH_AFTER: Duration = Duration::from_secs(5);
 /// Number of consecutive rejected messages after which a chat service is treated as being down. Mattermost and ntfy
 /// also answer 400 for their own faults.
 const REJECTIONS_MAX: u32 = 2;
 /// Maximum time for which one message is retried while a chat service rejects everything. The message then becomes a
 /// dead letter, because it may be the cause.
-const REJECTED_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
-/// Number of further messages that may be rejected without a pause once [`REJECTED_WAIT_MAX`] has passed, so that a run
-/// of bad messages does not wait that long for each.
+const REJECTION_RETRY_TIME_MAX: Duration = Duration::from_secs(10 * 60);
+/// Number of messages that become dead letters at once if a chat service still rejects everything after
+/// [`REJECTION_RETRY_TIME_MAX`]. Without this allowance, each of several bad messages in a row would be retried for
+/// that long.
 const REJECTIONS_WITHOUT_PAUSE: u32 = 10;
-/// Interval at which a forward saves its position to disk. If the gate crashes and the consumer is lost too, the posts
-/// since the last save are repeated.
+/// Interval at which an outgoing webhook saves to disk how far it has posted. If the gate crashes and the webhook's
+/// consumer is lost too, the posts since the last save are repeated.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The headers that the gate sets itself to frame or sign a post. A forward's configuration may not set them.
 const RESERVED_HEADERS: [&str; 7] = [
@@ -85,8 +87,8 @@ pub struct Forward {
     /// The room whose messages are posted.
     #[serde(deserialize_with = "config::parsed")]
     room: Subject,
-    /// If true, a forward that has no consumer or saved position yet starts with the room's oldest message. Otherwise
-    /// it starts with the next new one.
+    /// Where a new outgoing webhook starts: at the room's oldest message if true, and otherwise at the next new
+    /// message. It has no effect once the webhook has a consumer or a saved position.
     #[serde(default)]
     from_earliest: bool,
     /// The URL to which the messages are posted.
@@ -98,8 +100,8 @@ pub struct Forward {
     /// Additional HTTP headers for each post.
     #[serde(default, deserialize_with = "headers")]
     headers: HeaderMap,
-    /// The name of an incoming hook. If it is set, that hook's deliveries are posted with their event name and
-    /// signature.
+    /// The name of an incoming webhook whose stored requests this forward relays. If it is set, each post has the
+    /// original event name and a signature as the original sender would make it.
     hook: Option<String>,
     /// The settings and the secret of the incoming hook that `hook` names.
     #[serde(skip)]
@@ -188,7 +190,7 @@ impl Forward {
         Ok(())
     }
 
-    /// Returns whether `consumer` in `room` is the consumer that this forward uses.
+    /// Returns whether this outgoing webhook reads its messages through the consumer `consumer` of `room`.
     pub fn owns(&self, room: &Subject, consumer: &ConsumerName) -> bool {
         self.room == *room && self.consumer().is_ok_and(|own| own == *consumer)
     }
@@ -226,14 +228,14 @@ impl Forward {
     }
 }
 
-/// The running forwards of a gate.
+/// The gate's running outgoing webhooks (forwards), each with its task.
 #[derive(Default)]
 pub struct Forwarders(Vec<(Arc<Forwarder>, JoinHandle<()>)>);
 
 impl Forwarders {
-    /// Stops the running forwards that have changed or are missing from `wanted`, and starts those that are not
-    /// running. A stopping forward finishes its current post, and the shared consumer keeps its replacement from
-    /// overtaking that post.
+    /// Starts and stops outgoing webhooks so that the running ones match `wanted`. A webhook whose settings have
+    /// changed is restarted. The old task finishes its current post, and the new task cannot overtake that post because
+    /// both read from the same consumer.
     pub fn update(&mut self, gate: &Arc<Gate>, wanted: &[Forward]) {
         self.0.retain(|(_, task)| !task.is_finished());
         for (forwarder, _) in self.0.iter().filter(|(forwarder, _)| !wanted.contains(&forwarder.forward)) {
@@ -258,7 +260,7 @@ impl Forwarders {
         }
     }
 
-    /// Ends all forwards, and waits until they have acknowledged their accepted posts.
+    /// Stops all outgoing webhooks, and waits until they have acknowledged the messages that they posted successfully.
     pub async fn drain(self) {
         for (forwarder, _) in &self.0 {
             forwarder.is_stopping.send_replace(true);
@@ -275,14 +277,15 @@ struct Forwarder {
     gate: Arc<Gate>,
     is_stopping: watch::Sender<bool>,
     progress: Mutex<Progress>,
-    /// The position at which the consumer is recreated if it disappears. It is kept when the forward's settings change.
+    /// The position of the first message that has not been posted. If the consumer disappears, it is recreated there.
+    /// The value is kept when the webhook's settings change.
     position: Arc<Mutex<Option<Position>>>,
     /// The file in which the position is saved across restarts of the gate.
     file: Option<PathBuf>,
 }
 
-/// A forward's progress with its current message, and its recent failures. It is kept when the message is fetched
-/// again.
+/// How much of its current message an outgoing webhook has posted, and its recent failures. This state is kept when the
+/// same message is fetched again.
 #[derive(Default)]
 struct Progress {
     id: String,
@@ -292,10 +295,11 @@ struct Progress {
     consecutive_failures: u32,
     /// Number of messages that the receiver has rejected since it last accepted a post.
     consecutive_rejections: u32,
-    /// Number of further messages that the receiver may reject before the forward pauses again.
+    /// Number of further rejected messages that become dead letters at once, before the chat service is again treated
+    /// as being down.
     rejections_before_pause: u32,
-    /// The time and sequence number of the newest rejected message. Any message that is not newer is a retried dead
-    /// letter.
+    /// The timestamp (in milliseconds) and sequence number of the newest message that the receiver has rejected. A
+    /// message that arrives afterwards and is not newer must be a dead letter that is being retried.
     newest_rejected: Option<(u64, Sequence)>,
     /// The time at which a chat service first rejected the current message, while that message is being retried.
     rejected_since: Option<Instant>,
@@ -307,8 +311,8 @@ struct Progress {
     saved_position: Option<Position>,
     /// True if the last attempt to save the position failed, so that the error is not logged again.
     cannot_save: bool,
-    /// The text of the last notice from the forward's worker that was logged. It is kept so that the same notice is not
-    /// logged again when the worker restarts.
+    /// The last notice that was logged from the worker that fetches the messages. It is kept so that a restarted worker
+    /// does not log the same notice again.
     last_logged_notice: String,
 }
 
@@ -316,8 +320,9 @@ struct Progress {
 type PostResult = std::result::Result<(), Refusal>;
 
 impl Progress {
-    /// Counts rejections, and returns `answer`. While a chat service rejects every message, it turns a rejection into
-    /// [`Refusal::Unavailable`], so that the message is retried.
+    /// Updates the counts of rejected messages with the result of a post, and returns the result to act on. That is
+    /// normally `answer`. While a chat service rejects every message, it is [`Refusal::Unavailable`] instead, so that
+    /// the message is retried and does not become a dead letter.
     fn track_rejections(
         &mut self,
         answer: PostResult,
@@ -335,7 +340,7 @@ impl Progress {
                 if format.is_for_chat() && *status != StatusCode::PAYLOAD_TOO_LARGE =>
             {
                 let waited = now - *self.rejected_since.get_or_insert(now);
-                if waited >= REJECTED_WAIT_MAX {
+                if waited >= REJECTION_RETRY_TIME_MAX {
                     self.rejections_before_pause = REJECTIONS_WITHOUT_PAUSE;
                 } else if self.rejections_before_pause > 0 {
                     self.rejections_before_pause -= 1;
@@ -366,7 +371,7 @@ impl Forwarder {
         self.gate.metrics.note_paused(&self.forward.name, is_paused);
     }
 
-    /// Posts messages and saves the position until the forward ends.
+    /// Posts the room's messages, and periodically saves how far it has got, until the outgoing webhook is stopped.
     async fn run(self: Arc<Self>) {
         let saving = async {
             while tokio::time::timeout(SAVE_INTERVAL, self.wait_for_stop()).await.is_err() {
@@ -415,7 +420,7 @@ impl Forwarder {
             let Err(failure) = delivered else { continue };
 
             self.set_paused_metric(true);
-            if !is_logged || begun.elapsed() >= RECOVERY_TIME {
+            if !is_logged || begun.elapsed() >= ERROR_LOG_RESET_TIME {
                 self.log(format!("waiting: {} [{}]", failure.message, failure.code));
             }
             is_logged = true;
@@ -423,8 +428,8 @@ impl Forwarder {
         }
     }
 
-    /// Posts the messages of the room that currently has the forward's subject, until the forward stops or the room is
-    /// removed.
+    /// Posts the messages of the configured room until the outgoing webhook is stopped or the room is removed.
+    /// `first_room` remembers the room's id between calls, so that a recreated room is recognised.
     async fn forward_room_messages(self: &Arc<Self>, first_room: &mut Option<RoomId>) -> Result<()> {
         let subject = &self.forward.room;
         let name = self.forward.consumer().map_err(Failure::local)?;
@@ -558,8 +563,8 @@ impl Forwarder {
         }
     }
 
-    /// Posts a message. If the receiver neither accepts nor rejects it in time, the message is released, and the
-    /// consumer delivers it next.
+    /// Posts the message of `job` to the webhook's URL. If the receiver stays unavailable, the job is handed back to
+    /// the consumer, which delivers it again before any later message.
     async fn post(self: Arc<Self>, receiver: Arc<Receiver>, job: Job) -> std::result::Result<(), JobError> {
         let Forward { name, room, format, .. } = &self.forward;
         let message = job.message;
@@ -627,7 +632,8 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Makes the message `id` the current one, and returns how many of its posts the receiver has already accepted.
+    /// Starts or resumes posting the message `id`. A long message is split into several posts, and the result is the
+    /// number of them that the receiver has already accepted.
     fn begin_or_resume_message(&self, id: &str) -> usize {
         let mut progress = self.progress.lock();
         if progress.id != id {
@@ -645,8 +651,8 @@ impl Forwarder {
         progress.accepted_posts
     }
 
-    /// Records that the receiver has accepted or rejected a post, which ends any pause. `accepted` is the number of the
-    /// current message's posts that were accepted.
+    /// Records that the receiver has accepted or rejected a post, and so is reachable again. `outcome` is the label for
+    /// the metrics. `accepted` is the number of the current message's posts that have been accepted so far.
     fn record_receiver_answer(&self, outcome: &'static str, accepted: usize) {
         self.gate.metrics.count_post(&self.forward.name, outcome);
         let mut progress = self.progress.lock();

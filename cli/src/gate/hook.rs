@@ -37,10 +37,10 @@ use crate::session::{During, publisher_on};
 
 /// Maximum size of an incoming webhook's body, in bytes. GitHub sends up to 25 MB.
 const DELIVERY_BYTES_MAX: usize = 25 << 20;
-/// Time that is added to the gate's `patience` before a delivery times out, so that the cluster's more specific error
-/// can arrive first.
+/// Extra time that storing an incoming webhook gets beyond the gate's retry time (`patience`). It lets the cluster's
+/// error arrive before the gate's own, less specific timeout.
 const DELIVERY_TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
-/// The message header in which a stored webhook delivery has its event name.
+/// The name of the message header that holds the event name of a stored webhook request.
 pub const EVENT_HEADER: &str = "event";
 const JSON: &str = "application/json";
 /// Maximum difference between a delivery's signed timestamp and the gate's clock, in milliseconds. An older delivery is
@@ -55,7 +55,7 @@ pub struct Hook {
     pub name: String,
     /// The scheme with which the sender authenticates its deliveries.
     pub kind: Kind,
-    /// The room in which the hook's deliveries are stored.
+    /// The room in which the requests to this webhook are stored as messages.
     #[serde(deserialize_with = "config::parsed")]
     pub room: Subject,
     /// The file with the secret that the gate shares with the sender.
@@ -69,7 +69,7 @@ pub struct Hook {
 }
 
 impl Hook {
-    /// Returns `hook/NAME`, which the hook's stored deliveries carry in the header [`VIA_HEADER`].
+    /// Returns `hook/NAME`, the value of the header [`VIA_HEADER`] in the messages that this webhook stores.
     pub fn via(&self) -> String {
         format!("hook/{}", self.name)
     }
@@ -79,12 +79,13 @@ impl Hook {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Deduplicate {
-    /// Compares the delivery id and the body. Forges send equal bodies for different events, and some send equal ids.
+    /// Compares both the delivery id and the body. Neither is enough alone, because Git hosting services may send the
+    /// same body, and some the same id, for different events.
     #[default]
     #[serde(rename = "id+body")]
     IdAndBody,
-    /// Compares only the body. Forges do not sign the id, so only this rule stops a delivery that is replayed under
-    /// another id.
+    /// Compares only the body. Git hosting services do not sign the delivery id, so only this rule catches a request
+    /// that is replayed under another id.
     Body,
     /// Compares only the delivery id.
     Id,
@@ -156,8 +157,9 @@ impl DeliveryVerifier<'_> {
         }
     }
 
-    /// Verifies a delivery and returns its content, or `None` if it is not authentic. JSON that a forge has wrapped in
-    /// a form is unwrapped. In that case GitHub signs the form, and Gitea signs the JSON.
+    /// Verifies a webhook request and returns its content, or `None` if it is not authentic. If GitHub or Gitea has
+    /// sent the JSON inside an HTML form, the JSON is extracted. The signature may cover the form (GitHub) or the JSON
+    /// (Gitea).
     fn open(&self, headers: &HeaderMap, body: &Bytes, now_ms: u64) -> Option<Payload> {
         let content_type = first_header(headers, &["content-type"]);
         let is_form = content_type.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded"));
@@ -310,7 +312,7 @@ fn report_refused_delivery(gate: &Gate, name: &str, problem: Problem) -> Problem
     problem
 }
 
-/// Reads and verifies a delivery.
+/// Reads the body of a request to the incoming webhook `name`, and verifies its signature or token.
 async fn read_verified_delivery(gate: &Gate, name: &str, request: Request) -> Result<Delivery, Problem> {
     let (parts, body) = request.into_parts();
     let headers = &parts.headers;
@@ -357,7 +359,7 @@ fn derive_device_secret(gate: &Gate) -> Secret {
     hex::encode(hmac::sign(&key, b"unibus/hook-deliveries/v1")).as_str().into()
 }
 
-/// Stores a delivery, as a file if it is too large for a message.
+/// Stores a verified webhook request in its room: as a message, or as a file if it is too large for a message.
 async fn store_delivery(gate: &Gate, delivery: Delivery) -> Result<Published, Failure> {
     let Payload { body, content_type } = &delivery.payload;
     let is_file = body.len() > BODY_BYTES_MAX;

@@ -21,14 +21,14 @@ use super::routes::HandlerResult;
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Time for which the result of a readiness probe is cached, so that anonymous requests to `/readyz` cannot load the
 /// cluster.
-const PROBE_LIFETIME: Duration = Duration::from_secs(1);
+const READINESS_CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// Timeout of a readiness probe. It allows several round trips to distant nodes, and is shorter than load balancers
 /// wait.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Labels<const N: usize> = [(&'static str, String); N];
 
-/// The counters of a gate. Labels come from its configuration, never from requests.
+/// The gate's metrics. Their label values come from the configuration, and never from the text of a request.
 pub struct Metrics {
     registry: Registry,
     requests: Family<[(&'static str, u16); 1], Counter>,
@@ -73,17 +73,18 @@ impl Metrics {
         self.deliveries.get_or_create(&[("hook", escape_label(hook)), ("outcome", outcome.into())]).inc();
     }
 
-    /// Counts an outgoing webhook.
+    /// Counts one post of the outgoing webhook `forward` under the label `outcome`.
     pub fn count_post(&self, forward: &str, outcome: &str) {
         self.posts.get_or_create(&[("forward", forward.into()), ("outcome", outcome.into())]).inc();
     }
 
-    /// Sets the gauge that shows whether a forward is paused, waiting for its receiver or its room.
+    /// Sets the gauge that shows whether the outgoing webhook `forward` is paused because its URL or room is
+    /// unavailable.
     pub fn note_paused(&self, forward: &str, is_paused: bool) {
         self.paused.get_or_create(&[("forward", forward.into())]).set(is_paused.into());
     }
 
-    /// Removes the `forward_paused` series of a deleted forward, on which an alert would otherwise keep firing.
+    /// Removes the `forward_paused` metric of a deleted outgoing webhook, so that an alert on it does not keep firing.
     pub fn forget_forward(&self, forward: &str) {
         self.paused.remove(&[("forward", forward.into())]);
     }
@@ -101,7 +102,8 @@ pub async fn count_response(State(gate): State<Arc<Gate>>, request: Request, nex
     response
 }
 
-/// Handles `/metrics`. The metrics name hooks and forwards, so a token is required unless the gate listens on loopback.
+/// Handles `/metrics`. The metrics reveal the names of webhooks, so a token is required unless the gate listens on a
+/// loopback address.
 pub async fn serve_metrics(State(gate): State<Arc<Gate>>, headers: HeaderMap) -> HandlerResult {
     if !gate.is_local {
         gate.token(&headers)?;
@@ -111,7 +113,7 @@ pub async fn serve_metrics(State(gate): State<Arc<Gate>>, headers: HeaderMap) ->
     Ok(([(header::CONTENT_TYPE, OPENMETRICS_CONTENT_TYPE)], text).into_response())
 }
 
-/// The time and the result of the last probe of the cluster.
+/// The time of the last readiness check, and whether the cluster was ready then.
 #[derive(Default)]
 pub struct ReadinessCache(tokio::sync::Mutex<Option<(Instant, bool)>>);
 
@@ -119,7 +121,7 @@ pub struct ReadinessCache(tokio::sync::Mutex<Option<(Instant, bool)>>);
 pub async fn serve_readiness(State(gate): State<Arc<Gate>>) -> HandlerResult {
     gate.usable_config()?;
     let mut last = gate.probe.0.lock().await;
-    if last.is_none_or(|(at, _)| at.elapsed() >= PROBE_LIFETIME) {
+    if last.is_none_or(|(at, _)| at.elapsed() >= READINESS_CACHE_LIFETIME) {
         let listed = tokio::time::timeout(PROBE_TIMEOUT, gate.bus.list_rooms_page(None, 1, "")).await;
         *last = Some((Instant::now(), matches!(listed, Ok(Ok(_)))));
     }

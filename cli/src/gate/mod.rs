@@ -60,8 +60,8 @@ use metrics::{Metrics, ReadinessCache};
 use request::BodyMemory;
 use watch::SnapshotLimits;
 
-/// Time that forwards get to finish when the gate shuts down. A post may take 15 s and must then be acknowledged, and
-/// the systemd unit kills the gate after 20 s.
+/// Time that outgoing webhooks get to finish when the gate shuts down. It is above the 15 s that a post may take, and
+/// below the 20 s after which the systemd unit kills the gate.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(18);
 
 /// The state of a running gate, which all requests share.
@@ -150,8 +150,8 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     Ok(())
 }
 
-/// Opens the gate's database of idempotency keys, or warns and returns `None`. The gate works without the database, as
-/// long as the nodes can remember all keys.
+/// Opens the gate's database of idempotency keys, or warns and returns `None`. Without the database, only the nodes
+/// remember the keys, and a very busy room forgets them in less than a day.
 fn open_idempotency_keys(bus: &Unibus, out: Output) -> Option<IdempotencyKeys> {
     let path = data_dir()?.join(format!("gate/{}.keys", bus.identity().device_id()));
     match IdempotencyKeys::open(&path) {

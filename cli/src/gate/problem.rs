@@ -43,7 +43,7 @@ impl Problem {
         Self { status, failure: Failure::named(code, message).into(), retry_after: None }
     }
 
-    /// Adds the current revision of an entry, which is also sent as its entity tag.
+    /// Adds the current revision of the key, lock or schedule to the error. It is also sent in the `ETag` header.
     pub fn with_revision(mut self, revision: u64) -> Self {
         self.failure.revision = Some(revision);
         self

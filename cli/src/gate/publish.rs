@@ -78,8 +78,9 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     Ok(json_response_with_schema("stored", published.with_content(value)))
 }
 
-/// Converts a failure to publish `count` messages to an error response. The SDK reports a partly stored batch as an
-/// unknown outcome, which this corrects for a full disk.
+/// Converts a failure to publish `count` messages to an error response. If a full disk interrupted a batch, the
+/// response says that the batch is partly stored, where the SDK says only that the outcome is unknown. `has_key` is
+/// true if the request has an idempotency key.
 fn publish_failure_to_problem(failure: Failure, count: usize, has_key: bool) -> Problem {
     let is_partly_stored = count > 1 && failure.happened != Happened::No && !Reason::AnswerLost.is_in(&failure.message);
     if !is_partly_stored || failure.code != ErrorCode::DiskFull.as_str() {

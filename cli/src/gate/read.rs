@@ -62,8 +62,8 @@ impl EventIdFormat {
         }
     }
 
-    /// Returns the event id that makes a reconnecting reader resume at `next`, which is the id of the preceding
-    /// position.
+    /// Returns the `Last-Event-ID` with which a reconnecting reader resumes at `next`. It names the entry just before
+    /// `next`.
     fn id_to_resume_at(self, next: Position) -> MessageRef {
         match self {
             Self::Sequence => MessageRef::Sequence(next.previous().sequence),
@@ -79,7 +79,7 @@ impl EventIdFormat {
     }
 }
 
-/// The error for a read whose start position the nodes have refused.
+/// The error for a request that cannot start reading a room at the position that it asks for.
 struct RefusedStart {
     problem: Problem,
     /// The position from which the reader can continue without missing messages, after a restore or in a recreated
@@ -162,7 +162,8 @@ pub async fn read_messages(State(gate): State<Arc<Gate>>, Path(room): Path<Strin
     Ok(raw_json_response(render_page(&room, &page)))
 }
 
-/// Converts a sequence number or position to the start of a page. Sequence 0 stands for the earliest message.
+/// Returns the start of a page whose first message is `first`. Sequence number 0 stands for the room's earliest
+/// message.
 fn page_start_at(first: MessageRef) -> PageStart {
     match first.sequence() {
         Sequence(0) => PageStart::FromKept(Sequence(0)),
@@ -172,8 +173,10 @@ fn page_start_at(first: MessageRef) -> PageStart {
     }
 }
 
-/// Returns the start for a reader that resumes after the event `id`. A bare sequence number that may date from before a
-/// restore or a recreated room is assumed to do so, and its reader may then get messages twice.
+/// Returns where to start reading for a client that reconnects with the last event id `id`.
+///
+/// A restore or a recreated room reuses sequence numbers. If `id` is a plain sequence number that could be from before
+/// such an event, it is treated as such, and the client may get some messages twice.
 fn start_after_event(room: &Room, id: MessageRef) -> PageStart {
     if let MessageRef::Position(position) = id {
         return page_start_at(position.next().into());
@@ -212,8 +215,8 @@ async fn validate_stream_start(gate: &Gate, room: &Room, start: PageStart) -> Re
     }
 }
 
-/// Converts the nodes' refusal of a start position to an error. After a restore or in a recreated room, the error tells
-/// the reader where to continue.
+/// Builds the error response for a read that the nodes refused to begin at `start`. If the cluster was restored or the
+/// room recreated, the response tells the client where to continue.
 async fn explain_refused_start(gate: &Gate, room: &Room, start: PageStart, error: Error) -> RefusedStart {
     let step = format!("read {}", room.subject);
     let is_other_room = error.code == ErrorCode::RoomClosed && matches!(start, PageStart::FromPosition(_));
@@ -346,8 +349,8 @@ impl MessageStream {
     }
 }
 
-/// Renders the error event that ends a stream. A browser reconnects with the event's `id`, and so continues at the
-/// first sequence that a restore has lost.
+/// Renders `problem` as the last server-sent event of a stream. A browser reconnects after the event's `id`, so `id`
+/// can send it back to the first sequence number that was lost in a restore.
 pub fn error_event(problem: &Problem, id: Option<MessageRef>) -> Bytes {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into()

@@ -21,24 +21,24 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use crate::base::output::preview;
 use crate::base::time::now_ms;
 
-/// Time limit for the receiver's answer.
+/// Timeout for the response to a post of an outgoing webhook.
 const POST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for reading a response's body. The body is read for its error text, and so that the connection can be
 /// reused.
 const BODY_TIMEOUT: Duration = Duration::from_millis(200);
-/// Maximum number of bytes of a response that are read and searched for secrets. This is far more than is logged, so
-/// truncation cannot split a secret in the logged part.
+/// Maximum number of bytes that are read from a response's body. Only the start is logged, after secrets are redacted.
+/// The limit is much larger than that start, so it cannot cut a logged secret in half and hide it from redaction.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of characters of a response's body that are logged.
 const REASON_CHARS_MAX: usize = 300;
 /// Minimum length of a part of a URL or header that is treated as a secret. Shorter parts are words such as `api`.
 const SECRET_BYTES_MIN: usize = 6;
-/// Longest `Retry-After` that is honoured, so that a wrong one does not end a forward for good.
+/// Upper limit for a response's `Retry-After` delay, so that a wrong value cannot stop an outgoing webhook for good.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 /// Pause after a 429 response without `Retry-After`. Chat services limit the number of posts per second.
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
-/// An HTTP client for the URL to which a forward posts.
+/// An HTTP client for the URL to which an outgoing webhook posts.
 pub struct Receiver {
     client: Client,
     url: Url,
@@ -46,7 +46,8 @@ pub struct Receiver {
     secrets: Vec<String>,
 }
 
-/// The reason why a post was not accepted. It never quotes the URL, which is a secret for most chats.
+/// The reason why a webhook's receiver did not accept a post. It never quotes the URL, which for most chat services is
+/// a secret.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The receiver is unavailable. The next attempt must wait at least `pause`.
@@ -131,8 +132,9 @@ fn collect_possible_secrets(url: &Url, headers: &HeaderMap) -> Vec<String> {
     secrets
 }
 
-/// Classifies a response by its status. Only a status that blames the request's body rejects a message. After other
-/// errors, such as a wrong password or path, all messages wait until the problem is fixed.
+/// Converts a webhook receiver's HTTP status to success or a [`Refusal`]. The message counts as rejected only if the
+/// status blames the request's body. After other errors, such as a wrong password or path, all messages wait until the
+/// problem is fixed.
 fn classify_response(status: StatusCode, headers: &HeaderMap, reason: &str, now_ms: u64) -> Result<(), Refusal> {
     let why = if reason.is_empty() { status.to_string() } else { format!("{status} ({reason})") };
     let pause = match status.as_u16() {

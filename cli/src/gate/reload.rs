@@ -14,8 +14,8 @@ use super::{Gate, server};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::count;
 
-/// Interval at which the configuration files are read again. Modification times would miss a new owner, mode or link
-/// target.
+/// Interval at which the configuration files are read again to detect changes. Checking only their modification times
+/// would miss a new owner, mode or link target.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between noticing a change and reading the files again, so that a half-written file is not applied.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(200);

@@ -24,8 +24,8 @@ use super::problem::Problem;
 
 /// Base timeout for receiving a request body. It is extended as data arrives, at [`BODY_BYTES_PER_SECOND_MIN`].
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The upload rate, about 0.5 Mbit/s, at which a request body never times out. A slower body would hold its memory for
-/// too long.
+/// The slowest upload rate, in bytes per second (about 0.5 Mbit/s), that is guaranteed not to time out. A slower upload
+/// would occupy the gate's memory for too long.
 pub const BODY_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Maximum time that a request waits for memory for its body.
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -139,7 +139,7 @@ impl QueryOptions {
         Ok(Self(options))
     }
 
-    /// Removes an option and parses it.
+    /// Removes the query option `name`, and returns its value as parsed by `parse`. `None` if the option is absent.
     pub fn take<T>(&mut self, name: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<Option<T>, Problem> {
         let value = self.0.remove(name).map(|value| parse(&value));
         value.transpose().map_err(|problem| Problem::invalid(format!("option {name:?}: {problem}")))
@@ -164,8 +164,8 @@ impl QueryOptions {
         Ok(value?.unwrap_or(false))
     }
 
-    /// Fails if any option has not been taken, so that a misspelt one is not ignored. `known` lists the valid names for
-    /// the error.
+    /// Fails if the query has an option that the handler did not read, so that a misspelt option is not ignored.
+    /// `known` lists the valid names for the error message.
     pub fn finish(self, known: &str) -> Result<(), Problem> {
         match self.0.into_keys().next() {
             Some(name) => Err(Problem::invalid(format!("option {name:?} is not known here, expected {known}"))),
@@ -194,7 +194,7 @@ impl Default for BodyMemory {
     }
 }
 
-/// The body of a request. It counts against the gate's memory until it is dropped.
+/// The body of a request, read into memory. Its size counts towards the gate's memory limit until it is dropped.
 pub struct BufferedBody {
     /// The content of the body.
     pub bytes: Bytes,

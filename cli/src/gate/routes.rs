@@ -67,8 +67,8 @@ pub fn router(gate: Arc<Gate>) -> Router {
         .with_state(gate)
 }
 
-/// Builds the router for connections beyond the limit. It answers 503 except at `/livez`, because a busy gate that
-/// fails its liveness probe would be restarted.
+/// Builds the router for the connections that exceed the gate's connection limit. It answers 503, except that `/livez`
+/// still succeeds so that a busy gate is not restarted.
 pub fn router_when_full(gate: Arc<Gate>) -> Router {
     Router::new()
         .route("/livez", get(serve_liveness))

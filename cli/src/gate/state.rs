@@ -27,8 +27,8 @@ use crate::operations::state::{self, StateFailure, StateSource, keys, locks, par
 
 /// Maximum time that a request may wait for a lock. It equals the maximum wait for a message.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// The query option with the fencing token of a held lock. The name `token` is already used for the caller's
-/// credential.
+/// The name of the query option that carries a lock's fencing token. It is not called `token`, because that option
+/// carries the caller's access token.
 const FENCING_TOKEN_OPTION: &str = "fencing_token";
 const TIMING_FIELD_NAMES: FieldNames = FieldNames { at: "at", choices: "the options in, at, every and cron" };
 /// The response header that forbids caching, because values may be secrets.
@@ -111,9 +111,9 @@ impl EntryRequest {
         self.gate.memory.read(&self.headers, body, STATE_VALUE_BYTES_MAX).await
     }
 
-    /// Performs `write` if the request's preconditions hold when it is applied, and returns the HTTP status with the
-    /// result. The status is 201 only if the preconditions required the entry to be absent, because the nodes do not
-    /// otherwise report whether it existed.
+    /// Runs `write` under the request's `If-Match` and `If-None-Match` conditions, and returns the HTTP status with the
+    /// result. The status is 201 Created if the conditions required the entry to be absent. Otherwise it is 200,
+    /// because the nodes do not report whether the entry existed.
     async fn write_if_preconditions_hold<T, F>(
         &self,
         fence: Option<Fence>,
@@ -192,8 +192,8 @@ impl EntryRequest {
         Ok((tag, [NO_STORE_HEADER], content).into_response())
     }
 
-    /// Returns this request's lock together with the fencing token from its query options. Fails if the token is
-    /// missing.
+    /// Returns the name of the request's lock with the fencing token from the query, which together prove that the
+    /// caller holds the lock. Fails if the token is missing.
     fn fence_from_options(&self, mut options: QueryOptions) -> Result<Fence, Problem> {
         let token = options.number(FENCING_TOKEN_OPTION, 1..=u64::MAX)?;
         options.finish(FENCING_TOKEN_OPTION)?;

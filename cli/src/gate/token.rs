@@ -18,7 +18,8 @@ use crate::base::output::Output;
 use crate::operations::StateRights;
 use crate::operations::state::rights::Right;
 
-/// Creates a token with these rights, adds it to the file at `path`, and prints it.
+/// Creates an access token with the given rights, adds its hash to the configuration file at `path`, and prints the
+/// token.
 pub fn add_token(
     path: &Path,
     name: &str,

@@ -32,21 +32,23 @@ use super::routes::{HandlerResult, raw_json_response};
 use crate::operations::state::rights::Right;
 use crate::operations::state::{self, StateSource, describe};
 
-/// Maximum number of state snapshots that are read from the cluster concurrently. Their memory cannot be reserved
-/// earlier, because their size is unknown until they are read.
+/// Maximum number of listings (snapshots) of a room's keys, locks or schedules that are read from the cluster
+/// concurrently. The count is limited because the size of a listing is unknown until it has been read.
 const CONCURRENT_READS_MAX: usize = 8;
-/// Maximum total memory of the state snapshots that are being sent to callers, in KiB. It is twice the largest state
-/// that a room can have.
+/// Maximum total memory, in KiB, of the listings of keys, locks and schedules that are being sent to callers. It is
+/// twice the most that one room can hold.
 const SNAPSHOTS_KIB_MAX: usize = 128 << 10;
-/// Approximate memory use of an entry in bytes, not counting its value.
+/// Approximate memory use of one key, lock or schedule in bytes, not counting its value.
 const ENTRY_OVERHEAD_BYTES: usize = 1 << 10;
-/// Timeout for each wait for a permit, either to read a snapshot or for the memory to send it.
+/// Maximum time that a listing of keys, locks or schedules waits for its turn to be read, and again for the memory to
+/// be sent.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Chunks of a response body, which are rendered lazily as the caller reads them.
 type BodyChunks = Box<dyn Iterator<Item = Bytes> + Send>;
 
-/// Limits the number of concurrent snapshot reads, and the memory of the snapshots that are being sent.
+/// Limits how many listings (snapshots) of keys, locks or schedules are read at once, and how much memory they use
+/// while they are sent.
 pub struct SnapshotLimits {
     reads: Arc<Semaphore>,
     memory: Arc<Semaphore>,
@@ -144,7 +146,8 @@ impl ListRequest {
         self.gate.authorize(&self.headers, Action::State(Right::to_list(self.kind)), &self.room).map(drop)
     }
 
-    /// Renders a snapshot as one line of JSON. It counts against the gate's memory until it is sent.
+    /// Renders a snapshot of a room's keys, locks or schedules as one line of JSON. Its size counts towards the gate's
+    /// memory limit until it has been sent.
     async fn render(&self, snapshot: Snapshot) -> Result<BodyChunks, Problem> {
         let Snapshot { revision, entries, .. } = snapshot;
         let bytes: usize = entries.iter().map(|entry| ENTRY_OVERHEAD_BYTES + entry.value().map_or(0, Bytes::len)).sum();
@@ -165,7 +168,8 @@ impl ListRequest {
         Ok(Box::new(single_chunk(start).chain(entries).chain(end)))
     }
 
-    /// Renders an event. Names and values are on one line of JSON, so they can neither end an event nor begin one.
+    /// Renders a change of a key, lock or schedule as a server-sent event. The data is one line of JSON, so a name or
+    /// value cannot inject another event.
     async fn event(&self, room: RoomId, change: Change) -> Result<BodyChunks, Problem> {
         // A reader that is cut off within an event has not seen its id yet.
         let id = format!("id: {}@{room}\n\n", change.revision());
@@ -231,8 +235,8 @@ impl ListRequest {
     }
 }
 
-/// Turns a watch into a stream of changes. The stream keeps its pending read, so a heartbeat does not restart a slow
-/// snapshot.
+/// Turns a watch on keys, locks or schedules into a stream of changes. The stream keeps its unfinished read between
+/// polls, so sending a heartbeat does not restart a slow read.
 fn watch_to_stream(watch: Watch) -> BoxStream<'static, Result<Change, StateError>> {
     stream::unfold(watch, |mut watch| async move { Some((watch.next().await, watch)) }).boxed()
 }

@@ -30,7 +30,7 @@ use crate::session::During;
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Default time for which `POST /rooms/SUBJECT/ask` waits for a reply.
 const ASK_WAIT_DEFAULT: Duration = Duration::from_secs(10);
-/// Maximum size of the body of a settle request, in bytes.
+/// Maximum body size, in bytes, of a request that reports the outcomes of fetched jobs.
 const SETTLE_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the room's cached handle for fetching and settling the jobs of the consumer `name`, and creates it if
@@ -161,7 +161,7 @@ fn timeline_id(room: &Room) -> String {
     format!("{}-{}", room.id, room.known_history())
 }
 
-/// The JSON form of a job: its message, with the number of deliveries.
+/// Renders a job as JSON: its message, and how many times it has been delivered.
 fn describe_job(job: &Job) -> Value {
     let mut value = describe_with_position(&job.message, Some(job.position), None);
     value["deliveries"] = job.deliveries.into();
@@ -185,15 +185,15 @@ impl TryFrom<Value> for JobRef {
 }
 
 impl JobRef {
-    /// Returns the [`timeline_id`] of the sequence numbering to which the job's position belongs, or `None` for a bare
-    /// sequence number.
+    /// Returns the [`timeline_id`] in the job's position, which identifies the room and the cluster's latest restore
+    /// when the job was fetched. `None` if the job is named by a plain sequence number.
     fn timeline(&self) -> Option<String> {
         let MessageRef::Position(position) = self.0 else { return None };
         Some(format!("{}-{}", position.room_id, position.history))
     }
 }
 
-/// The body of a settle request, which lists fetched jobs by their outcome.
+/// The JSON body with which an HTTP worker reports the outcomes of its jobs. It has one list of jobs for each outcome.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Settled {
@@ -206,7 +206,8 @@ struct Settled {
     later: Vec<JobRef>,
     /// The deprecated name of `dead`.
     failed: Vec<JobRef>,
-    /// The `timeline` value from the response that delivered these jobs. A stale value makes the request fail.
+    /// The `timeline` value from the response that delivered these jobs. The request fails if the value has changed
+    /// since, because the cluster was restored or the room recreated.
     timeline: Option<String>,
 }
 

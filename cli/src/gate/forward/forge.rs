@@ -10,12 +10,14 @@ use unibus_client::Received;
 use crate::gate::hook::{EVENT_HEADER, Hook, Kind};
 use crate::gate::publish::VIA_HEADER;
 
-/// Returns whether hooks of this kind come from a Git forge, whose deliveries can be forwarded with their signature.
+/// Returns whether incoming webhooks of this kind come from a Git hosting service (a forge), such as GitHub. Only their
+/// requests can be forwarded with a signature.
 pub fn is_forge(kind: Kind) -> bool {
     matches!(kind, Kind::Github | Kind::Forgejo | Kind::Gitlab)
 }
 
-/// Checks that `message` is a delivery of `hook` that was stored by the gate's user `gate_user`, and not as a file.
+/// Checks that the gate's own user `gate_user` stored `message` for the incoming webhook `hook`. Also fails if the
+/// webhook's request was stored as a file, because files are never forwarded.
 pub fn require_verified_delivery(hook: &Hook, message: &Received, gate_user: &str) -> Result<(), &'static str> {
     if *message.user != *gate_user || find_message_header(message, VIA_HEADER) != Some(hook.via().as_str()) {
         return Err("it is no delivery of the forward's hook");
@@ -26,7 +28,7 @@ pub fn require_verified_delivery(hook: &Hook, message: &Received, gate_user: &st
     Ok(())
 }
 
-/// Returns the signature or token headers with which the forge of `hook` would authenticate `body`.
+/// Returns the signature or token headers that the Git hosting service behind `hook` would send with `body`.
 pub fn signature_headers(hook: &Hook, body: &[u8]) -> HeaderMap {
     let Some(secret) = &hook.secret else { return HeaderMap::new() };
     let signature = hex::encode(secret.sign(body));
@@ -41,7 +43,8 @@ pub fn signature_headers(hook: &Hook, body: &[u8]) -> HeaderMap {
     headers
 }
 
-/// Returns the forge's headers for a forwarded delivery: its signature, its event name and the delivery id `id`.
+/// Returns the HTTP headers for relaying a stored webhook request as its Git hosting service would send it: the
+/// signature, the event name and the delivery id `id`.
 pub fn build_delivery_headers(hook: &Hook, message: &Received, id: &str) -> HeaderMap {
     let (events, ids): (&[&'static str], &[&'static str]) = match hook.kind {
         Kind::Gitlab => (&["x-gitlab-event"], &["x-gitlab-event-uuid"]),

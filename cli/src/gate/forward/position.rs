@@ -13,12 +13,12 @@ use super::Forward;
 use crate::base::output::hex;
 use crate::gate::{Gate, data_dir};
 
-/// The position of the first message that a forward has not posted yet.
+/// The position of the first message that an outgoing webhook has not posted yet.
 #[derive(Clone, Copy, PartialEq)]
 pub struct Position {
     pub room: RoomId,
-    /// A number that changes whenever the cluster is restored. After a restore, sequence numbers may be reused, so only
-    /// `time_ms` identifies the position.
+    /// The id of the cluster's latest restore when this position was recorded. A later restore may reuse sequence
+    /// numbers, and the message must then be found by `time_ms`.
     pub history: u64,
     pub sequence: Sequence,
     pub time_ms: u64,
