@@ -27,7 +27,7 @@ pub struct Client<P: Platform = TokioPlatform> {
     /// the user has the right to delete them.
     pub(crate) keeps_skipped: bool,
     /// Checks each membership change that this client signs against what the device remembers, and records the change
-    /// afterwards. `None` unless the client comes from `Sealer::pinning_client`.
+    /// afterwards. `None` unless the client is bound to a key store.
     pub(crate) pins: Option<Arc<dyn Pins>>,
     /// The state of the membership history of the room that this client changed last. It is cached, so that a series of
     /// changes reads that history only once.

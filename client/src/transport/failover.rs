@@ -11,7 +11,7 @@ use crate::{ClientEvent, Error};
 
 /// The maximum number of times in a row that the client signs in again after a node has refused its token. If tokens
 /// are refused more often, their expiry is not the cause.
-const SIGN_INS_MAX: u32 = 2;
+const CONSECUTIVE_SIGN_INS_MAX: u32 = 2;
 /// The upper bound of the first backoff pause. It is short, so that the next node is tried almost at once.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// The longest backoff pause. An election takes about half a second, so a longer pause would only delay the recovery.
@@ -41,7 +41,7 @@ impl Failover {
     }
 
     pub fn may_sign_in(&self) -> bool {
-        self.consecutive_sign_ins < SIGN_INS_MAX
+        self.consecutive_sign_ins < CONSECUTIVE_SIGN_INS_MAX
     }
 
     /// Counts a failure, and returns the pause before the next attempt. The pause grows exponentially, is half random,

@@ -89,8 +89,8 @@ struct KnownNode {
     overflow: Vec<OverflowConnection>,
     consecutive_failures: u32,
     backoff_until: Duration,
-    /// The monotonic time until which calls avoid this node because it was slow or silent. Unlike `backoff_until`, a
-    /// successful call does not reset it.
+    /// The monotonic time until which calls avoid this node because it timed out or is draining. Unlike
+    /// `backoff_until`, a successful call does not reset it.
     avoided_until: Duration,
 }
 

@@ -9,7 +9,7 @@ use crate::transport::platform::Platform;
 
 /// The extra time for which a call that waits for a job or a lock is retried after its requested wait has ended. It is
 /// longer than a failover that includes a leader election.
-const FAILOVER_TIME: Duration = Duration::from_secs(5);
+const FAILOVER_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     static DEADLINE: Duration;
@@ -29,5 +29,9 @@ pub(crate) fn with_deadline<F: Future>(time: Duration, calls: F) -> impl Future<
 /// Returns the deadline for the retries of a call that begins now and waits up to `wait` for a job or a lock. If `wait`
 /// is zero, returns `Duration::MAX`, so that only the client's time limit applies.
 pub(crate) fn deadline_for_wait<P: Platform>(platform: &P, wait: Duration) -> Duration {
-    if wait.is_zero() { Duration::MAX } else { platform.now().saturating_add(wait).saturating_add(FAILOVER_TIME) }
+    if wait.is_zero() {
+        Duration::MAX
+    } else {
+        platform.now().saturating_add(wait).saturating_add(FAILOVER_GRACE_PERIOD)
+    }
 }

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 
 /// The maximum number of trace contexts (`traceparent`s) that one request carries for its messages. Nodes ignore
 /// further ones.
-const TRACES_MAX: usize = 16;
+const TRACES_PER_REQUEST_MAX: usize = 16;
 /// The offsets of the dashes in a `traceparent`, which has the form `00-<trace id>-<span id>-<flags>`.
 const DASH_OFFSETS: [usize; 3] = [2, 35, 52];
 const TRACEPARENT_BYTES: usize = 55;
@@ -103,11 +103,11 @@ fn from_opentelemetry_context() -> Option<Arc<str>> {
     span.is_valid().then(|| format!("00-{}-{}-{flags:02x}", span.trace_id(), span.span_id()).into())
 }
 
-/// Returns the distinct `traceparent`s of messages that are sent in one request, at most [`TRACES_MAX`].
+/// Returns the distinct `traceparent`s of messages that are sent in one request, at most [`TRACES_PER_REQUEST_MAX`].
 pub(crate) fn distinct_traceparents<'a>(of_messages: impl Iterator<Item = &'a Option<Arc<str>>>) -> Vec<String> {
     let mut traceparents: Vec<String> = Vec::new();
     for traceparent in of_messages.flatten() {
-        if traceparents.len() < TRACES_MAX && !traceparents.iter().any(|known| **known == **traceparent) {
+        if traceparents.len() < TRACES_PER_REQUEST_MAX && !traceparents.iter().any(|known| **known == **traceparent) {
             traceparents.push(traceparent.to_string());
         }
     }

@@ -83,7 +83,7 @@ pub(in crate::e2e) fn roster_event_of(keyring: &Keyring) -> [u8; 32] {
 
 /// Returns whether `user` is a member now, and also was one right after the roster event with the hash `event`. The
 /// user key must be the same at both times, unless `earlier_key` is set.
-fn was_member(roster: &Roster, user: &Handle, event: &[u8; 32], earlier_key: bool) -> bool {
+fn is_and_was_member(roster: &Roster, user: &Handle, event: &[u8; 32], earlier_key: bool) -> bool {
     let Some((_, current)) = roster.role_and_key_at(user.as_str(), u64::MAX) else { return false };
     roster.member_key_after(user, event).is_some_and(|key| earlier_key || key == current)
 }
@@ -292,7 +292,7 @@ impl<P: Platform> Sealer<P> {
         }
 
         let roster = &state.rosters[&id];
-        if cursor.unopened_roster_events.iter().any(|head| was_member(roster, user, head, false)) {
+        if cursor.unopened_roster_events.iter().any(|head| is_and_was_member(roster, user, head, false)) {
             let message = format!(
                 "this device lacks some keys from the membership of {user}; if {user} misses messages, ask an earlier member \
                  to run: unibusctl room member share {subject} {user}"
@@ -343,7 +343,7 @@ impl<P: Platform> Sealer<P> {
         }
         let may_read = |keyring: &Keyring| {
             let head = roster_event_of(keyring);
-            was_member(roster, user, &head, earlier_key)
+            is_and_was_member(roster, user, &head, earlier_key)
                 || (roster.policy().share_history && roster.shares_history_after(&head))
         };
         Ok((self.give_chosen_keyrings(cursor, &readers, may_read).await?, readers.len()))

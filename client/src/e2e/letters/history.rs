@@ -25,7 +25,7 @@ use crate::{Error, ErrorCode};
 const RECORD_PREFIX: &str = "history/";
 /// The maximum size in bytes of the keys that another member shares for a room's earlier messages. It fits more than a
 /// million session keys. A larger download is treated as an attempt to exhaust memory.
-const HISTORY_BYTES_MAX: u64 = 1 << 30;
+const SHARED_KEYS_BYTES_MAX: u64 = 1 << 30;
 
 /// The result of sharing a room's history with a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -228,7 +228,7 @@ impl<P: Platform> Sealer<P> {
     async fn download_shared_keys(&self, history: RoomHistory) -> Result<SharedKeys, Error> {
         let invalid = |error: String| Error::new(ErrorCode::Invalid, error);
         let room = RoomId::from_bytes(&history.room_id).map_err(|error| invalid(error.to_string()))?;
-        let blob = history.keys.filter(|blob| blob.size <= HISTORY_BYTES_MAX);
+        let blob = history.keys.filter(|blob| blob.size <= SHARED_KEYS_BYTES_MAX);
         let mut parts = self.client.read_blob(room, blob.ok_or_else(|| invalid("too large".into()))?)?;
         let mut keys = BytesMut::new();
         while let Some(part) = parts.next().await? {

@@ -29,18 +29,18 @@ use crate::{Error, ErrorCode, Received, Situation};
 /// Pause before the same key is requested again.
 const KEY_REQUEST_INTERVAL: Duration = Duration::from_secs(3600);
 /// The maximum number of unanswered key requests that are kept. A device whose request is dropped has to ask again.
-const PENDING_REQUESTS_MAX: usize = 256;
+const PENDING_KEY_REQUESTS_MAX: usize = 256;
 /// The pause before this device tries again to answer another device's key request, after a failure such as a lost
 /// quorum.
 const ANSWER_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The time limit for sending one key request or its answer, before network round trips are added. It is short, because
 /// reading or publishing waits meanwhile.
-const LETTER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of round trips that are added to [`LETTER_TIMEOUT`]: one for each call that a key request or answer may
-/// need.
-const LETTER_ROUND_TRIPS: u32 = 5;
+const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of round trips that are added to [`KEY_REQUEST_TIMEOUT`]: one for each call that a key request or answer
+/// may need.
+const KEY_REQUEST_ROUND_TRIPS: u32 = 5;
 /// The maximum number of key requests that are answered before publishing or reading continues.
-const ANSWERS_PER_BATCH: usize = 16;
+const KEY_REQUESTS_PER_BATCH: usize = 16;
 
 /// The prefix of the key store's records for unanswered key requests.
 const RECORD_PREFIX: &str = "question/";
@@ -73,7 +73,7 @@ pub(in crate::e2e) fn save_key_requests<P: Platform>(
     records: &mut Records<'_, P>,
     requests: Vec<(DeviceName, KeyRequest)>,
 ) -> Result<(), Error> {
-    let space = PENDING_REQUESTS_MAX.saturating_sub(records.names(RECORD_PREFIX)?.len());
+    let space = PENDING_KEY_REQUESTS_MAX.saturating_sub(records.names(RECORD_PREFIX)?.len());
     let questions = requests.into_iter().filter_map(|(from, request)| {
         let room = RoomId::from_bytes(&request.room_id).ok()?.0;
         let session_id = request.session_id[..].try_into().ok()?;
@@ -154,7 +154,7 @@ impl<P: Platform> Sealer<P> {
         &self,
         letter: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Error> {
-        let patience = LETTER_TIMEOUT + LETTER_ROUND_TRIPS * self.client.core.nodes().round_trip();
+        let patience = KEY_REQUEST_TIMEOUT + KEY_REQUEST_ROUND_TRIPS * self.client.core.nodes().round_trip();
         match select(Box::pin(letter), self.client.core.platform.sleep(patience)).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => Err(Error::new(ErrorCode::Overloaded, "the letter was not stored in time")),
@@ -212,8 +212,8 @@ impl<P: Platform> Sealer<P> {
     async fn answer_due_requests(&self, state: &mut SealerState) -> Result<(), Error> {
         let now_ms = self.client.core.platform.wall_ms();
         let due = self.read(|records| load_due_key_requests(records, now_ms)).await?;
-        let has_more = due.len() > ANSWERS_PER_BATCH;
-        for (place, question) in due.into_iter().take(ANSWERS_PER_BATCH) {
+        let has_more = due.len() > KEY_REQUESTS_PER_BATCH;
+        for (place, question) in due.into_iter().take(KEY_REQUESTS_PER_BATCH) {
             match self.with_short_timeout(self.answer_key_request(state, &question)).await {
                 Err(error) if error.situation == Situation::KeyStore => return Err(error),
                 Err(error) if error.is_transient() => {

@@ -78,7 +78,7 @@ impl<P: Platform> Sealer<P> {
 
         let offer = async {
             let before = self.read(|records| OlmAccount::load(records, self.client.identity())).await?;
-            let pool = self.query_one_time_key_stock(&before).await?;
+            let pool = self.fetch_one_time_key_status(&before).await?;
             if before.needs_no_upload(&pool) || before.is_behind(&pool) {
                 state.can_receive_letters = before.needs_no_upload(&pool);
                 return Ok(());
@@ -138,7 +138,7 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<Option<(PublishKeysRequest, KeySummary)>, Error> {
         loop {
             let before = self.read(|records| OlmAccount::load(records, self.client.identity())).await?;
-            let pool = self.query_one_time_key_stock(&before).await?;
+            let pool = self.fetch_one_time_key_status(&before).await?;
             if *evidence == RollbackEvidence::None && before.needs_no_upload(&pool) {
                 return Ok(None);
             }
@@ -158,7 +158,7 @@ impl<P: Platform> Sealer<P> {
     /// The fallback key is reported as unused while the mailbox has unread messages, so that it is not replaced yet.
     /// The Olm account keeps only one earlier fallback key, and after a restore of the cluster those messages may need
     /// it.
-    async fn query_one_time_key_stock(&self, account: &OlmAccount) -> Result<PublishKeysResponse, Error> {
+    async fn fetch_one_time_key_status(&self, account: &OlmAccount) -> Result<PublishKeysResponse, Error> {
         let pool = self.client.publish_keys(key_pool_query()).await?;
         let fallback_used = pool.fallback_used && self.client.read_mailbox(account.read, 0).await?.mail.is_empty();
         Ok(PublishKeysResponse { fallback_used, ..pool })

@@ -17,7 +17,7 @@ use crate::transport::platform::Platform;
 use crate::{Error, Received};
 
 /// The maximum number of schedule occurrences that a reader remembers to detect replays. They take about 6 MiB.
-const OCCURRENCES_MAX: usize = 65_536;
+const REMEMBERED_FIRINGS_MAX: usize = 65_536;
 /// The tolerated difference between the clocks of a schedule's author, the nodes and the reader, in milliseconds.
 const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
 
@@ -52,7 +52,7 @@ impl SeenFirings {
         }
         self.stored_at.insert(occurrence, place);
         self.occurrences_oldest_first.push_back(occurrence);
-        if self.occurrences_oldest_first.len() > OCCURRENCES_MAX
+        if self.occurrences_oldest_first.len() > REMEMBERED_FIRINGS_MAX
             && let Some(oldest) = self.occurrences_oldest_first.pop_front()
         {
             self.stored_at.remove(&oldest);

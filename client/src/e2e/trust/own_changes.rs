@@ -105,7 +105,7 @@ impl<P: Platform> Pins for SealerPins<P> {
                 records.put(&place(roster.subject()), &room.to_string());
                 Ok(())
             });
-            pinned.await.map_err(not_pinned_error)
+            pinned.await.map_err(change_not_recorded_error)
         })
     }
 }
@@ -176,10 +176,10 @@ fn box_pin_recorder<'a, F>(record: impl FnOnce(RosterEntry) -> F + Send + 'a) ->
 where
     F: Future<Output = Result<(), Error>> + Send + 'a,
 {
-    Box::new(|entry| record(entry).map(|recorded| recorded.map_err(not_pinned_error)).boxed())
+    Box::new(|entry| record(entry).map(|recorded| recorded.map_err(change_not_recorded_error)).boxed())
 }
 
-fn not_pinned_error(error: Error) -> Error {
+fn change_not_recorded_error(error: Error) -> Error {
     let message = format!("the nodes have stored the change, but this device could not pin it: {}", error.message);
     Error { message, ..error }.after_partial_effect()
 }

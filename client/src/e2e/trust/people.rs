@@ -24,7 +24,7 @@ const REPLACED_KEY_PREFIX: &str = "replaced/";
 const GUEST_RECHECK_MS: u64 = 10_000;
 /// The maximum number of guests (publishers who are not members) whose certificate lookups are cached. They take less
 /// than 1 MiB.
-const GUESTS_MAX: usize = 4096;
+const CACHED_GUESTS_MAX: usize = 4096;
 
 /// A cache of certificate lookups for guests. It maps a handle and a key fingerprint to whether the key is certified,
 /// and to the time of the lookup in milliseconds since the Unix epoch.
@@ -93,8 +93,8 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Returns whether the replacement of a user's key was signed by a certified cluster admin. Always true if this
-    /// client has no root of trust.
+    /// Returns whether the replacement of a user's key was signed by a certified cluster admin. Without a root of
+    /// trust, any signer counts.
     async fn is_signed_by_admin(&self, change: &ReplacedKey) -> Result<bool, Error> {
         let Ok(admin) = change.by.parse() else { return Ok(false) };
         let certified = self.client.certified(&admin, change.by_fingerprint).await?;
@@ -312,7 +312,7 @@ impl<P: Platform> Sealer<P> {
 
         let is_certified = matches!(self.client.certified(&guest.0, key).await, Ok(Some(_)));
         let mut guests = self.shared.certified_guest_cache.lock();
-        if guests.len() >= GUESTS_MAX {
+        if guests.len() >= CACHED_GUESTS_MAX {
             guests.clear();
         }
         guests.insert(guest, (is_certified, self.client.core.platform.wall_ms()));

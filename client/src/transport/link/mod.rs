@@ -34,7 +34,7 @@ const BULK_FRAME_BYTES_MIN: usize = 8 << 10;
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(17);
 /// The minimum size of a message whose download time is used to measure the rate. Jitter dominates the time of smaller
 /// ones.
-const RATE_SAMPLE_BYTES: usize = 64 << 10;
+const RATE_SAMPLE_BYTES_MIN: usize = 64 << 10;
 
 /// A connection to a node. Clones share it.
 #[derive(Clone)]
@@ -245,7 +245,7 @@ impl CallWatchdog {
         let (begun, total) = call.partial_download.map_or((now, 0), |(begun, total)| (begun, total + bytes));
         call.last_data_at = now;
         call.partial_download = is_mid_message.then_some((begun, total));
-        if total >= RATE_SAMPLE_BYTES {
+        if total >= RATE_SAMPLE_BYTES_MIN {
             meter.measurements.lock().download_rate = Some(total as f64 / now.saturating_sub(begun).as_secs_f64());
         }
     }
