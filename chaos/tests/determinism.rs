@@ -101,7 +101,7 @@ fn p7_members_read_what_is_meant_for_them() {
 fn p7_a_device_that_was_set_back_seals_nothing_twice_and_is_given_no_key_twice() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "keys-set-back"]);
     assert!(passed && output.contains("key-given-once 1") && output.contains("key-withheld 1"), "{output}");
-    assert!(output.contains("key-repeated 2"), "{output}");
+    assert!(output.contains("key-repeated 3"), "{output}");
 }
 
 #[test]

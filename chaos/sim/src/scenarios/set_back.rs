@@ -1,6 +1,6 @@
 //! Devices whose keys were set back or lost. A machine that is restored from a copy encrypts no two messages with the
-//! same key, and a sender gives the key of a session to only one key store of each device, because a thief of the
-//! identity file could ask for it too.
+//! same key, and a sender repeats the key of a session only for key stores that it knew before, because a thief of
+//! the identity file could ask for it too.
 
 use std::path::{Path, PathBuf};
 
@@ -137,26 +137,34 @@ impl Scene<'_> {
             let mut found = self.read(CAROL, &carol).await?;
             Ok::<_, Error>(found.split_off(found.len() - 2))
         };
-
-        // The letter for "seven" begins an Olm session. The one for "nine" continues a session that Carol has used.
-        for (second_store, before, after) in [("carol-sudo", "seven", "eight"), ("carol-backup", "nine", "ten")] {
-            if before == "nine" {
-                // Bob's request ends the running session, so that "nine" needs a new letter.
-                self.read(BOB, &self.program(BOB, &self.dir.join("fourth")).await?).await?;
-                SimRuntime::sleep(A_WHILE).await;
-                self.say(ALICE, &alice, before).await?;
-            }
-            last_two(second_store).await?;
+        let recover = async |missed: &str, next: &str| {
             last_two("carol-empty").await?;
             SimRuntime::sleep(A_WHILE).await;
-            self.say(ALICE, &alice, after).await?;
+            self.say(ALICE, &alice, next).await?;
+            let expected = [missed, next].map(|text| Ok(text.to_owned()));
+            Ok::<_, Error>(self.expect("key-repeated", &last_two("carol-empty").await?, &expected))
+        };
 
-            let expected = [before, after].map(|text| Ok(text.to_owned()));
-            if let Err(violation) = self.expect("key-repeated", &last_two("carol-empty").await?, &expected) {
-                return Ok(Err(violation));
-            }
+        // The letter for "seven" begins an Olm session.
+        last_two("carol-second").await?;
+        if let Err(violation) = recover("seven", "eight").await? {
+            return Ok(Err(violation));
         }
-        Ok(Ok(()))
+
+        // Bob's request ends the running session, so "nine" needs a letter, in an Olm session that Carol has used.
+        self.read(BOB, &self.program(BOB, &self.dir.join("fourth")).await?).await?;
+        SimRuntime::sleep(A_WHILE).await;
+        self.say(ALICE, &alice, "nine").await?;
+        last_two("carol-third").await?;
+        if let Err(violation) = recover("nine", "ten").await? {
+            return Ok(Err(violation));
+        }
+
+        // The letter for "eleven" is encrypted for the other store, whose request was the last that Alice has read.
+        last_two("carol-fourth").await?;
+        SimRuntime::sleep(A_WHILE).await;
+        self.say(ALICE, &alice, "eleven").await?;
+        recover("eleven", "twelve").await
     }
 
     /// Uses one identity file on two machines, for the first time on both at once: both publish.

@@ -70,8 +70,8 @@ pub(in crate::e2e) struct SealedLetter {
     /// The Olm message type: 0 for a pre-key message, and 1 for a normal one.
     pub kind: u32,
     pub ciphertext: Bytes,
-    /// The id of the Olm session in which the letter was encrypted.
-    pub session_id: String,
+    /// Ids of the Olm sessions with the recipient that have lately carried a room key, including this letter.
+    pub key_carrier_ids: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -222,10 +222,11 @@ impl OlmAccount {
         let (kind, bytes) = session.encrypt(letter.encode_to_vec()).map_err(|error| broken(&error))?.to_parts();
         let session_id = session.session_id();
         if carries_session_key(letter) {
-            sessions.mark_as_key_carrier(session_id.clone());
+            sessions.mark_as_key_carrier(session_id);
         }
+        let key_carrier_ids = sessions.key_carrier_ids.clone();
         sessions.save(records);
-        Ok(Some(SealedLetter { kind: kind as u32, ciphertext: bytes.into(), session_id }))
+        Ok(Some(SealedLetter { kind: kind as u32, ciphertext: bytes.into(), key_carrier_ids }))
     }
 
     /// Decrypts a device-to-device message (a letter), and checks its sender and recipient. Returns `None`, and the

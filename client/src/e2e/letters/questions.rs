@@ -2,7 +2,7 @@
 //! request begins a new Olm session, so that it works even if the existing one is broken.
 //!
 //! A request proves only the device's identity, which a thief of the identity file has too. A key that was sent is
-//! therefore repeated only in the Olm session of its first letter, which no other key store can decrypt. Only the keys
+//! therefore repeated only in Olm sessions that existed by then, which no later key store can decrypt. Only the keys
 //! of a shared history go to any store that asks.
 //!
 //! Only one program of a device gets a letter, and it may end at any moment. So a request stays in the store until
@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use futures::future::{Either, select};
+use futures::future::{Either, select, try_join_all};
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{DeviceName, KeyRequest, KeyWithheld, OutgoingMail, WithheldReason, device_letter::Content};
@@ -62,8 +62,8 @@ struct PendingKeyRequest {
 /// both the key and a refusal. The refusal takes effect if the asking device can no longer decrypt the message with the
 /// key.
 struct KeyRequestAnswer {
-    /// The encrypted device-to-device message that carries the requested key, if the key is given.
-    key: Option<OutgoingMail>,
+    /// The letters that carry the requested key, one for each Olm session in which it is sent.
+    keys: Vec<OutgoingMail>,
     withheld: Option<WithheldReason>,
 }
 
@@ -243,9 +243,9 @@ impl<P: Platform> Sealer<P> {
         let roster = &state.rosters[&room];
         let answer = self.change(|records| self.seal_key_request_answer(records, roster, &asker, session_id)).await?;
 
-        if let Some(mail) = answer.key
-            && self.client.send_mail(room, vec![mail]).await?.is_empty()
-        {
+        let undelivered =
+            try_join_all(answer.keys.into_iter().map(|mail| self.client.send_mail(room, vec![mail]))).await?;
+        if undelivered.iter().any(Vec::is_empty) {
             self.change(|records| record_key_delivered(records, &asker, session_id)).await?;
         }
         let Some(reason) = answer.withheld else { return Ok(()) };
@@ -263,7 +263,7 @@ impl<P: Platform> Sealer<P> {
         to: &Recipient,
         session_id: &[u8],
     ) -> Result<KeyRequestAnswer, Error> {
-        let withhold = |reason| Ok(KeyRequestAnswer { key: None, withheld: Some(reason) });
+        let withhold = |reason| Ok(KeyRequestAnswer { keys: Vec::new(), withheld: Some(reason) });
         let given: Option<KeyRecipients> = records.get(&KeyRecipients::record_name(session_id))?;
         let opening: Option<InboundSession> = records.get(&InboundSession::record_name(session_id))?;
         // The asking device was found among the members of this room only.
@@ -271,24 +271,32 @@ impl<P: Platform> Sealer<P> {
         let (Some(mut given), Some(mut opening)) = (given, opening) else { return withhold(WithheldReason::Lost) };
 
         let device = to.device.to_string();
-        let carrier = given.carriers.get(&device).cloned();
-        let (from, route) = match (given.due.get(&device), given.to.get(&device), &carrier) {
-            _ if opening.may_be_shared_as_history(roster) => (opening.first_index(), OlmRoute::NewestSession),
-            (Some(from), ..) => (*from, OlmRoute::NewestSession),
-            (None, Some(from), Some(carrier)) => (*from, OlmRoute::Session(carrier)),
-            _ => return withhold(WithheldReason::NotShared),
+        let carriers = given.carriers.get(&device).cloned().unwrap_or_default();
+        let (from, is_repeated) = match (given.due.get(&device), given.to.get(&device)) {
+            _ if opening.may_be_shared_as_history(roster) => (opening.first_index(), false),
+            (Some(from), _) => (*from, false),
+            (None, Some(from)) => (*from, true),
+            (None, None) => return withhold(WithheldReason::NotShared),
         };
         let Some(key) = opening.export_key_from(given.cert(), from) else { return withhold(WithheldReason::Lost) };
-        let olm = OlmAccount::load(records, self.client.identity())?;
-        let sealed = self.seal_letter(records, &olm, to, route, Content::SessionKey(key))?;
+        let routes: Vec<OlmRoute<'_>> = match is_repeated {
+            true => carriers.iter().map(|id| OlmRoute::Session(id)).collect(),
+            false => vec![OlmRoute::NewestSession],
+        };
 
-        if let Some((_, carrier)) = sealed.as_ref().filter(|_| given.due.contains_key(&device)) {
-            given.carriers.insert(device, carrier.clone());
-            records.put(&KeyRecipients::record_name(session_id), &given);
+        let olm = OlmAccount::load(records, self.client.identity())?;
+        let mut keys = Vec::new();
+        for route in routes {
+            let sealed = self.seal_letter(records, &olm, to, route, Content::SessionKey(key.clone()))?;
+            let Some((mail, key_carrier_ids)) = sealed else { continue };
+            keys.push(mail);
+            if given.due.contains_key(&device) {
+                given.carriers.insert(device.clone(), key_carrier_ids);
+                records.put(&KeyRecipients::record_name(session_id), &given);
+            }
         }
-        // Nothing shows whether the store that asks is the one that can open a repeated key.
-        let withheld = matches!(route, OlmRoute::Session(_)).then_some(WithheldReason::NotShared);
-        Ok(KeyRequestAnswer { key: sealed.map(|(mail, _)| mail), withheld })
+        // Nothing shows whether the store that asks can open a repeated key.
+        Ok(KeyRequestAnswer { keys, withheld: is_repeated.then_some(WithheldReason::NotShared) })
     }
 }
 

@@ -27,9 +27,9 @@ pub(super) struct OlmSessions {
     /// store may have encrypted with them, so encrypting again could reuse a key.
     retired: Vec<Session>,
     /// The ids of the Olm sessions in which a room's session key was sent or received. These sessions are kept longer
-    /// than others, because a key may be resent only in the Olm session that first carried it. Each key request begins
-    /// a new Olm session, which could otherwise evict the one that is needed.
-    key_carrier_ids: Vec<String>,
+    /// than others, because a key may be resent only in them. Each key request begins a new Olm session, which could
+    /// otherwise evict the one that is needed.
+    pub key_carrier_ids: Vec<String>,
 }
 
 impl OlmSessions {

@@ -62,8 +62,9 @@ impl<P: Platform> Sealer<P> {
         Ok(self.client.send_mail(to.room, vec![mail]).await?.is_empty())
     }
 
-    /// Encrypts a device-to-device message (a letter), and returns it with the id of its Olm session. Send it only
-    /// after `records` is committed, so that a crash cannot make the device use the same encryption key twice.
+    /// Encrypts a device-to-device message (a letter), and returns it with the ids of the Olm sessions that have lately
+    /// carried keys to its recipient. Send it only after `records` is committed, so that a crash cannot make the device
+    /// use the same encryption key twice.
     pub(super) fn seal_letter(
         &self,
         records: &mut Records<'_, P>,
@@ -71,11 +72,12 @@ impl<P: Platform> Sealer<P> {
         to: &Recipient,
         route: OlmRoute<'_>,
         content: Content,
-    ) -> Result<Option<(OutgoingMail, String)>, Error> {
+    ) -> Result<Option<(OutgoingMail, Vec<String>)>, Error> {
         let letter = DeviceLetter { content: Some(content), ..self.empty_letter(Some(to)) };
         let sealed = olm.seal(records, (to.device, &to.bundle.curve25519_key), route, &letter)?;
-        Ok(sealed
-            .map(|it| (OutgoingMail { to: Some(to.name()), kind: it.kind, ciphertext: it.ciphertext }, it.session_id)))
+        Ok(sealed.map(|it| {
+            (OutgoingMail { to: Some(to.name()), kind: it.kind, ciphertext: it.ciphertext }, it.key_carrier_ids)
+        }))
     }
 
     /// Claims a one-time key of each recipient with which this device has no Olm session yet.
@@ -135,9 +137,9 @@ impl<P: Platform> Sealer<P> {
                 OlmRoute::new_or_newest_session(one_time_key.map(Vec::as_slice)),
                 content,
             ) {
-                Ok(Some((mail, carrier))) => {
+                Ok(Some((mail, carriers))) => {
                     letters.mail.push(mail);
-                    sealing.given.carriers.insert(to.device.to_string(), carrier);
+                    sealing.given.carriers.insert(to.device.to_string(), carriers);
                 }
                 // A device without a one-time key is sent the key once it has published some.
                 Ok(None) => {}

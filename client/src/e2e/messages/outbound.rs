@@ -39,10 +39,10 @@ pub(in crate::e2e) struct KeyRecipients {
     /// first message that it may read. The key is on its way to them, or could not be sent.
     #[serde(default)]
     pub due: BTreeMap<String, u32>,
-    /// For each device, the id of the Olm session in which it was last sent the key. The key is sent again only in that
-    /// session.
+    /// For each device, the ids of the Olm sessions that had carried keys when the device was sent this one. The key is
+    /// sent again only in those sessions, so a key store that appears later never gets it.
     #[serde(default)]
-    pub carriers: BTreeMap<String, String>,
+    pub carriers: BTreeMap<String, Vec<String>>,
 }
 
 impl KeyRecipients {
