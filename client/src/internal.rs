@@ -7,7 +7,7 @@ use unibus_proto::v1::Room;
 
 pub use crate::error::doubt::allows_unknown_outcome;
 use crate::transport::retries;
-use crate::{Error, ErrorCode, Message, Platform, Reply, Unibus};
+use crate::{Client, Error, ErrorCode, Message, Platform, Reply, Unibus};
 
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
 pub fn after_partial_effect(error: Error) -> Error {
@@ -36,9 +36,9 @@ pub async fn request_if<P: Platform>(
 /// Runs the future `calls` with a deadline for the retries of all RPCs in it. The deadline is the one that a fetch or a
 /// lock request gets when it may block for `wait`.
 pub fn within_wait<P: Platform, F: Future>(
-    bus: &Unibus<P>,
+    client: &Client<P>,
     wait: Duration,
     calls: F,
 ) -> impl Future<Output = F::Output> {
-    retries::with_deadline(retries::deadline_for_wait(&bus.client.core.platform, wait), calls)
+    retries::with_deadline(retries::deadline_for_wait(&client.core.platform, wait), calls)
 }

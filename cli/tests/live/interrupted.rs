@@ -26,3 +26,12 @@ fn an_interrupted_pub_counts_the_messages_that_may_be_stored() {
     let said = Said::of(publisher.wait_with_output().unwrap());
     assert!(said.code == Some(130) && said.err.contains("but perhaps stored: "), "{said:?}");
 }
+
+#[test]
+fn the_wait_for_a_lock_includes_an_outage_at_its_start() {
+    let mut node = Node::start();
+    node.room("ops.locks", "");
+    node.stop();
+    let said = node.shell("timeout 80 unibusctl --timeout 10m lock ops.locks/deploy --wait 1s -- echo ran");
+    assert!(said.code == Some(5) && said.out.is_empty(), "{said:?}");
+}

@@ -30,5 +30,5 @@ impl Wait {
 /// Runs `lookups`, the requests that prepare a `fetch` or the acquisition of a lock. Their retries are limited to
 /// `wait`, the time limit of that call.
 pub fn retry_within_wait<F: Future>(bus: &Unibus, wait: Option<Wait>, lookups: F) -> impl Future<Output = F::Output> {
-    internal::within_wait(bus, wait.map_or(Duration::ZERO, Wait::remaining), lookups)
+    internal::within_wait(bus.client(), wait.map_or(Duration::ZERO, Wait::remaining), lookups)
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use unibus_client::internal::within_wait;
 use unibus_client::state::{Lock, RoomState, StateError};
 
 use crate::base::exit::{Exit, Failure, Happened, Result};
@@ -27,10 +28,14 @@ const DEADLINE_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// Acquires the lock, runs the command and releases the lock.
 pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     let place = args.lock.as_ref().expect("clap requires a lock or a subcommand");
-    let state = locks::open(&context(global, out)?.client, &place.subject).await?;
+    let context = context(global, out)?;
     let mut signals = ForwardedSignals::listen();
+    let open_and_acquire = Box::pin(async {
+        let state = locks::open(&context.client, &place.subject).await?;
+        acquire_lock(&state, place, args, out).await
+    });
     let lock = tokio::select! {
-        lock = acquire_lock(&state, place, args, out) => lock?,
+        lock = within_wait(&context.client, args.wait.unwrap_or_default(), open_and_acquire) => lock?,
         _ = signals.next() => return Err(Failure::interrupted()),
     };
 
