@@ -31,6 +31,7 @@ const IMMEDIATE_RESENDS_MAX: u32 = 3;
 /// or in the future. Further refusals are not caused by a wrong clock.
 const OPENING_TIME_CORRECTIONS_MAX: u32 = 3;
 
+#[allow(clippy::large_enum_variant, reason = "answers are the common case")]
 enum TaskEvent {
     /// Commands are queued (`true`), or the publisher was dropped and no more will come (`false`).
     Commands(bool),

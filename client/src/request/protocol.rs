@@ -9,7 +9,7 @@
 //!    are free again. Repeated at growing intervals until the reply arrives, as ephemeral messages may be lost.
 //! 4. `unibus-reply`: the answer, from the same device and producer. With the header `unibus-failed`, the body is the
 //!    reason why there is no answer. While the work goes on, `unibus-part` messages may show the requester the answer
-//!   so far. `unibus-offset` gives the byte at which each part begins.
+//!    so far. `unibus-offset` gives the byte at which each part begins.
 //!
 //! A reply with `unibus-invite` lets the requester skip steps 1 and 2 once, with `unibus-direct` on its next question.
 //! If the replier refuses a question with `unibus-busy`, the requester searches again under a new id. All ids of a

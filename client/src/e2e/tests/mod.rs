@@ -15,7 +15,7 @@
 //! - a letter is shown as somebody else's, or to somebody else:
 //!   `p7_a_letter_opens_once_for_whom_it_is_and_only_from_whom_it_is`
 //! - a guest writes without the room's consent, or in a member's name:
-//! `p7_a_guest_is_heard_only_while_admins_allow_it`,   `p7_a_guest_cannot_take_the_name_of_a_member`
+//!   `p7_a_guest_is_heard_only_while_admins_allow_it`,   `p7_a_guest_cannot_take_the_name_of_a_member`
 //! - a live message is repeated, or something else passed off as one:
 //!   `p7_what_is_not_stored_is_shown_once_while_it_is_new`, `secrets`
 //! - a message is repeated elsewhere, two have one index:
