@@ -165,17 +165,17 @@ pub fn render(head: &[Column<'_>], rows: &[Vec<String>], width: Option<u16>) -> 
     let mut table = build_table(head, rows, &shown, u16::MAX);
     let is_too_wide = |table: &Table| width.is_some_and(|width| longest_line_width(table) > width);
     if is_too_wide(&table) {
-        table = self::table(head, rows, &shown, WRAP_WIDTHS[0]);
+        table = build_table(head, rows, &shown, WRAP_WIDTHS[0]);
     }
     while is_too_wide(&table) {
         let Some(least) = shown.iter().copied().filter(|&at| head[at].1 > 0).max_by_key(|&at| head[at].1) else {
-            let narrow = self::table(head, rows, &shown, WRAP_WIDTHS[1]);
+            let narrow = build_table(head, rows, &shown, WRAP_WIDTHS[1]);
             // If even narrow cells do not make the table fit, wrapping only makes it harder to read.
-            table = if is_too_wide(&narrow) { self::table(head, rows, &shown, u16::MAX) } else { narrow };
+            table = if is_too_wide(&narrow) { build_table(head, rows, &shown, u16::MAX) } else { narrow };
             break;
         };
         shown.retain(|&at| at != least);
-        table = self::table(head, rows, &shown, WRAP_WIDTHS[0]);
+        table = build_table(head, rows, &shown, WRAP_WIDTHS[0]);
     }
     let left_out: Vec<_> = (0..head.len()).filter(|at| !shown.contains(at)).map(|at| head[at].0).collect();
     let note = || {

@@ -54,7 +54,7 @@ pub fn list_row(page: &Page, message: &Received, refusal: Option<Refusal>, excer
                     @if let Some(refusal) = refusal {
                         (render_unreadable(message, refusal))
                     } @else if let Some(file) = &file {
-                        (self::render_file_link(page, message, file))
+                        (render_file_link(page, message, file))
                     } @else if let Some(excerpt) = excerpt {
                         (excerpt)
                     } @else {
