@@ -146,7 +146,7 @@ fn only_the_decoders_read_the_texts_of_errors() {
         ".message.starts_with(step.as_ref())",
         "abandoned.zip(failure.message.rsplit_once(",
         // `unibus-node dev` reads this report from its own program.
-        "why.contains(STARTING)",
+        "why.contains(STARTING_REASON)",
     ];
     let mut readings = Vec::new();
     for method in
