@@ -26,7 +26,7 @@ pub enum StateError {
         /// The holder's fencing token.
         token: u64,
     },
-    /// No lock is granted for now, because the cluster was restored or the room was created again, so that an earlier
+    /// Locks are temporarily refused after the cluster was restored or the room was created again, because an earlier
     /// holder may still be running.
     LocksPaused {
         /// The time until locks are granted again.

@@ -96,7 +96,8 @@ struct PublishStream<E: Env> {
 
 impl<E: Env> PublishStream<E> {
     fn new(service: Service<E>, caller: Caller, activity: CallActivity, requests: Streaming<PublishRequest>) -> Self {
-        let (unanswered, last_answer_by_room) = (FuturesUnordered::new(), BTreeMap::new());
+        let unanswered = FuturesUnordered::new();
+        let last_answer_by_room = BTreeMap::new();
         let stops = service.clone();
         let stopped = async move { stops.stopped().await }.boxed();
         Self {

@@ -97,7 +97,7 @@ pub(super) enum ResponseKind {
 /// and one packet.
 pub(super) struct ProgressSchedule<E: Env> {
     measured_at: InstantOf<E>,
-    /// How long the schedule of progress frames had been running at the instant `measured_at`.
+    /// Time from the start of the schedule of progress frames until `measured_at`.
     age: Duration,
 }
 

@@ -49,7 +49,7 @@ pub enum TlsError {
     Pem {
         /// The path of the invalid file.
         path: PathBuf,
-        /// What the file should contain, such as "a certificate".
+        /// Expected content of the file, such as "a certificate".
         expected: &'static str,
         /// The reason why the file could not be parsed.
         cause: String,

@@ -13,7 +13,7 @@ use unibus_raft_store::{Identity, StoreConfig};
 
 use crate::cluster::plan::Plan;
 
-/// Where a backup is restored for one new node: its environment and its data directory, which must be blank.
+/// The destination of a restore for one new node: its environment and its data directory, which must be blank.
 pub struct Place<E: Env> {
     /// The environment that has the node's disk.
     pub env: E,
@@ -21,7 +21,7 @@ pub struct Place<E: Env> {
     pub dir: PathBuf,
 }
 
-/// What is known about the changes that were made after a backup, which a restore loses.
+/// Known facts about the changes that were made after a backup. A restore loses those changes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lost {
     /// The time at which the backup began, in milliseconds since the Unix epoch.

@@ -130,7 +130,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Waits up to `wait` for rooms in which a fetch would probably find a message, and returns them. The rooms in
-    /// `parked`, which the worker skips for now, are left out.
+    /// `parked`, which the worker temporarily skips, are left out.
     pub(crate) async fn find_work(
         &self,
         filter: &SubjectFilter,

@@ -17,7 +17,7 @@ use super::{directory_of, id_of, state};
 /// Maximum number of entries by which a learner may lag when it becomes a voter. Replicating them takes milliseconds.
 const PROMOTION_LAG_MAX: u64 = 256;
 
-/// What to do next about a group's membership.
+/// The next step in changing a group's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The group's membership already matches the registry of nodes.

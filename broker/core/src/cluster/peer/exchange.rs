@@ -49,7 +49,7 @@ struct ExchangeCallbacks {
 /// report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Urgent {
-    /// How much free disk space this node has.
+    /// Level of this node's free disk space.
     pub space: SpaceLevel,
     /// True if this node is ready.
     pub is_ready: bool,
@@ -187,7 +187,8 @@ impl<E: Env> Peers<E> {
     async fn run_status_exchange(self, peer: Arc<Peer<E>>) {
         let Some(callbacks) = self.inner.callbacks.get() else { return };
         while !peer.link.is_closed() {
-            let (sent, said) = (now::<E>(), (callbacks.urgent)());
+            let sent = now::<E>();
+            let said = (callbacks.urgent)();
             match peer.link.request::<E>(Request::Exchange((callbacks.build_message)()), SILENCE_MAX).await {
                 Ok(Response::Exchange(answer)) => {
                     (callbacks.handle_message)(&answer);

@@ -51,7 +51,8 @@ impl Outbox {
         if !state.rooms.contains(&room) {
             return None;
         }
-        let (size, mut dropped) = (frame.len() + FRAME_OVERHEAD_BYTES, 0);
+        let size = frame.len() + FRAME_OVERHEAD_BYTES;
+        let mut dropped = 0;
         while state.bytes + size > EPHEMERAL_QUEUE_BYTES_MAX {
             let Some((oldest, messages)) = state.queue.pop_front() else { break };
             state.bytes -= oldest.len() + FRAME_OVERHEAD_BYTES;

@@ -102,7 +102,8 @@ impl Mailbox {
     /// Moves the next items to the end of `out`: about `bytes_max` bytes of entries, at least one item.
     pub fn take(&self, out: &mut VecDeque<Item>, bytes_max: usize) {
         let mut state = self.state();
-        let (mut bytes, mut notice_count) = (0, 0);
+        let mut bytes = 0;
+        let mut notice_count = 0;
         while bytes < bytes_max && notice_count < NOTICES_PER_TAKE_MAX {
             let Some(item) = state.pop() else { return };
             match &item {

@@ -65,7 +65,7 @@ const KIND_NAMES: [(FindingKind, &str); 11] = [
     (FindingKind::NoSpare, "no-spare"),
 ];
 
-/// Who may see an item of "Needs attention", in addition to the cluster's admins.
+/// The users who may see an item of "Needs attention", in addition to the cluster's admins.
 enum Visibility {
     AdminsOnly,
     Everybody,

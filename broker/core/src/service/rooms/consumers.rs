@@ -57,7 +57,7 @@ struct AuthorizedConsumer {
     name: ConsumerName,
 }
 
-/// What a caller wants to do with a consumer. If another user owns the consumer, this decides which right is needed.
+/// A caller's action on a consumer. If another user owns the consumer, the action decides which right is needed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ConsumerAction {
     /// Fetch and settle messages. Admins of the room may do this, and so may users with whom the consumer is shared.
