@@ -151,7 +151,9 @@ fn p5_the_reason_of_a_full_disk_is_told_when_time_runs_out() {
         let shards = cluster.service(1).shards().clone();
         leave(&cluster, 1, Some(LOW));
         eventually("there is little space", || shards.meta().space().level() == SpaceLevel::Low).await;
-        let proposal = Proposal { at_ms: 0, command: Some(Command::UserAdd(UserAdd::default())) }.encode_to_vec();
+        let proposal =
+            Proposal { at_ms: 0, command: Some(Command::UserAdd(UserAdd::default())), ..Proposal::default() }
+                .encode_to_vec();
         // A quarter of the time for which a node with a full disk waits for another leader.
         let deadline = now::<SimEnv>() + Duration::from_millis(175);
         let failure = shards.propose_until(GroupId::META, proposal.into(), deadline).await.expect_err("no space");

@@ -109,8 +109,15 @@ pub const SUCCESSION_LEVEL: u32 = 13;
 /// The feature level from which wipes on every node also remove the deleted values of keys, locks and schedules.
 pub const VALUE_WIPES_LEVEL: u32 = 13;
 
+/// The feature level from which a work queue deletes finished jobs wherever they lie, and keeps the jobs of a consumer
+/// whose user has lost access.
+pub const GAPS_LEVEL: u32 = 14;
 /// The feature level from which a running job keeps its original ack wait when its consumer's ack wait is lowered.
 pub const KEPT_ACK_WAITS_LEVEL: u32 = 14;
+/// The feature level from which a job's result names its delivery, and neither outages nor prefetching use up deliveries.
+pub const LEASES_LEVEL: u32 = 14;
+/// The feature level from which the nodes know which parts make a file.
+pub const UPLOADS_LEVEL: u32 = 14;
 
 /// The newest feature level that this version knows.
 pub const FEATURE_LEVEL: u32 = 14;

@@ -8,6 +8,10 @@ pub const BODY_BYTES_MAX: usize = 1 << 20;
 pub const SEAL_BYTES_MAX: usize = 4 << 10;
 /// Size of each part of an uploaded file before encryption; the last part may be shorter.
 pub const FILE_PART_BYTES: usize = 256 << 10;
+/// Time after the last part or renewal of an unfinished upload at which the nodes delete its parts.
+pub const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(120);
+/// Size of the largest file that a handler gets as a job's body by default. It is also the largest webhook.
+pub const CONTENT_BYTES_DEFAULT: u64 = 25 << 20;
 /// Maximum total size of the names and values of a message's headers.
 pub const HEADERS_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of headers per message.
@@ -226,7 +230,7 @@ pub const SEGMENT_BYTES: u64 = 64 << 20;
 /// Maximum number of erased messages per shard whose bytes are not wiped yet. A further erase is refused until the wipe
 /// is done.
 pub const ERASING_MAX: u32 = 1_000;
-/// Time for which a work queue keeps the jobs of a consumer that was removed, or whose user has lost access.
+/// Time for which a work queue keeps the jobs of a consumer that was removed.
 pub const JOBS_KEPT_FOR_SUCCESSOR: Duration = Duration::from_secs(60 * 60);
 /// Longest time between a deletion and the beginning of the wipe that removes its bytes from the nodes' files.
 pub const WIPE_DELAY_MAX: Duration = Duration::from_secs(30 * 60);

@@ -70,6 +70,8 @@ reasons! {
     TooManyRooms = TOO_MANY_ROOMS, "the quota for each user is";
     /// A file exceeds the quota of its room, even if the room is empty.
     FileTooLarge = FILE_TOO_LARGE, "it is too large for";
+    /// An upload cannot go on, because some of its parts were deleted.
+    PartsLost = PARTS_LOST, "the room no longer has all its parts";
     /// The last attempt has failed, but an earlier one got no answer and may have taken effect.
     AnswerLost = ANSWER_LOST, "an earlier attempt got no answer";
     /// A warning from a worker about jobs that reach no handler; the worker keeps running. The message includes the

@@ -96,6 +96,7 @@ fn every_kind_of_command() {
             Command::RoomPurge(_) => "room-purge",
             Command::FilterChange(_) => "filter-change",
             Command::SegmentRewrite(_) => "segment-rewrite",
+            Command::UploadChange(_) => "upload-change",
             Command::WipeBegin(_) => "wipe-begin",
             Command::WipeDone(_) => "wipe-done",
             Command::MessageErase(_) => "message-erase",
@@ -107,9 +108,12 @@ fn every_kind_of_command() {
             Command::StateTick(_) => "state-tick",
             Command::LocksOrphaned(_) => "locks-orphaned",
         };
-        check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
+        check(
+            &format!("proposal-{name}"),
+            &log::Proposal { at_ms: ex::AT, command: Some(command), ..log::Proposal::default() },
+        );
     }
-    assert_eq!(ex::commands().len(), 66, "one of each kind");
+    assert_eq!(ex::commands().len(), 67, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }
@@ -161,7 +165,10 @@ fn fields_of_restores() {
 #[test]
 fn fields_of_level_5() {
     for (name, command) in ex::level_5() {
-        check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
+        check(
+            &format!("proposal-{name}"),
+            &log::Proposal { at_ms: ex::AT, command: Some(command), ..log::Proposal::default() },
+        );
     }
     check("publish-group-kept", &log::PublishGroup { kept_ms: 60_000, ..ex::publish_group() });
     check("row-group-time-in-doubt", &row::GroupRow { at_ms: ex::AT, time_in_doubt: true, ..row::GroupRow::default() });
@@ -177,7 +184,10 @@ fn fields_of_level_5() {
 #[test]
 fn fields_of_level_6() {
     for (name, command) in ex::level_6() {
-        check(&format!("proposal-{name}"), &log::Proposal { at_ms: ex::AT, command: Some(command) });
+        check(
+            &format!("proposal-{name}"),
+            &log::Proposal { at_ms: ex::AT, command: Some(command), ..log::Proposal::default() },
+        );
     }
     check("row-consumer-key", &ex::consumers::row_with_key());
     check("publish-group-ttl", &log::PublishGroup { ttl_ms: 600_000, ..ex::publish_group() });
@@ -197,6 +207,43 @@ fn fields_of_level_7() {
 #[test]
 fn fields_of_level_14() {
     check("unacked-run-ack-wait", &row::UnackedRun { ack_wait_ms: 30_000, ..Default::default() });
+    check("unacked-run-lease", &row::UnackedRun { lease_id: 7, prefetched: true, ..Default::default() });
+    check("settlement-lease", &v1::Settlement { lease_id: 7, ..Default::default() });
+    check("consumer-fetch-prefetch", &log::ConsumerFetch { prefetch: 3, ..Default::default() });
+    check("proposal-follows-outage", &log::Proposal { follows_outage: true, ..Default::default() });
+    check("row-group-outages", &row::GroupRow { outages_ms: 35_000, outage_ended_ms: ex::AT, ..Default::default() });
+    check("row-consumer-leases", &row::ConsumerRow { last_lease_id: 7, outages_ms: 35_000, ..Default::default() });
+    check("row-dead-lease", &row::DeadRow { lease_id: 7, ..Default::default() });
+    check("row-keyring-first", &row::KeyringRow { first_sequence: 3, ..Default::default() });
+    check("row-ticket-first", &row::TicketRow { first_sequence: 3, ..Default::default() });
+
+    let gaps = vec![log::RoomRange { room_id: ex::id(4), start: 3, end: 9 }];
+    check("segment-rewrite-gaps", &log::SegmentRewrite { gaps, ..Default::default() });
+    check("row-span-gap", &row::SpanRow { is_deleted: true, ..ex::span_row() });
+    check("row-span-parts", &row::SpanRow { sizes: vec![1, 2].into(), upload: 7, ..ex::span_row() });
+    let unswept = vec![v1::SequenceRange { start: 0, end: 256 }];
+    check(
+        "row-room-gaps",
+        &row::RoomRow { deleted_entries: 6, deleted_below: 9, swept_to: 300, unswept, ..Default::default() },
+    );
+
+    let upload = Some(v1::Upload { id: 7, parts: 2 });
+    check("outgoing-message-upload", &v1::OutgoingMessage { upload, ..Default::default() });
+    check("row-room-files", &row::RoomRow { files: 1, uploading_entries: 2, uploading_bytes: 3, ..Default::default() });
+    let file = row::FileRow {
+        user: "alice".into(),
+        first_sequence: 1,
+        end_sequence: 3,
+        parts: 2,
+        bytes: 4,
+        is_complete: true,
+        message_sequence: 5,
+        is_dropped: true,
+        used_ms: ex::AT,
+        due_ms: ex::AT + 1,
+    };
+    check("row-file", &file);
+    check("row-file-message", &row::FileMessageRow { upload: 7 });
 }
 
 #[test]
@@ -214,7 +261,7 @@ fn rows_of_level_9() {
     check("row-skip-page", &row::SkipPageRow { bits: vec![1, 0, 2, 0], sum: 3, due_ms: ex::AT });
     let runs = vec![row::ExpiringRun { first_sequence: 7, count: 2, expires_ms: ex::AT }];
     check("row-expiring", &row::ExpiringRow { runs });
-    check("row-dead", &row::DeadRow { deliveries: 3, key: 4, reason: "exit 1".into(), failed_ms: ex::AT });
+    check("row-dead", &row::DeadRow { deliveries: 3, key: 4, reason: "exit 1".into(), failed_ms: ex::AT, lease_id: 0 });
     let shelf = |count| Some(row::ShelfRow { count, first_sequence: 3, end_sequence: 9 });
     let shared_with = vec!["bob".to_owned()];
     let consumer =
@@ -240,7 +287,7 @@ fn fields_of_level_8() {
     );
     check("row-keyring", &ex::keys::keyring_row());
     check("row-wrap", &row::WrapRow { ciphertext: ex::hash(1) });
-    check("row-ticket", &row::TicketRow { ticket: ex::hash(2), end_sequence: 9, is_idle: true });
+    check("row-ticket", &row::TicketRow { ticket: ex::hash(2), end_sequence: 9, is_idle: true, first_sequence: 0 });
     let newest = vec![row::NewestKeyring { device_id: ex::id(1), keyring_id: ex::hash(6) }];
     check("row-writer", &row::WriterRow { newest, day: 20_000, keyrings: 2 });
     check("access-changed-home", &log::AccessChanged { is_home: true, ..Default::default() });
@@ -274,13 +321,14 @@ fn every_kind_of_reply() {
             Reply::Sent(_) => "sent",
             Reply::Consumer(_) => "consumer",
             Reply::Fetched(_) => "fetched",
+            Reply::Settled(_) => "settled",
             Reply::State(_) => "state",
             Reply::Lock(_) => "lock",
             Reply::CommandBatch(_) => "command-batch",
         };
         check(&format!("reply-{name}"), &log::Reply { at_ms: ex::AT, reply: Some(reply) });
     }
-    assert_eq!(ex::replies().len(), 16, "one of each kind");
+    assert_eq!(ex::replies().len(), 17, "one of each kind");
 }
 
 #[test]

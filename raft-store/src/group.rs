@@ -12,10 +12,7 @@ use openraft::errors::{
 };
 use openraft::{RaftState, ReadPolicy, ServerState};
 use tokio::sync::{Semaphore, mpsc};
-use unibus_machine::StoredDelivery;
-use unibus_proto::delivery::expired;
-use unibus_proto::id::{DirectoryId, GroupId, NodeId, RoomId};
-use unibus_proto::position::Sequence;
+use unibus_proto::id::{DirectoryId, GroupId, NodeId};
 use unibus_proto::{log, peer};
 
 use crate::codec::{decode_vote, encode_vote};
@@ -24,7 +21,7 @@ use crate::error::StoreError;
 use crate::mutants;
 use crate::network::{Followers, GroupPeers};
 use crate::replica::{AppliedEntry, GroupMachine, LogSynced, Replica};
-use crate::segment::{SegmentEntry, TimelineError};
+use crate::segment::SegmentEntry;
 use crate::snapshot::SnapshotData;
 use crate::space::Space;
 use crate::state::StateMachine;
@@ -276,49 +273,10 @@ impl<E: Env> Group<E> {
         self.0.replica.subscribe(EVENT_QUEUE_CAPACITY)
     }
 
-    /// Reads a room's stored deliveries, starting at the sequence `from`. Returns at most `count_max` deliveries and
-    /// `bytes_max` bytes, but at least one delivery if there is any. The result is empty if `from` is the room's next
-    /// sequence.
-    ///
-    /// A sequence below the room's floor is refused, even if its segment still exists. If the data is damaged on disk,
-    /// the call waits for the repair. Erased messages are returned without content.
-    pub async fn read_timeline(
-        &self,
-        room: RoomId,
-        from: Sequence,
-        bytes_max: usize,
-        count_max: usize,
-    ) -> Result<Vec<StoredDelivery>, TimelineError> {
-        let head = self.validate_read_position(room, from)?;
-        if from == head.next() {
-            return Ok(Vec::new());
-        }
-        // An erase passes from the rows to a pending file, and then into that file. Asking in this order misses none.
-        let in_rows = self.view(|machine| machine.erasing(Some(room)));
-        let mut erased = self.0.replica.segments.erasing(room);
-        erased.extend(in_rows.into_iter().map(|(_, sequence)| sequence));
-
-        let read = self.0.replica.segments.read_mended(room, from, bytes_max, count_max).await;
-        // If the floor has risen meanwhile, that is a better reason than a missing file.
-        let mut deliveries = read.or_else(|error| self.validate_read_position(room, from).and(Err(error)))?;
-        for delivery in deliveries.iter_mut().filter(|delivery| erased.contains(&delivery.sequence.0)) {
-            delivery.bytes = expired(&delivery.bytes).map_err(|error| TimelineError::Corrupt(error.to_string()))?;
-        }
-        Ok(deliveries)
-    }
-
     /// Returns the serial number of the newest wipe that this node has completed. A wipe removes the bytes of deleted
     /// data from all of the node's files.
     pub fn wiped(&self) -> u64 {
         self.0.last_completed_wipe.load(Ordering::Relaxed)
-    }
-
-    /// Checks that `from` lies between the room's oldest retained sequence and its next sequence. Returns the room's
-    /// newest sequence.
-    fn validate_read_position(&self, room: RoomId, from: Sequence) -> Result<Sequence, TimelineError> {
-        let row = self.view(|machine| machine.room(room)).ok_or(TimelineError::NotFound)?;
-        let (floor, head) = (Sequence(row.floor), Sequence(row.next_sequence.saturating_sub(1)));
-        if (floor..=head.next()).contains(&from) { Ok(head) } else { Err(TimelineError::OutOfRange { floor, head }) }
     }
 
     /// Returns the length and hash of a completed segment file. The leader records them in the log with the

@@ -51,6 +51,7 @@ pub mod stream;
 pub mod tables;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod timeline;
 pub mod tree;
 pub mod types;
 pub mod waits;

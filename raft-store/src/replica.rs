@@ -263,6 +263,10 @@ impl<E: Env> Replica<E> {
                 self.segments.plan(Rewrite::clone(rewrite));
                 Ok(())
             }
+            Event::SegmentsRewrittenWithGaps(rewrite, gaps) => {
+                self.segments.plan_with_gaps(Rewrite::clone(rewrite), gaps.clone());
+                Ok(())
+            }
             _ => Ok(()),
         }
     }

@@ -59,7 +59,7 @@ async fn append(log: &GroupLog<HeldEnv>) {
 }
 
 fn entry(index: u64, command: Command) -> Entry {
-    let proposal = Proposal { at_ms: 1_000, command: Some(command) };
+    let proposal = Proposal { at_ms: 1_000, command: Some(command), ..Proposal::default() };
     let payload = EntryPayload::Normal(types::Proposal(proposal.encode_to_vec().into()));
     Entry { log_id: log_id(1, NodeId(1), index), payload }
 }
@@ -188,7 +188,11 @@ async fn a_disk_that_hangs_ends_the_node() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (store, hold, _lock) = leader(dir.path()).await;
     let group = store.group(OWNER.group).expect("there");
-    let tick = || Bytes::from(Proposal { at_ms: 1, command: Some(Command::Tick(Tick::default())) }.encode_to_vec());
+    let tick = || {
+        Bytes::from(
+            Proposal { at_ms: 1, command: Some(Command::Tick(Tick::default())), ..Proposal::default() }.encode_to_vec(),
+        )
+    };
     while group.propose(tick()).await.is_err() {
         sleep::<HeldEnv>(Duration::from_millis(10)).await;
     }
@@ -213,7 +217,11 @@ async fn a_snapshot_without_space_is_absorbed_and_made_later() {
     let group = store.group(OWNER.group).expect("there");
     group.initialize(members).await.expect("initialized");
     env.disk().set_full(Some("snapshots"));
-    let tick = || Bytes::from(Proposal { at_ms: 1, command: Some(Command::Tick(Tick::default())) }.encode_to_vec());
+    let tick = || {
+        Bytes::from(
+            Proposal { at_ms: 1, command: Some(Command::Tick(Tick::default())), ..Proposal::default() }.encode_to_vec(),
+        )
+    };
     while group.propose(tick()).await.is_err() {
         sleep::<CrashEnv>(Duration::from_millis(10)).await;
     }
@@ -245,7 +253,11 @@ async fn a_full_disk_is_waited_for_and_ends_nothing() {
     let members = BTreeMap::from([(NodeId(1), Member { directory: identity.directory })]);
     let group = store.group(OWNER.group).expect("there");
     group.initialize(members).await.expect("initialized");
-    let tick = || Bytes::from(Proposal { at_ms: 1, command: Some(Command::Tick(Tick::default())) }.encode_to_vec());
+    let tick = || {
+        Bytes::from(
+            Proposal { at_ms: 1, command: Some(Command::Tick(Tick::default())), ..Proposal::default() }.encode_to_vec(),
+        )
+    };
     while group.propose(tick()).await.is_err() {
         sleep::<CrashEnv>(Duration::from_millis(10)).await;
     }
@@ -296,7 +308,8 @@ async fn a_disk_that_fails_while_a_node_starts_ends_the_start() {
     group.initialize(members).await.expect("initialized");
     let ada = Person::new("ada");
     for command in [ada.create(ROOM), publish(vec![ada.group(ROOM, "p", 1, &["a", "b"])])] {
-        let proposal = Bytes::from(Proposal { at_ms: 1_000, command: Some(command) }.encode_to_vec());
+        let proposal =
+            Bytes::from(Proposal { at_ms: 1_000, command: Some(command), ..Proposal::default() }.encode_to_vec());
         while group.propose(proposal.clone()).await.is_err() {
             sleep::<HeldEnv>(Duration::from_millis(10)).await;
         }

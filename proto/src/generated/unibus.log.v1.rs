@@ -5,10 +5,14 @@ pub struct Proposal {
     /// Log time: set by the leader, milliseconds since the Unix epoch. `apply` never lets it decrease.
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
+    /// Set by the leader: the group may have been unable to commit since its previous entry, so the time in between uses
+    /// up no lease of a job. Ignored below level 14.
+    #[prost(bool, tag = "151")]
+    pub follows_outage: bool,
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 111, 95, 96, 140, 141, 142"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 111, 95, 96, 140, 141, 142, 150"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -219,6 +223,9 @@ pub mod proposal {
         /// meta, level 13: replaces a node that has lost its disk with one of its spares.
         #[prost(message, tag = "142")]
         NodeHeal(super::NodeHeal),
+        /// shard, level 14: renews, abandons or detaches an upload.
+        #[prost(message, tag = "150")]
+        UploadChange(super::UploadChange),
     }
 }
 /// A node of the plan.
@@ -1009,6 +1016,9 @@ pub struct ConsumerFetch {
     /// Declined entries from this sequence on are due at once, because the worker can read them. Known from level 13 on.
     #[prost(uint64, optional, tag = "6")]
     pub takes_declined_from: ::core::option::Option<u64>,
+    /// Number of entries among `count_max` that will wait for a free handler. Ignored below level 14.
+    #[prost(uint32, tag = "7")]
+    pub prefetch: u32,
 }
 /// The keys of consecutive entries of a timeline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1066,7 +1076,7 @@ pub struct Reply {
     /// Exactly one.
     #[prost(
         oneof = "reply::Reply",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 20"
     )]
     pub reply: ::core::option::Option<reply::Reply>,
 }
@@ -1120,6 +1130,9 @@ pub mod reply {
         /// To LockRenew.
         #[prost(message, tag = "16")]
         Lock(super::super::super::v1::RenewLockResponse),
+        /// To a ConsumerAck that names a delivery which is over.
+        #[prost(message, tag = "17")]
+        Settled(super::super::super::v1::AckResponse),
         /// For each command of the batch, in order.
         #[prost(message, tag = "20")]
         CommandBatch(super::CommandBatchReply),
@@ -1186,6 +1199,9 @@ pub struct FetchReply {
     /// For a fetch with an id: the consumer's `ack_wait_ms`.
     #[prost(uint64, tag = "4")]
     pub ack_wait_ms: u64,
+    /// Identifies this delivery; 0 below level 14.
+    #[prost(uint64, tag = "5")]
+    pub lease_id: u64,
 }
 /// Consecutive entries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1255,6 +1271,9 @@ pub struct SegmentRewrite {
     /// Log time at which the first time to live of a message with content in it is over; 0 = none.
     #[prost(uint64, tag = "8")]
     pub expires_ms: u64,
+    /// It lacks these deleted entries above their rooms' floors. Known from level 14 on.
+    #[prost(message, repeated, tag = "9")]
+    pub gaps: ::prost::alloc::vec::Vec<RoomRange>,
 }
 /// A place on the timeline of a room.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1265,6 +1284,32 @@ pub struct RoomSequence {
     /// The sequence.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
+}
+/// Consecutive entries of a room.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomRange {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The first sequence.
+    #[prost(uint64, tag = "2")]
+    pub start: u64,
+    /// The sequence after the last.
+    #[prost(uint64, tag = "3")]
+    pub end: u64,
+}
+/// Changes an upload that has no message yet.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UploadChange {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// Handle of the caller, as signed in.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The change.
+    #[prost(message, optional, tag = "3")]
+    pub change: ::core::option::Option<super::super::v1::UploadChange>,
 }
 /// Begins a wipe.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

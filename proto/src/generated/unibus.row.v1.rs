@@ -59,6 +59,12 @@ pub struct GroupRow {
     /// shard: the keys, locks and schedules of all its rooms; not set before the first.
     #[prost(message, optional, tag = "21")]
     pub state: ::core::option::Option<ShardState>,
+    /// shard: total log time in which the shard may have been unable to commit, from level 14 on.
+    #[prost(uint64, tag = "22")]
+    pub outages_ms: u64,
+    /// shard: log time at which the last such time ended.
+    #[prost(uint64, tag = "23")]
+    pub outage_ended_ms: u64,
 }
 /// The wipes of a shard. A wipe removes the bytes of everything that was deleted before it from the nodes' files.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -319,6 +325,27 @@ pub struct RoomRow {
     /// Set from a rise of the floor until all consumers have settled the deleted entries.
     #[prost(message, optional, tag = "25")]
     pub unsettled: ::core::option::Option<Deleted>,
+    /// Number of entries from the floor on that lie in deleted spans.
+    #[prost(uint64, tag = "26")]
+    pub deleted_entries: u64,
+    /// No deleted span reaches beyond this sequence; 0 = there is none.
+    #[prost(uint64, tag = "27")]
+    pub deleted_below: u64,
+    /// A work queue has deleted the finished jobs below this sequence, except for those in `unswept`.
+    #[prost(uint64, tag = "28")]
+    pub swept_to: u64,
+    /// Ranges below `swept_to` in which jobs may have been finished since, ascending.
+    #[prost(message, repeated, tag = "29")]
+    pub unswept: ::prost::alloc::vec::Vec<super::super::v1::SequenceRange>,
+    /// Number of its FileRows.
+    #[prost(uint64, tag = "30")]
+    pub files: u64,
+    /// Number of the stored parts of incomplete files, which retention does not count.
+    #[prost(uint64, tag = "31")]
+    pub uploading_entries: u64,
+    /// Bytes of these parts.
+    #[prost(uint64, tag = "32")]
+    pub uploading_bytes: u64,
 }
 /// Entries that a room has deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -354,7 +381,7 @@ pub struct RoomCut {
     pub sequence: u64,
 }
 /// shard: consecutive entries of a room in one segment, counted together. By room and first sequence.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SpanRow {
     /// The first sequence.
     #[prost(uint64, tag = "1")]
@@ -377,6 +404,57 @@ pub struct SpanRow {
     /// Log time at which the time to live of all its entries is over; 0 = some have none.
     #[prost(uint64, tag = "7")]
     pub expires_ms: u64,
+    /// The size of each entry as a varint, so that the span can be split exactly. Only for parts of files, and in work queues
+    /// from level 14 on.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub sizes: ::prost::bytes::Bytes,
+    /// The id of the upload whose parts the entries are; 0 = none.
+    #[prost(fixed64, tag = "9")]
+    pub upload: u64,
+    /// The entries are deleted, although older ones are not. Such a span has no bytes, and belongs to no segment.
+    #[prost(bool, tag = "10")]
+    pub is_deleted: bool,
+}
+/// shard: a file, from its first part until its last stored part is deleted. By room and id of the upload.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileRow {
+    /// The user who uploads it.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// Its stored parts lie at this sequence or later.
+    #[prost(uint64, tag = "2")]
+    pub first_sequence: u64,
+    /// The sequence after its last part.
+    #[prost(uint64, tag = "3")]
+    pub end_sequence: u64,
+    /// Number of its stored parts.
+    #[prost(uint64, tag = "4")]
+    pub parts: u64,
+    /// Bytes of these parts.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+    /// True if its parts count for retention.
+    #[prost(bool, tag = "6")]
+    pub is_complete: bool,
+    /// Sequence of the message that names it; 0 = none.
+    #[prost(uint64, tag = "7")]
+    pub message_sequence: u64,
+    /// True if its remaining parts are to be deleted.
+    #[prost(bool, tag = "8")]
+    pub is_dropped: bool,
+    /// Log time of its last part or renewal.
+    #[prost(uint64, tag = "9")]
+    pub used_ms: u64,
+    /// Log time of its next check; 0 = none.
+    #[prost(uint64, tag = "10")]
+    pub due_ms: u64,
+}
+/// shard: the file that a message names. By room and sequence.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileMessageRow {
+    /// The id of its upload.
+    #[prost(fixed64, tag = "1")]
+    pub upload: u64,
 }
 /// shard: the entries among 256 consecutive ones that consumers skip, without roster events. By room and page.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -708,6 +786,9 @@ pub struct KeyringRow {
     /// Number of keys, locks and schedules that are sealed under it.
     #[prost(uint64, tag = "6")]
     pub entries: u64,
+    /// The sequence of its first message; 0 = unknown, as below level 14.
+    #[prost(uint64, tag = "7")]
+    pub first_sequence: u64,
 }
 /// shard: a wrap, by room, keyring, reader and giver.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -728,6 +809,9 @@ pub struct TicketRow {
     /// True if nothing needed it at the last check, and nothing has used it since.
     #[prost(bool, tag = "3")]
     pub is_idle: bool,
+    /// The sequence of the session's first message; 0 = unknown, as below level 14.
+    #[prost(uint64, tag = "4")]
+    pub first_sequence: u64,
 }
 /// shard: the keyrings that a user writes with in a room, by room and handle.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -795,6 +879,7 @@ pub struct ConsumerRow {
     #[prost(string, repeated, tag = "13")]
     pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Log time at which a work queue found that the consumer's user may not read it any more; 0 = the user may.
+    /// Unused from level 14 on.
     #[prost(uint64, tag = "14")]
     pub orphaned_ms: u64,
     /// The first entry that it has skipped at the request of a user who may not purge the room.
@@ -827,6 +912,12 @@ pub struct ConsumerRow {
     /// True until it has its position and jobs from that backup.
     #[prost(bool, tag = "31")]
     pub is_held: bool,
+    /// The id of its newest lease; 0 below level 14.
+    #[prost(uint64, tag = "32")]
+    pub last_lease_id: u64,
+    /// GroupRow.outages_ms when it was stored. Its leases last longer by the outages since.
+    #[prost(uint64, tag = "33")]
+    pub outages_ms: u64,
 }
 /// A summary of rows that a consumer has set aside.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -856,6 +947,9 @@ pub struct DeadRow {
     /// Log time of the failure.
     #[prost(uint64, tag = "4")]
     pub failed_ms: u64,
+    /// The lease whose receiver gave it up; 0 = none.
+    #[prost(uint64, tag = "5")]
+    pub lease_id: u64,
 }
 /// shard: a consumer over a filter, with the state that a room's consumer begins in. By user, name and filter.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -976,6 +1070,12 @@ pub struct UnackedRun {
     /// The ack wait of their latest delivery, if the consumer's was lowered since; else 0. Known from level 14 on.
     #[prost(uint64, tag = "10")]
     pub ack_wait_ms: u64,
+    /// The lease under which a receiver has them, or has returned them; 0 = none. Known from level 14 on.
+    #[prost(uint64, tag = "11")]
+    pub lease_id: u64,
+    /// True if they were delivered ahead of a free handler, so that the delivery does not count if its time runs out.
+    #[prost(bool, tag = "12")]
+    pub prefetched: bool,
 }
 /// The size of some state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4802,6 +4802,85 @@ pub struct OutgoingMessage {
     /// `unibus-reply-to`. It is ignored in ephemeral rooms and below feature level 13.
     #[prost(message, optional, boxed, tag = "8")]
     pub reply_to: ::core::option::Option<::prost::alloc::boxed::Box<Position>>,
+    /// For a part of a blob, or the message that names it: the upload to which it belongs. Not set: the parts are ordinary
+    /// entries, which work queues refuse (INVALID). The field is not stored. Set it only if Room.feature_level is 14 or more.
+    #[prost(message, optional, tag = "9")]
+    pub upload: ::core::option::Option<Upload>,
+}
+/// The parts of one blob. They count for the room's quota at once, and for its retention once the blob's message is stored.
+/// They are deleted with that message. An upload without a message is deleted 2 minutes after its last part or renewal.
+///
+/// An entry is refused if retention could not keep the whole blob (QUOTA_EXCEEDED), or if the room lacks one of its earlier
+/// parts (OUT_OF_RANGE). It uses up its number then, and the upload has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Upload {
+    /// A random number other than 0.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Number of the blob's parts that precede this entry.
+    #[prost(uint64, tag = "2")]
+    pub parts: u64,
+}
+/// A change of an upload that has no message yet. For any other upload, ACTION_ABANDON and ACTION_RENEW do nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UploadChange {
+    /// The upload.
+    #[prost(message, optional, tag = "1")]
+    pub upload: ::core::option::Option<Upload>,
+    /// The kind of change.
+    #[prost(enumeration = "upload_change::Action", tag = "2")]
+    pub action: i32,
+}
+/// Nested message and enum types in `UploadChange`.
+pub mod upload_change {
+    /// A kind of change.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        /// Not set.
+        Unspecified = 0,
+        /// Keeps the upload for another 2 minutes.
+        Renew = 1,
+        /// Deletes its parts.
+        Abandon = 2,
+        /// Keeps its parts without a message, as ordinary entries. It is refused in the same cases as a message, and in a work
+        /// queue (INVALID).
+        Detach = 3,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "ACTION_UNSPECIFIED",
+                Self::Renew => "ACTION_RENEW",
+                Self::Abandon => "ACTION_ABANDON",
+                Self::Detach => "ACTION_DETACH",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+                "ACTION_RENEW" => Some(Self::Renew),
+                "ACTION_ABANDON" => Some(Self::Abandon),
+                "ACTION_DETACH" => Some(Self::Detach),
+                _ => None,
+            }
+        }
+    }
 }
 /// An id by which a room recognises a message that is published again, by any producer. The repeated message uses up
 /// its number and is answered as `duplicate`, with the first one's sequence. In a plaintext room, other content under
@@ -5023,6 +5102,10 @@ pub struct PublishRequest {
     /// them, with `room_id` and without messages. Needs feature level 13.
     #[prost(message, repeated, tag = "20")]
     pub find_ids: ::prost::alloc::vec::Vec<MessageId>,
+    /// Changes an upload instead of publishing. Only the unary call takes it, with `room_id` and without messages. Safe to
+    /// repeat. Needs feature level 14.
+    #[prost(message, optional, tag = "21")]
+    pub upload_change: ::core::option::Option<UploadChange>,
 }
 /// The outcome of consecutive messages of a producer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5171,8 +5254,8 @@ pub mod delivery {
         /// A roster event.
         #[prost(message, tag = "4")]
         Roster(super::RosterEntry),
-        /// A part of a blob. Subscriptions deliver it without content; FetchRange returns it whole. A message whose time to
-        /// live is over is delivered as a part without content, by both.
+        /// A part of a blob. Subscriptions deliver it without content; FetchRange returns it whole. An entry that has
+        /// expired, or was deleted before older entries, is delivered as a part without content, by both.
         #[prost(message, tag = "5")]
         Part(super::StoredMessage),
     }
@@ -6458,6 +6541,10 @@ pub struct FetchRequest {
     /// that pass the messages on, and cannot tell whether they arrive. Ignored below feature level 13.
     #[prost(bool, tag = "7")]
     pub confirmed: bool,
+    /// Number of messages among `count_max` that will wait for a free handler. If their time runs out, their delivery does
+    /// not count, and the consumer grants no prefetch until it has delivered them again. Ignored below feature level 14.
+    #[prost(uint32, tag = "8")]
+    pub prefetch: u32,
 }
 /// The delivered messages; empty if there were none in time.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6484,6 +6571,12 @@ pub struct FetchResponse {
     /// Consumer.missed, if retention has added to it in the last 24 hours; otherwise 0. Also set without messages.
     #[prost(uint64, tag = "11")]
     pub missed: u64,
+    /// Identifies this delivery of the messages, for Settlement.lease_id. 0 below feature level 14.
+    #[prost(uint64, tag = "12")]
+    pub lease_id: u64,
+    /// Consumer.key_header. Older nodes do not set it.
+    #[prost(string, tag = "13")]
+    pub key_header: ::prost::alloc::string::String,
 }
 /// Reports the results of messages.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6550,6 +6643,10 @@ pub struct Settlement {
     /// ignored.
     #[prost(bool, tag = "5")]
     pub waits: bool,
+    /// FetchResponse.lease_id of the delivery. If that delivery is over, the result changes nothing. With 0, the result
+    /// applies to the messages in any state. One request may settle up to 1,024 messages with a lease.
+    #[prost(uint64, tag = "6")]
+    pub lease_id: u64,
 }
 /// Nested message and enum types in `Settlement`.
 pub mod settlement {
@@ -6619,6 +6716,10 @@ pub struct AckResponse {
     /// The times from which messages were set aside, in answer to `unreadable`.
     #[prost(message, repeated, tag = "1")]
     pub set_aside: ::prost::alloc::vec::Vec<SequenceRange>,
+    /// The messages whose result was ignored, because the delivery that Settlement.lease_id names is over. Their receiver
+    /// should stop working on them. A repeated result is not listed.
+    #[prost(message, repeated, tag = "2")]
+    pub lost: ::prost::alloc::vec::Vec<SequenceRange>,
 }
 /// A consumer over a filter, with the state that a later room's consumer begins in.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

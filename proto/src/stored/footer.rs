@@ -10,6 +10,9 @@
 //! trailer   length of the summary, magic
 //! ```
 //! Each CRC also covers the location of its bytes: the cluster, group, segment and offset.
+//!
+//! From feature level 14 on, a rewritten file may lack deleted records between two records of a room. A run without bytes
+//! counts their sequences.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

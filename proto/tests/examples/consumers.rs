@@ -17,7 +17,13 @@ fn which() -> Option<log::ConsumerRef> {
 }
 
 pub fn commands() -> Vec<Command> {
-    let nak = Settlement { first_sequence: 4, count: 2, outcome: Outcome::Nak.into(), delay_ms: 500, waits: false };
+    let nak = Settlement {
+        first_sequence: 4,
+        count: 2,
+        outcome: Outcome::Nak.into(),
+        delay_ms: 500,
+        ..Settlement::default()
+    };
     vec![
         Command::ConsumerPut(log::ConsumerPut {
             consumer: which(),

@@ -117,6 +117,6 @@ pub fn keyring_row() -> row::KeyringRow {
         is_complete: true,
         end_sequence: 9,
         is_idle: true,
-        entries: 0,
+        ..Default::default()
     }
 }

@@ -150,7 +150,7 @@ pub fn key_change_proof() -> KeyChangeProof {
 }
 
 fn tick() -> log::Proposal {
-    log::Proposal { at_ms: AT, command: Some(Command::Tick(log::Tick::default())) }
+    log::Proposal { at_ms: AT, command: Some(Command::Tick(log::Tick::default())), ..log::Proposal::default() }
 }
 
 pub fn commands() -> Vec<Command> {
@@ -333,6 +333,15 @@ pub fn commands() -> Vec<Command> {
             length: 4_096,
             hash: vec![6; 32].into(),
             expires_ms: AT + 1,
+            gaps: Vec::new(),
+        }),
+        Command::UploadChange(log::UploadChange {
+            room_id: id(4),
+            user: "alice".into(),
+            change: Some(unibus_proto::v1::UploadChange {
+                upload: Some(unibus_proto::v1::Upload { id: 7, parts: 2 }),
+                action: 1,
+            }),
         }),
         Command::WipeBegin(log::WipeBegin {}),
         Command::WipeDone(log::WipeDone { number: 3 }),
@@ -451,7 +460,9 @@ pub fn replies() -> Vec<Reply> {
         outcome(publish_outcome::Outcome::Duplicate(stored(7))),
         outcome(publish_outcome::Outcome::Reject(reject())),
     ];
+    let lost = vec![unibus_proto::v1::SequenceRange { start: 4, end: 6 }];
     let mut replies = vec![
+        Reply::Settled(unibus_proto::v1::AckResponse { lost, ..Default::default() }),
         Reply::Rejected(reject()),
         Reply::Done(log::Done {}),
         Reply::User(log::UserReply { user: Some(user()), created: true, access_version: 0 }),
@@ -509,7 +520,15 @@ pub fn room_row() -> row::RoomRow {
 }
 
 pub fn span_row() -> row::SpanRow {
-    row::SpanRow { first_sequence: 1, count: 2, bytes: 3, segment: 4, first_ms: AT, last_ms: AT + 1, expires_ms: 0 }
+    row::SpanRow {
+        first_sequence: 1,
+        count: 2,
+        bytes: 3,
+        segment: 4,
+        first_ms: AT,
+        last_ms: AT + 1,
+        ..Default::default()
+    }
 }
 
 pub fn retained_room_row() -> row::RoomRow {

@@ -34,6 +34,7 @@ use crate::publish;
 use crate::room;
 use crate::room::closing;
 use crate::room::epoch;
+use crate::room::files;
 use crate::room::timeline;
 use crate::rows::Rows;
 use crate::state;
@@ -71,6 +72,9 @@ impl<R: Rows> Machine<R> {
     pub fn apply(&mut self, entry: Entry, proposal: Proposal) -> Applied {
         debug_assert_eq!(entry.group, self.group, "an entry of another group's log");
         let mut step = Step::begin(self, proposal.at_ms);
+        if proposal.follows_outage {
+            step.record_outage();
+        }
         let unstarted = step.group.state;
         state::raise_revision_on_first_entry(&mut step.group);
         let started = step.group.state;
@@ -136,6 +140,7 @@ pub(crate) fn dispatch_command<R: Rows>(
         Command::RoomCreate(create) => room::create_room(step, create),
         Command::RosterAppend(append) => room::append_roster(step, append),
         Command::PublishBatch(batch) => publish::apply_publish_batch(step, batch),
+        Command::UploadChange(change) => files::change_upload(step, &change),
         Command::UserAttach(attach) => device::register_user_key(step, attach),
         Command::DeviceListPut(put) => device::put_device_list(step, put),
         Command::Tick(tick) => expiry::apply_tick(step, tick),
@@ -215,6 +220,7 @@ fn check_command_fits_group(group: GroupId, command: &Command) -> Result<(), Rej
         Command::RoomCreate(_) => ("RoomCreate", GroupKind::Shard),
         Command::RosterAppend(_) => ("RosterAppend", GroupKind::Shard),
         Command::PublishBatch(_) => ("PublishBatch", GroupKind::Shard),
+        Command::UploadChange(_) => ("UploadChange", GroupKind::Shard),
         Command::UserAttach(_) => ("UserAttach", GroupKind::Shard),
         Command::DeviceListPut(_) => ("DeviceListPut", GroupKind::Shard),
         Command::Tick(_) => ("Tick", GroupKind::Any),

@@ -8,7 +8,7 @@ use unibus_proto::principal::Principal;
 use unibus_proto::subject::Subject;
 use unibus_proto::{log, v1};
 
-use crate::deletion::rewrite::Rewrite;
+use crate::deletion::rewrite::{Gaps, Rewrite};
 
 /// The position of an entry in a Raft log. The entry's time is not stored here: it is the `at_ms` of the entry's
 /// proposal, or the previous entry's time if that is later.
@@ -66,6 +66,8 @@ pub enum Event {
     /// Sealed segment files were replaced by a single rewritten file. Each node writes that file from its own copies of
     /// the old ones.
     SegmentsRewritten(Box<Rewrite>),
+    /// Like [`SegmentsRewritten`](Self::SegmentsRewritten), for a file that also lacks entries above their rooms' floors.
+    SegmentsRewrittenWithGaps(Box<Rewrite>, Gaps),
     /// A member joined, left or got another role. Only shards emit this event.
     MemberChanged {
         /// The room whose membership changed.

@@ -1,6 +1,6 @@
 //! Handles the deadlines that the leader's `Tick` command drives. A tick deletes expired request answers, producers and
-//! message ids, collects unused keyrings, continues the sweeps of filters, removes expired messages from backlogs, and
-//! runs retention in the rooms that are due.
+//! message ids, collects unused keyrings, continues the sweeps of filters, removes expired messages from backlogs,
+//! deletes the parts of dropped files, and runs retention in the rooms that are due.
 
 use unibus_proto::log::Tick;
 use unibus_proto::v1::Reject;
@@ -11,7 +11,7 @@ use crate::e2e::keyring;
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::publish::{ids, producer};
 use crate::request;
-use crate::room::retention;
+use crate::room::{files, retention};
 use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
@@ -41,11 +41,13 @@ pub(crate) fn apply_tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<
     }
     ids::delete_expired_ids(step);
     filter::continue_sweeps(step);
+    files::delete_due_files(step);
     retention::enforce_in_due_rooms(step);
     for (room, expired) in backlog::skip_expired_messages(step) {
         if step.has_jobs_level() {
             deleted::remove_from_all_consumers(step, room, &expired);
         }
+        files::drop_files_named_in(step, room, &expired);
     }
     Ok(done())
 }
@@ -59,13 +61,14 @@ pub(crate) fn next_deadline<R: Rows>(rows: &R) -> Option<u64> {
         let (key, _) = rows.scan(&from, &to, 1).into_iter().next()?;
         match Key::parse(&key)? {
             Key::RequestExpiry(at, _) | Key::ProducerExpiry(at, ..) | Key::RetentionDue(at, _) => Some(at),
+            Key::FileDue(at, ..) => Some(at),
             Key::KeyringDue(at, ..) | Key::TicketDue(at, ..) | Key::IdsDue(at, _) | Key::Expiring(at, ..) => Some(at),
             _ => None,
         }
     };
     DEADLINE_KINDS
         .into_iter()
-        .chain([ordinal::IDS_DUE, ordinal::RETENTION_DUE, ordinal::EXPIRING])
+        .chain([ordinal::IDS_DUE, ordinal::RETENTION_DUE, ordinal::EXPIRING, ordinal::FILE_DUE])
         .filter_map(first)
         .min()
 }

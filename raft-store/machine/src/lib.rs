@@ -24,7 +24,7 @@
 //!     actor: "local".into(),
 //!     origin: "local socket of n1".into(),
 //! };
-//! let proposal = Proposal { at_ms: 1_000, command: Some(Command::UserAdd(add)) };
+//! let proposal = Proposal { at_ms: 1_000, command: Some(Command::UserAdd(add)), ..Proposal::default() };
 //! let entry = Entry { group: GroupId::META, index: 1, term: 1 };
 //! let applied = meta.apply(entry, proposal.clone());
 //!
@@ -83,7 +83,7 @@ pub use apply::Machine;
 pub use backlog::is_search;
 pub use certificate::{CertificateError, Certified, verify_certificates};
 pub use consumer::KEYS_AHEAD_MAX;
-pub use deletion::rewrite::{FLOORS_MAX, Omissions, Rewrite};
+pub use deletion::rewrite::{FLOORS_MAX, GAPS_MAX, Gaps, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, takes_guests, uses_keyrings, verify_keyring};
 pub use event::{Applied, Entry, Event, StoredDelivery};
 pub use limits::Limits;

@@ -82,6 +82,18 @@ pub const REVIVED_DROPPED: &str = "revived-dropped";
 /// Planted bug: lets a work queue delete jobs that were skipped by a user who may not purge.
 pub const READER_DELETES_JOBS: &str = "reader-deletes-jobs";
 
+/// Planted bug: applies the result of a delivery that is over.
+pub const STALE_RESULT_ACCEPTED: &str = "stale-result-accepted";
+
+/// Planted bug: lets an outage use up the leases of running jobs.
+pub const OUTAGE_ENDS_LEASES: &str = "outage-ends-leases";
+
+/// Planted bug: lets a work queue delete finished jobs only up to the first unfinished one.
+pub const FINISHED_JOBS_KEPT: &str = "finished-jobs-kept";
+
+/// Planted bug: lets the parts of an incomplete file push out older messages.
+pub const PARTS_COUNTED_EARLY: &str = "parts-counted-early";
+
 /// Planted bug: confirms an erase, but leaves the message unchanged.
 pub const ERASE_IGNORED: &str = "erase-ignored";
 

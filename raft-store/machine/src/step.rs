@@ -1,6 +1,8 @@
 //! The context in which the command handlers apply one log entry.
 
-use unibus_proto::feature::{JOBS_LEVEL, KEYRINGS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL};
+use unibus_proto::feature::{
+    GAPS_LEVEL, JOBS_LEVEL, KEYRINGS_LEVEL, LEASES_LEVEL, UPLOADS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL,
+};
 use unibus_proto::id::{ClusterId, GroupId};
 use unibus_proto::log;
 use unibus_proto::row::GroupRow;
@@ -70,6 +72,25 @@ impl<'a, R: Rows> Step<'a, R> {
     /// deliveries.
     pub(crate) fn has_jobs_level(&self) -> bool {
         self.group.feature_level >= JOBS_LEVEL
+    }
+
+    /// Returns whether this shard can delete entries above the floor of their room.
+    pub(crate) fn has_gaps_level(&self) -> bool {
+        self.group.feature_level >= GAPS_LEVEL
+    }
+
+    /// Returns whether this shard knows which parts make a file.
+    pub(crate) fn has_uploads_level(&self) -> bool {
+        self.group.feature_level >= UPLOADS_LEVEL
+    }
+
+    /// Records that the shard may have been unable to commit since its previous entry. Consumers extend their leases by
+    /// that time when they are next read.
+    pub(crate) fn record_outage(&mut self) {
+        if self.group.feature_level >= LEASES_LEVEL {
+            self.group.outages_ms += self.group.at_ms - self.before.at_ms;
+            self.group.outage_ended_ms = self.group.at_ms;
+        }
     }
 
     /// True if this shard rewrites its segments, and wipes deleted bytes.

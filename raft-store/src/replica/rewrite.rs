@@ -105,13 +105,16 @@ impl<E: Env> Replica<E> {
     async fn write_pending_rewrites(&self, rewrite_limiter: &RewriteLimiter<E>, repair: &Repair<E>) -> bool {
         let was_stuck = self.is_rewrite_stuck.load(Ordering::Relaxed);
         let mut is_stuck = false;
-        for rewrite in self.segments.pending() {
+        for pending in self.segments.pending() {
             let written = {
                 let _turn = rewrite_limiter.write_lock.lock().await;
-                self.segments.write_rewrite(&rewrite, &rewrite_limiter.rate_limiter).await
+                self.segments.write_rewrite(&pending, &rewrite_limiter.rate_limiter).await
             };
             let Err(error) = written else { continue };
-            if was_stuck && !matches!(error, CopyError::Write(_)) && self.fetch_rewritten_file(&rewrite, repair).await {
+            if was_stuck
+                && !matches!(error, CopyError::Write(_))
+                && self.fetch_rewritten_file(&pending.rewrite, repair).await
+            {
                 continue;
             }
             tracing::warn!(
@@ -142,7 +145,8 @@ mod tests {
     #[test]
     fn a_rewrite_is_found_in_its_proposal() {
         let rewrite = SegmentRewrite { length: 7, ..SegmentRewrite::default() };
-        let proposal = Proposal { at_ms: 1, command: Some(Command::SegmentRewrite(rewrite.clone())) };
+        let proposal =
+            Proposal { at_ms: 1, command: Some(Command::SegmentRewrite(rewrite.clone())), ..Proposal::default() };
         assert_eq!(RewriteOnlyProposal::decode(&proposal.encode_to_vec()[..]).unwrap().rewrite, Some(rewrite));
     }
 }

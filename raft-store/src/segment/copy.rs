@@ -7,7 +7,7 @@
 use std::io;
 
 use bytes::{Bytes, BytesMut};
-use unibus_machine::{Omissions, StoredDelivery};
+use unibus_machine::{Gaps, Omissions, StoredDelivery};
 use unibus_proto::delivery::{expired, expires_ms, put_expires_ms};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
@@ -68,18 +68,18 @@ impl KeptRun {
 
 impl<E: Env> Segments<E> {
     /// Builds the compacted segment file `id` by copying the records of `sources`, leaving out the deleted data that
-    /// `omissions` lists. Writes the result to `file` if one is given, and otherwise only computes its length and hash.
+    /// `omissions` and `gaps` list. Writes the result to `file` if one is given, and otherwise only computes its length and hash.
     pub(super) async fn copy_surviving_records(
         &self,
         sources: &[Sealed],
-        (id, omissions): (u64, &Omissions),
+        (id, omissions, gaps): (u64, &Omissions, &Gaps),
         file: Option<&<E::Disk as Disk>::File>,
         rate_limiter: &RateLimiter<E>,
     ) -> Result<RewrittenFile, CopyError> {
         let mut new = RewriteFileBuilder::new(self.owner, id, file);
         let mut unpaid = 0;
         for source in sources {
-            let kept = self.find_kept_runs(source, omissions).await?;
+            let kept = self.find_kept_runs(source, omissions, gaps).await?;
             let mut rest = &kept[..];
             while !rest.is_empty() {
                 let (piece, later) = rest.split_at(count_runs_in_one_read(rest));
@@ -89,7 +89,9 @@ impl<E: Env> Segments<E> {
                 for kept in piece {
                     let own = bytes.slice((kept.run.offset - begin) as usize..(kept.end() - begin) as usize);
                     for delivery in self.decode_run(kept.room, (kept.first, kept.run), kept.from, own)? {
-                        new.push(kept.room, delivery, omissions)?;
+                        if gaps.count_in(kept.room, delivery.sequence.0..delivery.sequence.0 + 1) == 0 {
+                            new.push(kept.room, delivery, omissions)?;
+                        }
                     }
                 }
                 unpaid += (bytes.len() as u64).max(READ_GAP_BYTES_MAX);
@@ -103,12 +105,22 @@ impl<E: Env> Segments<E> {
     }
 
     /// Returns the runs (consecutive records of one room) in `source` that still have undeleted records, in file order.
-    async fn find_kept_runs(&self, source: &Sealed, omissions: &Omissions) -> Result<Vec<KeptRun>, TimelineError> {
+    async fn find_kept_runs(
+        &self,
+        source: &Sealed,
+        omissions: &Omissions,
+        gaps: &Gaps,
+    ) -> Result<Vec<KeptRun>, TimelineError> {
         let mut kept = Vec::new();
         for (room, runs) in self.read_file_index(source).await? {
             let floor = omissions.floors.get(&room).copied().unwrap_or(0);
             let from = Sequence(floor.saturating_add(u64::from(mutants::is("rewrite-drops-one-more"))));
-            kept.extend(runs.from(source.entry.id, from).map(|(first, run)| KeptRun { room, from, first, run }));
+            let has_kept_records = |(first, run): &(Sequence, Run)| {
+                let above_floor = first.0.max(from.0)..first.0 + u64::from(run.count);
+                run.bytes > 0 && gaps.count_in(room, above_floor.clone()) < above_floor.end - above_floor.start
+            };
+            let runs = runs.from(source.entry.id, from).filter(has_kept_records);
+            kept.extend(runs.map(|(first, run)| KeptRun { room, from, first, run }));
         }
         kept.sort_unstable_by_key(|kept| kept.run.offset);
         Ok(kept)
@@ -153,6 +165,7 @@ impl<'a, F: DiskFile> RewriteFileBuilder<'a, F> {
         }
         let at = self.open.length() + self.buffer.len() as u64;
         self.owner.encode_record(self.id, at, room, &delivery, &mut self.buffer);
+        self.open.index_gap_before(room, delivery.sequence).map_err(CopyError::UnexpectedContent)?;
         self.open
             .index_record(room, delivery.sequence, at, record_bytes(&delivery) as u32)
             .map_err(CopyError::UnexpectedContent)

@@ -7,7 +7,7 @@ use std::ops::{Range, RangeBounds};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use unibus_machine::{Rewrite, StoredDelivery};
+use unibus_machine::{Gaps, Rewrite, StoredDelivery};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
@@ -35,7 +35,7 @@ pub struct SegmentCatalog {
     sealed: BTreeMap<u64, Sealed>,
     /// The rewrites (compactions) that the log has ordered but whose new files are not written yet, keyed by the number
     /// of the last segment that each covers. The old files stay in `sealed` until then.
-    pending_rewrites: BTreeMap<u64, Arc<Rewrite>>,
+    pending_rewrites: BTreeMap<u64, Arc<PendingRewrite>>,
     /// Number of rewrites (compactions) whose new files have replaced the old ones.
     completed_rewrites: u64,
     /// The length in bytes of each segment file that the shard no longer needs, by file id.
@@ -51,6 +51,13 @@ pub struct SegmentCatalog {
     /// The segment and offset up to which all appended bytes are written to their files.
     written_up_to: (u64, u64),
     unwritten_bytes: u64,
+}
+
+/// A rewrite that the log has ordered, and whose file is not written yet.
+pub struct PendingRewrite {
+    pub rewrite: Rewrite,
+    /// The deleted records above their rooms' floors that the new file leaves out.
+    pub gaps: Gaps,
 }
 
 /// A sealed segment file, which is complete and never changes.
@@ -113,6 +120,17 @@ impl OpenSegment {
     /// Adds `bytes` to the file's length and running hash.
     pub fn extend(&mut self, bytes: &[u8]) {
         self.hasher.update(bytes);
+    }
+
+    /// Records in the index that the file lacks the room's records between its previous one and `sequence`, if any.
+    pub fn index_gap_before(&mut self, room: RoomId, sequence: Sequence) -> Result<(), String> {
+        let Some(index) = self.rooms.get_mut(&room).filter(|index| sequence > index.end()) else { return Ok(()) };
+        let span = u32::try_from(sequence.0 - index.first.0).ok().filter(|span| *span < u32::MAX);
+        let span = span.ok_or_else(|| format!("room {room}: sequence {sequence} is too far from {}", index.first))?;
+        index.runs.push(RunAt { offset: 0, bytes: 0, count: span - index.count });
+        index.count = span;
+        self.last_room = None;
+        Ok(())
     }
 
     /// Adds a record to the file's index. Fails if `sequence` does not follow the room's previous record.
@@ -209,7 +227,7 @@ impl SegmentCatalog {
     /// Removes a completed segment file from the list, even if it is a compacted file that is not written yet. `last`
     /// is the number of the file's last segment. Returns the ids of the files on disk that held its records.
     pub fn drop_sealed(&mut self, last: u64) -> Vec<u64> {
-        let first = self.pending_rewrites.remove(&last).map_or(last, |rewrite| rewrite.first);
+        let first = self.pending_rewrites.remove(&last).map_or(last, |pending| pending.rewrite.first);
         self.drop_sealed_range(first, last)
     }
 
@@ -228,22 +246,23 @@ impl SegmentCatalog {
 
     /// Records that a rewrite (compaction) of segment files is waiting to be written. Earlier waiting rewrites of the
     /// same segments are merged into this one, and their own files are never written.
-    pub fn plan(&mut self, mut rewrite: Rewrite) {
+    pub fn plan(&mut self, mut rewrite: Rewrite, mut gaps: Gaps) {
         let last = last_segment(rewrite.id);
         for (_, earlier) in self.pending_rewrites.extract_if(rewrite.first..=last, |_, _| true) {
-            rewrite.omissions.extend(&earlier.omissions);
+            rewrite.omissions.extend(&earlier.rewrite.omissions);
+            earlier.gaps.ranges().for_each(|(room, range)| gaps.insert(room, range));
         }
-        self.pending_rewrites.insert(last, Arc::new(rewrite));
+        self.pending_rewrites.insert(last, Arc::new(PendingRewrite { rewrite, gaps }));
     }
 
     /// Returns the rewrites whose files are not written yet, in segment order.
-    pub fn pending(&self) -> impl Iterator<Item = &Arc<Rewrite>> {
+    pub fn pending(&self) -> impl Iterator<Item = &Arc<PendingRewrite>> {
         self.pending_rewrites.values()
     }
 
     /// Returns whether `id` is the file of a rewrite that is not written yet.
     pub fn is_pending(&self, id: u64) -> bool {
-        self.pending_rewrites.get(&last_segment(id)).is_some_and(|rewrite| rewrite.id == id)
+        self.pending_rewrites.get(&last_segment(id)).is_some_and(|pending| pending.rewrite.id == id)
     }
 
     /// Replaces the source files of a rewrite with its newly written file, and returns their ids. Does nothing if the

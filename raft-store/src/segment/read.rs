@@ -73,6 +73,10 @@ impl<E: Env> Segments<E> {
     ) -> Result<Sequence, TimelineError> {
         let mut runs = runs.peekable();
         while let Some((first, mut run)) = runs.next() {
+            if run.bytes == 0 {
+                // These records were deleted after the caller had looked.
+                return Err(TimelineError::NotFound);
+            }
             // Adjacent runs are read together, since each read is a trip to the I/O threads and back.
             while batch.has_room_after_run(&run, first, next)
                 && let Some((_, adjacent)) = runs.next_if(|(_, other)| run.is_before(other))

@@ -10,14 +10,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use unibus_machine::{Omissions, Rewrite};
+use unibus_machine::{Gaps, Omissions, Rewrite};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use super::copy::{CopyError, RewrittenFile};
 use super::footer::{RoomRuns, Summary};
 use super::format::last_segment;
-use super::ledger::Sealed;
+use super::ledger::{PendingRewrite, Sealed};
 use super::lookup::RecordLocation;
 use super::{SegmentEntry, Segments, TimelineError, load, segment_path};
 use crate::env::{Disk, DiskFile, Env, OpenMode, sleep};
@@ -38,7 +38,8 @@ impl SegmentEntry {
 }
 
 impl<E: Env> Segments<E> {
-    /// Returns the number of records in a sealed file, and their total size in bytes.
+    /// Returns the number of records in a sealed file, and their total size in bytes. The number includes the records that a
+    /// rewrite has left out between two others of their room.
     pub(crate) async fn count_records_and_bytes(&self, id: u64) -> Result<(u64, u64), TimelineError> {
         let sealed = self.sealed_file(id)?;
         let mut records = 0;
@@ -71,11 +72,11 @@ impl<E: Env> Segments<E> {
     pub(crate) async fn dry_run_rewrite(
         &self,
         sources: &[u64],
-        (id, omissions): (u64, &Omissions),
+        (id, omissions, gaps): (u64, &Omissions, &Gaps),
         rate_limiter: &RateLimiter<E>,
     ) -> Result<RewrittenFile, CopyError> {
         let sources: Vec<_> = sources.iter().map(|id| self.sealed_file(*id)).collect::<Result<_, _>>()?;
-        self.copy_surviving_records(&sources, (id, omissions), None, rate_limiter).await
+        self.copy_surviving_records(&sources, (id, omissions, gaps), None, rate_limiter).await
     }
 
     fn sealed_file(&self, id: u64) -> Result<Sealed, TimelineError> {
@@ -85,7 +86,12 @@ impl<E: Env> Segments<E> {
     /// Queues a rewrite (compaction) of segment files that the log has ordered, and wakes the task that writes the new
     /// file.
     pub fn plan(&self, rewrite: Rewrite) {
-        self.catalog().plan(rewrite);
+        self.plan_with_gaps(rewrite, Gaps::default());
+    }
+
+    /// Like [`plan`](Self::plan), for a file that also leaves out `gaps`.
+    pub(crate) fn plan_with_gaps(&self, rewrite: Rewrite, gaps: Gaps) {
+        self.catalog().plan(rewrite, gaps);
         self.planned.update(|planned| *planned += 1);
     }
 
@@ -95,7 +101,7 @@ impl<E: Env> Segments<E> {
     }
 
     /// The rewrites whose files are not written yet.
-    pub(crate) fn pending(&self) -> Vec<Arc<Rewrite>> {
+    pub(crate) fn pending(&self) -> Vec<Arc<PendingRewrite>> {
         self.catalog().pending().cloned().collect()
     }
 
@@ -103,14 +109,15 @@ impl<E: Env> Segments<E> {
     /// remove them are not written yet.
     pub(crate) fn erasing(&self, room: RoomId) -> BTreeSet<u64> {
         let catalog = self.catalog();
-        let erased = catalog.pending().flat_map(|rewrite| rewrite.omissions.erased.range((room, 0)..=(room, u64::MAX)));
+        let erased =
+            catalog.pending().flat_map(|pending| pending.rewrite.omissions.erased.range((room, 0)..=(room, u64::MAX)));
         erased.map(|(_, sequence)| *sequence).collect()
     }
 
     /// Returns whether the disk has space for the pending rewrites plus `bytes`. Also returns true if the free space is
     /// unknown or the store is stopping.
     pub(crate) async fn has_space_for(&self, bytes: u64) -> bool {
-        let needed = self.pending().iter().fold(bytes, |sum, rewrite| sum.saturating_add(rewrite.length));
+        let needed = self.pending().iter().fold(bytes, |sum, pending| sum.saturating_add(pending.rewrite.length));
         self.is_stopping() || self.env.disk().free_bytes(&self.dir).await.ok().is_none_or(|free| free >= needed)
     }
 
@@ -129,7 +136,7 @@ impl<E: Env> Segments<E> {
     /// to it. Does nothing if a later log entry has made the rewrite unnecessary.
     pub(crate) async fn write_rewrite(
         &self,
-        rewrite: &Rewrite,
+        PendingRewrite { rewrite, gaps }: &PendingRewrite,
         rate_limiter: &RateLimiter<E>,
     ) -> Result<(), CopyError> {
         let sources: Vec<_> = {
@@ -139,7 +146,7 @@ impl<E: Env> Segments<E> {
             }
             catalog.sealed_files_in(rewrite.first..=last_segment(rewrite.id)).cloned().collect()
         };
-        match self.write_rewritten_file(&sources, rewrite, rate_limiter).await {
+        match self.write_rewritten_file(&sources, (rewrite, gaps), rate_limiter).await {
             Ok(summary) => self.switch_to_rewritten_file(rewrite, summary),
             Err(error) => {
                 // The file takes space that may be missing. After a failed sync, its contents are unknown too.
@@ -155,13 +162,14 @@ impl<E: Env> Segments<E> {
     async fn write_rewritten_file(
         &self,
         sources: &[Sealed],
-        rewrite: &Rewrite,
+        (rewrite, gaps): (&Rewrite, &Gaps),
         rate_limiter: &RateLimiter<E>,
     ) -> Result<Summary, CopyError> {
         let disk = self.env.disk();
         let file = disk.open(&self.rewrite_temp_path(), OpenMode::Truncate).await?;
-        let copied =
-            self.copy_surviving_records(sources, (rewrite.id, &rewrite.omissions), Some(&file), rate_limiter).await?;
+        let copied = self
+            .copy_surviving_records(sources, (rewrite.id, &rewrite.omissions, gaps), Some(&file), rate_limiter)
+            .await?;
         if copied.entry != SegmentEntry::of(rewrite) {
             let found = copied.entry.length;
             return Err(CopyError::UnexpectedContent(format!(

@@ -34,7 +34,7 @@ async fn machine(dir: &Path, config: ReplicaConfig) -> StateMachine<TestEnv> {
 }
 
 fn entry(index: u64, command: Command) -> Entry {
-    let proposal = log::Proposal { at_ms: 1_000, command: Some(command) };
+    let proposal = log::Proposal { at_ms: 1_000, command: Some(command), ..log::Proposal::default() };
     Entry { log_id: log_id(1, NodeId(1), index), payload: Payload::Normal(Proposal(proposal.encode_to_vec().into())) }
 }
 

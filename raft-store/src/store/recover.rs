@@ -32,7 +32,7 @@ pub(super) async fn append_sole_member_entries<E: Env>(
     let members = BTreeMap::from([(node, Member { directory: identity.directory })]);
     let alone = Membership::new(vec![BTreeSet::from([node])], members).map_err(io::Error::other)?;
     let recovery = Recovery { node_id: node.0, history: at_ms, ..Recovery::default() };
-    let recovery = log::Proposal { at_ms, command: Some(Command::Recovery(recovery)) };
+    let recovery = log::Proposal { at_ms, command: Some(Command::Recovery(recovery)), ..log::Proposal::default() };
     let payloads = [Payload::Membership(alone), Payload::Normal(Proposal(recovery.encode_to_vec().into()))];
     let entries = (last.index + 1..).zip(payloads);
     let entries = entries.map(|(index, payload)| to_wal_entry(Entry { log_id: log_id(term, node, index), payload }));

@@ -92,7 +92,7 @@ impl Restored {
         let membership = Membership::new(vec![voters], members.collect::<BTreeMap<_, _>>());
         let membership = membership.map_err(std::io::Error::other)?;
         let command = Some(Command::Recovery(self.recovery.clone()));
-        let recovery = log::Proposal { at_ms: self.at_ms, command }.encode_to_vec();
+        let recovery = log::Proposal { at_ms: self.at_ms, command, ..log::Proposal::default() }.encode_to_vec();
         let payloads = [Payload::Membership(membership), Payload::Normal(Proposal(recovery.into()))];
         let entries = (last.index + 1..).zip(payloads);
         let entries =

@@ -170,7 +170,7 @@ impl<E: Env> LogTrimmer<E> {
 /// Returns a proposal that changes nothing but adds a log entry. The command that advances time (a tick) cannot serve
 /// here, because it would expire messages even while the cluster's time is uncertain.
 fn empty_proposal() -> Proposal {
-    Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch::default())) }
+    Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch::default())), ..Proposal::default() }
 }
 
 #[cfg(test)]

@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use prost::Message;
 use unibus_machine::{FEATURE_LEVEL, STATE_LEVEL, WIPES_LEVEL};
+use unibus_proto::delivery::deleted;
 use unibus_proto::id::NodeId;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{
-    FeatureLevel, MessageErase, Proposal, RoomPurge, SegmentSealed, StateTick, StateWrite, WipeBegin,
+    FeatureLevel, MessageErase, Proposal, RoomPurge, SegmentSealed, StateTick, StateWrite, Tick, UploadChange,
+    WipeBegin,
 };
-use unibus_proto::v1::{StateContent, StateKind, StateTerms, WriteStateRequest};
+use unibus_proto::v1::upload_change::Action;
+use unibus_proto::v1::{self, StateContent, StateKind, StateTerms, Upload, WriteStateRequest};
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::sleep;
 use unibus_raft_store::testing::FREE_BYTES_FILE;
@@ -242,7 +245,10 @@ async fn outdate_values(lab: &Lab) {
     let leader = lab.nodes[&lab.leader(SHARD).await].group(SHARD);
     let at_ms = leader.view(|machine| machine.log_time()) + 2 * 3_600_000;
     let tick = Command::StateTick(StateTick { log_ms: at_ms, ..Default::default() });
-    leader.propose(Proposal { at_ms, command: Some(tick) }.encode_to_vec().into()).await.expect("committed");
+    leader
+        .propose(Proposal { at_ms, command: Some(tick), ..Proposal::default() }.encode_to_vec().into())
+        .await
+        .expect("committed");
 }
 
 async fn assert_values_wiped(lab: &Lab, node: u64) {
@@ -317,4 +323,48 @@ async fn an_upgrade_schedules_a_wipe_for_the_values_that_older_nodes_have_left()
     lab.agree(SHARD, raised.index).await;
 
     assert!(needs_wipe());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_entries_between_kept_ones_leave_the_files_of_every_node() {
+    let mut lab = Lab::formed(StoreConfig { checkpoint_log_bytes: 4 << 10, ..Lab::small() }).await;
+    let ada = Person::new("ada");
+    let room = room_id(QUIET);
+    lab.propose(SHARD, Command::FeatureLevel(FeatureLevel { level: FEATURE_LEVEL })).await;
+    lab.propose(SHARD, ada.create(QUIET)).await;
+    // The parts of two uploads alternate with messages. Their deletion takes two rewrites of each file.
+    for round in 0..ROUNDS {
+        let mut group = ada.group(QUIET, "p", 2 * round + 1, &[&format!("<part> {}", "x".repeat(4_000)), "<kept>"]);
+        group.messages[0].part = true;
+        group.messages[0].upload = Some(Upload { id: 1 + round % 2, parts: round / 2 });
+        lab.propose(SHARD, publish(vec![group])).await;
+    }
+    lab.agree(SHARD, seal(&lab).await).await;
+    let mut expected = lab.timeline(1, room).await;
+
+    for id in [1, 2] {
+        let change = Some(v1::UploadChange { upload: Some(Upload { id, parts: 0 }), action: Action::Abandon.into() });
+        lab.propose(
+            SHARD,
+            Command::UploadChange(UploadChange { room_id: room.to_bytes(), user: "ada".into(), change }),
+        )
+        .await;
+        lab.propose(SHARD, Command::Tick(Tick::default())).await;
+        begin_wipe(&lab).await;
+        for node in 1..=3 {
+            eventually("the wipe", || (lab.nodes[&node].group(SHARD).wiped() == id).then_some(())).await;
+        }
+    }
+
+    expected.iter_mut().skip(1).step_by(2).for_each(|part| part.bytes = deleted(part.sequence.0));
+    for node in 1..=3 {
+        compacted(&lab, node).await;
+        assert_eq!(files_with(&lab.dir_of(node), "<part>"), [] as [PathBuf; 0]);
+        lab.kill(node).await;
+    }
+    lab.start_together([1, 2, 3]).await;
+    lab.agree(SHARD, lab.propose(SHARD, Command::Tick(Tick::default())).await.index).await;
+    for node in 1..=3 {
+        assert_eq!(lab.timeline(node, room).await, expected, "node {node}");
+    }
 }

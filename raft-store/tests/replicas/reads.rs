@@ -25,7 +25,7 @@ fn hasty() -> StoreConfig {
 }
 
 fn encoded(command: Command) -> Bytes {
-    Proposal { at_ms: 1_000, command: Some(command) }.encode_to_vec().into()
+    Proposal { at_ms: 1_000, command: Some(command), ..Proposal::default() }.encode_to_vec().into()
 }
 
 /// The leader has a single thread, which waits to apply entries while a reader looks at the group's state.

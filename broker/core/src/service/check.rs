@@ -86,6 +86,11 @@ pub(super) fn validate_publish_size(request: &PublishRequest) -> Outcome<()> {
             "find_ids: found beside messages or on a stream; look ids up in a call of their own",
         ));
     }
+    if request.upload_change.is_some() {
+        return Err(Failure::invalid(
+            "upload_change: found beside messages or on a stream; change an upload in a call of its own",
+        ));
+    }
     request.messages.iter().filter_map(|message| message.id.as_deref()).try_for_each(unibus_machine::check_id)?;
     let bytes: usize = request.messages.iter().map(|message| message.body.len() + headers_bytes(message)).sum();
     if bytes > BATCH_BYTES_MAX {

@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn a_stamped_proposal_decodes_to_the_same_command() {
-        let bare = Proposal { at_ms: 0, command: Some(Command::Tick(Tick::default())) };
+        let bare = Proposal { at_ms: 0, command: Some(Command::Tick(Tick::default())), ..Proposal::default() };
         let bytes = stamped(1_700_000_000_000, &bare.encode_to_vec()[..]);
         assert_eq!(bytes.as_ref(), Proposal { at_ms: 1_700_000_000_000, ..bare }.encode_to_vec());
     }

@@ -64,7 +64,7 @@ impl<E: Env> Shards<E> {
     /// Commits a command, in an entry of its own or together with others.
     pub(super) async fn commit_command(&self, group: GroupId, command: Command) -> Result<Committed, Failure> {
         let lane = self.slot(group)?.commands.queue_for(&command);
-        let proposal = Proposal { at_ms: 0, command: Some(command) };
+        let proposal = Proposal { at_ms: 0, command: Some(command), ..Proposal::default() };
         let bytes = proposal.encoded_len();
         let _reserved = self.inner.command_budget.reserve(bytes + COMMAND_OVERHEAD_BYTES)?;
         let deadline = now::<E>() + self.silence_max();
@@ -134,7 +134,11 @@ async fn propose_command_entry<E: Env>(shards: Shards<E>, group: GroupId, entry:
         entry.into_iter().map(|waiting| (waiting.proposal, (waiting.answer, waiting._reserved))).unzip();
     let proposal = match commands.len() {
         1 => commands.remove(0),
-        _ => Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch { commands })) },
+        _ => Proposal {
+            at_ms: 0,
+            command: Some(Command::CommandBatch(CommandBatch { commands })),
+            ..Proposal::default()
+        },
     };
     let results = match shards.propose_until(group, proposal.encode_to_vec().into(), deadline).await {
         Ok(committed) => split_reply(group, committed, answers.len()),

@@ -10,6 +10,7 @@ mod entries;
 mod fitness;
 mod geography;
 mod leaders;
+mod outage;
 pub mod placement;
 pub mod propose;
 mod refusals;
@@ -39,6 +40,7 @@ use clock::LogClock;
 use commands::CommandQueues;
 use fitness::LeaderFitness;
 use geography::OwnPlacement;
+use outage::Uptime;
 use staleness::Staleness;
 
 /// The Raft groups of this node, and the connections to their leaders. Clones share all state.
@@ -73,6 +75,7 @@ struct GroupSlot<E: Env> {
     batcher: Batcher,
     commands: CommandQueues<E>,
     staleness: Staleness<E>,
+    uptime: Uptime,
     /// Held while the leadership is handed over: openraft silently accepts a second transfer.
     hand_over_lock: tokio::sync::Mutex<()>,
     /// True while a task waits for the next deadline of the group's keys, locks or schedules.
@@ -97,6 +100,7 @@ impl<E: Env> Shards<E> {
                 batcher,
                 commands,
                 staleness: Staleness::new(),
+                uptime: Uptime::default(),
                 hand_over_lock,
                 has_state_timer: false.into(),
             }
@@ -124,6 +128,7 @@ impl<E: Env> Shards<E> {
             }
         }
         spawn::<E>(tick::run(shards.clone()));
+        spawn::<E>(outage::run(shards.clone()));
         spawn::<E>(leaders::run(shards.clone()));
         shards
     }

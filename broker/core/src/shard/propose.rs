@@ -55,7 +55,7 @@ impl UnstampedProposal {
         match self {
             Self::Encoded(bytes) => at_ms.map_or_else(|| bytes.clone(), |at_ms| clock::stamped(at_ms, &bytes[..])),
             Self::Command(command) => {
-                let stamp = Proposal { at_ms: at_ms.unwrap_or_default(), command: None };
+                let stamp = Proposal { at_ms: at_ms.unwrap_or_default(), command: None, ..Proposal::default() };
                 let mut bytes = Vec::with_capacity(stamp.encoded_len() + command.encoded_len());
                 stamp.encode_raw(&mut bytes);
                 command.encode(&mut bytes);
@@ -142,7 +142,8 @@ impl<E: Env> Shards<E> {
     /// Commits a no-op and returns its log index. The no-op gets an entry of its own, because in a batch it could be
     /// refused together with other commands.
     pub async fn propose_nothing(&self, group: GroupId) -> Result<u64, Failure> {
-        let nothing = Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch::default())) };
+        let nothing =
+            Proposal { at_ms: 0, command: Some(Command::CommandBatch(CommandBatch::default())), ..Proposal::default() };
         let deadline = now::<E>() + self.silence_max();
         self.propose_until(group, nothing.encode_to_vec().into(), deadline).await.map(|committed| committed.index)
     }
@@ -211,7 +212,7 @@ impl<E: Env> Shards<E> {
         deadline: &mut Deadline<E>,
     ) -> AttemptOutcome {
         let stamped = match self.stamp(group) {
-            Ok(at_ms) => proposal.encode(Some(at_ms)),
+            Ok(at_ms) => self.mark_if_after_outage(group, at_ms, proposal.encode(Some(at_ms))),
             // The leader has just started, and is about to learn the agreed time.
             Err(_) => return AttemptOutcome::Retry(None),
         };
@@ -442,7 +443,8 @@ mod tests {
     fn both_forms_of_a_proposal_are_encoded_as_prost_would() {
         let groups = vec![PublishGroup { first_number: 7, ..PublishGroup::default() }];
         let command = Command::PublishBatch(PublishBatch { groups });
-        let expected = |at_ms| Proposal { at_ms, command: Some(command.clone()) }.encode_to_vec();
+        let expected =
+            |at_ms| Proposal { at_ms, command: Some(command.clone()), ..Proposal::default() }.encode_to_vec();
         for proposal in
             [UnstampedProposal::Encoded(expected(0).into()), UnstampedProposal::Command(Box::new(command.clone()))]
         {

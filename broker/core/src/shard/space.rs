@@ -180,6 +180,7 @@ pub(super) fn is_allowed_on_full_disk(command: &Command) -> bool {
         | Command::ConsumerFetch(_)
         | Command::ConsumerRemove(_)
         | Command::ConsumerAck(_)
+        | Command::UploadChange(_)
         | Command::FeatureLevel(_) => true,
         Command::CommandBatch(batch) => {
             batch.commands.iter().all(|one| one.command.as_ref().is_some_and(is_allowed_on_full_disk))
@@ -212,16 +213,18 @@ mod tests {
     use super::*;
 
     fn little(command: Command) -> bool {
-        is_encoded_allowed_on_full_disk(&Proposal { at_ms: 0, command: Some(command) }.encode_to_vec().into())
+        is_encoded_allowed_on_full_disk(
+            &Proposal { at_ms: 0, command: Some(command), ..Proposal::default() }.encode_to_vec().into(),
+        )
     }
 
     #[test]
     fn retention_goes_on_while_messages_are_refused() {
-        let tick = || Proposal { at_ms: 0, command: Some(Command::Tick(Tick::default())) };
+        let tick = || Proposal { at_ms: 0, command: Some(Command::Tick(Tick::default())), ..Proposal::default() };
         let publish = Command::PublishBatch(PublishBatch::default());
         assert!(little(Command::Tick(Tick::default())) && !little(publish.clone()));
         assert!(little(Command::CommandBatch(CommandBatch { commands: vec![tick(), tick()] })));
-        let mixed = vec![tick(), Proposal { at_ms: 0, command: Some(publish) }];
+        let mixed = vec![tick(), Proposal { at_ms: 0, command: Some(publish), ..Proposal::default() }];
         assert!(!little(Command::CommandBatch(CommandBatch { commands: mixed })));
     }
 

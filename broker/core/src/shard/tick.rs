@@ -82,7 +82,8 @@ impl<E: Env> Shards<E> {
     /// Proposes a `Tick` command that records that the log's timestamps are ahead of most nodes' clocks. The command's
     /// own timestamp is `agreed_ms`, the time on which those clocks agree.
     async fn propose_time_in_doubt(&self, group: GroupId, agreed_ms: u64) -> Result<(), Failure> {
-        let tick = Proposal { at_ms: agreed_ms, command: Some(Command::Tick(Tick { in_doubt: true })) };
+        let tick =
+            Proposal { at_ms: agreed_ms, command: Some(Command::Tick(Tick { in_doubt: true })), ..Proposal::default() };
         let (replica, tick) = (self.group(group)?, tick.encode_to_vec().into());
         self.check_disk_space(replica, &tick)?;
         match timeout::<E, _>(self.silence_max(), replica.propose(tick)).await {

@@ -88,7 +88,10 @@ impl Roster {
     pub fn new(room: RoomId, cluster: ClusterId) -> Self {
         let mut machine = Machine::new(GroupId(1), cluster, MemoryRows::default());
         let level = Command::FeatureLevel(FeatureLevel { level: FEATURE_LEVEL });
-        machine.apply(Entry { group: GroupId(1), index: 0, term: 1 }, Proposal { at_ms: 0, command: Some(level) });
+        machine.apply(
+            Entry { group: GroupId(1), index: 0, term: 1 },
+            Proposal { at_ms: 0, command: Some(level), ..Proposal::default() },
+        );
         Self {
             room,
             machine,
@@ -273,7 +276,9 @@ impl Roster {
                 }
             };
             let place = Entry { group: GroupId(1), index: self.height + 1, term: 1 };
-            let applied = self.machine.apply(place, Proposal { at_ms: event.created_ms, command: Some(command) });
+            let applied = self
+                .machine
+                .apply(place, Proposal { at_ms: event.created_ms, command: Some(command), ..Proposal::default() });
             let is_its_own = event.room_id == self.room.0[..] && event.height == self.height;
             let why = match applied.reply.reply {
                 Some(Reply::Rejected(reject)) => Some(reject.message),

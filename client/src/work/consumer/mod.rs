@@ -640,7 +640,7 @@ fn to_settlements(sequences: impl IntoIterator<Item = Sequence>, outcome: Outcom
             Some(run) if run.first_sequence.checked_add(run.count.into()) == Some(sequence) => run.count += 1,
             _ => {
                 let outcome = outcome.into();
-                runs.push(Settlement { first_sequence: sequence, count: 1, outcome, delay_ms, waits: false });
+                runs.push(Settlement { first_sequence: sequence, count: 1, outcome, delay_ms, waits: false, lease_id: 0 });
             }
         }
     }

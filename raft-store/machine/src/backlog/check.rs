@@ -9,6 +9,7 @@ use super::expiring::end_sequence;
 use super::skips::{self, ENTRIES_PER_PAGE, fenwick_range_end, page_of};
 use crate::invariants::{Result, check_each_row, count_rows, ensure};
 use crate::key::{Key, ordinal};
+use crate::room::spans;
 use crate::rows::{self, Rows};
 
 pub(crate) fn check_invariants<R: Rows>(rows: &R) -> Result {
@@ -50,11 +51,21 @@ fn check_skip_mark_sums<R: Rows>(rows: &R, id: RoomId, pages: &BTreeMap<u64, Ski
         ensure(is_kept, || format!("the room has no entry of page {page}"))?;
         marks.extend(entries.filter(|sequence| skips::is_marked_in_page(row, *sequence)));
     }
+    for gap in spans::read_spans(rows, (id, &room), 0..room.deleted_below, usize::MAX).iter().filter(|it| it.is_deleted)
+    {
+        for (page, part) in skips::split_by_page(gap.first_sequence..spans::end_sequence(gap)) {
+            let row = skips::read_page_with_gaps(rows, (id, &room), page);
+            ensure(part.clone().all(|at| skips::is_marked_in_page(&row, at)), || {
+                format!("{part:?} is deleted, not marked")
+            })?;
+            marks.extend(part);
+        }
+    }
     ensure(marks.last() < Some(&room.next_sequence), || "an entry above the head is marked".into())?;
 
     for page in page_of(room.floor) + 1..=page_of(room.next_sequence) {
         let found = marks.range(page * ENTRIES_PER_PAGE..fenwick_range_end(page) * ENTRIES_PER_PAGE).count() as u64;
-        let sum = pages.get(&page).map_or(0, |row| row.sum);
+        let sum = skips::read_page_with_gaps(rows, (id, &room), page).sum;
         ensure(found == sum, || format!("page {page} sums up {found} marks as {sum}"))?;
     }
     check_each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &id.0[..]].concat(), |_, row| {

@@ -1,5 +1,6 @@
 //! Counts backlogs: the number of jobs that a room has from a given sequence on. A job is an entry that consumers
-//! deliver. Consumers skip roster events, parts of blobs, messages that search for a replier, and expired messages.
+//! deliver. Consumers skip roster events, parts of blobs, messages that search for a replier, and expired or
+//! deleted messages.
 //!
 //! Roster events already have rows, so a binary search counts them. [`skips`] marks all other skipped entries, and
 //! [`expiring`] tracks messages with a time to live until they expire and are marked. An ordinary message without a
@@ -18,7 +19,9 @@ use unibus_proto::v1::{Header, OutgoingMessage};
 
 pub(crate) use self::check::check_invariants;
 pub(crate) use self::expiring::skip_expired_messages;
-pub(crate) use self::skips::{delete_pages_below, is_marked, page_of, skipped_ranges_in, split_by_page};
+pub(crate) use self::skips::{
+    delete_pages_below, delete_pages_within, is_marked, mark_skipped, page_of, skipped_ranges_in, split_by_page,
+};
 use crate::apply::Machine;
 use crate::key::Key;
 use crate::room::retention;
@@ -45,7 +48,7 @@ pub(crate) fn exclude_from_backlogs<R: Rows>(
 ) {
     let events_from = |sequence| count_roster_events_from(step.rows, (id, room), sequence);
     if step.has_work_queues_level() && events_from(sequences.start) == events_from(sequences.end) {
-        skips::mark_skipped(step.rows, (id, room), sequences);
+        mark_skipped(step.rows, (id, room), sequences);
     }
 }
 
@@ -106,6 +109,18 @@ pub(crate) fn count_messages_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), ran
     }
     let events = count_roster_events_from(rows, room, range.start) - count_roster_events_from(rows, room, range.end);
     range.end - range.start - events
+}
+
+/// Lists the sequences of the room's first `limit` roster events within `range`.
+pub(crate) fn roster_sequences_in<R: Rows>(
+    rows: &R,
+    (id, room): (RoomId, &RoomRow),
+    range: Range<u64>,
+    limit: usize,
+) -> Vec<u64> {
+    let first_height = room.roster_height + 1 - count_roster_events_from(rows, (id, room), range.start);
+    let sequence_of = |height| Some(rows::get::<RosterRow>(rows, &Key::Roster(id, height))?.entry?.sequence);
+    (first_height..=room.roster_height).filter_map(sequence_of).take_while(|at| *at < range.end).take(limit).collect()
 }
 
 /// Counts the room's roster events at or after the sequence `from`.

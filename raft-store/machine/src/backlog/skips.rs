@@ -5,6 +5,9 @@
 //! binary digit of the number of pages. Page `n` stores the sum of the marks in the `k` pages that start at `n`, where
 //! `k` is the value of the lowest set bit of `n`. A count reads the bits of its first page and only the sums of later
 //! pages, so the sum in the floor's page is never read, and is not kept up to date.
+//!
+//! A page has no row either if all the entries that it sums up lie in one gap. The rows therefore do not grow with the
+//! number of jobs that a queue deletes behind a dead letter.
 
 use std::ops::Range;
 
@@ -12,6 +15,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::row::{RoomRow, SkipPageRow};
 
 use crate::key::Key;
+use crate::room::spans;
 use crate::rows::{self, Rows};
 
 /// Number of a room's entries that one page of the bitmap of skipped entries covers. Larger pages would save rows in a
@@ -41,6 +45,27 @@ pub(crate) fn split_by_page(sequences: Range<u64>) -> impl Iterator<Item = (u64,
 /// Reads one page of the bitmap that marks a room's skipped entries. Returns an empty page if none is stored.
 pub(super) fn read_page<R: Rows>(rows: &R, id: RoomId, page: u64) -> SkipPageRow {
     rows::get(rows, &Key::SkipPage(id, page)).unwrap_or_default()
+}
+
+/// Like [`read_page`], but includes the marks that a gap implies.
+pub(super) fn read_page_with_gaps<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), page: u64) -> SkipPageRow {
+    let implied = || {
+        let summed = summed_entries(page);
+        let gap =
+            (summed.end <= room.deleted_below).then(|| spans::deleted_span_at(rows, (id, room), summed.start))??;
+        let bits = vec![u64::MAX; (ENTRIES_PER_PAGE / WORD_BITS) as usize];
+        (page > 0 && summed.end <= spans::end_sequence(&gap)).then(|| SkipPageRow {
+            bits,
+            sum: summed.end - summed.start,
+            due_ms: 0,
+        })
+    };
+    rows::get(rows, &Key::SkipPage(id, page)).or_else(implied).unwrap_or_default()
+}
+
+/// Returns the sequences whose marks `page` sums up.
+fn summed_entries(page: u64) -> Range<u64> {
+    page * ENTRIES_PER_PAGE..fenwick_range_end(page) * ENTRIES_PER_PAGE
 }
 
 /// Returns the position of an entry's bit in its page of the bitmap of skipped entries: the index of the 64-bit word,
@@ -80,9 +105,9 @@ pub(super) fn push_sequence(ranges: &mut Vec<Range<u64>>, sequence: u64) {
 }
 
 /// Marks entries as skipped. Ignores sequences that the room does not store, or that are already marked.
-pub(super) fn mark_skipped<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
+pub(crate) fn mark_skipped<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
     for (page, part) in split_by_page(sequences.start.max(room.floor)..sequences.end.min(room.next_sequence)) {
-        let mut row = read_page(rows, id, page);
+        let mut row = read_page_with_gaps(rows, (id, room), page);
         row.bits.resize((ENTRIES_PER_PAGE / WORD_BITS) as usize, 0);
         let mut added = 0;
         for (word, bit) in part.map(bit_position) {
@@ -109,12 +134,12 @@ pub(super) fn mark_skipped<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow)
 /// Counts the entries at or after `from` that are marked as skipped. `from` must not be below the room's floor (its
 /// lowest stored sequence).
 pub(super) fn count_skipped_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
-    let first = read_page(rows, id, page_of(from));
+    let first = read_page_with_gaps(rows, (id, room), page_of(from));
     let mut page = page_of(from) + 1;
     let mut count =
         (from..page * ENTRIES_PER_PAGE).filter(|sequence| is_marked_in_page(&first, *sequence)).count() as u64;
     while page * ENTRIES_PER_PAGE < room.next_sequence {
-        count += read_page(rows, id, page).sum;
+        count += read_page_with_gaps(rows, (id, room), page).sum;
         page = fenwick_range_end(page);
     }
     count
@@ -125,18 +150,34 @@ pub(super) fn count_skipped_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRo
 pub(crate) fn delete_pages_below<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), floor: u64) -> usize {
     let first = page_of(room.floor);
     let end = page_of(floor) + u64::from(floor == room.next_sequence);
-    if first == end {
+    delete_pages(rows, id, first..end, |_| true)
+}
+
+/// Deletes the pages whose marks the deleted range `gap` implies.
+pub(crate) fn delete_pages_within<R: Rows>(rows: &mut R, id: RoomId, gap: Range<u64>) {
+    let pages = gap.start.div_ceil(ENTRIES_PER_PAGE).max(1)..page_of(gap.end);
+    delete_pages(rows, id, pages, |page| summed_entries(page).end <= gap.end);
+}
+
+/// Deletes the selected pages among `pages`, with the expiry times of their messages. Returns their number.
+fn delete_pages<R: Rows>(rows: &mut R, id: RoomId, pages: Range<u64>, is_selected: impl Fn(u64) -> bool) -> usize {
+    if pages.is_empty() {
         return 0;
     }
-    let found = rows.scan(&Key::SkipPage(id, first).encode(), &Key::SkipPage(id, end).encode(), usize::MAX);
-    let count = found.len();
-    for (key, value) in found {
+    let mut count = 0;
+    for (key, value) in
+        rows.scan(&Key::SkipPage(id, pages.start).encode(), &Key::SkipPage(id, pages.end).encode(), usize::MAX)
+    {
         let Some(Key::SkipPage(_, page)) = Key::parse(&key) else { unreachable!("{key:?} among the pages of skips") };
+        if !is_selected(page) {
+            continue;
+        }
         let SkipPageRow { due_ms, .. } = rows::decode(&key, value);
         if due_ms != 0 {
             rows::delete(rows, &Key::Expiring(due_ms, id, page));
         }
         rows.delete(&key);
+        count += 1;
     }
     count
 }

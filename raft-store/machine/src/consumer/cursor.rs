@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use unibus_proto::feature::{JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, WORK_QUEUES_LEVEL};
+use unibus_proto::feature::{JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, LEASES_LEVEL, WORK_QUEUES_LEVEL};
 use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, RETRY_MS_MAX};
 use unibus_proto::log::{EntryKeys, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, FailureRow, GroupRow, RoomRow, UnackedRun};
@@ -10,7 +10,7 @@ use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, FailureReason, Reject, Settlement};
 
 use super::unacked::{KEY_WAIT_DUE_MS, Unacked, end_sequence, waits_for_ordering_key};
-use super::{dead, in_order, rate};
+use super::{dead, in_order, lease, rate};
 use crate::fields::invalid;
 use crate::limits::Limits;
 use crate::mutants;
@@ -23,6 +23,9 @@ pub(super) const FAILURE_REASONS_MAX: usize = 128;
 /// Maximum length of a stored failure reason, in characters. Longer reasons are truncated.
 pub(super) const REASON_CHARS_MAX: usize = 200;
 const DEFAULT_REASON: &str = "failed, and its worker gave no reason";
+/// The reason of a job that waited for a retry when it was given up. Only the reason of a last delivery is stored, so
+/// there is none if the limit was lowered after the failure.
+const NO_DELIVERY_LEFT_REASON: &str = "failed, and the limit of deliveries allowed no retry";
 
 /// A consumer's delivery state in memory, while a command changes it: a copy of the consumer's stored row, and the
 /// options that the shard's feature level enables.
@@ -34,6 +37,10 @@ pub(super) struct Cursor {
     pub(super) now: u64,
     /// The id of the fetch to which the command belongs, or 0 if there is none.
     pub(super) fetch_id: u64,
+    /// The id of the lease under which this fetch hands out entries, or 0 below feature level 14.
+    pub(super) lease_id: u64,
+    /// Whether the shard's feature level identifies each delivery by a lease id.
+    pub(super) has_lease_ids: bool,
     /// Whether the shard's feature level stores each dead letter in a row of its own.
     pub(super) has_dead_letter_rows: bool,
     /// The sequence at which deliveries of new entries must stop: the next dead letter that lies ahead of the consumer
@@ -62,6 +69,7 @@ pub(super) struct Cursor {
 impl Cursor {
     /// Creates a working copy of a consumer's row, with the log time and the feature level of `group`.
     pub(super) fn new(mut row: ConsumerRow, group: &GroupRow, limits: Limits) -> Self {
+        lease::extend_by_outages(&mut row, group);
         let unacked = Unacked::new(std::mem::take(&mut row.unacked));
         Self {
             settings: row.settings.unwrap_or_default(),
@@ -70,6 +78,8 @@ impl Cursor {
             unacked,
             now: group.at_ms,
             fetch_id: 0,
+            lease_id: 0,
+            has_lease_ids: group.feature_level >= LEASES_LEVEL,
             has_dead_letter_rows: group.feature_level >= WORK_QUEUES_LEVEL,
             new_entries_end: u64::MAX,
             waiting_max: limits.waiting,
@@ -160,12 +170,12 @@ impl Cursor {
 
     /// Gives a default failure reason to each dead letter in `from..to` whose worker reported a failure without one. An
     /// empty reason would mean that the lease expired.
-    fn record_default_reason(&mut self, from: u64, to: u64) {
+    fn record_default_reason(&mut self, from: u64, to: u64, reason: &str) {
         let runs = self.unacked.runs().iter().filter(|run| self.has_dead_letter_rows && run.dead);
         let dead: Vec<u64> = runs.flat_map(|run| run.first_sequence.max(from)..end_sequence(run).min(to)).collect();
         for sequence in dead {
             if self.row.failures.iter().all(|failure| failure.sequence != sequence) {
-                self.record_failure(&FailureReason { sequence, reason: DEFAULT_REASON.into() });
+                self.record_failure(&FailureReason { sequence, reason: reason.into() });
             }
         }
     }
@@ -254,10 +264,11 @@ impl Cursor {
     /// Builds the reply to a fetch. `runs` are the ranges of entries that the fetch delivers.
     pub(super) fn build_fetch_reply(&self, runs: Vec<HandedOut>) -> FetchReply {
         FetchReply {
-            runs,
             until_ms: self.lease_end_ms(),
+            lease_id: runs.first().and_then(|run| self.unacked.find(run.first_sequence)).map_or(0, |run| run.lease_id),
             confirm: self.runs_held_by_fetch().any(|run| run.unconfirmed),
             ack_wait_ms: if self.fetch_id == 0 { 0 } else { self.settings.ack_wait_ms },
+            runs,
         }
     }
 
@@ -307,13 +318,19 @@ impl Cursor {
         for run in due {
             let was_lost =
                 (run.unconfirmed || self.is_held_by_fetch(&run)) && !mutants::is(mutants::LOST_DELIVERY_COUNTED);
-            let deliveries = run.deliveries.saturating_sub(was_lost.into());
+            let deliveries = run.deliveries.saturating_sub((was_lost || run.prefetched).into());
             if mutants::is(mutants::REDELIVERY_DROPPED) {
                 self.unacked.take(run.first_sequence, end_sequence(&run));
             } else if deliveries >= self.settings.deliveries_max {
                 self.turn_into_dead_letters(run.first_sequence, end_sequence(&run), run.waits);
                 if run.waits {
-                    self.record_default_reason(run.first_sequence, end_sequence(&run));
+                    let reason = if self.has_lease_ids { NO_DELIVERY_LEFT_REASON } else { DEFAULT_REASON };
+                    self.record_default_reason(run.first_sequence, end_sequence(&run), reason);
+                } else {
+                    // A late result of that lease must not look like a repeated one.
+                    for run in self.unacked.take(run.first_sequence, end_sequence(&run)) {
+                        self.unacked.put(UnackedRun { lease_id: 0, ..run });
+                    }
                 }
             } else {
                 let room = if run.waits { self.free_lease_count() } else { u64::MAX };
@@ -393,6 +410,7 @@ impl Cursor {
             key,
             fetch_id,
             unconfirmed,
+            lease_id: self.lease_id,
             ..UnackedRun::default()
         };
         self.unacked.put(run);
@@ -415,7 +433,7 @@ impl Cursor {
             Outcome::Nak => self.change_runs(first, end, |cursor, run| cursor.schedule_retry(run, delay_ms, waits)),
             Outcome::Term => {
                 self.turn_into_dead_letters(first, end, waits);
-                self.record_default_reason(first, end);
+                self.record_default_reason(first, end, DEFAULT_REASON);
             }
             Outcome::Due if self.has_dead_letter_rows => self.make_due(first, end),
             Outcome::InProgress => self.change_runs(first, end, |cursor, run| match run.dead {
@@ -442,7 +460,7 @@ impl Cursor {
     fn change_runs(&mut self, from: u64, to: u64, change: impl Fn(&Self, UnackedRun) -> UnackedRun) {
         for run in self.unacked.take_if(from..to, |run| !waits_for_ordering_key(run)) {
             let run = change(self, UnackedRun { fetch_id: 0, unconfirmed: false, ..run });
-            self.unacked.put(run);
+            self.unacked.put(UnackedRun { prefetched: run.prefetched && !run.waits && !run.dead, ..run });
         }
     }
 

@@ -124,7 +124,7 @@ pub(super) fn shelve_dead_letters<R: Rows>(rows: &mut R, id: &ConsumerId, cursor
             let failure = cursor.row.failures.iter().find(|failure| failure.sequence == sequence);
             let reason = failure.map(|failure| read_failure_reason(rows, id, failure)).unwrap_or_default();
             let failed_ms = failure.map_or(cursor.now, |failure| failure.at_ms);
-            let dead = DeadRow { deliveries: run.deliveries, key: run.key, reason, failed_ms };
+            let dead = DeadRow { deliveries: run.deliveries, key: run.key, reason, failed_ms, lease_id: run.lease_id };
             DeadLetterShelf::Dead.put(rows, (id, &mut cursor.row.dead), sequence, &dead);
         }
     }

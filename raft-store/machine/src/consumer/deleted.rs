@@ -16,7 +16,7 @@ use super::cursor::Cursor;
 use super::unacked::{sequences, waits_for_ordering_key};
 use super::{
     ConsumerId, dead, first_needed_sequence, first_sequence_outside_main_row, read_room_consumers,
-    save_and_schedule_retention, update_room, waiting,
+    save_and_schedule_retention, sweep, update_room, waiting,
 };
 use crate::backlog;
 use crate::key::Key;
@@ -175,6 +175,7 @@ pub(crate) fn remove_from_all_consumers<R: Rows>(step: &mut Step<'_, R>, room_id
                 }
             }
             if cursor != before {
+                ranges.iter().for_each(|range| sweep::reconsider(step, (room_id, room), range.clone()));
                 save_and_schedule_retention(step, &id, cursor, room, finished);
             }
         }

@@ -19,12 +19,14 @@ pub(crate) mod deleted;
 mod due;
 pub(crate) mod filter;
 mod in_order;
+mod lease;
 mod overflow;
 mod rate;
 pub(crate) mod restore;
 mod set_aside;
 mod settings;
 mod succession;
+mod sweep;
 mod unacked;
 mod views;
 mod waiting;
@@ -34,25 +36,27 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::LEASES_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, CONSUMERS_PER_USER_MAX, DELAY_MS_MAX, HEADER_NAME_BYTES_MAX};
 use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, RoomRow};
-use unibus_proto::v1::{PutConsumerResponse, Reject, Settlement};
+use unibus_proto::v1::settlement::Outcome;
+use unibus_proto::v1::{AckResponse, PutConsumerResponse, Reject, SequenceRange, Settlement};
 
 pub(crate) use self::check::check_invariants;
 use self::cursor::Cursor;
 pub(crate) use self::due::wake_idle_consumers;
 use self::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
 pub(crate) use self::succession::hand_over_consumer;
-pub(crate) use self::work_queue::first_sequence_to_keep;
+pub(crate) use self::work_queue::delete_finished_jobs;
 use crate::backlog;
 use crate::fields::{invalid, parse, reject, require, require_at_most, room_not_found};
 use crate::key::{self, Key, ordinal};
 use crate::meta::recovery;
 use crate::mutants;
 use crate::room::retention::{self, DeletionBudget};
-use crate::room::{access, closing, is_ephemeral};
+use crate::room::{access, closing, is_ephemeral, spans};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
@@ -247,6 +251,9 @@ pub(crate) fn put_consumer<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) ->
 
     let row = update_room(step, (id.room, &room), |step, room| {
         retention::schedule_queue_check(step, (id.room, room));
+        if moved_from.is_some() {
+            sweep::reconsider(step, (id.room, room), 0..u64::MAX);
+        }
         if cursor.has_dead_letter_rows {
             return save_consumer(step, &id, cursor, room, false);
         }
@@ -324,12 +331,15 @@ pub(crate) fn fetch_jobs<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch)
     if let Some(from) = fetch.takes_declined_from {
         set_aside::make_declined_jobs_due(step.rows, &id, &mut cursor, from)?;
     }
+    cursor.row.next_sequence = spans::first_stored_from(step.rows, (id.room, &room), cursor.row.next_sequence);
     cursor.new_entries_end = dead::skip_dead_letters(step.rows, &id, &mut cursor.row);
 
     let mut runs = cursor.repeat_fetch();
     if runs.is_empty() {
-        let count_max = rate::allowed_deliveries(&cursor.row, cursor.now).min(fetch.count_max.into());
+        let count_max = lease::begin_lease(&mut cursor, fetch.count_max, fetch.prefetch);
+        let count_max = rate::allowed_deliveries(&cursor.row, cursor.now).min(count_max.into());
         runs = waiting::hand_out_entries(step.rows, &id, &mut cursor, count_max, &room, &keys);
+        lease::record_lease(&mut cursor, &runs, fetch.count_max, fetch.prefetch);
         if cursor.row.rate.is_some() {
             let sequences = |run: &HandedOut| run.first_sequence..run.first_sequence + u64::from(run.count);
             let jobs = runs.iter().map(|run| backlog::count_jobs_in(step.rows, (id.room, &room), sequences(run))).sum();
@@ -337,6 +347,8 @@ pub(crate) fn fetch_jobs<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch)
         }
     }
     let reply = cursor.build_fetch_reply(runs);
+    // Taking a lease id is no change unless entries went out under it.
+    cursor.lease_id = 0;
     if cursor != before || cursor.row.is_indexed {
         update_room(step, (id.room, &room), |step, room| save_consumer(step, &id, cursor, room, true));
     }
@@ -347,7 +359,8 @@ pub(crate) fn settle_jobs<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) ->
     require_at_most(ack.settlements.len(), BATCH_MESSAGES_MAX, "settlements")?;
     if recovery::was_restored_since(&step.group, ack.history) && !mutants::is(mutants::LOST_JOB_ACKNOWLEDGED) {
         // After a restore, the sequences may name other messages. Jobs that survived the restore are delivered again.
-        return Ok(done());
+        let has_lease_ids = step.group.feature_level >= LEASES_LEVEL;
+        return Ok(settled_reply(if has_lease_ids { lease::ranges_with_lease(&ack.settlements) } else { Vec::new() }));
     }
     let id = ConsumerId::from_reference(ack.consumer.as_ref())?;
     let row = id.require_row(step.rows)?;
@@ -360,33 +373,46 @@ pub(crate) fn settle_jobs<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) ->
     if ack.long_delays {
         cursor.delay_ms_max = DELAY_MS_MAX;
     }
+    let checked = lease::check_leases(step.rows, &id, &cursor, &ack.settlements)?;
+    let settlements = &checked.current;
+    let has_stale = *settlements != ack.settlements;
+    let reasons: Vec<_> = ack.reasons.iter().filter(|reason| !has_stale || checked.covers(reason.sequence)).collect();
     cursor.renew_leases();
     let leased = cursor.unacked.leased_count();
-    ack.settlements.iter().try_for_each(|settlement| cursor.settle(settlement))?;
+    settlements.iter().try_for_each(|settlement| cursor.settle(settlement))?;
     if ack.unreadable {
         rate::refund_deliveries(&mut cursor.row, leased.saturating_sub(cursor.unacked.leased_count()).into());
     }
 
     // Rows change only now that nothing can be refused any more.
-    waiting::settle_overflow_entries(step.rows, &id, &mut cursor, &ack.settlements)?;
-    ack.reasons.iter().for_each(|reason| cursor.record_failure(reason));
-    ack.settlements
-        .iter()
-        .for_each(|settlement| dead::settle_dead_letters(step.rows, &id, &mut cursor.row, settlement));
-    ack.reasons.iter().for_each(|reason| dead::record_late_reason(step.rows, &id, &cursor, reason));
+    waiting::settle_overflow_entries(step.rows, &id, &mut cursor, settlements)?;
+    reasons.iter().for_each(|reason| cursor.record_failure(reason));
+    settlements.iter().for_each(|settlement| dead::settle_dead_letters(step.rows, &id, &mut cursor.row, settlement));
+    reasons.iter().for_each(|reason| dead::record_late_reason(step.rows, &id, &cursor, reason));
     ack.set_aside.iter().for_each(|range| set_aside::set_range_aside(step, &id, &mut cursor, &room, range));
-    set_aside::record_declined_jobs(&mut cursor, &ack.settlements, ack.member_since);
+    set_aside::record_declined_jobs(&mut cursor, settlements, ack.member_since);
     if step.has_jobs_level() {
         deleted::remove_below_floor(step, &id, &mut cursor, &room);
     } else {
         dead::drop_below_floor(step.rows, &id, &mut cursor.row, &room);
     }
-    for range in ack.settlements.iter().filter(|_| ack.keeps_skipped).map(settled_range) {
+    for range in settlements.iter().filter(|_| ack.keeps_skipped).map(settled_range) {
         let skipped = range.start.max(finished)..range.end.min(cursor.row.next_sequence);
         work_queue::record_skipped_entries(step.rows, (id.room, &room), &mut cursor.row, skipped);
     }
-    update_room(step, (id.room, &room), |step, room| save_and_schedule_retention(step, &id, cursor, room, finished));
-    Ok(done())
+    update_room(step, (id.room, &room), |step, room| {
+        let acknowledged = settlements.iter().filter(|it| it.outcome() == Outcome::Ack).map(settled_range);
+        for range in acknowledged.chain(ack.set_aside.iter().map(|range| range.start..range.end)) {
+            sweep::reconsider(step, (id.room, room), range);
+        }
+        save_and_schedule_retention(step, &id, cursor, room, finished);
+    });
+    Ok(settled_reply(checked.lost))
+}
+
+/// Builds the reply to a command that settles jobs. `lost` are the entries whose deliveries were over.
+fn settled_reply(lost: Vec<SequenceRange>) -> CommandReply {
+    if lost.is_empty() { done() } else { CommandReply::Settled(AckResponse { lost, ..AckResponse::default() }) }
 }
 
 /// Returns the range of sequences to which a settlement (a worker's acknowledgement, retry request or the like)

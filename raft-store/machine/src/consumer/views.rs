@@ -11,10 +11,11 @@ use super::cursor::Cursor;
 use super::dead::{self, DeadLetterShelf};
 use super::overflow::Overflow;
 use super::unacked::{end_sequence, waits_for_ordering_key};
-use super::{ConsumerId, read_consumers_in_range, set_aside};
+use super::{ConsumerId, lease, read_consumers_in_range, set_aside};
 use crate::apply::Machine;
 use crate::backlog;
 use crate::key::{self, Key, ordinal};
+use crate::room::spans;
 use crate::rows::{self, Rows};
 
 /// Maximum number of dead letters whose sequences a consumer's description lists.
@@ -164,14 +165,15 @@ impl<R: Rows> Machine<R> {
         (user, name): (&Handle, &ConsumerName),
         sequence: u64,
     ) -> Option<ExplainDeliveryResponse> {
-        let (id, row) = self.consumer_row(room, user, name)?;
+        let (id, mut row) = self.consumer_row(room, user, name)?;
         let room = self.room(room)?;
         let only = sequence..sequence.saturating_add(1);
         let mut answer = ExplainDeliveryResponse::default();
+        lease::extend_by_outages(&mut row, &self.group_row());
         let run = row.unacked.iter().find(|run| (run.first_sequence..end_sequence(run)).contains(&sequence));
         let mut overflow = Overflow::new(&id, row.overflow);
         let run = run.copied().or_else(|| overflow.find(&self.rows, sequence));
-        let state = if sequence < room.floor {
+        let state = if spans::first_stored_from(&self.rows, (id.room, &room), sequence) > sequence {
             State::Deleted
         } else if let Some(dead) = dead::list_dead_letters(&self.rows, &id, &row, only.clone(), 1).pop() {
             answer.deliveries = dead.deliveries;
@@ -209,7 +211,7 @@ impl<R: Rows> Machine<R> {
     /// not reached. Returns `None` if the consumer has no ordering key. Call it only on a shard.
     pub fn consumer_order(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<(String, u64)> {
         let (_, row) = self.consumer_row(room, user, name)?;
-        let next = row.next_sequence.max(self.room(room)?.floor);
+        let next = spans::first_stored_from(&self.rows, (room, &self.room(room)?), row.next_sequence);
         (!row.key_header.is_empty()).then_some((row.key_header, next))
     }
 

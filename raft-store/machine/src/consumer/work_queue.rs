@@ -1,7 +1,8 @@
 //! Determines which jobs a work queue may delete: those that all its consumers have finished.
 //!
-//! A consumer that is removed, or whose user loses access, still counts for [`JOBS_KEPT_FOR_SUCCESSOR`]. Otherwise the
-//! queue would delete its jobs as soon as the other consumers finish them, before a replacement is created.
+//! A consumer that is removed still counts for [`JOBS_KEPT_FOR_SUCCESSOR`]. Otherwise the queue would delete its jobs as
+//! soon as the other consumers finish them, before a replacement is created. A consumer whose user has lost access counts
+//! like any other; below feature level 14, it counts for the same time as a removed one.
 //!
 //! In a work queue, skipping jobs amounts to a purge. If a user who may not purge makes a consumer skip jobs, they
 //! therefore stay until another consumer has finished them.
@@ -12,10 +13,11 @@ use unibus_proto::id::RoomId;
 use unibus_proto::limits::JOBS_KEPT_FOR_SUCCESSOR;
 use unibus_proto::row::{ConsumerRow, RoomRow, Vacancy};
 
-use super::{ConsumerId, first_needed_sequence, read_room_consumers};
+use super::{ConsumerId, first_needed_sequence, read_room_consumers, sweep};
 use crate::backlog::count_jobs_in;
 use crate::mutants;
-use crate::room::{access, retention};
+use crate::room::retention::{self, DeletionBudget};
+use crate::room::{access, closing, files};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -24,13 +26,19 @@ const REMOVED_CONSUMERS_MAX: usize = 32;
 
 /// Records that a consumer is being removed, so that its work queue keeps the unfinished jobs for a successor.
 pub(super) fn record_removed_consumer<R: Rows>(
-    step: &Step<'_, R>,
+    step: &mut Step<'_, R>,
     room: &mut RoomRow,
     id: &ConsumerId,
     row: &ConsumerRow,
 ) {
     if !room.until_acked || !step.has_work_queues_level() {
         return;
+    }
+    if step.has_gaps_level() {
+        // The next tick would no longer know which jobs this consumer has finished since the last one.
+        let mut budget = DeletionBudget::default();
+        delete_finished_jobs(step, (id.room, room), &mut budget);
+        budget.finish(step);
     }
     if room.vacancies.len() == REMOVED_CONSUMERS_MAX {
         let oldest = room.vacancies.remove(0);
@@ -70,7 +78,7 @@ fn first_unfinished_or_skipped(row: &ConsumerRow, floor: u64) -> u64 {
 
 /// Returns the first sequence at or after `floor` that none of `consumers` has finished. Skipping an entry does not
 /// count as finishing it.
-fn first_sequence_finished_by_none(consumers: &[ConsumerRow], mut floor: u64) -> u64 {
+fn first_sequence_finished_by_none(consumers: &[&ConsumerRow], mut floor: u64) -> u64 {
     while let Some(end) =
         consumers.iter().map(|row| first_unfinished_or_skipped(row, floor)).max().filter(|end| *end > floor)
     {
@@ -79,12 +87,34 @@ fn first_sequence_finished_by_none(consumers: &[ConsumerRow], mut floor: u64) ->
     floor
 }
 
-/// Returns the first sequence that a work queue must keep, or `None` if it has no current or recently removed consumer.
-/// Also schedules a retention check for the time at which a removed consumer stops counting.
-pub(crate) fn first_sequence_to_keep<R: Rows>(
+/// Deletes the jobs that all consumers of a work queue have finished, as far as `budget` allows. Those before the first
+/// unfinished job are left to the next rise of the floor. A queue without a current or recently removed consumer keeps all.
+pub(crate) fn delete_finished_jobs<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    budget: &mut DeletionBudget,
+) {
+    let consumers = read_counted_consumers(step, (id, room));
+    let rows: Vec<_> = consumers.iter().map(|(_, row)| row).collect();
+    let vacated = room.vacancies.iter().map(|vacancy| vacancy.sequence);
+    let released = first_sequence_finished_by_none(&rows, vacated.clone().fold(room.floor, u64::max));
+    let finished = rows.iter().map(|row| first_needed_sequence(row)).chain(vacated);
+    let finished = if mutants::is(mutants::SLOWEST_IGNORED) { finished.max() } else { finished.min() };
+    let Some(finished) = finished.map(|finished| finished.min(released)) else { return };
+
+    let floor = files::floor_below_needed_parts(step.rows, (id, room), finished, budget.left());
+    room.purged_below = room.purged_below.max(floor);
+    if step.has_gaps_level() && !closing::is_closed(room) && !mutants::is(mutants::FINISHED_JOBS_KEPT) {
+        sweep::sweep_finished_jobs(step, (id, room), &consumers, budget);
+    }
+}
+
+/// Reads the consumers for which a work queue keeps jobs. Also ends the vacancies that are filled or too old, and schedules
+/// a retention check for the time at which the next one ends.
+fn read_counted_consumers<R: Rows>(
     step: &mut Step<'_, R>,
     (room_id, room): (RoomId, &mut RoomRow),
-) -> Option<u64> {
+) -> Vec<(ConsumerId, ConsumerRow)> {
     let mut consumers = Vec::new();
     let mut vacancies = std::mem::take(&mut room.vacancies);
     for (id, mut row) in read_room_consumers(step.rows, room_id, usize::MAX) {
@@ -94,24 +124,29 @@ pub(crate) fn first_sequence_to_keep<R: Rows>(
             is_same && row.created_ms >= vacancy.since_ms && row.skipped_to <= vacancy.sequence
         };
         vacancies.retain(|vacancy| !takes_over(vacancy));
-        let may_read = access::rights_in_room(step.rows, room_id, room, id.user.as_str()).subscribe;
-        if step.has_work_queues_level() && may_read == (row.orphaned_ms > 0) {
-            row.orphaned_ms = if may_read { 0 } else { step.now().max(1) };
-            rows::put(step.rows, &id.key(), &row);
-        }
-        if may_read || (row.orphaned_ms > 0 && is_in_grace_period(step, (room_id, room), row.orphaned_ms)) {
-            consumers.push(row);
+        if step.has_gaps_level() || has_or_recently_had_access(step, room, &id, &mut row) {
+            consumers.push((id, row));
         }
     }
 
     vacancies.retain(|vacancy| is_in_grace_period(step, (room_id, room), vacancy.since_ms));
     room.vacancies = vacancies;
+    consumers
+}
 
-    let vacated = room.vacancies.iter().map(|vacancy| vacancy.sequence);
-    let released = first_sequence_finished_by_none(&consumers, vacated.clone().fold(room.floor, u64::max));
-    let finished = consumers.iter().map(first_needed_sequence).chain(vacated);
-    let finished = if mutants::is(mutants::SLOWEST_IGNORED) { finished.max() } else { finished.min() };
-    finished.map(|finished| finished.min(released))
+/// Returns whether a consumer counts below feature level 14, and records in its row when its user has lost access.
+fn has_or_recently_had_access<R: Rows>(
+    step: &mut Step<'_, R>,
+    room: &mut RoomRow,
+    id: &ConsumerId,
+    row: &mut ConsumerRow,
+) -> bool {
+    let may_read = access::rights_in_room(step.rows, id.room, room, id.user.as_str()).subscribe;
+    if step.has_work_queues_level() && may_read == (row.orphaned_ms > 0) {
+        row.orphaned_ms = if may_read { 0 } else { step.now().max(1) };
+        rows::put(step.rows, &id.key(), row);
+    }
+    may_read || (row.orphaned_ms > 0 && is_in_grace_period(step, (id.room, room), row.orphaned_ms))
 }
 
 /// Returns whether a work queue still keeps the jobs of a consumer that was removed or lost access at `since_ms`. If

@@ -1,6 +1,8 @@
 //! Erases one message. The entry keeps its sequence and loses its content. An erase starts a wipe, and a row hides the
 //! content from readers until that wipe has rewritten the message's segment.
 
+use std::slice;
+
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::ERASING_MAX;
@@ -15,7 +17,8 @@ use crate::consumer;
 use crate::fields::{invalid, reject, require};
 use crate::key::{Key, ordinal, range_of_kind, range_of_room};
 use crate::mutants;
-use crate::room::closing;
+use crate::room::retention::DeletionBudget;
+use crate::room::{closing, files};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
@@ -46,7 +49,13 @@ pub(crate) fn erase_message<R: Rows>(step: &mut Step<'_, R>, erase: &MessageEras
 
     let erased = sequence..sequence + 1;
     backlog::exclude_from_backlogs(step, (id, &room), erased.clone());
-    consumer::deleted::remove_from_all_consumers(step, id, &[erased]);
+    consumer::deleted::remove_from_all_consumers(step, id, slice::from_ref(&erased));
+    // The parts go first, so that the same wipe covers them.
+    let mut budget = DeletionBudget::default();
+    for upload in files::drop_files_named_in(step, id, &[erased]) {
+        files::delete_parts(step, id, upload, &mut budget);
+    }
+    budget.finish(step);
     let wipe = wipe::begin_next_wipe(step);
     rows::put(step.rows, &key, &ErasingRow { wipe });
     step.group.wipes.get_or_insert_default().erasing += 1;

@@ -5,10 +5,11 @@
 //! file's last segment, and stores the number of its first segment.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use unibus_proto::id::RoomId;
-use unibus_proto::log::{RoomSequence, SegmentRewrite};
+use unibus_proto::log::{RoomRange, RoomSequence, SegmentRewrite};
 use unibus_proto::row::{RoomRow, SegmentRow};
 use unibus_proto::segment_id::{last_segment, rewritten_id};
 use unibus_proto::v1::Reject;
@@ -19,12 +20,15 @@ use crate::event::Event;
 use crate::fields::{invalid, parse_hash, require, require_at_most};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::room::retention::is_sealed;
+use crate::room::spans;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
 /// Maximum number of rooms whose deleted entries one rewrite of segment files may leave out. It limits the rows that
 /// one log entry reads.
 pub const FLOORS_MAX: usize = 10_000;
+/// Maximum number of deleted ranges above floors that one rewrite may leave out, for the same reason.
+pub const GAPS_MAX: usize = 10_000;
 
 /// A rewritten segment file, which replaces one or more adjacent files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +69,39 @@ impl Omissions {
     }
 }
 
+/// The deleted entries above their rooms' floors that a rewritten segment file leaves out.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Gaps(BTreeMap<(RoomId, u64), u64>);
+
+impl Gaps {
+    /// Adds a range of a room's sequences, and joins it with the ranges that it touches.
+    pub fn insert(&mut self, room: RoomId, Range { mut start, mut end }: Range<u64>) {
+        while let Some(other) = self.last_range_from(room, end).filter(|other| other.end >= start) {
+            self.0.remove(&(room, other.start));
+            start = start.min(other.start);
+            end = end.max(other.end);
+        }
+        self.0.insert((room, start), end);
+    }
+
+    /// Counts the sequences within `range` that are left out.
+    pub fn count_in(&self, room: RoomId, range: Range<u64>) -> u64 {
+        let earlier = self.0.range((room, 0)..(room, range.end)).rev();
+        let overlapping = earlier.take_while(|(_, end)| **end > range.start);
+        overlapping.map(|((_, start), end)| range.end.min(*end) - range.start.max(*start)).sum()
+    }
+
+    /// Iterates over the ranges by room and sequence.
+    pub fn ranges(&self) -> impl ExactSizeIterator<Item = (RoomId, Range<u64>)> {
+        self.0.iter().map(|((room, start), end)| (*room, *start..*end))
+    }
+
+    /// Returns the room's last range that begins at or before `sequence`.
+    fn last_range_from(&self, room: RoomId, sequence: u64) -> Option<Range<u64>> {
+        self.0.range((room, 0)..=(room, sequence)).next_back().map(|((_, start), end)| *start..*end)
+    }
+}
+
 pub(crate) fn apply_segment_rewrite<R: Rows>(
     step: &mut Step<'_, R>,
     rewrite: SegmentRewrite,
@@ -76,6 +113,7 @@ pub(crate) fn apply_segment_rewrite<R: Rows>(
     })?;
     let sources = read_source_files(step.rows, &rewrite.files)?;
     let omissions = validate_omissions(step, &rewrite)?;
+    let gaps = validate_gaps(step, &rewrite.gaps)?;
     let hash = parse_hash(&rewrite.hash, "segment hash")?;
     let (Some((oldest, oldest_row)), Some(&(last, _))) = (sources.first(), sources.last()) else {
         return Err(invalid("a rewrite without files"));
@@ -92,7 +130,13 @@ pub(crate) fn apply_segment_rewrite<R: Rows>(
         wipe::schedule_wipe_for_deletion(step, expires_ms);
     }
     let id = rewritten_id(last, number);
-    step.events.push(Event::SegmentsRewritten(Box::new(Rewrite { id, first, length, hash, omissions })));
+    let rewrite = Box::new(Rewrite { id, first, length, hash, omissions });
+    let has_gaps = gaps != Gaps::default();
+    step.events.push(if has_gaps {
+        Event::SegmentsRewrittenWithGaps(rewrite, gaps)
+    } else {
+        Event::SegmentsRewritten(rewrite)
+    });
     Ok(done())
 }
 
@@ -127,6 +171,24 @@ fn validate_omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> 
         kept(format!("a message that expires at {expired_ms}"))
     })?;
     Ok(Omissions { floors, erased, expired_ms })
+}
+
+/// Parses the ranges above their rooms' floors that a rewritten file leaves out. Fails if one has a stored entry.
+fn validate_gaps<R: Rows>(step: &Step<'_, R>, ranges: &[RoomRange]) -> Result<Gaps, Reject> {
+    require_at_most(ranges.len(), GAPS_MAX, "gaps of a rewrite")?;
+    let mut gaps = Gaps::default();
+    for RoomRange { room_id, start, end } in
+        ranges.iter().filter(|range| range.start < range.end && step.has_gaps_level())
+    {
+        let id = RoomId::from_bytes(room_id).map_err(invalid)?;
+        let room = rows::get::<RoomRow>(step.rows, &Key::Room(id));
+        let stored = room.map_or(u64::MAX, |room| spans::first_stored_from(step.rows, (id, &room), *start));
+        require(stored >= *end, || {
+            invalid(format!("the rewrite would drop sequence {stored} of room {id}, which is not deleted"))
+        })?;
+        gaps.insert(id, *start..*end);
+    }
+    Ok(gaps)
 }
 
 /// Returns the first sequence that a room still stores, or `u64::MAX` if the room no longer exists.

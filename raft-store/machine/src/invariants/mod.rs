@@ -1,6 +1,7 @@
 //! The invariants of the rows. Tests and chaos runs check them after each apply; each function here is one
 //! property.
 
+mod files;
 mod keys;
 mod retention;
 

@@ -10,20 +10,24 @@ use crate::apply::Machine;
 use crate::invariants::{Result, check_each_row, count_rows, ensure};
 use crate::key::{Key, ordinal};
 use crate::room::closing;
-use crate::room::retention::{end_sequence, estimate_bytes_below, is_sealed, retention_policy};
+use crate::room::retention::{counted_bytes, counted_entries, is_sealed, retention_policy};
+use crate::room::spans::{bytes_below, end_sequence, entry_sizes};
 use crate::rows::{self, Rows};
 
 pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
     let rows = &machine.rows;
     let group: GroupRow = rows::get(rows, &Key::Group).unwrap_or_default();
     let (mut live, mut spans, mut due) = (BTreeMap::new(), 0, 0);
+    let mut files = 0;
     check_each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| {
         let Key::Room(id) = key else { return Ok(()) };
         let all = read_room_spans(rows, id, &room)?;
         spans += all.len() - usize::from(room.oldest.is_some()) - usize::from(room.newest.is_some());
         due += u64::from(room.retention_due_ms > 0);
         check_spans_cover_timeline(&room, &all)?;
-        for span in &all {
+        check_gaps(&room, &all)?;
+        files += super::files::check_room_files(rows, (id, &room), &all)?;
+        for span in all.iter().filter(|span| !span.is_deleted) {
             *live.entry(span.segment).or_insert(0) += end_sequence(span) - span.first_sequence.max(room.floor);
         }
         check_retention_is_met_or_due(&room, &all, group.at_ms)?;
@@ -33,6 +37,10 @@ pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
     let (found, noted) = (count_rows(rows, &[ordinal::SPAN]), count_rows(rows, &[ordinal::RETENTION_DUE]));
     ensure(found == spans as u64, || format!("{found} spans, {spans} of them belong to a room"))?;
     ensure(noted == due, || format!("{noted} deadlines of retention, {due} rooms are due"))?;
+    let found = count_rows(rows, &[ordinal::FILE])
+        + count_rows(rows, &[ordinal::FILE_MESSAGE])
+        + count_rows(rows, &[ordinal::FILE_DUE]);
+    ensure(found == files, || format!("{found} rows of files, {files} of them belong to a room"))?;
     check_erased_messages_await_wipe(rows, &group)?;
     check_live_entry_counts(rows, &group, live)
 }
@@ -49,14 +57,14 @@ fn check_erased_messages_await_wipe<R: Rows>(rows: &R, group: &GroupRow) -> Resu
 
 /// Reads all spans of a room in ascending order. A span is a range of consecutive entries in one segment file.
 fn read_room_spans<R: Rows>(rows: &R, id: RoomId, room: &RoomRow) -> std::result::Result<Vec<SpanRow>, String> {
-    let mut spans: Vec<SpanRow> = room.oldest.into_iter().collect();
+    let mut spans: Vec<SpanRow> = room.oldest.iter().cloned().collect();
     check_each_row::<_, SpanRow>(rows, &[&[ordinal::SPAN], &id.0[..]].concat(), |key, span| {
         let is_its_own = matches!(key, Key::Span(_, first) if first == span.first_sequence);
         ensure(is_its_own && room.oldest.is_some(), || "a span in another place, or before the oldest".into())?;
         spans.push(span);
         Ok(())
     })?;
-    spans.extend(room.newest);
+    spans.extend(room.newest.clone());
     Ok(spans)
 }
 
@@ -72,32 +80,47 @@ fn check_spans_cover_timeline(room: &RoomRow, spans: &[SpanRow]) -> Result {
     let follows = |pair: &[SpanRow]| {
         end_sequence(&pair[0]) == pair[1].first_sequence
             && pair[0].segment <= pair[1].segment
-            && pair[0].last_ms <= pair[1].first_ms
+            && pair[0].first_ms <= pair[1].first_ms
+            && pair[0].last_ms <= pair[1].last_ms
     };
     ensure(spans.windows(2).all(follows), || format!("spans do not follow each other: {spans:?}"))?;
     let bytes: u64 = spans.iter().map(|span| span.bytes).sum();
-    let below = spans.first().map_or(0, |span| estimate_bytes_below(span, room.floor));
+    let below = spans.first().map_or(0, |span| bytes_below(span, room.floor));
     ensure(room.size_bytes == bytes - below, || {
         format!("{} bytes, its spans have {bytes}, {below} of them below the floor", room.size_bytes)
     })
+}
+
+/// Checks that recorded sizes add up, that adjacent gaps are joined, and that the room's row sums up its gaps.
+fn check_gaps(room: &RoomRow, spans: &[SpanRow]) -> Result {
+    for span in spans.iter().filter(|span| !span.sizes.is_empty()) {
+        let found = (entry_sizes(span).count() as u64, entry_sizes(span).sum::<u64>());
+        ensure(found == (span.count, span.bytes), || format!("the sizes of {span:?} do not add up"))?;
+    }
+    ensure(spans.windows(2).all(|pair| !pair[0].is_deleted || !pair[1].is_deleted), || "two gaps touch".into())?;
+    let gaps = spans.iter().filter(|span| span.is_deleted);
+    let found = (gaps.clone().map(|gap| gap.count).sum::<u64>(), gaps.map(end_sequence).max().unwrap_or(0));
+    let counted = (room.deleted_entries, room.deleted_below);
+    ensure(found == counted, || format!("its gaps have the entries and the end {found:?}, counted {counted:?}"))
 }
 
 /// Checks that a room keeps more than its retention policy allows only if the next tick will trim it.
 fn check_retention_is_met_or_due(room: &RoomRow, spans: &[SpanRow], now_ms: u64) -> Result {
     let (policy, due_ms) = (retention_policy(room), room.retention_due_ms);
     let is_due = due_ms > 0 && due_ms <= now_ms;
-    let kept = room.next_sequence - room.floor;
+    let kept = counted_entries(room);
+    let kept_bytes = counted_bytes(room);
     ensure(is_due || room.floor >= room.purged_below, || {
         format!("floor {}, but entries below {} were to be deleted", room.floor, room.purged_below)
     })?;
-    ensure(!closing::is_closed(room) || (kept == 0 && due_ms > 0) || is_due, || {
+    ensure(!closing::is_closed(room) || (spans.is_empty() && due_ms > 0) || is_due, || {
         format!("removed, but {kept} entries are kept, due at {due_ms}")
     })?;
     ensure(is_due || policy.max_messages == 0 || kept <= policy.max_messages, || {
         format!("{kept} entries, at most {} are kept", policy.max_messages)
     })?;
-    ensure(is_due || policy.max_bytes == 0 || room.size_bytes <= policy.max_bytes || kept <= 1, || {
-        format!("{} bytes in {kept} entries, at most {} are kept", room.size_bytes, policy.max_bytes)
+    ensure(is_due || policy.max_bytes == 0 || kept_bytes <= policy.max_bytes || kept <= 1, || {
+        format!("{kept_bytes} bytes in {kept} entries, at most {} are kept", policy.max_bytes)
     })?;
     let Some(oldest) = spans.first() else { return Ok(()) };
     ensure(oldest.expires_ms == 0 || (due_ms > 0 && due_ms <= oldest.expires_ms), || {

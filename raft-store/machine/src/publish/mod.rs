@@ -29,7 +29,7 @@ use unibus_proto::log::{GroupOutcome, PublishBatch, PublishGroup, PublishReply};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{GroupRow, ProducerRow, RoomRow};
 use unibus_proto::v1::publish_outcome::Outcome;
-use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored};
+use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored, Upload};
 
 use crate::apply::Machine;
 use crate::backlog::PendingSkips;
@@ -44,6 +44,7 @@ use crate::publish::ids::{IdKind, IdVerdict, ScopedId};
 use crate::publish::producer::Producer;
 use crate::room::access;
 use crate::room::closing;
+use crate::room::files::{self, Amount};
 use crate::room::is_ephemeral;
 use crate::room::retention;
 use crate::room::timeline::{Appender, Sender};
@@ -241,9 +242,18 @@ impl<'a> GroupPublisher<'a> {
             Ok(sealed) => sealed,
             Err(reject) => return self.reject_message(step, reject, digest),
         };
+        let upload = message.upload.filter(|upload| upload.id != 0 && step.has_uploads_level());
+        if let Err(reject) = upload.map_or(Ok(()), |upload| self.check_upload(step, upload, &message)) {
+            self.abandon_upload(step, upload);
+            return self.reject_message(step, reject, digest);
+        }
         if let Some(sent) = &message.id {
             let id = ScopedId { room: self.ids.room, user: self.ids.user.as_str(), kind: IdKind::Message, sent };
-            match id.claim(step, sealed.is_none().then_some(content), Sequence(self.room.row.next_sequence)) {
+            let verdict = id.claim(step, sealed.is_none().then_some(content), Sequence(self.room.row.next_sequence));
+            if !matches!(verdict, IdVerdict::New) {
+                self.abandon_upload(step, upload);
+            }
+            match verdict {
                 IdVerdict::New => {}
                 IdVerdict::Duplicate(sequence) => {
                     return self.answer_duplicate(step, sequence, digest, sealed.as_ref());
@@ -254,13 +264,44 @@ impl<'a> GroupPublisher<'a> {
         }
 
         self.room.pending_skips.record_message(self.room.row.next_sequence, &message, step.now(), self.ttl_ms);
+        let is_part = message.part;
         let sequence = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
+        let room = (self.ids.room, &mut self.room.row);
+        match upload {
+            Some(Upload { id, .. }) if is_part => {
+                let bytes = self.appender.assign_last_to_upload(id);
+                files::add_part(step, room, (self.ids.user.as_str(), id), sequence.0, bytes);
+            }
+            Some(Upload { id, .. }) => files::complete_file(step.rows, room, id, sequence.0),
+            None => {}
+        }
         if let Some(sealed) = sealed.as_ref().filter(|_| step.has_keyrings_level()) {
             self.keys.record_stored(self.ids.room, sealed, sequence);
         }
         let saved = sealed.filter(|sealed| !(sealed.in_memory && step.has_keyrings_level()));
         self.producer.record_stored(step.rows, sequence, digest, saved);
         Outcome::Stored(Stored { first_sequence: sequence.0 })
+    }
+
+    fn check_upload<R: Rows>(
+        &self,
+        step: &Step<'_, R>,
+        upload: Upload,
+        message: &OutgoingMessage,
+    ) -> Result<(), Reject> {
+        // Earlier parts in the appender are in the file's row already.
+        let added = match message.part {
+            true => Amount { entries: 1, bytes: message.body.len() as u64 },
+            false => self.appender.amount_with(&self.sender, message),
+        };
+        let room = (self.ids.room, &self.room.row);
+        files::check_upload(step.rows, room, (self.ids.user.as_str(), upload), message.part, added)
+    }
+
+    fn abandon_upload<R: Rows>(&self, step: &mut Step<'_, R>, upload: Option<Upload>) {
+        if let Some(upload) = upload {
+            files::abandon_upload(step, self.ids.room, (self.ids.user.as_str(), upload.id));
+        }
     }
 
     /// Rejects the producer's next message. The rejection still consumes its message number.
@@ -450,6 +491,10 @@ fn rebuild_reject(code: &str, ids: &PublisherIds, message: &OutgoingMessage, bod
         Ok(ErrorCode::Forbidden) => reader_may_not_publish_error(ids),
         Ok(ErrorCode::NotEncrypted) => not_encrypted_error(),
         Ok(ErrorCode::EpochStale) => stale_epoch_error(),
+        Ok(ErrorCode::OutOfRange) if message.upload.is_some() && message.reply_to.is_none() => {
+            files::parts_lost_error()
+        }
+        Ok(ErrorCode::QuotaExceeded) => files::file_too_large_error(),
         Ok(ErrorCode::OutOfRange) => reply_target_lost_error(message),
         Ok(ErrorCode::IdReused) => id_reused_error(),
         Ok(ErrorCode::Invalid) => find_size_violation(message, body_max).unwrap_or_else(before),

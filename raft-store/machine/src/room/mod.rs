@@ -6,9 +6,12 @@ pub(crate) mod access;
 pub(crate) mod action;
 pub(crate) mod closing;
 pub(crate) mod epoch;
+pub(crate) mod files;
+pub(crate) mod gaps;
 pub(crate) mod invitation;
 pub(crate) mod retention;
 pub(crate) mod roster;
+pub(crate) mod spans;
 pub(crate) mod timeline;
 
 use unibus_proto::code::ErrorCode;
@@ -156,6 +159,9 @@ fn apply_roster_change<R: Rows>(
             row.guests = guests.unwrap_or(row.guests);
             row.epoch += 1;
             if !was_queue {
+                // Jobs that were finished meanwhile were not recorded.
+                row.swept_to = 0;
+                row.unswept.clear();
                 filter::create_work_queue_consumers(step, (room, &mut row), None);
             }
         }

@@ -3,7 +3,9 @@
 //!
 //! Entries are counted in *spans*: consecutive entries of a room in one segment. A span is closed when its segment is
 //! complete, or when it reaches a sixteenth of what the room's policy keeps. A room therefore has a bounded number of
-//! spans, apart from those at segment boundaries, and there is never a row per message.
+//! spans, apart from those at segment boundaries, and there is never a row per message. The spans of a work queue are
+//! short and record the size of each entry, and the parts of a file have spans of their own, so that both can be deleted
+//! exactly (see `gaps.rs`).
 //!
 //! A limit on the count raises the floor to the exact entry. A limit on the size also raises it to an entry, but counts
 //! each entry with the mean size of the oldest span. A limit on the age deletes a whole span once its newest entry is
@@ -12,11 +14,12 @@
 //!
 //! A span is also deleted once all its messages have expired. Roster events stay as long as the messages around them.
 //!
-//! In a work queue, the next tick after an acknowledgement examines all consumers, and purges the entries that they
+//! In a work queue, the next tick after an acknowledgement examines all consumers, and deletes the entries that they
 //! have finished.
 
 use std::collections::BTreeMap;
 
+use prost::encoding::encode_varint;
 use unibus_proto::id::RoomId;
 use unibus_proto::row::{RoomRow, SegmentRow, SpanRow};
 use unibus_proto::v1::RoomRetention;
@@ -26,7 +29,9 @@ use crate::consumer;
 use crate::deletion::{rewrite, wipe};
 use crate::event::{Event, StoredDelivery};
 use crate::key::{Key, ordinal, range_of_kind, range_of_spans};
-use crate::room::closing;
+use crate::mutants;
+use crate::room::spans::{self, bytes_below, end_sequence, oldest_span};
+use crate::room::{closing, files};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -39,6 +44,8 @@ const SPANS_PER_RETENTION_LIMIT: u64 = 16;
 /// Size in bytes at which a span (a range of entries that retention counts together) ends and a new one starts. The
 /// limit also applies without a retention policy, so that a policy that is set later can delete in small steps.
 const SPAN_BYTES_MAX: u64 = 1 << 20;
+/// Maximum number of entries in a span that records their sizes. It keeps the room's row small.
+const SIZED_SPAN_ENTRIES_MAX: u64 = 128;
 /// Lower and upper bound on the period that one span (a range of entries that retention counts together) may cover, in
 /// milliseconds: the interval of ticks, and one day.
 const SPAN_DURATION_BOUNDS_MS: (u64, u64) = (1_000, 24 * 3_600 * 1_000);
@@ -57,6 +64,16 @@ impl Default for DeletionBudget {
 }
 
 impl DeletionBudget {
+    /// Creates the budget for one kind of work in a tick.
+    pub(crate) fn of_tick<R: Rows>(step: &Step<'_, R>) -> Self {
+        Self { left: step.limits.tick_rows, ..Self::default() }
+    }
+
+    /// Records that `count` entries in a segment were deleted from their room.
+    pub(crate) fn record_deleted_entries(&mut self, segment: u64, count: u64) {
+        *self.dropped_by_segment.entry(segment).or_default() += count;
+    }
+
     /// Returns the number of rows that the current log entry may still delete.
     pub(crate) fn left(&self) -> usize {
         self.left
@@ -113,22 +130,16 @@ pub(crate) fn is_sealed(row: &SegmentRow) -> bool {
     !row.hash.is_empty()
 }
 
-/// Returns the sequence that follows the last entry in `span`.
-pub(crate) fn end_sequence(span: &SpanRow) -> u64 {
-    span.first_sequence + span.count
+/// Returns the number of stored entries that retention counts, which excludes the parts of incomplete files.
+pub(crate) fn counted_entries(room: &RoomRow) -> u64 {
+    let uploading = if mutants::is(mutants::PARTS_COUNTED_EARLY) { 0 } else { room.uploading_entries };
+    room.next_sequence - room.floor - room.deleted_entries - uploading
 }
 
-/// Estimates the total size in bytes of the entries in the range `span` whose sequence is below `floor`. Assumes that
-/// all entries in the range have the same size.
-pub(crate) fn estimate_bytes_below(span: &SpanRow, floor: u64) -> u64 {
-    let below = floor.clamp(span.first_sequence, end_sequence(span)) - span.first_sequence;
-    (u128::from(span.bytes) * u128::from(below) / u128::from(span.count.max(1))) as u64
-}
-
-/// Returns the room's oldest span (a range of entries that retention counts together), or `None` if the room stores no
-/// entries.
-pub(crate) fn oldest_span(room: &RoomRow) -> Option<SpanRow> {
-    room.oldest.or(room.newest)
+/// Returns the bytes of the stored entries that retention counts, which excludes the parts of incomplete files.
+pub(crate) fn counted_bytes(room: &RoomRow) -> u64 {
+    let uploading = if mutants::is(mutants::PARTS_COUNTED_EARLY) { 0 } else { room.uploading_bytes };
+    room.size_bytes.saturating_sub(uploading)
 }
 
 /// Returns the room's retention policy. The default policy keeps everything.
@@ -142,13 +153,15 @@ pub(crate) fn expires_ms(at_ms: u64, ttl_ms: u64) -> u64 {
 }
 
 /// Adds a room's new entries to its spans (the ranges of entries that retention counts), and to the count of the open
-/// segment. `ttl_ms` is their time to live: 0 for no limit, and `None` for roster events.
+/// segment. `ttl_ms` is their time to live: 0 for no limit, and `None` for roster events. `uploads` has the upload's id
+/// for each sequence that is a part of a file.
 pub(crate) fn add_to_spans<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
     segment: u64,
     deliveries: &[StoredDelivery],
     ttl_ms: Option<u64>,
+    uploads: &BTreeMap<u64, u64>,
 ) {
     let Some(first) = deliveries.first() else { return };
     room.ttl_ms = ttl_ms.unwrap_or(room.ttl_ms);
@@ -165,19 +178,40 @@ pub(crate) fn add_to_spans<R: Rows>(
     let stays = oldest_span(room).is_some_and(|span| span.expires_ms == 0);
     let ttl_ms = if stays { 0 } else { room.ttl_ms };
     let policy = RoomRetention { max_age_ms: min_nonzero(policy.max_age_ms, ttl_ms), ..policy };
+    let is_sized_room = room.until_acked && step.has_gaps_level();
+    // The sizes of the newest span, which go back into it before it is closed and at the end.
+    let mut sizes = room.newest.as_ref().map(|span| span.sizes.to_vec()).unwrap_or_default();
     for StoredDelivery { sequence, at_ms, bytes } in deliveries {
-        // A span that contains the floor must not grow, because the mean size of its entries must not change.
-        let is_full = |span: SpanRow| span.first_sequence < room.floor || is_span_full(&span, &policy, segment, *at_ms);
-        if room.newest.is_some_and(is_full) {
-            close_newest_span(step.rows, id, room);
+        let upload = uploads.get(&sequence.0).copied().unwrap_or(0);
+        let is_sized = is_sized_room || upload != 0;
+        let is_closed = |span: &mut SpanRow| {
+            let is_other_kind = span.upload != upload || sizes.is_empty() == is_sized;
+            // A span that contains the floor must not grow, because the mean size of its entries must not change.
+            is_other_kind
+                || span.first_sequence < room.floor
+                || is_sized && span.count >= SIZED_SPAN_ENTRIES_MAX
+                || is_span_full(span, &policy, segment, *at_ms)
+        };
+        if let Some(span) = room.newest.take_if(is_closed) {
+            let span = SpanRow { sizes: std::mem::take(&mut sizes).into(), ..span };
+            spans::store_closed_span(step.rows, (id, room), span);
         }
-        let fresh = SpanRow { first_sequence: sequence.0, segment, first_ms: *at_ms, expires_ms, ..SpanRow::default() };
-        let span = room.newest.get_or_insert(fresh);
+        if is_sized {
+            encode_varint(bytes.len() as u64, &mut sizes);
+        }
+
+        let first_ms = *at_ms;
+        let fresh =
+            || SpanRow { first_sequence: sequence.0, segment, first_ms, expires_ms, upload, ..SpanRow::default() };
+        let span = room.newest.get_or_insert_with(fresh);
         span.count += 1;
         span.bytes += bytes.len() as u64;
         span.last_ms = *at_ms;
         span.expires_ms = if span.expires_ms == 0 || expires_ms == 0 { 0 } else { span.expires_ms.max(expires_ms) };
         room.size_bytes += bytes.len() as u64;
+    }
+    if let Some(span) = &mut room.newest {
+        span.sizes = sizes.into();
     }
     step.group.segment_live += deliveries.len() as u64;
 }
@@ -210,14 +244,6 @@ fn is_span_full(span: &SpanRow, policy: &RoomRetention, segment: u64, now_ms: u6
     span.segment != segment || span.bytes >= bytes_max || now_ms.saturating_sub(span.first_ms) >= ms_max
 }
 
-fn close_newest_span<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
-    let Some(span) = room.newest.take() else { return };
-    match room.oldest {
-        None => room.oldest = Some(span),
-        Some(_) => rows::put(rows, &Key::Span(id, span.first_sequence), &span),
-    }
-}
-
 /// Deletes a room's oldest entries as far as its retention policy demands, and schedules the next check. The next tick
 /// removes the deleted jobs from the room's consumers.
 pub(crate) fn enforce_retention<R: Rows>(
@@ -248,12 +274,14 @@ fn schedule_pending_consumer_update<R: Rows>(step: &mut Step<'_, R>, (id, room):
 
 fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), budget: &mut DeletionBudget) {
     let policy = retention_policy(room);
-    let keeps_all = policy == RoomRetention::default() && oldest_span(room).is_none_or(|span| span.expires_ms == 0);
+    let keeps_all = policy == RoomRetention::default()
+        && oldest_span(room).is_none_or(|span| span.expires_ms == 0 && !span.is_deleted);
     if keeps_all && room.purged_below <= room.floor && !closing::is_closed(room) {
         return;
     }
-    while let Some(span) = oldest_span(room) {
-        let is_expired = span.expires_ms > 0 && span.expires_ms <= step.expiry_clock_ms();
+    while let Some(span) = oldest_span(room).cloned() {
+        // No reader or consumer misses the entries of a gap, just as those that have expired.
+        let is_expired = span.is_deleted || span.expires_ms > 0 && span.expires_ms <= step.expiry_clock_ms();
         let floor =
             if is_expired { end_sequence(&span) } else { required_floor(&span, room, &policy, step.expiry_clock_ms()) };
         if floor <= room.floor {
@@ -262,29 +290,48 @@ fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRo
         if budget.left == 0 {
             return schedule_check(step, (id, room), step.expiry_clock_ms());
         }
-        *budget.dropped_by_segment.entry(span.segment).or_default() += floor - room.floor;
-        room.size_bytes = room
-            .size_bytes
-            .saturating_sub(estimate_bytes_below(&span, floor) - estimate_bytes_below(&span, room.floor));
+        let passed = spans::clip(&span, room.floor..floor).expect("the floor lies in the oldest span");
+        subtract_passed_entries(step, (id, room), &passed, budget);
         room.expired = if is_expired { room.expired + floor - room.floor } else { 0 };
         consumer::deleted::record_floor_rise(step, (id, room), floor, is_expired);
         let pages = backlog::delete_pages_below(step.rows, (id, room), floor);
         room.floor = floor;
         if floor == end_sequence(&span) {
             budget.left -= 1;
-            drop_oldest_span(step.rows, id, room);
+            spans::drop_oldest_span(step.rows, (id, room));
         }
         budget.left = budget.left.saturating_sub(pages);
     }
     if closing::is_closed(room) {
         return closing::delete_room_contents(step, (id, room), budget);
     }
-    let Some(span) = oldest_span(room) else { return };
+    let Some(&SpanRow { last_ms, expires_ms, .. }) = oldest_span(room) else { return };
     if policy.max_age_ms > 0 {
-        schedule_check(step, (id, room), span.last_ms.saturating_add(policy.max_age_ms));
+        schedule_check(step, (id, room), last_ms.saturating_add(policy.max_age_ms));
     }
-    if span.expires_ms > 0 {
-        schedule_check(step, (id, room), span.expires_ms);
+    if expires_ms > 0 {
+        schedule_check(step, (id, room), expires_ms);
+    }
+}
+
+/// Subtracts the entries that the floor is about to pass from the counts of their room, segment and file.
+fn subtract_passed_entries<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    passed: &SpanRow,
+    budget: &mut DeletionBudget,
+) {
+    if passed.is_deleted {
+        room.deleted_entries -= passed.count;
+        if room.deleted_entries == 0 {
+            room.deleted_below = 0;
+        }
+        return;
+    }
+    budget.record_deleted_entries(passed.segment, passed.count);
+    room.size_bytes = room.size_bytes.saturating_sub(passed.bytes);
+    if passed.upload != 0 {
+        files::subtract_parts(step.rows, (id, room), passed);
     }
 }
 
@@ -295,30 +342,17 @@ fn required_floor(span: &SpanRow, room: &RoomRow, policy: &RoomRetention, now_ms
     if policy.max_age_ms > 0 && span.last_ms.saturating_add(policy.max_age_ms) <= now_ms {
         return end;
     }
+    let entries = counted_entries(room);
     if policy.max_messages > 0 {
-        floor = floor.max(room.next_sequence.saturating_sub(policy.max_messages));
+        floor = floor.max(room.floor + entries.saturating_sub(policy.max_messages));
     }
-    if policy.max_bytes > 0 && room.size_bytes > policy.max_bytes {
-        let wanted = estimate_bytes_below(span, room.floor) + (room.size_bytes - policy.max_bytes);
-        let below = (u128::from(wanted) * u128::from(span.count)).div_ceil(u128::from(span.bytes.max(1)));
-        let below = below.min(u128::from(span.count)) as u64;
+    if policy.max_bytes > 0 && counted_bytes(room) > policy.max_bytes {
+        let excess_end =
+            spans::sequence_after_bytes(span, bytes_below(span, room.floor) + counted_bytes(room) - policy.max_bytes);
         // The newest entry stays, however large it is.
-        floor = floor.max((span.first_sequence + below).min(room.next_sequence - 1));
+        floor = floor.max(excess_end.min(room.floor + entries.saturating_sub(1)));
     }
     floor.min(end)
-}
-
-fn drop_oldest_span<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow) {
-    let Some(gone) = room.oldest.take() else {
-        room.newest = None;
-        return;
-    };
-    // Spans follow one another without a gap. A scan for the next one would walk over deleted rows.
-    let next = Key::Span(id, end_sequence(&gone));
-    room.oldest = rows::get(rows, &next);
-    if room.oldest.is_some() {
-        rows::delete(rows, &next);
-    }
 }
 
 /// Schedules the room's next retention check for `due_ms`, unless an earlier check is scheduled.
@@ -344,7 +378,7 @@ pub(crate) fn schedule_queue_check<R: Rows>(step: &mut Step<'_, R>, (id, room): 
 
 /// Applies retention to the rooms whose check is due, and deletes the remaining rows of removed rooms.
 pub(crate) fn enforce_in_due_rooms<R: Rows>(step: &mut Step<'_, R>) {
-    let mut budget = DeletionBudget { left: step.limits.tick_rows, ..DeletionBudget::default() };
+    let mut budget = DeletionBudget::of_tick(step);
     let (from, _) = range_of_kind(ordinal::RETENTION_DUE);
     let to = [&[ordinal::RETENTION_DUE], &step.expiry_clock_ms().saturating_add(1).to_be_bytes()[..]].concat();
     for (key, _) in step.rows.scan(&from, &to, step.limits.tick_rows) {
@@ -362,8 +396,7 @@ pub(crate) fn enforce_in_due_rooms<R: Rows>(step: &mut Step<'_, R>) {
             continue;
         }
         if room.until_acked {
-            let finished = consumer::first_sequence_to_keep(step, (id, &mut room)).unwrap_or_default();
-            room.purged_below = room.purged_below.max(finished);
+            consumer::delete_finished_jobs(step, (id, &mut room), &mut budget);
         }
         enforce_and_update_consumers(step, (id, &mut room), &mut budget);
         rows::put(step.rows, &Key::Room(id), &room);

@@ -1,6 +1,8 @@
 //! Appends entries to a room's timeline: assigns their sequences, encodes them, and completes and seals the segments
 //! that store them.
 
+use std::collections::BTreeMap;
+
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
@@ -17,6 +19,7 @@ use crate::fields::{invalid, parse_hash, reject, require};
 use crate::key::Key;
 use crate::meta::recovery;
 use crate::mutants;
+use crate::room::files::Amount;
 use crate::room::retention;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
@@ -39,6 +42,8 @@ pub(crate) struct Appender {
     buffer: BytesMut,
     /// Time to live of the messages in ms, 0 = no limit; `None` for roster events.
     ttl_ms: Option<u64>,
+    /// The id of the upload of each entry that is a part of a file, by sequence.
+    uploads: BTreeMap<u64, u64>,
 }
 
 /// The user, device and producer that sent a series of messages, encoded once for all these messages.
@@ -52,12 +57,16 @@ impl Sender {
     }
 }
 
+/// Returns an upper bound of the size of a message's encoded entry, in bytes.
+fn entry_bytes_max(sender: &Sender, message: &OutgoingMessage) -> usize {
+    message.encoded_len() + sender.0.len() + DELIVERY_OVERHEAD_BYTES
+}
+
 impl Appender {
     /// Creates an appender with enough capacity for `messages`. `ttl_ms` is their time to live, or 0 for no limit.
     pub(crate) fn for_messages(sender: &Sender, messages: &[OutgoingMessage], ttl_ms: u64) -> Self {
-        let each = |message: &OutgoingMessage| message.encoded_len() + sender.0.len() + DELIVERY_OVERHEAD_BYTES;
-        let buffer = BytesMut::with_capacity(messages.iter().map(each).sum());
-        Self { deliveries: Vec::with_capacity(messages.len()), bytes: 0, buffer, ttl_ms: Some(ttl_ms) }
+        let buffer = BytesMut::with_capacity(messages.iter().map(|message| entry_bytes_max(sender, message)).sum());
+        Self { deliveries: Vec::with_capacity(messages.len()), buffer, ttl_ms: Some(ttl_ms), ..Self::default() }
     }
 
     /// Gives the entry the room's next sequence and encodes it.
@@ -112,6 +121,21 @@ impl Appender {
         sequence
     }
 
+    /// Records that the last entry is a part of an upload, and returns its size in bytes.
+    pub(crate) fn assign_last_to_upload(&mut self, upload: u64) -> u64 {
+        let last = self.deliveries.last().expect("the part was pushed");
+        self.uploads.insert(last.sequence.0, upload);
+        last.bytes.len() as u64
+    }
+
+    /// Returns an upper bound of the entries that this appender has once it has taken `message`.
+    pub(crate) fn amount_with(&self, sender: &Sender, message: &OutgoingMessage) -> Amount {
+        Amount {
+            entries: self.deliveries.len() as u64 + 1,
+            bytes: self.bytes + entry_bytes_max(sender, message) as u64,
+        }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.deliveries.is_empty()
     }
@@ -128,7 +152,7 @@ impl Appender {
         if let Some(first) = self.deliveries.first() {
             recovery::record_first_entry_after_restore(&step.group, room, first.sequence.0);
         }
-        retention::add_to_spans(step, (id, room), segment, &self.deliveries, self.ttl_ms);
+        retention::add_to_spans(step, (id, room), segment, &self.deliveries, self.ttl_ms, &self.uploads);
         step.events.push(Event::Appended { segment, room: id, deliveries: self.deliveries });
         step.group.segment_bytes += self.bytes;
         if step.group.segment_bytes >= step.segment_bytes_max {

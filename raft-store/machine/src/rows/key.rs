@@ -58,6 +58,9 @@
 //! | 53 | LeftOut: room id, handle, 0, name | empty: the consumer was removed from a room that its filter selects | shard |
 //! | 54 | Erasing: room id, sequence | `ErasingRow`: an erased message that waits for its wipe | shard |
 //! | 55 | Overflow: room id, handle, 0, name, 0, table, key or time, page | `OverflowPageRow`, or empty in its two indexes | shard |
+//! | 56 | File: room id, upload id | `FileRow` | shard |
+//! | 57 | FileMessage: room id, sequence | `FileMessageRow`: the file that the message names | shard |
+//! | 58 | FileDue: time, room id, upload id | empty: the next check of an incomplete or dropped file | shard |
 //! | 59 | Invitee: room id, handle | `RoomInvitationProof` | shard |
 //! | 60 | SkipPage: room id, page | `SkipPageRow`: entries that consumers skip | shard |
 //! | 61 | Expiring: time, room id, page | `ExpiringRow`: messages that consumers will skip once they expire | shard |
@@ -198,6 +201,12 @@ pub enum Key<'a> {
     /// A page of the waiting entries that do not fit into a consumer's main row, or an index row for such a page. The
     /// fields are the room, the consumer's user and name, the table, the indexed value and the page number.
     Overflow(RoomId, &'a str, &'a str, u8, u64, u64),
+    /// A file with stored parts, by the id of its upload.
+    File(RoomId, u64),
+    /// Maps the sequence of a message to the file that it names.
+    FileMessage(RoomId, u64),
+    /// The time at which a file's parts are deleted, unless its upload is still active.
+    FileDue(u64, RoomId, u64),
     /// A page of the bitmap that marks which entries of a room consumers skip.
     SkipPage(RoomId, u64),
     /// The expiry times of the messages in one page (a fixed range of a room's sequences). The fields are the earliest
@@ -284,6 +293,9 @@ pub mod ordinal {
     pub const LEFT_OUT: u8 = 53;
     pub const ERASING: u8 = 54;
     pub const OVERFLOW: u8 = 55;
+    pub const FILE: u8 = 56;
+    pub const FILE_MESSAGE: u8 = 57;
+    pub const FILE_DUE: u8 = 58;
     pub const INVITEE: u8 = 59;
     pub const SKIP_PAGE: u8 = 60;
     pub const EXPIRING: u8 = 61;
@@ -360,6 +372,9 @@ impl<'a> Key<'a> {
             Self::LeftOut(..) => ordinal::LEFT_OUT,
             Self::Erasing(..) => ordinal::ERASING,
             Self::Overflow(..) => ordinal::OVERFLOW,
+            Self::File(..) => ordinal::FILE,
+            Self::FileMessage(..) => ordinal::FILE_MESSAGE,
+            Self::FileDue(..) => ordinal::FILE_DUE,
             Self::SkipPage(..) => ordinal::SKIP_PAGE,
             Self::Expiring(..) => ordinal::EXPIRING,
             Self::RoomState(_) => ordinal::ROOM_STATE,
@@ -407,6 +422,8 @@ impl<'a> Key<'a> {
             | Self::StateWriter(room, name) => [head, &room.0, name.as_bytes()].concat(),
             Self::Roster(room, at)
             | Self::Erasing(room, at)
+            | Self::File(room, at)
+            | Self::FileMessage(room, at)
             | Self::Change(room, at)
             | Self::Span(room, at)
             | Self::EpochBump(room, at)
@@ -447,7 +464,9 @@ impl<'a> Key<'a> {
                 [head, &[clock], &number(at), &room.0, &[kind], name.as_bytes()].concat()
             }
             Self::SkipPage(room, page) => [head, &room.0, &number(page)].concat(),
-            Self::Expiring(at, room, page) => [head, &number(at), &room.0, &number(page)].concat(),
+            Self::Expiring(at, room, item) | Self::FileDue(at, room, item) => {
+                [head, &number(at), &room.0, &number(item)].concat()
+            }
             Self::Keyring(room, keyring) => [head, &room.0, &keyring].concat(),
             Self::Wrap(room, keyring, reader, giver) => [head, &room.0, &keyring, &reader.0, &giver.0].concat(),
             Self::Ticket(room, keyring, session) => [head, &room.0, &keyring, &session].concat(),
@@ -532,6 +551,9 @@ impl<'a> Key<'a> {
                 rest.number()?,
                 rest.number()?,
             ),
+            ordinal::FILE => Self::File(RoomId(rest.array()?), rest.number()?),
+            ordinal::FILE_MESSAGE => Self::FileMessage(RoomId(rest.array()?), rest.number()?),
+            ordinal::FILE_DUE => Self::FileDue(rest.number()?, RoomId(rest.array()?), rest.number()?),
             ordinal::SKIP_PAGE => Self::SkipPage(RoomId(rest.array()?), rest.number()?),
             ordinal::EXPIRING => Self::Expiring(rest.number()?, RoomId(rest.array()?), rest.number()?),
             ordinal::ROOM_STATE => Self::RoomState(RoomId(rest.array()?)),

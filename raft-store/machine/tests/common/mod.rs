@@ -222,7 +222,11 @@ impl Log {
     pub fn apply_unchecked(&mut self, command: Command) -> CommandReply {
         self.index += 1;
         let entry = Entry { group: self.machine.group(), index: self.index, term: 1 };
-        self.machine.apply(entry, Proposal { at_ms: self.at_ms, command: Some(command) }).reply.reply.unwrap()
+        self.machine
+            .apply(entry, Proposal { at_ms: self.at_ms, command: Some(command), ..Proposal::default() })
+            .reply
+            .reply
+            .unwrap()
     }
 
     /// A shard that knows these people and their devices.
@@ -246,7 +250,7 @@ impl Log {
     }
 
     pub fn apply(&mut self, command: Command) -> Applied {
-        let proposal = Proposal { at_ms: self.at_ms, command: Some(command) };
+        let proposal = Proposal { at_ms: self.at_ms, command: Some(command), ..Proposal::default() };
         self.entries.push(proposal.clone());
         self.index += 1;
         let entry = Entry { group: self.machine.group(), index: self.index, term: 1 };

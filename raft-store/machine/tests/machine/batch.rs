@@ -9,7 +9,7 @@ use unibus_proto::log::{CommandBatch, Proposal, Tick};
 use crate::common::{self, Log, Person, publish, room_id};
 
 fn batch(commands: impl IntoIterator<Item = Command>) -> Command {
-    let proposal = |command| Proposal { at_ms: 0, command: Some(command) };
+    let proposal = |command| Proposal { at_ms: 0, command: Some(command), ..Proposal::default() };
     Command::CommandBatch(CommandBatch { commands: commands.into_iter().map(proposal).collect() })
 }
 

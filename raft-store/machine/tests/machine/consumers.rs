@@ -324,7 +324,7 @@ fn what_nobody_could_look_at_comes_later_and_is_never_dead() {
     for _ in 0..3 {
         assert_eq!(fetch(&mut log, 9), [(1, 1)]);
         let outcome = Outcome::Release.into();
-        tell(&mut log, Settlement { first_sequence: 1, count: 1, outcome, delay_ms: 10_000, waits: true });
+        tell(&mut log, Settlement { first_sequence: 1, count: 1, outcome, delay_ms: 10_000, waits: true, lease_id: 0 });
         log.at_ms += 9_999;
         assert_eq!(fetch(&mut log, 9), []);
         log.at_ms += 1;

@@ -91,7 +91,8 @@ fn beyond_the_limit_a_failed_job_waits_and_is_not_lost() {
     for first_sequence in (1..=jobs).step_by(250) {
         let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max: 250, ..ConsumerFetch::default() };
         assert!(matches!(log.apply_unchecked(Command::ConsumerFetch(fetch)), Reply::Fetched(_)));
-        let term = Settlement { first_sequence, count: 250, outcome: Outcome::Term.into(), waits: true, delay_ms: 0 };
+        let term =
+            Settlement { first_sequence, count: 250, outcome: Outcome::Term.into(), waits: true, ..Default::default() };
         let ack = ConsumerAck { consumer: which("alice", "work"), settlements: vec![term], ..ConsumerAck::default() };
         log.apply_unchecked(Command::ConsumerAck(ack));
     }

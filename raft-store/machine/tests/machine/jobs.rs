@@ -85,8 +85,14 @@ impl Queue {
     }
 
     fn report(&mut self, jobs: &[u64], outcome: Outcome, delay_ms: u64, ack: ConsumerAck) {
-        let settlement =
-            |job: &u64| Settlement { first_sequence: *job, count: 1, outcome: outcome.into(), delay_ms, waits: true };
+        let settlement = |job: &u64| Settlement {
+            first_sequence: *job,
+            count: 1,
+            outcome: outcome.into(),
+            delay_ms,
+            waits: true,
+            lease_id: 0,
+        };
         let settlements = jobs.iter().map(settlement).collect();
         self.log.answer(Command::ConsumerAck(ConsumerAck { consumer: which("alice", "work"), settlements, ..ack }));
     }

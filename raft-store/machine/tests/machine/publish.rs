@@ -178,7 +178,7 @@ fn answers_of_the_last_1024_numbers_are_kept_whatever_lies_between() {
         let body = format!("m{number}");
         let (a, b) = (alice.group("a.b", "p", number, &[&body]), bob.group("a.b", "q", number, &[&body]));
         let entry = publish(vec![a, b]);
-        let proposal = unibus_proto::log::Proposal { at_ms: 1_000, command: Some(entry) };
+        let proposal = unibus_proto::log::Proposal { at_ms: 1_000, command: Some(entry), ..Default::default() };
         log.machine.apply(unibus_machine::Entry { group: common::SHARD, index: number, term: 1 }, proposal);
     }
     log.machine.check().unwrap();

@@ -215,7 +215,7 @@ fn a_tick_is_bounded() {
     let mut index = 0;
     let mut apply = |machine: &mut Machine<MemoryRows>, at_ms, command| {
         index += 1;
-        let proposal = unibus_proto::log::Proposal { at_ms, command: Some(command) };
+        let proposal = unibus_proto::log::Proposal { at_ms, command: Some(command), ..Default::default() };
         machine.apply(Entry { group: GroupId::META, index, term: 1 }, proposal)
     };
     for at in 0..2_500_u32 {

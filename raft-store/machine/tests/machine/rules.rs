@@ -318,7 +318,7 @@ fn commands_of_the_other_kind_of_group_are_refused() {
 fn a_proposal_without_a_command_is_refused_and_moves_time() {
     let mut machine = Machine::new(GroupId(1), CLUSTER, MemoryRows::default());
     let entry = unibus_machine::Entry { group: GroupId(1), index: 1, term: 1 };
-    let applied = machine.apply(entry, unibus_proto::log::Proposal { at_ms: 9, command: None });
+    let applied = machine.apply(entry, unibus_proto::log::Proposal { at_ms: 9, command: None, ..Default::default() });
     assert!(matches!(applied.reply.reply, Some(CommandReply::Rejected(reject)) if reject.code == "INVALID"));
     assert_eq!((applied.reply.at_ms, machine.log_time()), (9, 9));
 }

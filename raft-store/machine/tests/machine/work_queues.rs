@@ -13,7 +13,10 @@ const KEPT_MS: u64 = JOBS_KEPT_FOR_SUCCESSOR.as_millis() as u64;
 
 /// A queue with jobs at the sequences 2 and 3, and no consumer.
 fn waiting_jobs(alice: &Person, bob: &Person) -> Log {
-    let mut log = Log::newest_shard();
+    add_waiting_jobs(Log::newest_shard(), alice, bob)
+}
+
+fn add_waiting_jobs(mut log: Log, alice: &Person, bob: &Person) -> Log {
     let mut event = alice.create_event(ROOM, RoomPolicy { persist: true, ..RoomPolicy::default() });
     event.until_acked = Some(true);
     let event = Some(alice.sign(&event));
@@ -81,21 +84,29 @@ fn a_successor_of_the_same_name_takes_over_the_jobs() {
 }
 
 #[test]
-fn the_jobs_of_a_removed_member_stay_for_an_hour() {
+fn the_jobs_of_a_removed_member_wait_for_a_command_from_level_14_on() {
     let alice = Person::new("alice");
     let bob = Person::new("bob");
-    let mut log = queue(&alice, &bob);
-    log.roster(&alice, ROOM, |event| {
-        event.set_op(RosterOp::Remove);
-        event.subject_user = bob.handle.to_string();
-        event.subject_key_fingerprint = bob.fingerprint();
-    });
-    log.pass(0);
+    for level in [13, 14] {
+        let mut log = add_waiting_jobs(Log::shard_at(level), &alice, &bob);
+        log.answer(put("bob", "slow", ConsumerSettings::default()));
+        finish_all(&mut log);
+        log.roster(&alice, ROOM, |event| {
+            event.set_op(RosterOp::Remove);
+            event.subject_user = bob.handle.to_string();
+            event.subject_key_fingerprint = bob.fingerprint();
+        });
+        log.pass(0);
 
-    log.pass(KEPT_MS - 1);
-    assert!(has_jobs(&log));
-    log.pass(1);
-    assert!(!has_jobs(&log));
+        log.pass(KEPT_MS - 1);
+        assert!(has_jobs(&log));
+        log.pass(1);
+        assert_eq!(has_jobs(&log), level == 14);
+
+        remove_slow(&mut log);
+        log.pass(KEPT_MS);
+        assert!(!has_jobs(&log));
+    }
 }
 
 #[test]

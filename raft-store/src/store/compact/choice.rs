@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use unibus_machine::FLOORS_MAX;
+use unibus_proto::segment_id::last_segment;
 
 /// Time without further deletions after which a segment file that is at least a third deleted is compacted. Compacting
 /// while retention is still deleting from the file would copy records that are about to be deleted.
@@ -12,11 +13,16 @@ const DELETION_QUIET_PERIOD: Duration = Duration::from_secs(5);
 const SPARSE_REWRITE_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of segment files that one compaction merges into a single file.
 const MERGED_FILES_MAX: usize = 64;
+/// Maximum number of segments, dropped ones included, that a merged file may cover. A segment has fewer than 2^21 records,
+/// and a file's index counts the sequences from a room's first record to its last in 32 bits.
+const MERGED_SEGMENTS_MAX: u64 = 1 << 10;
 
 /// The measurements of a sealed segment file by which the leader decides whether to rewrite it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct FileUsage {
     pub id: u64,
+    /// Number of the first segment that the file covers.
+    pub first_segment: u64,
     /// Bytes of all records.
     pub bytes: u64,
     /// Approximate bytes of the records that are not deleted.
@@ -54,6 +60,7 @@ pub(super) fn choose_files_to_rewrite(files: &[FileUsage], segment_bytes: u64) -
         pair[0].bytes <= 2 * pair[1].bytes
             && pair[0].bytes + pair[1].bytes <= merged_file_bytes_max(segment_bytes)
             && pair[0].rooms_with_deletions + pair[1].rooms_with_deletions <= FLOORS_MAX
+            && are_close_enough(&pair[0], &pair[1])
     };
     let chosen = sparse.or_else(|| files.windows(2).position(belong_together).map(|at| at..at + 2))?;
     Some(extend_with_neighbours(files, chosen, segment_bytes))
@@ -75,15 +82,20 @@ pub(super) fn extend_with_neighbours(
                 && bytes + file.live_bytes <= merged_file_bytes_max(segment_bytes)
                 && rooms + file.rooms_with_deletions <= FLOORS_MAX
         };
-        if files[..chosen.start].last().is_some_and(fits) {
+        if files[..chosen.start].last().is_some_and(|file| fits(file) && are_close_enough(file, &files[chosen.end - 1]))
+        {
             chosen.start -= 1;
-        } else if files.get(chosen.end).is_some_and(fits) {
+        } else if files.get(chosen.end).is_some_and(|file| fits(file) && are_close_enough(&files[chosen.start], file)) {
             chosen.end += 1;
         } else {
             break;
         }
     }
     chosen
+}
+
+fn are_close_enough(first: &FileUsage, last: &FileUsage) -> bool {
+    last_segment(last.id) - first.first_segment < MERGED_SEGMENTS_MAX
 }
 
 /// Returns the maximum size in bytes of a file that a rewrite merges from several files.

@@ -7,15 +7,17 @@
 mod choice;
 mod survey;
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use unibus_machine::{FLOORS_MAX, Omissions};
+use unibus_machine::{FLOORS_MAX, GAPS_MAX, Gaps, Omissions};
 use unibus_proto::feature::WIPES_LEVEL;
 use unibus_proto::id::RoomId;
-use unibus_proto::log::{Proposal, RoomSequence, SegmentRewrite, WipeDone, proposal::Command, reply::Reply};
+use unibus_proto::log::{Proposal, RoomRange, RoomSequence, SegmentRewrite, WipeDone, proposal::Command, reply::Reply};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::Wipes;
 use unibus_proto::stored::segment::{last_segment, rewritten_id};
@@ -160,7 +162,7 @@ impl<E: Env> Compactor<E> {
     }
 
     /// Proposes a log entry that compacts the adjacent segment `files` into one. An entry can list the deletions of
-    /// only a limited number of rooms. If some did not fit, returns the new file's id, so that the caller can compact
+    /// only a limited number of rooms and gaps. If some did not fit, returns the new file's id, so that the caller can compact
     /// it again.
     async fn propose_rewrite(&self, files: &[FileUsage]) -> Result<Option<u64>, CompactionError> {
         let segments = &self.group.0.replica.segments;
@@ -168,7 +170,7 @@ impl<E: Env> Compactor<E> {
         let number = row.rewrites.saturating_add(1);
         let sources: Vec<u64> = files.iter().map(|file| file.id).collect();
         let id = rewritten_id(sources.last().copied().map_or(0, last_segment), number);
-        let (omissions, is_complete) = self.collect_omissions(&sources, row.wipes.unwrap_or_default()).await?;
+        let (omissions, gaps, is_complete) = self.collect_omissions(&sources, row.wipes.unwrap_or_default()).await?;
 
         let space = self.group.space();
         let needed = files.iter().map(|file| file.live_bytes).sum::<u64>() + space.marks().reserve_bytes;
@@ -177,7 +179,8 @@ impl<E: Env> Compactor<E> {
             .await
             .map_err(CompactionError::Other)?;
         let new =
-            Box::pin(segments.dry_run_rewrite(&sources, (id, &omissions), &self.rewrite_limiter.rate_limiter)).await?;
+            Box::pin(segments.dry_run_rewrite(&sources, (id, &omissions, &gaps), &self.rewrite_limiter.rate_limiter))
+                .await?;
 
         let place = |(room, sequence): (RoomId, u64)| RoomSequence { room_id: room.to_bytes(), sequence };
         let rewrite = SegmentRewrite {
@@ -189,6 +192,10 @@ impl<E: Env> Compactor<E> {
             length: new.entry.length,
             hash: new.entry.hash.to_vec().into(),
             expires_ms: new.expires_ms,
+            gaps: gaps
+                .ranges()
+                .map(|(room, Range { start, end })| RoomRange { room_id: room.to_bytes(), start, end })
+                .collect(),
         };
         self.propose(Command::SegmentRewrite(rewrite)).await?;
         let before: u64 = files.iter().map(|file| file.bytes).sum();
@@ -197,12 +204,19 @@ impl<E: Env> Compactor<E> {
     }
 
     /// Returns what a rewrite of `sources` should leave out, and whether that covers all of their deleted records.
-    async fn collect_omissions(&self, sources: &[u64], wipes: Wipes) -> Result<(Omissions, bool), CompactionError> {
+    async fn collect_omissions(
+        &self,
+        sources: &[u64],
+        wipes: Wipes,
+    ) -> Result<(Omissions, Gaps, bool), CompactionError> {
         let mut omissions = Omissions { expired_ms: wipes.expired_ms, ..Omissions::default() };
         let erasing: BTreeSet<_> = self.group.view(|machine| machine.erasing(None)).into_iter().collect();
+        let mut found_gaps = Vec::new();
         for id in sources {
             let rooms = self.group.0.replica.segments.read_rooms_in_file(*id).await?;
-            omissions.floors.extend(survey::floors_of_rooms_with_deletions(&self.group, &rooms).await);
+            let deleted = survey::find_deleted_records(&self.group, &rooms).await;
+            omissions.floors.extend(deleted.floors);
+            found_gaps.extend(deleted.gaps.ranges());
             for (room, runs) in &rooms {
                 omissions.erased.extend(erasing.range((*room, runs.first.0)..(*room, runs.end().0)));
             }
@@ -214,12 +228,17 @@ impl<E: Env> Compactor<E> {
             ));
         }
         omissions.floors = omissions.floors.into_iter().take(FLOORS_MAX).collect();
-        Ok((omissions, is_complete))
+        let is_complete = is_complete && found_gaps.len() <= GAPS_MAX;
+        // The longest gaps free the most space.
+        found_gaps.sort_by_key(|(_, range)| Reverse(range.end - range.start));
+        let mut gaps = Gaps::default();
+        found_gaps.into_iter().take(GAPS_MAX).for_each(|(room, range)| gaps.insert(room, range));
+        Ok((omissions, gaps, is_complete))
     }
 
     async fn propose(&self, command: Command) -> Result<(), CompactionError> {
         // Log time stays as it is.
-        let proposal = Proposal { at_ms: 0, command: Some(command) }.encode_to_vec().into();
+        let proposal = Proposal { at_ms: 0, command: Some(command), ..Proposal::default() }.encode_to_vec().into();
         let why = match timeout::<E, _>(PROPOSAL_TIMEOUT, self.group.propose(proposal)).await {
             Some(Ok(committed)) => match committed.reply.reply {
                 Some(Reply::Rejected(reject)) => reject.message,

@@ -1,14 +1,16 @@
 //! Measures how much of each sealed file is deleted. The state machine counts each file's live entries, so a file is
 //! measured again only if its count has changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
+use unibus_machine::Gaps;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::SegmentRow;
 use unibus_proto::stored::footer::RoomRuns;
-use unibus_proto::stored::segment::rewritten_id;
+use unibus_proto::stored::segment::{last_segment, rewritten_id};
 
 use super::choice::FileUsage;
 use crate::env::{Env, Instant, InstantOf, go_last, now};
@@ -62,17 +64,23 @@ impl<E: Env> Survey<E> {
             Some(known) => known,
             None => {
                 let (records, bytes) = segments.count_records_and_bytes(id).await?;
-                let file =
-                    FileUsage { id, bytes, live_bytes: bytes, expires_ms: row.expires_ms, ..FileUsage::default() };
+                let first_segment = if row.rewrite == 0 { last_segment(id) } else { row.first };
+                let file = FileUsage {
+                    id,
+                    first_segment,
+                    bytes,
+                    live_bytes: bytes,
+                    expires_ms: row.expires_ms,
+                    ..FileUsage::default()
+                };
                 FileMeasurement { file, records, live_records: records, changed_at: now::<E>(), sparse_since: None }
             }
         };
         if row.live != known.live_records && row.live < known.records {
             let rooms = segments.read_rooms_in_file(id).await?;
-            let floors = floors_of_rooms_with_deletions(group, &rooms).await;
-            let live_bytes = |(room, runs): &(RoomId, RoomRuns)| live_bytes_from_floor(runs, floors.get(room).copied());
-            known.file.live_bytes = rooms.iter().map(live_bytes).sum();
-            known.file.rooms_with_deletions = floors.len();
+            let deleted = find_deleted_records(group, &rooms).await;
+            known.file.live_bytes = rooms.iter().map(|(room, runs)| deleted.live_bytes(*room, runs)).sum();
+            known.file.rooms_with_deletions = deleted.count_rooms();
             known.live_records = row.live;
             known.changed_at = now::<E>();
             known.sparse_since = known.sparse_since.or(known.file.is_sparse().then(now::<E>));
@@ -84,30 +92,57 @@ impl<E: Env> Survey<E> {
     }
 }
 
-/// Returns the lowest undeleted sequence of each of a file's `rooms` that has deleted records in that file.
-pub(super) async fn floors_of_rooms_with_deletions<E: Env>(
-    group: &Group<E>,
-    rooms: &[(RoomId, RoomRuns)],
-) -> BTreeMap<RoomId, u64> {
-    let mut floors = BTreeMap::new();
+/// The deleted records that a segment file still contains.
+#[derive(Default)]
+pub(super) struct DeletedRecords {
+    /// The lowest undeleted sequence of each room that has records below it.
+    pub floors: BTreeMap<RoomId, u64>,
+    /// The deleted ranges above the floors that contain records of the file.
+    pub gaps: Gaps,
+}
+
+/// Finds out which records of a file's `rooms` are deleted.
+pub(super) async fn find_deleted_records<E: Env>(group: &Group<E>, rooms: &[(RoomId, RoomRuns)]) -> DeletedRecords {
+    let mut deleted = DeletedRecords::default();
     for page in rooms.chunks(PAGE_ROWS) {
         group.view(|machine| {
-            let all = page.iter().map(|(room, runs)| (*room, runs.first.0, machine.kept_from(*room)));
-            floors.extend(all.filter(|(_, first, floor)| floor > first).map(|(room, _, floor)| (room, floor)));
+            for (room, runs) in page {
+                let floor = machine.kept_from(*room);
+                deleted.floors.extend((floor > runs.first.0).then_some((*room, floor)));
+                let gaps = machine.gaps(*room, runs.first.0..runs.end().0);
+                deleted.add_gaps_with_records(*room, runs, gaps.into_iter().map(|(range, _)| range));
+            }
         });
         go_last().await;
     }
-    floors
+    deleted
 }
 
-/// Estimates the size in bytes of a room's undeleted records in a segment file. `floor` is the room's lowest undeleted
-/// sequence. Where it falls inside a run of consecutive records, the records of that run are assumed to have equal
-/// sizes.
-fn live_bytes_from_floor(runs: &RoomRuns, floor: Option<u64>) -> u64 {
-    let floor = floor.unwrap_or(0);
-    let kept = runs.from(0, Sequence(floor)).map(|(first, run)| {
-        let count = u64::from(run.count);
-        u64::from(run.bytes) * (count - floor.saturating_sub(first.0)) / count
-    });
-    kept.sum()
+impl DeletedRecords {
+    /// Adds those of the ascending `gaps` that an earlier rewrite has not left out of `runs` already.
+    fn add_gaps_with_records(&mut self, room: RoomId, runs: &RoomRuns, gaps: impl Iterator<Item = Range<u64>>) {
+        let mut stored = runs.from(0, runs.first).filter(|(_, run)| run.bytes > 0).peekable();
+        for gap in gaps {
+            while stored.next_if(|(first, run)| first.0 + u64::from(run.count) <= gap.start).is_some() {}
+            if stored.peek().is_some_and(|(first, _)| first.0 < gap.end) {
+                self.gaps.insert(room, gap);
+            }
+        }
+    }
+
+    fn count_rooms(&self) -> usize {
+        self.gaps.ranges().map(|(room, _)| room).chain(self.floors.keys().copied()).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Estimates the size in bytes of a room's undeleted records. Within a run of consecutive records, all are assumed to
+    /// have equal sizes.
+    fn live_bytes(&self, room: RoomId, runs: &RoomRuns) -> u64 {
+        let floor = self.floors.get(&room).copied().unwrap_or(0);
+        let kept = runs.from(0, Sequence(floor)).map(|(first, run)| {
+            let count = u64::from(run.count);
+            let Range { start, end } = first.0.max(floor)..first.0 + count;
+            u64::from(run.bytes) * (end - start - self.gaps.count_in(room, start..end)) / count
+        });
+        kept.sum()
+    }
 }

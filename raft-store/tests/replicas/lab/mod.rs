@@ -195,7 +195,8 @@ impl Lab {
     /// Proposes a command to the current leader until it is committed. Only for commands that may be
     /// repeated.
     pub async fn propose(&self, group: GroupId, command: Command) -> Committed {
-        let bytes: Bytes = Proposal { at_ms: 1_000, command: Some(command) }.encode_to_vec().into();
+        let bytes: Bytes =
+            Proposal { at_ms: 1_000, command: Some(command), ..Proposal::default() }.encode_to_vec().into();
         let begun = now::<LabEnv>();
         loop {
             let leader = self.leader(group).await;

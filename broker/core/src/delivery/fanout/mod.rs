@@ -108,6 +108,7 @@ fn notify<E: Env>(shards: &Shards<E>, registry: &Registry, group: GroupId, event
         | Event::SegmentCut { .. }
         | Event::SegmentSealed { .. }
         | Event::SegmentsRewritten(_)
+        | Event::SegmentsRewrittenWithGaps(..)
         | Event::SegmentDropped { .. } => {}
     }
 }

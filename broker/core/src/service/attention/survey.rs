@@ -88,7 +88,7 @@ impl SurveyedRoom {
         (percent >= QUOTA_WARNING_PERCENT).then(|| {
             let problem = format!("room {subject} uses {percent}% of its quota, above which it takes no messages");
             let free = match self.row.until_acked {
-                true => "finish its oldest jobs and dead letters",
+                true => "finish its jobs and dead letters",
                 false => "purge the room or lower its retention",
             };
             let raise = format!("`unibusctl policy quota {subject} --room-bytes SIZE`");

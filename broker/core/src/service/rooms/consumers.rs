@@ -434,7 +434,7 @@ impl<E: Env> Service<E> {
 
     /// Delivers a consumer's next messages to a worker. If there are none, waits up to the request's `wait_ms` for one.
     pub async fn fetch(&self, caller: &Caller, request: FetchRequest) -> Outcome<FetchResponse> {
-        let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed } = request;
+        let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed, prefetch } = request;
         let confirmed = confirmed && self.shards().feature_level() >= JOBS_LEVEL;
         let fetch_id = self.fetch_id_for_log(fetch_id);
         let bytes_max = if bytes_max == 0 { PAGE_BYTES_MAX } else { PAGE_BYTES_MAX.min(bytes_max as usize) };
@@ -467,6 +467,7 @@ impl<E: Env> Service<E> {
                 fetch_id,
                 confirmed,
                 takes_declined_from,
+                prefetch,
             };
             let fetched = match self.shards().propose_and_see(target.permit.shard, Command::ConsumerFetch(fetch)).await
             {
@@ -547,7 +548,8 @@ impl<E: Env> Service<E> {
             long_delays: long_delays && knows_jobs,
         };
         match self.shards().propose(permit.shard, Command::ConsumerAck(ack)).await {
-            Ok(_) => Ok(AckResponse { set_aside }),
+            Ok((_, Reply::Settled(settled))) => Ok(AckResponse { set_aside, ..settled }),
+            Ok(_) => Ok(AckResponse { set_aside, lost: Vec::new() }),
             Err(error) => Err(self.explain_lost_room(target, error).await),
         }
     }
@@ -613,7 +615,7 @@ impl<E: Env> Service<E> {
         fetched: FetchReply,
         bytes_max: usize,
     ) -> Outcome<FetchResponse> {
-        let mut out = FetchResponseBuilder { bytes_max, ..FetchResponseBuilder::default() };
+        let mut out = FetchResponseBuilder { bytes_max, lease_id: fetched.lease_id, ..FetchResponseBuilder::default() };
         for runs in
             fetched.runs.chunk_by(|run, next| next.first_sequence <= end_sequence_of(run) + READ_GAP_ENTRIES_MAX)
         {
@@ -633,9 +635,22 @@ impl<E: Env> Service<E> {
         if !deliveries.is_empty() {
             batch.push(chunk.finish());
         }
-        let FetchReply { until_ms, confirm, ack_wait_ms, .. } = fetched;
+        let FetchReply { until_ms, confirm, ack_wait_ms, lease_id, .. } = fetched;
         let history = Some(self.history_id_of(permit.shard)?);
-        Ok(FetchResponse { batch: Some(batch), deliveries, until_ms, confirm, ack_wait_ms, history, missed: 0 })
+        let replica = self.shards().group(permit.shard)?;
+        let order = replica.view(|machine| machine.consumer_order(permit.room, &target.user, &target.name));
+        let key_header = order.map(|(key_header, _)| key_header).unwrap_or_default();
+        Ok(FetchResponse {
+            batch: Some(batch),
+            deliveries,
+            until_ms,
+            confirm,
+            ack_wait_ms,
+            history,
+            missed: 0,
+            lease_id,
+            key_header,
+        })
     }
 
     /// Reads fetched entries from disk and adds them to `out`. `runs` are their ranges of sequences, which lie close
@@ -668,7 +683,8 @@ impl<E: Env> Service<E> {
                 };
             }
             if next < end_sequence_of(run) {
-                out.own_settlements.push(build_settlement(next, (end_sequence_of(run) - next) as u32, Became::Release));
+                let release = build_settlement(next, (end_sequence_of(run) - next) as u32, Became::Release);
+                out.own_settlements.push(Settlement { lease_id: out.lease_id, ..release });
             }
         }
         Ok(())
@@ -716,6 +732,7 @@ struct FetchResponseBuilder {
     /// The acknowledgements and releases that the node makes itself, for fetched entries that it does not pass to the
     /// worker.
     own_settlements: Vec<Settlement>,
+    lease_id: u64,
     bytes_max: usize,
     is_full: bool,
 }

@@ -8,17 +8,18 @@ use tracing::field::Empty;
 use unibus_machine::{StoredDelivery, check_id, id_level};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{deleted, expired, expires_ms};
-use unibus_proto::feature::{REPLIES_LEVEL, TTL_LEVEL};
+use unibus_proto::feature::{REPLIES_LEVEL, TTL_LEVEL, UPLOADS_LEVEL};
 use unibus_proto::id::{GroupId, Handle, ProducerId, RoomId};
 use unibus_proto::limits::{
     BATCH_MESSAGES_MAX, MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, ROOM_IDS_MAX,
 };
-use unibus_proto::log::PublishGroup;
+use unibus_proto::log::{PublishGroup, UploadChange, proposal::Command};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::delivery::Entry;
 use unibus_proto::v1::{
-    Delivery, FetchRangeRequest, FetchRangeResponse, PublishOutcome, PublishRequest, PublishResponse, publish_outcome,
+    Delivery, FetchRangeRequest, FetchRangeResponse, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse,
+    publish_outcome,
 };
 use unibus_raft_store::TimelineError;
 use unibus_raft_store::env::Env;
@@ -37,7 +38,29 @@ impl<E: Env> Service<E> {
         if request.messages.is_empty() && !request.find_ids.is_empty() {
             return self.look_up_message_ids(caller, &request).await;
         }
+        if request.messages.is_empty() && request.upload_change.is_some() {
+            return self.change_upload(caller, request).await;
+        }
         self.admit_publish(caller, request).await?.await
+    }
+
+    /// Renews, abandons or detaches one of the caller's uploads.
+    async fn change_upload(&self, caller: &Caller, request: PublishRequest) -> Outcome<PublishResponse> {
+        let (user, _) = caller.user()?;
+        let room = RoomId::from_bytes(&request.room_id)?;
+        let permit = self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
+        self.enable_uploads(permit.shard).await?;
+        let change = UploadChange { room_id: request.room_id, user: user.to_string(), change: request.upload_change };
+        self.shards().propose(permit.shard, Command::UploadChange(change)).await?;
+        Ok(PublishResponse { request: request.request, ..PublishResponse::default() })
+    }
+
+    /// Fails unless a shard knows which parts make a file, or can be raised to that feature level.
+    async fn enable_uploads(&self, shard: GroupId) -> Outcome<()> {
+        if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= UPLOADS_LEVEL {
+            return Ok(());
+        }
+        self.enable_feature_level("uploads", UPLOADS_LEVEL).await
     }
 
     /// Looks up which message ids a room has stored for the caller, who needs the right to publish. The read is
@@ -108,12 +131,17 @@ impl<E: Env> Service<E> {
             let sent = self.publish_ephemeral(caller, request, &permit).await?;
             return Ok(std::future::ready(Ok(sent)).left_future());
         }
-        if permit.row.until_acked && request.messages.iter().any(|message| message.part) {
+        let is_loose_part =
+            |message: &OutgoingMessage| message.part && message.upload.is_none_or(|upload| upload.id == 0);
+        if permit.row.until_acked && request.messages.iter().any(is_loose_part) {
             return Err(Failure::invalid(format!(
-                "publish: {} is a work queue (`--retain work`) and cannot store files; upload the file to another \
-                 room, and publish a message with the file's id to the work queue",
+                "publish: {} is a work queue (`--retain work`) and cannot store files from this client, or while a node \
+                 is outdated; upgrade them, or upload the file to another room and publish its id to the work queue",
                 permit.row.subject
             )));
+        }
+        if request.messages.iter().any(|message| message.upload.is_some()) {
+            self.enable_uploads(permit.shard).await?;
         }
         if request.messages.iter().any(|message| message.reply_to.is_some()) {
             self.enable_reply_checks(permit.shard).await?;

@@ -148,8 +148,8 @@ fn room_full_failure(room: &RoomRow, limit: u64) -> Failure {
     let RoomRow { subject, size_bytes, floor, .. } = room;
     let remedy = match room.until_acked {
         true => format!(
-            "a work queue frees space oldest first, so start a worker if it has no consumer, and have each consumer \
-             finish the jobs from sequence {floor} on, dead letters included"
+            "a work queue keeps each job until all its consumers have finished it, so start a worker if it has no \
+             consumer, and have each consumer finish its jobs from sequence {floor} on, dead letters included"
         ),
         false => "purge the room or lower its retention".into(),
     };

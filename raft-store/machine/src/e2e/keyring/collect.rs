@@ -8,8 +8,8 @@ use unibus_proto::row::{KeyringRow, RoomRow, TicketRow, WriterRow};
 
 use super::{DAY_MS, decode_keyring_terms, is_for_current_readers};
 use crate::key::{Key, ordinal, range_of_keyring};
-use crate::room::closing;
 use crate::room::retention::DeletionBudget;
+use crate::room::{closing, spans};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -54,7 +54,8 @@ pub(crate) fn delete_ticket_if_unused<R: Rows>(
 ) {
     let place = Key::Ticket(room, keyring, session);
     let Some(row) = rows::get::<TicketRow>(step.rows, &place) else { return };
-    let is_needed = read_live_room(step.rows, room).is_some_and(|room| row.end_sequence > room.floor);
+    let is_needed = read_live_room(step.rows, room)
+        .is_some_and(|live| spans::first_stored_from(step.rows, (room, &live), row.first_sequence) < row.end_sequence);
     if !is_needed && row.is_idle {
         return rows::delete(step.rows, &place);
     }
@@ -78,10 +79,10 @@ pub(crate) fn delete_keyring_if_unused<R: Rows>(
     let writer_place = Key::Writer(room, &terms.user);
     let mut writer: WriterRow = rows::get(step.rows, &writer_place).unwrap_or_default();
     let is_newest = writer.newest.iter().any(|newest| newest.keyring_id == id[..]);
-    let is_needed = read_live_room(step.rows, room).is_some_and(|room| {
+    let is_needed = read_live_room(step.rows, room).is_some_and(|live| {
         row.entries > 0
-            || row.end_sequence > room.floor
-            || (is_newest && is_for_current_readers(&terms, &step.group, &room))
+            || spans::first_stored_from(step.rows, (room, &live), row.first_sequence) < row.end_sequence
+            || (is_newest && is_for_current_readers(&terms, &step.group, &live))
     });
     if is_needed || !row.is_idle {
         rows::put(step.rows, &place, &KeyringRow { is_idle: !is_needed, ..row });

@@ -88,10 +88,14 @@ impl KeyringUseCache {
         let keyring = self.keyrings.get_mut(&(room, keyring_id)).expect("the message was checked");
         keyring.is_changed = true;
         keyring.row.is_idle = false;
+        if keyring.row.end_sequence == 0 {
+            keyring.row.first_sequence = sequence.0;
+        }
         keyring.row.end_sequence = sequence.0 + 1;
 
         if sealed.keeps_ticket {
-            let row = || TicketRow { ticket: sealed.ticket.clone(), ..TicketRow::default() };
+            let row =
+                || TicketRow { ticket: sealed.ticket.clone(), first_sequence: sequence.0, ..TicketRow::default() };
             keyring.tickets.entry(session).or_insert_with(|| UsedTicket { row: row(), is_new: true });
         }
         if let Some(ticket) = keyring.tickets.get_mut(&session) {
@@ -102,10 +106,15 @@ impl KeyringUseCache {
 
     /// Writes the rows of the keyrings and tickets that stored messages have used.
     pub(crate) fn flush<R: Rows>(self, step: &mut Step<'_, R>) {
+        // Older nodes do not record the first message, and replicas must have the same bytes.
+        let has_gaps = step.has_gaps_level();
+        let recorded = |first_sequence: u64| if has_gaps { first_sequence } else { 0 };
         for ((room, id), keyring) in self.keyrings.into_iter().filter(|(_, keyring)| keyring.is_changed) {
-            rows::put(step.rows, &Key::Keyring(room, id), &keyring.row);
+            let first_sequence = recorded(keyring.row.first_sequence);
+            rows::put(step.rows, &Key::Keyring(room, id), &KeyringRow { first_sequence, ..keyring.row });
             for (session, ticket) in keyring.tickets {
-                rows::put(step.rows, &Key::Ticket(room, id, session), &ticket.row);
+                let first_sequence = recorded(ticket.row.first_sequence);
+                rows::put(step.rows, &Key::Ticket(room, id, session), &TicketRow { first_sequence, ..ticket.row });
                 if ticket.is_new {
                     collect::schedule_ticket_check(step, room, id, session);
                 }

@@ -39,6 +39,7 @@ impl Say {
         let line = match reply.reply.as_ref().unwrap() {
             CommandReply::Rejected(reject) => self.reject(reject),
             CommandReply::Done(_) => "done".into(),
+            CommandReply::Settled(answer) => format!("lost: {:?}", answer.lost),
             CommandReply::State(answer) => format!("{:?}", answer.outcome()),
             CommandReply::Lock(answer) => format!("held: {}", answer.is_held),
             CommandReply::User(reply) => {
@@ -115,7 +116,9 @@ impl Say {
             Event::SegmentSealed { segment, length, hash } => {
                 format!("-> segment {segment} is sealed with {length} bytes, hash {:02x}..", hash[0])
             }
-            Event::SegmentsRewritten(rewrite) => format!("-> segments from {} on are rewritten", rewrite.first),
+            Event::SegmentsRewritten(rewrite) | Event::SegmentsRewrittenWithGaps(rewrite, _) => {
+                format!("-> segments from {} on are rewritten", rewrite.first)
+            }
             Event::SegmentDropped { segment } => format!("-> segment {segment} is dropped"),
             Event::MemberChanged { room, user, role } => match role {
                 Some(role) => format!("-> {user} is {role:?} of {room}"),

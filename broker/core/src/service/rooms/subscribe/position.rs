@@ -93,11 +93,18 @@ impl<E: Env> Service<E> {
         let mut high = permit.row.next_sequence;
         while low < high {
             let middle = low + (high - low) / 2;
-            match self.read_timeline(permit.shard, permit.room, middle, 1, 1).await {
-                Ok(found) if found.first().is_some_and(|entry| entry.at_ms < time_ms) => low = middle + 1,
+            // Deleted entries have no exact time, so the next stored entry stands in for them.
+            let gaps = self.shards().group(permit.shard)?.view(|machine| machine.gaps(permit.room, middle..middle + 1));
+            let stored = gaps.first().map_or(middle, |(gap, _)| gap.end);
+            if stored >= high {
+                high = middle;
+                continue;
+            }
+            match self.read_timeline(permit.shard, permit.room, stored, 1, 1).await {
+                Ok(found) if found.first().is_some_and(|entry| entry.at_ms < time_ms) => low = stored + 1,
                 Ok(_) => high = middle,
                 // Retention removed the entry meanwhile: it is too old for any subscriber.
-                Err(failure) if failure.code == ErrorCode::OutOfRange => low = middle + 1,
+                Err(failure) if failure.code == ErrorCode::OutOfRange => low = stored + 1,
                 Err(failure) => return Err(failure),
             }
         }

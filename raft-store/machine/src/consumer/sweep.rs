@@ -1,0 +1,159 @@
+//! Deletes the finished jobs that lie behind an unfinished one, from feature level 14 on.
+//!
+//! A work queue may have a million unfinished jobs, so a tick must not look at all of them. The room remembers how far it
+//! has *swept* its timeline, and in which earlier ranges jobs were finished since.
+
+use std::ops::Range;
+
+use unibus_proto::id::RoomId;
+use unibus_proto::row::{ConsumerRow, RoomRow};
+use unibus_proto::v1::SequenceRange;
+
+use super::ConsumerId;
+use super::dead::DeadLetterShelf;
+use super::overflow::Overflow;
+use super::unacked::sequences;
+use crate::backlog;
+use crate::room::retention::{self, DeletionBudget};
+use crate::room::{files, gaps, spans};
+use crate::rows::Rows;
+use crate::step::Step;
+
+/// The ranges to sweep again begin and end at multiples of this number, so that most acknowledgements leave the room's row
+/// as it is.
+const UNSWEPT_ALIGNMENT: u64 = 256;
+/// Maximum number of ranges to sweep again, which keeps the room's row small. Beyond it, the closest two are joined.
+const UNSWEPT_RANGES_MAX: usize = 32;
+
+/// Makes the next tick look at `range` of a work queue, because a consumer no longer needs some of its entries.
+pub(super) fn reconsider<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), range: Range<u64>) {
+    if !room.until_acked || !step.has_gaps_level() {
+        return;
+    }
+    retention::schedule_queue_check(step, (id, room));
+    if range.start >= range.end.min(room.swept_to) {
+        return;
+    }
+    let mut start = range.start - range.start % UNSWEPT_ALIGNMENT;
+    let mut end = range.end.min(room.swept_to).next_multiple_of(UNSWEPT_ALIGNMENT);
+
+    let ranges = &mut room.unswept;
+    for other in ranges.extract_if(.., |other| other.start <= end && start <= other.end).collect::<Vec<_>>() {
+        start = start.min(other.start);
+        end = end.max(other.end);
+    }
+    ranges.insert(ranges.partition_point(|other| other.start < start), SequenceRange { start, end });
+    if ranges.len() > UNSWEPT_RANGES_MAX {
+        let closest =
+            (1..ranges.len()).min_by_key(|at| ranges[*at].start - ranges[at - 1].end).expect("several ranges");
+        ranges[closest - 1].end = ranges.remove(closest).end;
+    }
+}
+
+/// Deletes the jobs that all `consumers` have finished, as far as `budget` allows, and schedules a tick for the rest.
+pub(super) fn sweep_finished_jobs<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    consumers: &[(ConsumerId, ConsumerRow)],
+    budget: &mut DeletionBudget,
+) {
+    let vacated = room.vacancies.iter().map(|vacancy| vacancy.sequence);
+    let passed_by_all = consumers.iter().map(|(_, row)| row.next_sequence).chain(vacated).min().unwrap_or(0);
+    // A new or reset consumer has yet to finish what the others have, so the sweep goes back with it.
+    let swept_to = room.swept_to.min(passed_by_all);
+    let mut todo = std::mem::take(&mut room.unswept);
+    todo.iter_mut().for_each(|range| range.end = range.end.min(swept_to));
+    todo.push(SequenceRange { start: swept_to, end: passed_by_all });
+
+    // The newest jobs go first, so that a long sweep of old ones cannot let the queue run full.
+    for range in todo.iter_mut().rev() {
+        range.start = range.start.max(room.floor).max(room.purged_below).min(range.end);
+        while range.start < range.end && budget.left() > 0 {
+            range.start = sweep_range(step, (id, room), consumers, range.start..range.end, budget);
+        }
+    }
+
+    room.swept_to = todo.pop().expect("pushed above").start;
+    todo.retain(|range| range.start < range.end);
+    if room.swept_to < passed_by_all || !todo.is_empty() {
+        retention::schedule_queue_check(step, (id, room));
+    }
+    room.unswept = todo;
+}
+
+/// Deletes the finished jobs at the start of `range`, and returns the sequence up to which it has looked.
+fn sweep_range<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    consumers: &[(ConsumerId, ConsumerRow)],
+    range: Range<u64>,
+    budget: &mut DeletionBudget,
+) -> u64 {
+    let mut kept = KeptEntries { window: range.clone(), limit: budget.left(), ranges: Vec::new() };
+    kept.add_sequences(backlog::roster_sequences_in(step.rows, (id, room), range, kept.limit));
+    for (consumer, row) in consumers {
+        kept.add_unfinished_jobs(step.rows, consumer, row);
+    }
+    // Skipping is not finishing. A removed consumer, however, has finished all that the sweep may pass.
+    if room.vacancies.is_empty() {
+        let skipped = consumers.iter().map(|(_, row)| row.skipped_from..row.skipped_to);
+        kept.ranges.extend(skipped.reduce(|one, other| one.start.max(other.start)..one.end.min(other.end)));
+    }
+
+    let end = kept.window.end;
+    let finished = kept.into_complement(budget);
+    let deletion = gaps::delete_entries(step, (id, room), &finished, 0, budget);
+    if room.files > 0 {
+        let deleted: Vec<_> =
+            deletion.spans.iter().map(|span| span.first_sequence..spans::end_sequence(span)).collect();
+        files::drop_files_named_in(step, id, &deleted);
+    }
+    deletion.reached.min(end)
+}
+
+/// The entries within a window that a work queue must keep. The window ends early where a list has reached its `limit`.
+struct KeptEntries {
+    window: Range<u64>,
+    limit: usize,
+    ranges: Vec<Range<u64>>,
+}
+
+impl KeptEntries {
+    fn add_unfinished_jobs<R: Rows>(&mut self, rows: &R, id: &ConsumerId, row: &ConsumerRow) {
+        self.ranges.extend(row.unacked.iter().map(sequences));
+        for (shelf, summary) in [(DeadLetterShelf::Dead, row.dead), (DeadLetterShelf::Revived, row.revived)] {
+            let letters = shelf.find(rows, (id, summary), self.window.clone(), self.limit);
+            self.add_sequences(letters.into_iter().map(|(sequence, _)| sequence));
+        }
+        // The changed copy of the overflow is never written.
+        let waiting = Overflow::new(id, row.overflow).take(rows, self.window.clone(), self.limit);
+        self.add_list(waiting.iter().map(sequences).collect());
+    }
+
+    fn add_sequences(&mut self, sequences: impl IntoIterator<Item = u64>) {
+        self.add_list(sequences.into_iter().map(|sequence| sequence..sequence + 1).collect());
+    }
+
+    fn add_list(&mut self, ascending: Vec<Range<u64>>) {
+        if let Some(last) = ascending.last().filter(|_| ascending.len() >= self.limit) {
+            self.window.end = self.window.end.min(last.end);
+        }
+        self.ranges.extend(ascending);
+    }
+
+    /// Returns the other entries of the window in ascending order, and charges `budget` for the kept ones.
+    fn into_complement(mut self, budget: &mut DeletionBudget) -> Vec<Range<u64>> {
+        let Range { mut start, end } = self.window;
+        self.ranges.retain(|kept| kept.start.max(start) < kept.end.min(end));
+        self.ranges.sort_by_key(|kept| kept.start);
+        budget.spend(self.ranges.len().max(1));
+
+        let mut others = Vec::new();
+        for kept in self.ranges {
+            others.extend((start < kept.start).then_some(start..kept.start));
+            start = start.max(kept.end);
+        }
+        others.extend((start < end).then_some(start..end));
+        others
+    }
+}

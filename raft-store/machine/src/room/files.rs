@@ -1,0 +1,299 @@
+//! Tracks which parts make a file, from feature level 14 on.
+//!
+//! A file is *incomplete* until its message is stored. Its parts then count for the room's size, but push out nothing. A
+//! file is *dropped* when its message or one of its parts is deleted, or when its upload ends without a message. The next
+//! ticks delete its remaining parts, and its row goes with the last one.
+
+use std::ops::Range;
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::UPLOADS_LEVEL;
+use unibus_proto::id::RoomId;
+use unibus_proto::limits::UPLOAD_IDLE_MAX;
+use unibus_proto::log::UploadChange;
+use unibus_proto::reason::phrase::PARTS_LOST;
+use unibus_proto::row::{FileMessageRow, FileRow, RoomRow, SpanRow};
+use unibus_proto::v1::upload_change::Action;
+use unibus_proto::v1::{Reject, Upload};
+
+use super::retention::{self, DeletionBudget};
+use super::{closing, gaps, spans};
+use crate::fields::{invalid, reject, require, room_not_found};
+use crate::key::{Key, ordinal, range_of_kind};
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+const UPLOAD_IDLE_MS_MAX: u64 = UPLOAD_IDLE_MAX.as_millis() as u64;
+
+/// An amount of a room's timeline, as retention measures it.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Amount {
+    pub(crate) entries: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Amount {
+    fn plus(self, entries: u64, bytes: u64) -> Self {
+        Self { entries: self.entries + entries, bytes: self.bytes + bytes }
+    }
+
+    fn fits_retention(self, room: &RoomRow) -> bool {
+        let policy = retention::retention_policy(room);
+        !(1..self.entries).contains(&policy.max_messages) && !(1..self.bytes).contains(&policy.max_bytes)
+    }
+}
+
+fn read_file<R: Rows>(rows: &R, room: RoomId, upload: u64) -> Option<FileRow> {
+    rows::get(rows, &Key::File(room, upload))
+}
+
+fn is_uploading_for(file: &FileRow, user: &str) -> bool {
+    file.user == user && !file.is_complete && !file.is_dropped
+}
+
+/// Stores a file's row, with its next check at `due_ms`, or without one if that is 0.
+fn store_file<R: Rows>(rows: &mut R, room: RoomId, upload: u64, file: FileRow, due_ms: u64) {
+    if file.due_ms != due_ms {
+        if file.due_ms != 0 {
+            rows::delete(rows, &Key::FileDue(file.due_ms, room, upload));
+        }
+        if due_ms != 0 {
+            rows.put(Key::FileDue(due_ms, room, upload).encode(), Default::default());
+        }
+    }
+    rows::put(rows, &Key::File(room, upload), &FileRow { due_ms, ..file });
+}
+
+/// Checks that an upload may continue with a part, or with its message if `is_part` is false. `added` is the amount
+/// that this adds to the room's spans.
+pub(crate) fn check_upload<R: Rows>(
+    rows: &R,
+    (id, room): (RoomId, &RoomRow),
+    (user, upload): (&str, Upload),
+    is_part: bool,
+    added: Amount,
+) -> Result<(), Reject> {
+    let file = read_file(rows, id, upload.id);
+    let is_whole = match &file {
+        Some(file) => is_uploading_for(file, user) && file.parts == upload.parts,
+        None => is_part && upload.parts == 0,
+    };
+    require(is_whole, parts_lost_error)?;
+
+    let file = file.unwrap_or_default();
+    let own = Amount { entries: file.parts, bytes: file.bytes };
+    if is_part {
+        // The message needs an entry too.
+        return require(own.plus(2, added.bytes).fits_retention(room), file_too_large_error);
+    }
+
+    // Retention deletes oldest first, so it must also keep all that was stored since the first part.
+    let mut needed = own.plus(added.entries, added.bytes);
+    if !needed.plus(retention::counted_entries(room), retention::counted_bytes(room)).fits_retention(room) {
+        let counts = |span: &&SpanRow| {
+            !span.is_deleted && (span.upload == 0 || read_file(rows, id, span.upload).is_some_and(|it| it.is_complete))
+        };
+        let since = spans::read_spans(rows, (id, room), file.first_sequence..u64::MAX, usize::MAX);
+        needed = since.iter().filter(counts).fold(needed, |sum, span| sum.plus(span.count, span.bytes));
+    }
+    require(needed.fits_retention(room), file_too_large_error)
+}
+
+pub(crate) fn parts_lost_error() -> Reject {
+    let message = format!(
+        "the file was not stored: {PARTS_LOST}, because retention, a purge or a restore has \
+         deleted them, or the upload was silent for {} s; store the file again from its beginning",
+        UPLOAD_IDLE_MAX.as_secs()
+    );
+    reject(ErrorCode::OutOfRange, message)
+}
+
+pub(crate) fn file_too_large_error() -> Reject {
+    let message = "the file was not stored: the room's retention cannot keep all its parts and its message; no older \
+                   message was deleted for it; raise the limit with `unibusctl room update`";
+    reject(ErrorCode::QuotaExceeded, message)
+}
+
+/// Records a new part, which [`check_upload`] has accepted.
+pub(crate) fn add_part<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    (user, upload): (&str, u64),
+    sequence: u64,
+    bytes: u64,
+) {
+    let mut file = read_file(step.rows, id, upload).unwrap_or_else(|| {
+        room.files += 1;
+        FileRow { user: user.into(), first_sequence: sequence, ..FileRow::default() }
+    });
+    file.end_sequence = sequence + 1;
+    file.parts += 1;
+    file.bytes += bytes;
+    file.used_ms = step.now();
+    room.uploading_entries += 1;
+    room.uploading_bytes += bytes;
+    let due_ms = if file.due_ms == 0 { step.now() + UPLOAD_IDLE_MS_MAX } else { file.due_ms };
+    store_file(step.rows, id, upload, file, due_ms);
+}
+
+/// Lets the parts of a file count for retention. `message_sequence` is that of its message, or 0 if it gets none.
+/// [`check_upload`] must have accepted the file.
+pub(crate) fn complete_file<R: Rows>(
+    rows: &mut R,
+    (id, room): (RoomId, &mut RoomRow),
+    upload: u64,
+    message_sequence: u64,
+) {
+    let file = read_file(rows, id, upload).expect("a checked upload has its row");
+    room.uploading_entries -= file.parts;
+    room.uploading_bytes -= file.bytes;
+    if message_sequence != 0 {
+        rows::put(rows, &Key::FileMessage(id, message_sequence), &FileMessageRow { upload });
+    }
+    store_file(rows, id, upload, FileRow { is_complete: true, message_sequence, ..file }, 0);
+}
+
+/// Drops a user's incomplete file. Does nothing if the user has no such upload.
+pub(crate) fn abandon_upload<R: Rows>(step: &mut Step<'_, R>, room: RoomId, (user, upload): (&str, u64)) {
+    if let Some(file) = read_file(step.rows, room, upload).filter(|file| is_uploading_for(file, user)) {
+        drop_file(step.rows, room, upload, file);
+    }
+}
+
+fn drop_file<R: Rows>(rows: &mut R, room: RoomId, upload: u64, file: FileRow) {
+    // The earliest time is due by every clock.
+    store_file(rows, room, upload, FileRow { is_dropped: true, ..file }, 1);
+}
+
+/// Drops the files whose messages lie within `ranges`, and returns the ids of their uploads.
+pub(crate) fn drop_files_named_in<R: Rows>(step: &mut Step<'_, R>, room: RoomId, ranges: &[Range<u64>]) -> Vec<u64> {
+    let mut uploads = Vec::new();
+    for range in ranges.iter().filter(|_| step.group.feature_level >= UPLOADS_LEVEL) {
+        let [from, to] = [range.start, range.end].map(|sequence| Key::FileMessage(room, sequence).encode());
+        for (key, value) in step.rows.scan(&from, &to, usize::MAX) {
+            let FileMessageRow { upload } = rows::decode(&key, value);
+            let file = read_file(step.rows, room, upload).expect("a file's message has its row");
+            drop_file(step.rows, room, upload, file);
+            uploads.push(upload);
+        }
+    }
+    uploads
+}
+
+/// Subtracts the deleted `parts` from their file. The rest is useless without them, so the file is dropped.
+pub(crate) fn subtract_parts<R: Rows>(rows: &mut R, (id, room): (RoomId, &mut RoomRow), parts: &SpanRow) {
+    let mut file = read_file(rows, id, parts.upload).expect("a part has its file");
+    file.first_sequence = spans::end_sequence(parts);
+    file.parts -= parts.count;
+    file.bytes -= parts.bytes;
+    if !file.is_complete {
+        room.uploading_entries -= parts.count;
+        room.uploading_bytes -= parts.bytes;
+    }
+    if file.parts > 0 {
+        return drop_file(rows, id, parts.upload, file);
+    }
+
+    if file.message_sequence != 0 {
+        rows::delete(rows, &Key::FileMessage(id, file.message_sequence));
+    }
+    if file.due_ms != 0 {
+        rows::delete(rows, &Key::FileDue(file.due_ms, id, parts.upload));
+    }
+    rows::delete(rows, &Key::File(id, parts.upload));
+    room.files -= 1;
+}
+
+/// Deletes the parts of a dropped file as far as `budget` allows. The file stays due while it has parts.
+pub(crate) fn delete_parts<R: Rows>(step: &mut Step<'_, R>, id: RoomId, upload: u64, budget: &mut DeletionBudget) {
+    let file = read_file(step.rows, id, upload).expect("a dropped file has its row");
+    let mut room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a file has its room");
+    let parts = file.first_sequence..file.end_sequence;
+    let deletion = gaps::delete_entries(step, (id, &mut room), &[parts], upload, budget);
+    for parts in &deletion.spans {
+        subtract_parts(step.rows, (id, &mut room), parts);
+    }
+    if let Some(file) = read_file(step.rows, id, upload) {
+        rows::put(step.rows, &Key::File(id, upload), &FileRow { first_sequence: deletion.reached, ..file });
+    }
+    // The parts may have held up the floor of a work queue.
+    retention::schedule_queue_check(step, (id, &mut room));
+    rows::put(step.rows, &Key::Room(id), &room);
+}
+
+/// Drops the uploads that have been silent for too long, and deletes the parts of dropped files.
+pub(crate) fn delete_due_files<R: Rows>(step: &mut Step<'_, R>) {
+    let now_ms = step.expiry_clock_ms();
+    let (from, _) = range_of_kind(ordinal::FILE_DUE);
+    let to = [&[ordinal::FILE_DUE], &now_ms.saturating_add(1).to_be_bytes()[..]].concat();
+    let mut budget = DeletionBudget::of_tick(step);
+    for (key, _) in step.rows.scan(&from, &to, budget.left()) {
+        let Some(Key::FileDue(_, id, upload)) = Key::parse(&key) else { unreachable!("{key:?} among the due files") };
+        let file = read_file(step.rows, id, upload).expect("a deadline has its file");
+        // No uploader can renew during an outage.
+        let idle_ms = file.used_ms.max(step.group.outage_ended_ms) + UPLOAD_IDLE_MS_MAX;
+        if !file.is_dropped && idle_ms > now_ms {
+            store_file(step.rows, id, upload, file, idle_ms);
+        } else if budget.left() > 0 {
+            drop_file(step.rows, id, upload, file);
+            delete_parts(step, id, upload, &mut budget);
+        }
+    }
+    budget.finish(step);
+}
+
+/// Returns how far a work queue may raise its floor, if all jobs before `finished` are done: not beyond the first part of
+/// a file that is still needed. Looks at no more than `limit` spans.
+pub(crate) fn floor_below_needed_parts<R: Rows>(
+    rows: &R,
+    (id, room): (RoomId, &RoomRow),
+    finished: u64,
+    limit: usize,
+) -> u64 {
+    if room.files == 0 {
+        return finished;
+    }
+    let is_needed = |file: FileRow| !file.is_dropped && !(1..finished).contains(&file.message_sequence);
+    let passed = spans::read_spans(rows, (id, room), room.floor..finished, limit);
+    let needed = passed.iter().find(|span| span.upload != 0 && read_file(rows, id, span.upload).is_some_and(is_needed));
+    let examined_end = passed.last().map_or(finished, spans::end_sequence);
+    needed.map_or(examined_end, |span| span.first_sequence).min(finished)
+}
+
+/// Renews, abandons or detaches an upload.
+pub(crate) fn change_upload<R: Rows>(step: &mut Step<'_, R>, command: &UploadChange) -> Result<CommandReply, Reject> {
+    require(step.has_uploads_level(), || {
+        invalid(format!("change an upload: this shard is below feature level {UPLOADS_LEVEL}"))
+    })?;
+    let id = RoomId::from_bytes(&command.room_id).map_err(invalid)?;
+    let mut room: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
+    require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
+    let change = command.change.unwrap_or_default();
+    let upload = change.upload.unwrap_or_default();
+    let user = command.user.as_str();
+    let file = read_file(step.rows, id, upload.id).filter(|file| file.user == user && !file.is_dropped);
+
+    match change.action() {
+        Action::Unspecified => return Err(invalid("change an upload: its action is not set")),
+        Action::Abandon => abandon_upload(step, id, (user, upload.id)),
+        Action::Renew => {
+            if let Some(file) = file.filter(|file| !file.is_complete) {
+                rows::put(step.rows, &Key::File(id, upload.id), &FileRow { used_ms: step.now(), ..file });
+            }
+        }
+        Action::Detach if file.as_ref().is_some_and(|file| file.is_complete) => {}
+        Action::Detach => {
+            require(!room.until_acked, || {
+                invalid(format!(
+                    "the file was not stored: {} is a work queue, which keeps parts only together with their message; \
+                     finish the upload with its message",
+                    room.subject
+                ))
+            })?;
+            check_upload(step.rows, (id, &room), (user, upload), false, Amount { entries: 1, bytes: 0 })?;
+            complete_file(step.rows, (id, &mut room), upload.id, 0);
+            super::save_with_retention(step, id, room);
+        }
+    }
+    Ok(done())
+}

@@ -1,0 +1,182 @@
+//! The parts of a file count for retention once it is complete, and go with its message or its upload.
+
+use std::collections::BTreeSet;
+
+use unibus_machine::Limits;
+use unibus_proto::limits::UPLOAD_IDLE_MAX;
+use unibus_proto::log::proposal::Command;
+use unibus_proto::log::{MessageErase, PublishGroup, RoomPurge, UploadChange};
+use unibus_proto::v1::publish_outcome::Outcome as Became;
+use unibus_proto::v1::settlement::Outcome;
+use unibus_proto::v1::upload_change::Action;
+use unibus_proto::v1::{self, OutgoingMessage, RoomPolicy, RoomRetention, RosterOp, Upload};
+
+use crate::common::{Log, Person, message, room_id};
+use crate::consumers::ROOM;
+use crate::gaps::{room, stored, work_queue};
+use crate::leases::{lease, report};
+
+const IDLE_MS: u64 = UPLOAD_IDLE_MAX.as_millis() as u64;
+
+/// A room that keeps one file of three parts of 1,000 bytes, but not two. The first free sequence is 2.
+fn small_room() -> Log {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(ROOM));
+    log.roster(&alice, ROOM, |event| {
+        event.set_op(RosterOp::Policy);
+        let retention = Some(RoomRetention { max_bytes: 4_500, ..Default::default() });
+        event.policy = Some(RoomPolicy { persist: true, retention, ..Default::default() });
+    });
+    log
+}
+
+/// Sends an entry of an upload after `parts` earlier parts. Returns its sequence, or the code of its refusal.
+fn send(log: &mut Log, id: u64, parts: u64, is_part: bool) -> Result<u64, String> {
+    let body = if is_part { "x".repeat(1_000) } else { "file".into() };
+    let messages = vec![OutgoingMessage { part: is_part, upload: Some(Upload { id, parts }), ..message(&body) }];
+    let group = Person::new("alice").group(ROOM, &format!("upload {id}"), parts + 1, &[]);
+    match log.publish(PublishGroup { messages, ..group }).remove(0).outcome.unwrap() {
+        Became::Stored(stored) => Ok(stored.first_sequence),
+        Became::Reject(reject) => Err(reject.code),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn send_parts(log: &mut Log, id: u64, count: u64) -> BTreeSet<u64> {
+    (0..count).map(|earlier| send(log, id, earlier, true).unwrap()).collect()
+}
+
+/// Stores a file, and returns the sequences of its parts and its message.
+fn store_file(log: &mut Log, id: u64, parts: u64) -> BTreeSet<u64> {
+    let mut entries = send_parts(log, id, parts);
+    entries.insert(send(log, id, parts, false).unwrap());
+    entries
+}
+
+fn change(id: u64, parts: u64, action: Action) -> Command {
+    let change = Some(v1::UploadChange { upload: Some(Upload { id, parts }), action: action.into() });
+    Command::UploadChange(UploadChange { room_id: room_id(ROOM).to_bytes(), user: "alice".into(), change })
+}
+
+/// The stored entries after the room's roster events.
+fn entries(log: &Log) -> BTreeSet<u64> {
+    stored(log).split_off(&(room(log).roster_height + 1))
+}
+
+#[test]
+fn a_broken_upload_leaves_the_last_good_file_and_then_nothing_else() {
+    let mut log = small_room();
+    let good = store_file(&mut log, 1, 3);
+    let size = room(&log).size_bytes;
+
+    let broken = send_parts(&mut log, 2, 3);
+    log.pass(IDLE_MS - 1);
+    assert_eq!(entries(&log), &good | &broken);
+    log.pass(1);
+    assert_eq!((entries(&log), room(&log).size_bytes), (good, size));
+    assert_eq!(send(&mut log, 2, 3, false), Err("OUT_OF_RANGE".into()));
+}
+
+#[test]
+fn a_complete_file_pushes_out_the_previous_one() {
+    let mut log = small_room();
+    store_file(&mut log, 1, 3);
+    let newer = store_file(&mut log, 2, 3);
+    log.pass(1_000);
+
+    assert!(entries(&log).is_superset(&newer));
+    assert_eq!(room(&log).files, 1);
+}
+
+#[test]
+fn a_file_that_retention_cannot_keep_is_refused_and_deletes_nothing() {
+    let mut log = small_room();
+    let good = store_file(&mut log, 1, 3);
+    send_parts(&mut log, 2, 4);
+
+    assert_eq!(send(&mut log, 2, 4, true), Err("QUOTA_EXCEEDED".into()));
+    log.pass(0);
+    assert_eq!(entries(&log), good);
+}
+
+#[test]
+fn an_upload_lasts_while_it_is_renewed_and_ends_when_it_is_abandoned() {
+    let mut log = small_room();
+    let parts = send_parts(&mut log, 1, 2);
+    for _ in 0..5 {
+        log.pass(IDLE_MS - 1);
+        log.answer(change(1, 2, Action::Renew));
+    }
+    assert_eq!(entries(&log), parts);
+
+    log.answer(change(1, 2, Action::Abandon));
+    log.pass(0);
+    assert_eq!((entries(&log), room(&log).files), (BTreeSet::new(), 0));
+}
+
+#[test]
+fn neither_a_complete_nor_a_detached_file_can_be_abandoned() {
+    let mut log = small_room();
+    let complete = store_file(&mut log, 1, 1);
+    let detached = send_parts(&mut log, 2, 1);
+    log.answer(change(2, 1, Action::Detach));
+
+    log.answer(change(1, 1, Action::Abandon));
+    log.answer(change(2, 1, Action::Abandon));
+    log.pass(2 * IDLE_MS);
+    assert_eq!(entries(&log), &complete | &detached);
+}
+
+#[test]
+fn a_purge_of_one_part_ends_the_upload() {
+    let mut log = small_room();
+    send_parts(&mut log, 1, 3);
+    log.answer(Command::RoomPurge(RoomPurge {
+        room_id: room_id(ROOM).to_bytes(),
+        user: "alice".into(),
+        before_sequence: 3,
+    }));
+
+    assert_eq!(send(&mut log, 1, 3, false), Err("OUT_OF_RANGE".into()));
+    log.pass(0);
+    assert_eq!(room(&log).size_bytes, 0);
+}
+
+#[test]
+fn erasing_a_file_frees_its_parts() {
+    let mut log = small_room();
+    let kept = store_file(&mut log, 1, 1);
+    let sequence = store_file(&mut log, 2, 2).pop_last().unwrap();
+    log.answer(Command::MessageErase(MessageErase {
+        room_id: room_id(ROOM).to_bytes(),
+        user: "alice".into(),
+        sequence,
+    }));
+
+    assert_eq!(entries(&log), &kept | &[sequence].into());
+}
+
+#[test]
+fn a_work_queue_keeps_a_file_until_its_job_is_finished() {
+    let mut log = work_queue(Limits::default());
+    let finish_ready = |log: &mut Log, except: u64| {
+        let (id, jobs) = lease(log, "work", 99, 0);
+        for (job, _) in jobs {
+            report(log, "work", id, (job, 1), if job == except { Outcome::Term } else { Outcome::Ack });
+        }
+        log.pass(1_000);
+    };
+
+    // The parts of the two files alternate, and the consumer passes them before their messages exist.
+    let parts = [(1, 0), (2, 0), (1, 1), (2, 1)].map(|(id, earlier)| send(&mut log, id, earlier, true).unwrap());
+    finish_ready(&mut log, 0);
+    assert_eq!(entries(&log), parts.into());
+    let [_, dead] = [1, 2].map(|id| send(&mut log, id, 2, false).unwrap());
+    finish_ready(&mut log, dead);
+    assert_eq!(entries(&log), [parts[1], parts[3], dead].into());
+
+    report(&mut log, "work", 0, (dead, 1), Outcome::Ack);
+    log.pass(1_000);
+    assert_eq!((room(&log).size_bytes, room(&log).files), (0, 0));
+}

@@ -1,0 +1,182 @@
+//! A work queue deletes its finished jobs wherever they lie, and no others.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use unibus_machine::Limits;
+use unibus_proto::log::proposal::Command;
+use unibus_proto::log::{ConsumerPut, ConsumerRemove, RoomCreate, RoomPurge};
+use unibus_proto::row::RoomRow;
+use unibus_proto::v1::settlement::Outcome;
+use unibus_proto::v1::{ConsumerSettings, RoomPolicy};
+
+use crate::common::{Log, Person, publish, room_id};
+use crate::consumers::{ROOM, consumer, put, which};
+use crate::leases::{lease, report};
+
+/// Creates a work queue of Alice with the consumer `work`.
+pub fn work_queue(limits: Limits) -> Log {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.machine = log.machine.with_limits(limits);
+    let mut event = alice.create_event(ROOM, RoomPolicy { persist: true, ..RoomPolicy::default() });
+    event.until_acked = Some(true);
+    let event = Some(alice.sign(&event));
+    log.answer(Command::RoomCreate(RoomCreate { event, actor: Some(alice.proof()), until_acked: true }));
+    log.apply(put("alice", "work", ConsumerSettings::default()));
+    log
+}
+
+pub fn room(log: &Log) -> RoomRow {
+    log.machine.room(room_id(ROOM)).unwrap()
+}
+
+/// The sequences of the entries that the room stores, without the event that has created it.
+pub fn stored(log: &Log) -> BTreeSet<u64> {
+    let room = room(log);
+    let gaps = log.machine.gaps(room_id(ROOM), 0..u64::MAX);
+    let all = room.floor.max(1)..room.next_sequence;
+    all.filter(|sequence| gaps.iter().all(|(gap, _)| !gap.contains(sequence))).collect()
+}
+
+fn add_jobs(log: &mut Log, alice: &Person, count: usize) {
+    let group = alice.group(ROOM, "p", room(log).next_sequence, &vec!["job"; count]);
+    log.apply_unchecked(publish(vec![group]));
+}
+
+/// A queue whose first job is a dead letter, with `batches` of 200 finished jobs behind it.
+fn behind_dead_letter(batches: usize) -> Log {
+    let alice = Person::new("alice");
+    let mut log = work_queue(Limits::default());
+    add_jobs(&mut log, &alice, 1);
+    let (id, _) = lease(&mut log, "work", 1, 0);
+    report(&mut log, "work", id, (1, 1), Outcome::Term);
+    for _ in 0..batches {
+        add_jobs(&mut log, &alice, 200);
+        let (id, jobs) = lease(&mut log, "work", 200, 0);
+        report(&mut log, "work", id, (jobs[0].0, 200), Outcome::Ack);
+        log.pass(1_000);
+    }
+    log
+}
+
+#[test]
+fn finished_jobs_behind_a_dead_letter_take_no_space_and_one_gap() {
+    let log = behind_dead_letter(20);
+
+    assert_eq!(stored(&log), [1].into());
+    assert!(room(&log).size_bytes < 100, "{:?}", room(&log));
+    assert_eq!(log.machine.gaps(room_id(ROOM), 0..u64::MAX).len(), 1);
+}
+
+#[test]
+fn a_replaced_consumer_gets_only_the_unfinished_jobs() {
+    let mut log = behind_dead_letter(2);
+    add_jobs(&mut log, &Person::new("alice"), 1);
+    log.answer(Command::ConsumerRemove(ConsumerRemove { consumer: which("alice", "work") }));
+    log.apply(put("alice", "work", ConsumerSettings::default()));
+
+    assert_eq!(consumer(&log).undelivered, 2);
+    let jobs = [lease(&mut log, "work", 9, 0).1, lease(&mut log, "work", 9, 0).1].concat();
+    assert_eq!(jobs, [(1, 1), (402, 1)]);
+}
+
+#[test]
+fn the_floor_passes_a_gap_once_the_dead_letter_is_gone() {
+    let mut log = behind_dead_letter(2);
+    report(&mut log, "work", 0, (1, 1), Outcome::Ack);
+    log.pass(1_000);
+
+    let room = room(&log);
+    assert_eq!((room.floor, room.size_bytes, room.deleted_entries), (402, 0, 0));
+    assert_eq!(consumer(&log).missed, 0);
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    Publish(usize),
+    /// A consumer fetches as many jobs as there are outcomes.
+    Work(usize, Vec<Outcome>),
+    DiscardDead(usize),
+    Rewind(usize),
+    Purge(u64),
+    Pass(u64),
+}
+
+fn action() -> impl Strategy<Value = Action> {
+    use Outcome::{Ack, InProgress, Nak, Term};
+    let outcomes =
+        prop::collection::vec(prop::sample::select(vec![Ack, Ack, Ack, Ack, Ack, Nak, Term, InProgress]), 1..40);
+    prop_oneof![
+        6 => (1..70usize).prop_map(Action::Publish),
+        20 => (0..2usize, outcomes).prop_map(|(consumer, outcomes)| Action::Work(consumer, outcomes)),
+        2 => (0..2usize).prop_map(Action::DiscardDead),
+        1 => (0..2usize).prop_map(Action::Rewind),
+        1 => (0..20u64).prop_map(Action::Purge),
+        8 => prop::sample::select(vec![0, 1_000, 40_000]).prop_map(Action::Pass),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn a_queue_stores_exactly_the_jobs_that_a_consumer_has_not_finished(
+        actions in prop::collection::vec(action(), 1..70),
+        is_small in any::<bool>(),
+    ) {
+        let names = ["work", "audit"];
+        let alice = Person::new("alice");
+        let mut limits = Limits::default();
+        if is_small {
+            limits.tick_rows = 4;
+        }
+        let mut log = work_queue(limits);
+        log.apply(put("alice", "audit", ConsumerSettings::default()));
+        let mut open = [BTreeSet::new(), BTreeSet::new()];
+        for action in actions {
+            match action {
+                Action::Publish(count) => {
+                    let first = room(&log).next_sequence;
+                    add_jobs(&mut log, &alice, count);
+                    open.iter_mut().for_each(|open| open.extend(first..first + count as u64));
+                }
+                Action::Work(at, outcomes) => {
+                    let (id, jobs) = lease(&mut log, names[at], outcomes.len() as u32, 0);
+                    for ((job, _), outcome) in jobs.into_iter().zip(outcomes).filter(|((job, _), _)| *job > 0) {
+                        prop_assert!(open[at].contains(&job), "job {job} was finished or deleted");
+                        prop_assert!(report(&mut log, names[at], id, (job, 1), outcome).is_empty());
+                        if outcome == Outcome::Ack {
+                            open[at].remove(&job);
+                        }
+                    }
+                }
+                Action::DiscardDead(at) => {
+                    let dead = log.machine.dead_messages(room_id(ROOM), &alice.handle, &names[at].parse().unwrap());
+                    for letter in dead.unwrap() {
+                        report(&mut log, names[at], 0, (letter.sequence, 1), Outcome::Ack);
+                        open[at].remove(&letter.sequence);
+                    }
+                }
+                Action::Rewind(at) => {
+                    open[at] = stored(&log);
+                    let consumer = which("alice", names[at]);
+                    let put = ConsumerPut { consumer, next_sequence: room(&log).floor, ..Default::default() };
+                    log.answer(Command::ConsumerPut(ConsumerPut { moves: true, clears: true, keeps_unset: true, ..put }));
+                }
+                Action::Purge(count) => {
+                    let before_sequence = (room(&log).floor + count).min(room(&log).next_sequence);
+                    let room_id = room_id(ROOM).to_bytes();
+                    log.answer(Command::RoomPurge(RoomPurge { room_id, user: "alice".into(), before_sequence }));
+                    log.pass(0);
+                    open.iter_mut().for_each(|open| open.retain(|job| *job >= before_sequence));
+                }
+                Action::Pass(ms) => {
+                    log.pass(ms);
+                    prop_assert_eq!(stored(&log), &open[0] | &open[1]);
+                }
+            }
+            prop_assert!(stored(&log).is_superset(&(&open[0] | &open[1])));
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Reads a room's timeline. The segment files hold its entries, and the rows say which of them are deleted or erased.
+
+use std::ops::Range;
+
+use unibus_machine::StoredDelivery;
+use unibus_proto::delivery::{deleted, expired};
+use unibus_proto::id::RoomId;
+use unibus_proto::position::Sequence;
+
+use crate::env::Env;
+use crate::group::Group;
+use crate::segment::TimelineError;
+
+/// Maximum number of entries that one read returns from a part of a timeline with gaps. Looking for gaps blocks `apply`.
+const ENTRIES_AMONG_GAPS_MAX: u64 = 4_096;
+
+impl<E: Env> Group<E> {
+    /// Reads a room's stored deliveries, starting at the sequence `from`. Returns at most `count_max` deliveries and
+    /// `bytes_max` bytes, but at least one delivery if there is any. The result is empty if `from` is the room's next
+    /// sequence.
+    ///
+    /// A sequence below the room's floor is refused, even if its segment still exists. If the data is damaged on disk,
+    /// the call waits for the repair. Erased messages, and entries that were deleted above the floor, are returned
+    /// without content.
+    pub async fn read_timeline(
+        &self,
+        room: RoomId,
+        from: Sequence,
+        bytes_max: usize,
+        count_max: usize,
+    ) -> Result<Vec<StoredDelivery>, TimelineError> {
+        let mut plan = self.plan_read(room, from, count_max)?;
+        loop {
+            let read = self.read_around_gaps(room, &plan, bytes_max).await;
+            if read.as_ref().is_ok_and(|found| !found.is_empty() || plan.range.is_empty()) {
+                return read;
+            }
+            // A file may have gone because its entries were deleted meanwhile.
+            let newer = self.plan_read(room, from, count_max)?;
+            if newer.gaps == plan.gaps {
+                return read;
+            }
+            plan = newer;
+        }
+    }
+
+    /// Decides which entries a read covers. Fails unless `from` lies between the room's floor and its next sequence.
+    fn plan_read(&self, room: RoomId, from: Sequence, count_max: usize) -> Result<ReadPlan, TimelineError> {
+        self.view(|machine| {
+            let row = machine.room(room).ok_or(TimelineError::NotFound)?;
+            if !(row.floor..=row.next_sequence).contains(&from.0) {
+                let head = Sequence(row.next_sequence.saturating_sub(1));
+                return Err(TimelineError::OutOfRange { floor: Sequence(row.floor), head });
+            }
+            let end = from.0.saturating_add(count_max.max(1) as u64).min(row.next_sequence);
+            if from.0 >= row.deleted_below {
+                return Ok(ReadPlan { range: from.0..end, gaps: Vec::new() });
+            }
+            let range = from.0..end.min(from.0 + ENTRIES_AMONG_GAPS_MAX);
+            Ok(ReadPlan { gaps: machine.gaps(room, range.clone()), range })
+        })
+    }
+
+    async fn read_around_gaps(
+        &self,
+        room: RoomId,
+        plan: &ReadPlan,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredDelivery>, TimelineError> {
+        let mut found = Vec::new();
+        let mut bytes_left = bytes_max;
+        let mut next = plan.range.start;
+        let mut gaps = plan.gaps.iter().peekable();
+        while next < plan.range.end {
+            let (end, piece) = match gaps.next_if(|(gap, _)| gap.start <= next) {
+                Some((gap, at_ms)) => {
+                    let end = gap.end.min(plan.range.end);
+                    let placeholder = |sequence| StoredDelivery {
+                        sequence: Sequence(sequence),
+                        at_ms: *at_ms,
+                        bytes: deleted(sequence),
+                    };
+                    (end, (next..end).map(placeholder).collect())
+                }
+                None => {
+                    let end = gaps.peek().map_or(plan.range.end, |(gap, _)| gap.start);
+                    (end, self.read_stored(room, next..end, bytes_left).await?)
+                }
+            };
+            found.reserve(piece.len());
+            for delivery in piece {
+                if delivery.bytes.len() > bytes_left && !found.is_empty() {
+                    return Ok(found);
+                }
+                bytes_left = bytes_left.saturating_sub(delivery.bytes.len());
+                next += 1;
+                found.push(delivery);
+            }
+            if next < end {
+                break;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Reads entries from the segment files, and hides the content of the erased ones.
+    async fn read_stored(
+        &self,
+        room: RoomId,
+        range: Range<u64>,
+        bytes_max: usize,
+    ) -> Result<Vec<StoredDelivery>, TimelineError> {
+        let segments = &self.0.replica.segments;
+        // An erase passes from the rows to a pending file, and then into that file. Asking in this order misses none.
+        let in_rows = self.view(|machine| machine.erasing(Some(room)));
+        let mut erased = segments.erasing(room);
+        erased.extend(in_rows.into_iter().map(|(_, sequence)| sequence));
+
+        let count = (range.end - range.start) as usize;
+        let mut deliveries = segments.read_mended(room, Sequence(range.start), bytes_max, count).await?;
+        for delivery in deliveries.iter_mut().filter(|delivery| erased.contains(&delivery.sequence.0)) {
+            delivery.bytes = expired(&delivery.bytes).map_err(|error| TimelineError::Corrupt(error.to_string()))?;
+        }
+        Ok(deliveries)
+    }
+}
+
+/// The entries that one read covers.
+struct ReadPlan {
+    range: Range<u64>,
+    /// The deleted ranges that reach into `range`, ascending, each with a log time for its placeholders.
+    gaps: Vec<(Range<u64>, u64)>,
+}
