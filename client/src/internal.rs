@@ -1,13 +1,15 @@
 //! Functions that the C library, `unibusctl` and the tests of this repository need beyond the public API. Any release
 //! may change or remove them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use unibus_proto::v1::Room;
 
 pub use crate::error::doubt::allows_unknown_outcome;
 use crate::transport::retries;
-use crate::{Client, Error, ErrorCode, Message, Platform, Reply, Unibus};
+pub use crate::work::claims::Claim;
+use crate::{Client, Error, ErrorCode, Job, JobError, Message, Platform, Reply, Unibus, Worker, WorkerEnd};
 
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
 pub fn after_partial_effect(error: Error) -> Error {
@@ -41,4 +43,21 @@ pub fn within_wait<P: Platform, F: Future>(
     calls: F,
 ) -> impl Future<Output = F::Output> {
     retries::with_deadline(retries::deadline_for_wait(&client.core.platform, wait), calls)
+}
+
+/// Like [`Worker::run`], for handlers that go on after their future is dropped. They keep their claim until they end.
+pub async fn run_with_claims<P: Platform, F>(
+    worker: Worker<P>,
+    handler: impl FnMut(Job, &Arc<Claim>) -> F,
+) -> Result<WorkerEnd, Error>
+where
+    F: Future<Output = Result<(), JobError>> + Send + 'static,
+{
+    crate::work::run::run(worker, handler).await
+}
+
+/// Like [`Worker::until_empty`], but also ends if a pause or other workers hold jobs back. The caller reports those.
+pub fn until_none_is_ready<P: Platform>(mut worker: Worker<P>) -> Worker<P> {
+    worker.leaves_undelivered = true;
+    worker.until_empty()
 }

@@ -7,11 +7,11 @@ pub(crate) mod blob;
 mod duplicates;
 
 use bytes::Bytes;
-use futures::future::{join, try_join};
+use futures::future::try_join;
 use futures::{Stream, stream};
 use ring::digest;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use unibus_proto::feature::BATCH_IDS_LEVEL;
+use unibus_proto::feature::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{Blob, Header, Room};
 
@@ -19,9 +19,10 @@ use crate::bus::{Unibus, invalid_error, parse_room_id};
 use crate::e2e::digest::ContentHash;
 use crate::read::reader::Entry;
 use crate::{
-    BlobReader, BlobWriter, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received,
+    BlobReader, BlobWriter, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Reason, Received,
     RoomPublisher, TokioPlatform,
 };
+use blob::TrackedUpload;
 use duplicates::hash_of_file;
 
 /// Number of bytes that are read from a source at a time: one part of a file.
@@ -87,7 +88,7 @@ impl<P: Platform> UploadRestoreCheck<P> {
     /// part.
     async fn attribute_error_to_restore<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         let code = result.as_ref().err().map(Error::last_code);
-        if matches!(code, Some(ErrorCode::OutOfOrder | ErrorCode::UnknownProducer)) {
+        if matches!(code, Some(ErrorCode::OutOfOrder | ErrorCode::UnknownProducer | ErrorCode::OutOfRange)) {
             self.require_no_restore().await?;
         }
         result
@@ -115,8 +116,8 @@ impl<P: Platform> Unibus<P> {
     /// The call cannot rewind `content`. If it fails after it has read bytes, the error says so, and its
     /// [`retry`](Error::retry) is `Never`. Repeat the call only with a source that is at its start again.
     ///
-    /// Not cancel safe: after a cancelled call the file is either complete or invisible to readers. The parts of an
-    /// incomplete file stay in the room until retention deletes them.
+    /// Not cancel safe: after a cancelled call the file is either complete or invisible to readers. The nodes delete the
+    /// parts of an incomplete file.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
@@ -202,7 +203,9 @@ impl<P: Platform> Unibus<P> {
         publisher: &'a RoomPublisher<P>,
         name: &str,
     ) -> Result<FileWriter<'a, P>, Error> {
-        let parts = Box::pin(self.client.write_blob(parse_room_id(publisher.room())?, name));
+        // A publisher that was opened before nodes had message ids may send the file's message through another producer.
+        let may_track = publisher.publisher.level() >= IDS_LEVEL;
+        let parts = Box::pin(self.client.begin_blob(parse_room_id(publisher.room())?.into(), name, may_track));
         let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
         let upload = UploadRestoreCheck { client: self.client.clone(), name: name.into(), last_restore_ms };
         Ok(FileWriter { upload, publisher, parts, headers: Vec::new(), headers_checked: false, id: None })
@@ -336,8 +339,8 @@ impl<P: Platform> FileWriter<'_, P> {
     /// Announces the file's size in bytes before the first write. The error is `QUOTA_EXCEEDED` if the room's retention
     /// cannot keep the file.
     ///
-    /// Without this call, a file for a room that keeps up to 4 GiB is sent only once it is complete, so that a refused
-    /// file pushes out no messages. Meanwhile, everything beyond the first 8 MiB waits in an encrypted temporary file.
+    /// Below feature level 14, a file of unknown size for a room that keeps up to 4 GiB is sent only once it is complete, so
+    /// that a refused file pushes out no messages. Meanwhile, all but its first 8 MiB wait in an encrypted temporary file.
     ///
     /// ```no_run
     /// # async fn tour(mut writer: unibus_client::FileWriter<'_>) -> Result<(), Box<dyn std::error::Error>> {
@@ -369,10 +372,26 @@ impl<P: Platform> FileWriter<'_, P> {
             return Ok(());
         }
         let written = self.parts.write(bytes).await;
-        self.upload.attribute_error_to_restore(written).await
+        self.end_upload_on_error(written).await
     }
 
-    /// Validates the headers once, before the first part can push out older messages.
+    /// Returns `result`. If it is an error, abandons the upload, and makes the error name a restore or the room's retention
+    /// if that is its cause.
+    async fn end_upload_on_error<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
+        let Err(error) = &result else { return result };
+        if let Some(upload) = self.parts.upload.as_mut().filter(|_| !error.is_transient()) {
+            upload.abandon().await;
+        }
+        let has_retention = self.publisher.room().policy.is_some_and(|policy| policy.retention.is_some());
+        self.upload.attribute_error_to_restore(result).await.map_err(|error| {
+            match has_retention && error.has(Reason::PartsLost) {
+                true => Error::new(ErrorCode::QuotaExceeded, error.message),
+                false => error,
+            }
+        })
+    }
+
+    /// Validates the headers once, before the first part is sent.
     async fn check_headers_once(&mut self) -> Result<(), Error> {
         if !self.headers_checked {
             let message = file_message(&Blob::default(), self.headers.clone());
@@ -400,6 +419,7 @@ impl<P: Platform> FileWriter<'_, P> {
         };
         let publisher = self.publisher;
         let upload = self.upload.clone();
+        let is_tracked = self.parts.upload.is_some();
         let hash = hash_of_file(&upload.name, &self.headers, content);
         let sequence = match first {
             Some(first) => upload.require_no_restore().await.map(|()| first)?,
@@ -423,34 +443,35 @@ impl<P: Platform> FileWriter<'_, P> {
                 upload.name
             );
             let error = Error::new(ErrorCode::IdReused, message);
-            // Parts that were sent may have pushed out older messages.
-            return Err(if first.is_some() { error } else { error.after_partial_effect() });
+            // Untracked parts that were sent may have pushed out older messages.
+            return Err(if first.is_some() || is_tracked { error } else { error.after_partial_effect() });
         }
         Ok(StoredFile { sequence, size, duplicate: Some(comparison) })
     }
 
     /// Waits until all parts are stored, and publishes the message that names the file. If `id` was used before,
     /// comparing the two files is left to the caller.
-    async fn publish_file_message(self, id: Option<(MessageId, &ContentHash)>) -> Result<StoredFile, Error> {
-        let publisher = self.publisher;
-        let upload = self.upload.clone();
+    async fn publish_file_message(mut self, id: Option<(MessageId, &ContentHash)>) -> Result<StoredFile, Error> {
         let has_id = id.is_some();
-        let (message, blob, room) = self.finish_parts().await?;
-        let sent = match id {
-            Some((id, hash)) => Box::pin(publisher.send_file(id, hash, message)).await,
-            None => publisher.send(message).await,
-        };
-        let ack = upload.attribute_error_to_restore(sent).await.map_err(|error| {
+        let (message, blob) = self.finish_parts().await?;
+        let upload = self.parts.upload.as_ref().map(TrackedUpload::position);
+        let room = if upload.is_none() { self.check_untracked_parts(&blob).await? } else { Room::default() };
+        let sent = Box::pin(self.publisher.send_file(id, message, upload)).await;
+        let ack = self.end_upload_on_error(sent).await.map_err(|error| {
+            if upload.is_some() {
+                return error;
+            }
             let effect = "the file's parts were stored, and may have pushed out older messages";
             Error { message: format!("{}; {effect}", error.message), ..error }.after_partial_effect()
         })?;
+        self.parts.upload.iter_mut().for_each(TrackedUpload::complete);
 
         // A restore may have happened while the message was being retried.
-        upload.require_no_restore().await.map_err(Error::after_partial_effect)?;
+        self.upload.require_no_restore().await.map_err(Error::after_partial_effect)?;
 
-        // Only the nodes know how many bytes the entries take, and others may have published meanwhile.
+        // Only the nodes know how many bytes untracked parts take, and others may have published meanwhile.
         if room.policy.is_some_and(|policy| policy.retention.is_some()) {
-            let floor = upload.client.room(parse_room_id(&room)?).await.map_or(0, |room| room.floor);
+            let floor = self.upload.client.room(parse_room_id(&room)?).await.map_or(0, |room| room.floor);
             require_parts_retained(&blob, floor)?;
         }
         let duplicate = (has_id && ack.duplicate).then_some(Comparison::Unknown);
@@ -459,6 +480,9 @@ impl<P: Platform> FileWriter<'_, P> {
 
     /// Waits until all parts are stored, and returns the message that names the file instead of publishing it. The
     /// caller may add headers, and must publish the message in the same room. Its body holds the file's key.
+    ///
+    /// The nodes then keep the parts as ordinary entries, which a work queue refuses as `INVALID`. To store a file there, use
+    /// [`header`](Self::header) and [`finish`](Self::finish).
     ///
     /// Cancel safe: the file of a cancelled call stays invisible to readers.
     ///
@@ -469,28 +493,35 @@ impl<P: Platform> FileWriter<'_, P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn into_message(self) -> Result<Message, Error> {
+    pub async fn into_message(mut self) -> Result<Message, Error> {
         if self.id.is_some() {
             let why = "the file has an id, which its message cannot carry; call `finish` instead of `into_message`";
             return Err(invalid_error(&format!("store the file {:?}", self.upload.name), why));
         }
-        Ok(self.finish_parts().await?.0)
+        let (message, blob) = self.finish_parts().await?;
+        let kept = match &mut self.parts.upload {
+            Some(upload) => upload.detach().await,
+            None => self.check_untracked_parts(&blob).await.map(drop),
+        };
+        self.end_upload_on_error(kept).await.map(|()| message)
     }
 
-    /// Waits until all parts are stored, and returns the file's message, its blob and its room. Fails after a restore,
-    /// and if the room's retention has deleted the first part or is certain to delete it when the message is stored.
-    async fn finish_parts(mut self) -> Result<(Message, Blob, Room), Error> {
+    /// Waits until all parts are stored, and returns the file's message and its blob. Fails after a restore.
+    async fn finish_parts(&mut self) -> Result<(Message, Blob), Error> {
         self.check_headers_once().await?;
-        let finished = self.parts.finish().await;
-        let blob = self.upload.attribute_error_to_restore(finished).await?;
-        let lookup = Box::pin(self.upload.client.room(parse_room_id(self.publisher.room())?));
-        let (room, unrestored) = join(lookup, Box::pin(self.upload.require_no_restore())).await;
-        unrestored?;
+        let finished = self.parts.store_last_part().await;
+        let blob = self.end_upload_on_error(finished).await?;
+        Box::pin(self.upload.require_no_restore()).await?;
+        Ok((file_message(&blob, std::mem::take(&mut self.headers)), blob))
+    }
 
+    /// Fails if the room's retention has deleted the first part, or is certain to delete it when the file's message is
+    /// stored. Returns the room. For a tracked upload, the nodes check this themselves.
+    async fn check_untracked_parts(&self, blob: &Blob) -> Result<Room, Error> {
         // A user who may only publish cannot look the room up.
-        let room = room.unwrap_or_default();
-        require_parts_retained(&blob, floor_after_message(&room, &blob))?;
-        Ok((file_message(&blob, self.headers), blob, room))
+        let room = Box::pin(self.upload.client.room(parse_room_id(self.publisher.room())?)).await.unwrap_or_default();
+        require_parts_retained(blob, floor_after_message(&room, blob))?;
+        Ok(room)
     }
 }
 

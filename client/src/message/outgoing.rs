@@ -15,13 +15,15 @@ pub(crate) struct Outgoing {
     pub traceparent: Option<Arc<str>>,
     /// The position of the message to which this one replies. The nodes check that no restore has lost that message.
     reply_to: Option<Box<v1::Position>>,
+    /// The upload that this message completes.
+    pub upload: Option<v1::Upload>,
 }
 
 impl From<Message> for Outgoing {
     fn from(mut message: Message) -> Self {
         let reply_to = message.take_reply_position().map(|position| Box::new(position.wire()));
         message.drop_oversized_trace();
-        Self { message, id: None, traceparent: None, reply_to }
+        Self { message, id: None, traceparent: None, reply_to, upload: None }
     }
 }
 
@@ -42,7 +44,8 @@ impl Outgoing {
     /// Returns an upper bound of the message's encoded size in a request, in bytes.
     pub fn size(&self) -> usize {
         let reply_to = self.reply_to.as_deref().map_or(0, prost::Message::encoded_len);
-        self.message.size() + reply_to + self.id.as_ref().map_or(0, |id| prost::Message::encoded_len(&*id.0))
+        let upload = self.upload.as_ref().map_or(0, prost::Message::encoded_len);
+        self.message.size() + reply_to + upload + self.id.as_ref().map_or(0, |id| prost::Message::encoded_len(&*id.0))
     }
 
     /// Returns a copy of the message with another body, usually the encrypted one.
@@ -52,6 +55,7 @@ impl Outgoing {
             id: self.id.clone(),
             traceparent: self.traceparent.clone(),
             reply_to: self.reply_to.clone(),
+            upload: self.upload,
         }
     }
 
@@ -62,6 +66,11 @@ impl Outgoing {
     }
 
     pub fn into_wire(self) -> v1::OutgoingMessage {
-        v1::OutgoingMessage { id: self.id.map(|id| id.0), reply_to: self.reply_to, ..self.message.into_wire() }
+        v1::OutgoingMessage {
+            id: self.id.map(|id| id.0),
+            reply_to: self.reply_to,
+            upload: self.upload,
+            ..self.message.into_wire()
+        }
     }
 }

@@ -8,6 +8,7 @@ use unibus_proto::feature::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use unibus_proto::id::ProducerId;
 use unibus_proto::limits::{MESSAGE_ID_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_proto::signed::sha256;
+use unibus_proto::v1::Upload;
 
 use super::publisher::{await_all_stored, into_batch_error};
 use super::queue::Series;
@@ -111,17 +112,29 @@ impl<P: Platform> RoomPublisher<P> {
 
     /// Publishes the message that names a file, with `id` for deduplication. The nodes compare duplicates by the file's
     /// hash `content`, because the message's body holds a random key and so differs each time.
-    pub(crate) async fn send_file(&self, id: MessageId, content: &ContentHash, message: Message) -> Result<Ack, Error> {
+    pub(crate) async fn send_file(
+        &self,
+        id: Option<(MessageId, &ContentHash)>,
+        message: Message,
+        upload: Option<Upload>,
+    ) -> Result<Ack, Error> {
         let _running = self.begin_call(1).await;
-        let id = match id.producer() {
-            _ if self.publisher.level() >= BATCH_IDS_LEVEL => self.digester().await.attach(id, content),
-            Some(producer) if self.publisher.level() < IDS_LEVEL => {
-                return self.send_as_producer(producer, PRODUCER_LIFETIME, message).await;
+        let mut outgoing = match id {
+            None => Outgoing::from(message),
+            Some((id, content)) => {
+                let id = match id.producer() {
+                    _ if self.publisher.level() >= BATCH_IDS_LEVEL => self.digester().await.attach(id, content),
+                    Some(producer) if self.publisher.level() < IDS_LEVEL => {
+                        return self.send_as_producer(producer, PRODUCER_LIFETIME, message).await;
+                    }
+                    _ => id.alias(""),
+                };
+                self.publisher.require_message_id_support(&self.client).await?;
+                (id, message).into()
             }
-            _ => id.alias(""),
         };
-        self.publisher.require_message_id_support(&self.client).await?;
-        self.publisher.submit(vec![(id, message).into()], &Series::default()).await?.swap_remove(0).await
+        outgoing.upload = upload;
+        self.publisher.submit(vec![outgoing], &Series::default()).await?.swap_remove(0).await
     }
 
     /// Returns the message id for an idempotency key of any length. The id also matches what this device has published

@@ -410,8 +410,15 @@ impl Publisher {
     /// Like [`enqueue`](Self::enqueue), for a part of a file, which is already encrypted. Readers find the part only
     /// through a message that names its sequence.
     pub async fn enqueue_part(&self, body: Bytes) -> Result<Receipt, Error> {
-        let size = Message::new(body.clone()).size();
-        self.window.push(v1::OutgoingMessage { body, part: true, ..Default::default() }, size, trace::current()).await
+        self.enqueue_part_of(None, body).await
+    }
+
+    /// Like [`enqueue_part`](Self::enqueue_part), and tells the nodes to which upload the part belongs.
+    pub(crate) async fn enqueue_part_of(&self, upload: Option<v1::Upload>, body: Bytes) -> Result<Receipt, Error> {
+        let size = Message::new(body.clone()).size() + upload.as_ref().map_or(0, prost::Message::encoded_len);
+        self.window
+            .push(v1::OutgoingMessage { body, part: true, upload, ..Default::default() }, size, trace::current())
+            .await
     }
 
     /// Waits until every message enqueued so far has its answer; fails if the publisher has failed.

@@ -499,11 +499,15 @@ fn refusal_consumes_number(code: ErrorCode) -> bool {
     code.retry() == Retry::Never || matches!(code, ErrorCode::EpochStale | ErrorCode::OutOfRange)
 }
 
-/// Converts the nodes' refusal of a message into an error. `OUT_OF_RANGE` can only mean that the message replies to one
-/// that a restore has lost.
+/// Converts the nodes' refusal of a message into an error. Except in an upload, `OUT_OF_RANGE` means that the message
+/// replies to one that a restore has lost.
 fn reject_to_error(reject: &Reject) -> Error {
     let error = Error::from_reject(reject);
-    if error.code == ErrorCode::OutOfRange { error.into_lost_message() } else { error }
+    if error.code == ErrorCode::OutOfRange && !error.has(crate::Reason::PartsLost) {
+        error.into_lost_message()
+    } else {
+        error
+    }
 }
 
 #[cfg(test)]

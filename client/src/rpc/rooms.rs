@@ -81,8 +81,8 @@ pub enum PurgeBefore {
 pub struct RoomSettings {
     /// How the room treats messages, such as whether it encrypts and stores them, and for how long.
     pub policy: RoomPolicy,
-    /// Whether the room is a work queue, which deletes each message once every consumer has acknowledged it, and cannot
-    /// store files. With `None`, a new room is no work queue, and an existing room stays as it is.
+    /// Whether the room is a work queue, which deletes each message once every consumer has acknowledged it.
+    /// With `None`, a new room is no work queue, and an existing room stays as it is.
     pub until_acked: Option<bool>,
     /// Whether the nodes store the keys of an encrypted room, encrypted for each member, so that a member's identity
     /// suffices to read it. Otherwise keys travel only in letters from device to device, which gives forward secrecy

@@ -139,7 +139,7 @@ pub enum WorkerEvent {
         /// The reason why it cannot be decrypted.
         refusal: Refusal,
     },
-    /// A warning about jobs that no handler gets.
+    /// A warning about jobs that no handler gets or finishes.
     Notice(Notice),
 }
 

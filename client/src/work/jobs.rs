@@ -31,6 +31,8 @@ pub struct Jobs<P: Platform = TokioPlatform> {
 /// A [`Job`] that stays with this program until it is settled or dropped, or until the
 /// [`job_timeout`](super::Worker::job_timeout) has passed. A dropped job is delivered again after the consumer's ack
 /// wait.
+///
+/// If the job has gone to another worker meanwhile, settling it changes nothing, and logs a [`Notice::Lost`].
 #[must_use = "a job that is not settled is delivered again"]
 pub struct LeasedJob<P: Platform = TokioPlatform> {
     job: Job,
@@ -163,7 +165,7 @@ impl<P: Platform> Jobs<P> {
             let sealed = tokio::select! {
                 // Messages that have already arrived are taken, so that they can be released.
                 biased;
-                sealed = self.source.clone().fetch(count_max, left.min(FETCH_WAIT)) => sealed?,
+                sealed = self.source.clone().fetch(count_max.into(), left.min(FETCH_WAIT)) => sealed?,
                 () = caller.closed() => break,
             };
             if !sealed.is_empty() {
@@ -230,7 +232,7 @@ impl<P: Platform> Jobs<P> {
     pub async fn settle(&self, jobs: Vec<LeasedJob<P>>, outcome: JobOutcome) -> Result<(), Error> {
         let mut result = Ok(());
         for leases in lease::group_by_consumer(jobs.into_iter().map(|job| job.lease).collect()) {
-            result = result.and(lease::settle(leases, outcome).await);
+            result = result.and(lease::settle(leases, outcome).await.map(drop));
         }
         result
     }
@@ -256,7 +258,7 @@ impl<P: Platform> Jobs<P> {
         if matches!(outcome, JobOutcome::Done | JobOutcome::DeadLetter) {
             self.source.require_decryptable(&sequences).await?;
         }
-        lease::report_outcome(&self.source, consumer, sequences, outcome).await
+        lease::settle_by_sequence(&self.source, consumer, sequences, outcome).await
     }
 }
 
@@ -275,7 +277,7 @@ impl<P: Platform> LeasedJob<P> {
     /// # Ok(()) }
     /// ```
     pub async fn ack(self) -> Result<(), Error> {
-        lease::settle(vec![self.lease], JobOutcome::Done).await
+        lease::settle(vec![self.lease], JobOutcome::Done).await.map(drop)
     }
 
     /// Reports a failure. The job is delivered again after the consumer's retry delay, or becomes a dead letter if

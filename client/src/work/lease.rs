@@ -1,18 +1,23 @@
 //! Leases: a fetched message stays with its worker while a background task keeps extending the consumer's ack wait.
+//!
+//! Each renewal and result names its lease. If the nodes answer that the lease is over, the job is *lost* to this worker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
+use unibus_proto::v1::AckResponse;
+use unibus_proto::v1::settlement::Outcome;
 
+use super::consumer::{FetchAnswer, HeldMessage, Report};
 use super::job::FailureAction;
 use super::source::JobSource;
-use super::{FailedJob, JobError, JobOutcome};
+use super::{FailedJob, JobError, JobOutcome, Notice};
 use crate::transport::platform::timeout;
 use crate::{Consumer, Error, Fetched, Platform, in_same_trace};
 
@@ -24,9 +29,16 @@ struct LeaseBatch<P: Platform> {
     /// The consumer that settles the messages. It names the room by id, so that no settlement reaches a later room with
     /// the same subject.
     consumer: Consumer<P>,
+    lease_id: u64,
+    /// The header that holds the consumer's ordering key; empty if there is none.
+    key_header: String,
     renewal_interval: Duration,
     /// The messages that are still held, each with the time until which its lease is extended.
     deadlines: Mutex<BTreeMap<Sequence, Duration>>,
+    /// The messages that a renewal has found to be lost.
+    lost: Mutex<BTreeSet<Sequence>>,
+    /// Wakes the handlers when `lost` grows.
+    losses: Notify,
     /// Locked while a renewal of the leases is in flight.
     renewing: tokio::sync::Mutex<()>,
     /// Dropping this sender ends the task that renews the leases.
@@ -44,7 +56,7 @@ pub(super) struct Lease<P: Platform> {
 pub(super) fn begin_leases<P: Platform>(
     source: &Arc<JobSource<P>>,
     consumer: &Consumer<P>,
-    fetched: &[Fetched],
+    FetchAnswer { messages: fetched, lease_id, key_header }: &FetchAnswer,
 ) -> Vec<Lease<P>> {
     let Some(Fetched { message: first, .. }) = fetched.first() else { return Vec::new() };
     let renewal_interval = consumer.renewal_interval();
@@ -57,7 +69,11 @@ pub(super) fn begin_leases<P: Platform>(
         room_id: first.room_id,
         subject: first.subject.clone(),
         consumer: source.client.consumer(first.room_id, source.name.clone()).in_history(history),
+        lease_id: *lease_id,
+        key_header: key_header.clone(),
         renewal_interval,
+        lost: Mutex::default(),
+        losses: Notify::new(),
         deadlines: Mutex::new(fetched.iter().map(|fetched| (fetched.message.sequence, deadline)).collect()),
         renewing: tokio::sync::Mutex::default(),
         _alive: alive,
@@ -88,10 +104,37 @@ async fn renew_leases<P: Platform>(
         let Some(batch) = batch.upgrade() else { return };
         let _renewing = batch.renewing.lock().await;
         let now = platform.now();
-        let held: Vec<_> =
-            batch.deadlines.lock().iter().filter(|(_, deadline)| now < **deadline).map(|(held, _)| *held).collect();
-        // If this call is lost, the messages may be delivered again, but they are not lost.
-        drop(batch.consumer.in_progress(held).await);
+        let held = |(sequence, deadline): (&Sequence, &Duration)| {
+            (now < *deadline).then_some(HeldMessage { sequence: *sequence, lease_id: batch.lease_id })
+        };
+        let held: Vec<_> = batch.deadlines.lock().iter().filter_map(held).collect();
+        // If this call fails, the messages may be delivered again, and the next renewal says so.
+        let Ok(answer) = batch.consumer.report(&held, &Report::of(Outcome::InProgress)).await else { continue };
+        for sequence in lost_among(&held, &answer) {
+            batch.deadlines.lock().remove(&sequence);
+            batch.lost.lock().insert(sequence);
+            batch.losses.notify_waiters();
+        }
+    }
+}
+
+fn lost_among(held: &[HeldMessage], answer: &AckResponse) -> Vec<Sequence> {
+    let is_lost = |sequence: &Sequence| answer.lost.iter().any(|range| (range.start..range.end).contains(&sequence.0));
+    held.iter().map(|message| message.sequence).filter(is_lost).collect()
+}
+
+impl<P: Platform> LeaseBatch<P> {
+    /// Reports a result to the consumer, and warns of each message for which it came too late.
+    async fn report(&self, held: &[HeldMessage], report: Report) -> Result<AckResponse, Error> {
+        let answer = self.source.retry_during_outage(|| self.consumer.report(held, &report)).await?;
+        if report.is_from_handler() {
+            lost_among(held, &answer).into_iter().for_each(|sequence| self.warn_of_loss(sequence));
+        }
+        Ok(answer)
+    }
+
+    fn warn_of_loss(&self, sequence: Sequence) {
+        self.source.queue_notice(Notice::Lost { subject: self.subject.clone(), sequence });
     }
 }
 
@@ -110,6 +153,30 @@ impl<P: Platform> Lease<P> {
         self.batch.renewal_interval
     }
 
+    pub(super) fn key_header(&self) -> &str {
+        &self.batch.key_header
+    }
+
+    fn held_message(&self) -> HeldMessage {
+        HeldMessage { sequence: self.sequence, lease_id: self.batch.lease_id }
+    }
+
+    /// Returns whether a renewal has found that the lease is over.
+    pub(super) fn is_lost(&self) -> bool {
+        self.batch.lost.lock().contains(&self.sequence)
+    }
+
+    /// Waits until a renewal finds that the lease is over, and warns of that.
+    pub(super) async fn wait_for_loss(&self) {
+        loop {
+            let notified = self.batch.losses.notified();
+            if self.is_lost() {
+                return self.batch.warn_of_loss(self.sequence);
+            }
+            notified.await;
+        }
+    }
+
     /// Restarts the job timeout, so that it counts from now.
     pub(super) fn restart_job_timeout(&self) {
         let source = &self.batch.source;
@@ -125,33 +192,34 @@ impl<P: Platform> Lease<P> {
         batch
     }
 
-    /// Reports a failure with its reason. After its last delivery, the job becomes a dead letter.
-    pub(super) async fn fail(self, error: JobError) -> Result<FailedJob, Error> {
+    /// Reports a failure with its reason. After its last delivery, the job becomes a dead letter. Returns `None` if the
+    /// job is lost.
+    pub(super) async fn fail(self, error: JobError) -> Result<Option<FailedJob>, Error> {
         let JobError { action, reason, detail } = error;
         let Self { sequence, deliveries, .. } = self;
         let room_id = self.room_id();
         let is_final = action == FailureAction::DeadLetter;
         let (deliveries_max, is_dead) = self.batch.source.decide_dead_letter(room_id, deliveries, is_final).await?;
 
+        let held = [self.held_message()];
         let batch = self.end().await;
         let delay = match action {
             FailureAction::RetryIn(delay) if !is_dead => Some(delay),
             _ => None,
         };
-        match delay {
-            Some(delay) => batch.source.retry_during_outage(|| batch.consumer.retry_in(vec![sequence], delay)).await?,
-            None => batch.source.retry_during_outage(|| batch.consumer.fail(sequence, &reason, is_dead)).await?,
+        let report = delay.map_or_else(|| Report::failure(sequence, &reason, is_dead), Report::retry_in);
+        if !batch.report(&held, report).await?.lost.is_empty() {
+            return Ok(None);
         }
         batch.source.client.core.vitals.jobs_failed.add(1);
         let subject = batch.subject.clone();
-        Ok(FailedJob { room_id, subject, sequence, deliveries, deliveries_max, reason, detail, is_dead, delay })
+        Ok(Some(FailedJob { room_id, subject, sequence, deliveries, deliveries_max, reason, detail, is_dead, delay }))
     }
 
     /// Turns a message that no handler has seen into a dead letter.
     pub(super) async fn give_up(self, reason: &str) -> Result<(), Error> {
-        let sequence = self.sequence;
-        let batch = self.end().await;
-        batch.source.retry_during_outage(|| batch.consumer.fail(sequence, reason, true)).await
+        let held = self.held_message();
+        self.end().await.report(&[held], Report::failure(held.sequence, reason, true)).await.map(drop)
     }
 }
 
@@ -174,15 +242,15 @@ pub(super) fn group_by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<V
     consumers.into_values().collect()
 }
 
-/// Ends the renewals of leases of one consumer. Returns one of their batches and all their sequences, or `None` if
+/// Ends the renewals of leases of one consumer. Returns one of their batches and all their messages, or `None` if
 /// `leases` is empty.
-async fn end_renewals<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<LeaseBatch<P>>, Vec<Sequence>)> {
-    let sequences: Vec<_> = leases.iter().map(|lease| lease.sequence).collect();
+async fn end_renewals<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<LeaseBatch<P>>, Vec<HeldMessage>)> {
+    let held = leases.iter().map(Lease::held_message).collect();
     let mut last = None;
     for lease in leases {
         last = Some(lease.end().await);
     }
-    Some((last?, sequences))
+    Some((last?, held))
 }
 
 /// Gives back messages whose decryption keys are missing, to be delivered again after `delay`. Returns the ranges of
@@ -191,41 +259,50 @@ pub(super) async fn defer_unreadable<P: Platform>(
     leases: Vec<Lease<P>>,
     delay: Duration,
 ) -> Result<Vec<Range<u64>>, Error> {
-    let Some((batch, sequences)) = end_renewals(leases).await else { return Ok(Vec::new()) };
-    batch.source.retry_during_outage(|| batch.consumer.defer_unreadable(sequences.clone(), delay)).await
+    let Some((batch, held)) = end_renewals(leases).await else { return Ok(Vec::new()) };
+    let answer = batch.report(&held, Report::unreadable(delay)).await?;
+    Ok(answer.set_aside.iter().map(|range| range.start..range.end).collect())
 }
 
-/// Ends leases of one consumer, and reports the same outcome for all their messages.
-pub(super) async fn settle<P: Platform>(leases: Vec<Lease<P>>, outcome: JobOutcome) -> Result<(), Error> {
-    let Some((batch, sequences)) = end_renewals(leases).await else { return Ok(()) };
-    batch
-        .source
-        .retry_during_outage(|| report_outcome(&batch.source, &batch.consumer, sequences.clone(), outcome))
-        .await
+/// Ends leases of one consumer, and reports the same outcome for all their messages. Returns the sequences of those that
+/// were lost.
+pub(super) async fn settle<P: Platform>(leases: Vec<Lease<P>>, outcome: JobOutcome) -> Result<Vec<Sequence>, Error> {
+    let Some((batch, held)) = end_renewals(leases).await else { return Ok(Vec::new()) };
+    let lost = lost_among(&held, &batch.report(&held, report_of(outcome)).await?);
+    count_outcomes(&batch.source, outcome, held.len() - lost.len());
+    Ok(lost)
 }
 
-/// Reports the same outcome for messages of a consumer, and updates the client's job counters.
-pub(super) async fn report_outcome<P: Platform>(
+/// Reports the same outcome for messages of a consumer whose leases are not known.
+pub(super) async fn settle_by_sequence<P: Platform>(
     source: &JobSource<P>,
     consumer: &Consumer<P>,
     sequences: Vec<Sequence>,
     outcome: JobOutcome,
 ) -> Result<(), Error> {
     let count = sequences.len();
-    match outcome {
-        JobOutcome::Done => consumer.ack(sequences).await,
-        JobOutcome::Retry => consumer.nak(sequences, Duration::ZERO).await,
-        JobOutcome::RetryIn(delay) => consumer.retry_in(sequences, delay).await,
-        JobOutcome::DeadLetter => consumer.term(sequences).await,
-        JobOutcome::Release => consumer.release(sequences).await,
-        JobOutcome::Defer(delay) => consumer.defer(sequences, delay).await,
-    }?;
+    consumer.report_by_sequence(sequences, report_of(outcome)).await?;
+    count_outcomes(source, outcome, count);
+    Ok(())
+}
 
+fn report_of(outcome: JobOutcome) -> Report {
+    match outcome {
+        JobOutcome::Done => Report::of(Outcome::Ack),
+        JobOutcome::Retry => Report::of(Outcome::Nak),
+        JobOutcome::RetryIn(delay) => Report::retry_in(delay),
+        JobOutcome::DeadLetter => Report::of(Outcome::Term),
+        JobOutcome::Release => Report::of(Outcome::Release),
+        JobOutcome::Defer(delay) => Report::delayed(Outcome::Release, delay),
+    }
+}
+
+/// Updates the client's job counters.
+fn count_outcomes<P: Platform>(source: &JobSource<P>, outcome: JobOutcome, count: usize) {
     let vitals = &source.client.core.vitals;
     match outcome {
         JobOutcome::Done => vitals.jobs_done.add(count),
         JobOutcome::Retry | JobOutcome::RetryIn(_) | JobOutcome::DeadLetter => vitals.jobs_failed.add(count),
         JobOutcome::Release | JobOutcome::Defer(_) => {}
     }
-    Ok(())
 }

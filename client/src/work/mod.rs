@@ -3,12 +3,14 @@
 //!
 //! [`Worker`] holds the settings. `run.rs` calls a handler for each job, and `jobs.rs` lets a program pull jobs
 //! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` renews and settles
-//! them. `unreadable.rs` gives back those that cannot be decrypted, and `order.rs` decides when a job has its turn.
+//! them. `unreadable.rs` gives back those that cannot be decrypted, `order.rs` decides when a job has its turn, and
+//! `claims.rs` keeps it apart from earlier handlers.
 //! `job.rs` and `notice.rs` have the types that a program sees.
 //!
 //! `consumers.rs` creates consumers, and `dead.rs` reads dead letters. Below all this, `consumer/` has the calls for
 //! one room, and `rooms_consumer/` fetches from the rooms of a filter.
 
+pub(crate) mod claims;
 pub(crate) mod consumer;
 mod consumers;
 mod dead;
@@ -18,7 +20,7 @@ mod lease;
 mod notice;
 mod order;
 pub(crate) mod rooms_consumer;
-mod run;
+pub(crate) mod run;
 mod source;
 mod unreadable;
 
@@ -94,6 +96,7 @@ impl<P: Platform> Unibus<P> {
             count: u64::MAX,
             until_empty: false,
             awaits_retries: false,
+            leaves_undelivered: false,
             waits_out_outages: true,
             shutdown: pending().boxed(),
             on_event: Box::new(drop),
@@ -121,6 +124,8 @@ pub struct Worker<P: Platform = TokioPlatform> {
     count: u64,
     until_empty: bool,
     awaits_retries: bool,
+    /// True if `until_empty` ends although a pause or other workers hold jobs back.
+    pub(crate) leaves_undelivered: bool,
     waits_out_outages: bool,
     shutdown: BoxFuture<'static, ()>,
     on_event: Box<dyn FnMut(WorkerEvent) + Send>,
@@ -189,8 +194,8 @@ impl<P: Platform> Worker<P> {
         Self { count: deliveries, ..self }
     }
 
-    /// Ends [`run`](Self::run) when no job is ready for delivery. Jobs that wait for a retry may remain. The worker
-    /// does wait for jobs that only the consumer's rate limit holds back.
+    /// Ends [`run`](Self::run) when every job was delivered. Jobs that wait for a retry may remain. The worker waits
+    /// for jobs that a limit of the consumer holds back, and fails with `FORBIDDEN` if the consumer is paused.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -266,7 +271,8 @@ impl<P: Platform> Worker<P> {
 
     /// Calls `handler` for each job. If it returns `Ok`, the job is acknowledged. If it fails, panics or exceeds the
     /// [`job_timeout`](Self::job_timeout), the job is retried, or becomes a dead letter after its last delivery.
-    /// [`JobError`] describes what the nodes learn about a failure.
+    /// [`JobError`] describes what the nodes learn about a failure. If the job is [lost](Notice::Lost) to another
+    /// worker, the handler's future is dropped.
     ///
     /// An error of the cluster or of the key store is returned after the running handlers have finished. The error is
     /// `CONSUMER_NOT_FOUND` if the consumer does not exist.
@@ -283,11 +289,11 @@ impl<P: Platform> Worker<P> {
     /// bus.worker("ops.>", "w").run(handler).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn run<F>(self, handler: impl FnMut(Job) -> F) -> Result<WorkerEnd, Error>
+    pub async fn run<F>(self, mut handler: impl FnMut(Job) -> F) -> Result<WorkerEnd, Error>
     where
         F: Future<Output = Result<(), JobError>> + Send + 'static,
     {
-        run::run(self, handler).await
+        run::run(self, move |job, _| handler(job)).await
     }
 
     /// Returns a handle with which the program pulls and settles jobs itself. Settings for `run` do not apply, except

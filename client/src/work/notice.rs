@@ -1,13 +1,15 @@
-//! Warnings about jobs that no handler gets.
+//! A worker's warnings.
 
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use unibus_proto::position::Sequence;
+
 use crate::e2e::Refusal;
 use crate::{Error, ErrorCode, Received};
 
-/// A warning about jobs that no handler gets. The worker keeps running. The displayed text includes the remedy.
+/// A warning about jobs that no handler gets or finishes. The worker keeps running. The displayed text includes the remedy.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Notice {
@@ -45,6 +47,30 @@ pub enum Notice {
         /// Number of jobs that the consumer has missed since it was created.
         total: u64,
     },
+    /// A job no longer belongs to this worker. Its handler is cancelled, or its result is ignored.
+    #[non_exhaustive]
+    Lost {
+        /// The subject of the room.
+        subject: Arc<str>,
+        /// The sequence of the job's message.
+        sequence: Sequence,
+    },
+    /// A job has gone back to the consumer, because a cancelled handler of the same job or key has not ended yet.
+    #[non_exhaustive]
+    Blocked {
+        /// The subject of the room.
+        subject: Arc<str>,
+        /// The sequence of the job's message.
+        sequence: Sequence,
+    },
+    /// The worker may run more handlers than the consumer delivers jobs at a time.
+    #[non_exhaustive]
+    Capped {
+        /// The subject of the room.
+        subject: Arc<str>,
+        /// The consumer's limit of unacknowledged jobs, for all its workers together.
+        unacked_max: u32,
+    },
 }
 
 impl fmt::Display for Notice {
@@ -71,6 +97,22 @@ impl fmt::Display for Notice {
                  more workers, raise the room's limits with `unibusctl room update`, or replace them with a quota, which \
                  makes publishers wait"
             ),
+            Self::Lost { subject, sequence } => write!(
+                f,
+                "sequence {sequence} of {subject} was taken from this worker, so this run of it does not count: the worker \
+                 did not renew it within the consumer's ack wait, or a command has moved or deleted it; for its state, run: \
+                 unibusctl explain {subject} {sequence}"
+            ),
+            Self::Blocked { subject, sequence } => write!(
+                f,
+                "sequence {sequence} of {subject} waits, because an earlier handler of the same job or key still runs in this \
+                 worker; make the handler end when it is cancelled"
+            ),
+            Self::Capped { subject, unacked_max } => write!(
+                f,
+                "the consumer of {subject} gives all its workers together only {unacked_max} jobs at a time, so some of this \
+                 worker's handlers stay idle; raise the consumer's limit of unacknowledged jobs"
+            ),
         }
     }
 }
@@ -82,6 +124,8 @@ impl From<Notice> for Error {
             Notice::Unverified { message, refusal } => Self::unreadable(message, *refusal),
             Notice::Parked { error, .. } => Self::warning(error.code, &notice),
             Notice::Missed { .. } => Self::warning(ErrorCode::OutOfRange, &notice),
+            Notice::Lost { .. } | Notice::Blocked { .. } => Self::warning(ErrorCode::OutOfOrder, &notice),
+            Notice::Capped { .. } => Self::warning(ErrorCode::QuotaExceeded, &notice),
         }
     }
 }

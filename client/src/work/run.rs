@@ -1,10 +1,10 @@
 //! The loop that calls a handler for each job.
 //!
 //! A job goes from the queue to a handler, and from there to a call that settles it. The next fetch begins when the
-//! queue is empty and fewer jobs are unsettled than handlers may run. Ordering keys need no code here: the consumer
-//! delivers the next job of a key only after the previous one is settled, so a worker never has two.
+//! queue is empty and fewer jobs are unsettled than handlers may run. The consumer keeps the order of keys, and a
+//! [`Claim`] covers the handlers that outlive their delivery.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,9 +12,12 @@ use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::task::unconstrained;
+use unibus_proto::id::RoomId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::v1::Consumer;
 
+use super::claims::{Claim, Claims};
+use super::consumer::FetchSize;
 use super::job::FailureAction;
 use super::lease::{self, Lease};
 use super::order::{JobOrder, Turn};
@@ -34,11 +37,15 @@ const ACK_DELAY: Duration = Duration::from_millis(50);
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A worker that finishes a batch within this time doubles its prefetch. A slower one halves it.
 const FAST_BATCH_TIME: Duration = Duration::from_millis(200);
+/// Delay before a job is delivered again that had to wait for an earlier handler of the same job or key.
+const BLOCKED_JOB_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of a background operation that the worker's loop has started.
 enum Completion<P: Platform> {
     Opened(Result<Vec<Delivery<P>>, Error>),
     Handled(Lease<P>, Result<(), JobError>),
+    /// A handler was cancelled, because its job no longer belongs to this worker.
+    Lost,
     /// A call that settles jobs has ended: the number of those jobs, and the events to report or the error.
     Settled(usize, Result<Vec<WorkerEvent>, Error>),
     /// The messages of a cancelled fetch have gone back to the consumer.
@@ -57,6 +64,9 @@ struct WorkerLoop<P: Platform> {
     steps: FuturesUnordered<BoxFuture<'static, Completion<P>>>,
     is_decrypting: bool,
     order: JobOrder,
+    claims: Claims,
+    /// The rooms whose consumer's limit of unacknowledged jobs was compared with the number of handlers.
+    checked_rooms: BTreeSet<RoomId>,
     /// True while a worker with `in_order` asks the consumer whether a job has its turn, or pauses because it has not.
     awaits_turn: bool,
     /// Deliveries that wait for a free handler. Their jobs are released at `release_at`.
@@ -95,10 +105,10 @@ struct WorkerLoop<P: Platform> {
     error: Option<Error>,
 }
 
-/// Runs a worker to its end.
-pub(super) async fn run<P: Platform, F>(
+/// Runs a worker to its end. A job's claim lasts as long as the handler's future, or any clone that the handler keeps.
+pub(crate) async fn run<P: Platform, F>(
     settings: Worker<P>,
-    mut handler: impl FnMut(Job) -> F,
+    mut handler: impl FnMut(Job, &Arc<Claim>) -> F,
 ) -> Result<WorkerEnd, Error>
 where
     F: Future<Output = Result<(), JobError>> + Send + 'static,
@@ -112,8 +122,10 @@ where
         run.report_notices();
         run.release_queue_if_due();
         while let Some((job, lease)) = run.next_job() {
+            let Some((claim, lease)) = run.claim_job(&job, lease) else { continue };
             let traceparent = job.message.traceparent().map(Arc::from);
-            run.start_handler(trace::continue_in_handler(traceparent, catch_panics(|| handler(job))), lease);
+            let work = trace::continue_in_handler(traceparent, catch_panics(|| handler(job, &claim)));
+            run.start_handler(work, claim, lease);
         }
         run.acknowledge_if_due();
         run.check_turn_if_needed();
@@ -138,6 +150,8 @@ impl<P: Platform> WorkerLoop<P> {
             steps: FuturesUnordered::new(),
             is_decrypting: false,
             order: JobOrder::default(),
+            claims: Claims::default(),
+            checked_rooms: BTreeSet::new(),
             awaits_turn: false,
             queue: VecDeque::new(),
             release_at: None,
@@ -201,6 +215,10 @@ impl<P: Platform> WorkerLoop<P> {
             Some(step) = self.steps.next() => match step {
                 Completion::Opened(deliveries) => self.on_decrypted(deliveries),
                 Completion::Handled(lease, result) => self.on_handled(lease, result),
+                Completion::Lost => {
+                    self.running_handlers -= 1;
+                    self.on_settled(1, Ok(Vec::new()));
+                }
                 Completion::Settled(count, events) => self.on_settled(count, events),
                 Completion::CancelledFetchReleased => {}
                 Completion::TurnChecked(consumers) => self.on_turn_checked(consumers),
@@ -242,7 +260,8 @@ impl<P: Platform> WorkerLoop<P> {
         }
         self.jobs_wanted = free.saturating_add(self.prefetch);
         let batch_size = self.jobs_wanted.max(self.unreadable_in_a_row).min(BATCH_MESSAGES_MAX);
-        let batch_size = self.deliveries_left.min(batch_size as u64) as u32;
+        let count_max = self.deliveries_left.min(batch_size as u64) as u32;
+        let batch_size = FetchSize { count_max, prefetch: (count_max as usize).saturating_sub(free) as u32 };
         let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
         self.was_idle_at_last_fetch = self.unsettled_jobs == 0;
         self.found_nothing = false;
@@ -264,6 +283,10 @@ impl<P: Platform> WorkerLoop<P> {
             Err(error) => self.fail_and_shut_down(error),
             Ok(sealed) if sealed.is_empty() => self.found_nothing = self.settings.until_empty,
             Ok(sealed) => {
+                let room = sealed[0].1.room_id();
+                if self.settings.parallel > 1 && self.checked_rooms.insert(room) {
+                    self.source.warn_if_capped(room);
+                }
                 self.fetched_at = Some(self.now());
                 self.unreadable_in_a_row += sealed.len();
                 self.is_decrypting = true;
@@ -333,6 +356,25 @@ impl<P: Platform> WorkerLoop<P> {
         None
     }
 
+    /// Claims a job for a handler. If the job is lost already or must wait for an earlier handler, it goes back instead.
+    fn claim_job(&mut self, job: &Job, lease: Lease<P>) -> Option<(Arc<Claim>, Lease<P>)> {
+        if lease.is_lost() {
+            self.release_jobs(vec![lease]);
+            return None;
+        }
+        let conflict = match self.claims.claim(&job.message, lease.key_header()) {
+            Ok(claim) => return Some((Arc::new(claim), lease)),
+            Err(conflict) => conflict,
+        };
+        if conflict.is_first {
+            self.source
+                .queue_notice(Notice::Blocked { subject: job.message.subject.clone(), sequence: lease.sequence });
+        }
+        self.deliveries_left = self.deliveries_left.saturating_add(1);
+        self.settle(vec![lease], JobOutcome::Defer(BLOCKED_JOB_DELAY));
+        None
+    }
+
     fn queued_jobs(&self) -> usize {
         self.queue.iter().filter(|delivery| matches!(delivery, Delivery::Job(..))).count()
     }
@@ -380,9 +422,17 @@ impl<P: Platform> WorkerLoop<P> {
         }
     }
 
-    fn start_handler(&mut self, work: BoxFuture<'static, Option<Result<(), JobError>>>, lease: Lease<P>) {
-        // The text of a panic may quote the message.
-        let work = work.map(|result| result.unwrap_or_else(|| Err(JobError::retry("the handler panicked"))));
+    fn start_handler(
+        &mut self,
+        work: BoxFuture<'static, Option<Result<(), JobError>>>,
+        claim: Arc<Claim>,
+        lease: Lease<P>,
+    ) {
+        let work = work.map(move |result| {
+            drop(claim);
+            // The text of a panic may quote the message.
+            result.unwrap_or_else(|| Err(JobError::retry("the handler panicked")))
+        });
         let platform = self.source.platform().clone();
         // A single handler gains nothing from a task of its own, and short jobs would pay for each thread switch.
         let work = if self.settings.parallel == 1 {
@@ -397,7 +447,11 @@ impl<P: Platform> WorkerLoop<P> {
         self.running_handlers += 1;
         let limit = self.settings.job_timeout;
         self.steps.push(Box::pin(async move {
-            let result = timeout(&platform, limit, work).await;
+            let result = tokio::select! {
+                biased;
+                result = timeout(&platform, limit, work) => result,
+                () = lease.wait_for_loss() => return Completion::Lost,
+            };
             Completion::Handled(lease, result.unwrap_or_else(|| Err(JobError::retry("the handler timed out"))))
         }));
     }
@@ -418,7 +472,7 @@ impl<P: Platform> WorkerLoop<P> {
             }
             Err(error) => self.steps.push(Box::pin(async move {
                 let failed = lease.fail(error).await;
-                Completion::Settled(1, failed.map(|failed| vec![WorkerEvent::Failed(failed)]))
+                Completion::Settled(1, failed.map(|failed| failed.map(WorkerEvent::Failed).into_iter().collect()))
             })),
         }
     }
@@ -430,10 +484,7 @@ impl<P: Platform> WorkerLoop<P> {
         }
         self.ack_at = None;
         for leases in lease::group_by_consumer(std::mem::take(&mut self.awaiting_ack)) {
-            let event =
-                |lease: &Lease<P>| WorkerEvent::Acknowledged { room_id: lease.room_id(), sequence: lease.sequence };
-            let events = leases.iter().map(event).collect();
-            self.settle(leases, JobOutcome::Done, events);
+            self.settle(leases, JobOutcome::Done);
         }
     }
 
@@ -459,15 +510,22 @@ impl<P: Platform> WorkerLoop<P> {
     fn release_jobs(&mut self, leases: Vec<Lease<P>>) {
         self.deliveries_left = self.deliveries_left.saturating_add(leases.len() as u64);
         for leases in lease::group_by_consumer(leases) {
-            self.settle(leases, JobOutcome::Release, Vec::new());
+            self.settle(leases, JobOutcome::Release);
         }
     }
 
-    /// Settles jobs of one room. The program gets `events` if that succeeds.
-    fn settle(&mut self, leases: Vec<Lease<P>>, outcome: JobOutcome, events: Vec<WorkerEvent>) {
-        let count = leases.len();
+    /// Settles jobs of one room. The program gets an event for each job that is acknowledged.
+    fn settle(&mut self, leases: Vec<Lease<P>>, outcome: JobOutcome) {
+        let places: Vec<_> = leases.iter().map(|lease| (lease.room_id(), lease.sequence)).collect();
         let settled = lease::settle(leases, outcome);
-        self.steps.push(Box::pin(async move { Completion::Settled(count, settled.await.map(|()| events)) }));
+        self.steps.push(Box::pin(async move {
+            let events = settled.await.map(|lost| {
+                let acknowledged =
+                    places.iter().filter(|(_, sequence)| outcome == JobOutcome::Done && !lost.contains(sequence));
+                acknowledged.map(|&(room_id, sequence)| WorkerEvent::Acknowledged { room_id, sequence }).collect()
+            });
+            Completion::Settled(places.len(), events)
+        }));
     }
 
     fn on_settled(&mut self, count: usize, events: Result<Vec<WorkerEvent>, Error>) {

@@ -11,9 +11,9 @@ use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::DEAD_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1;
+use unibus_proto::v1::{self, settlement::Outcome};
 
-use super::consumer::OpenFetch;
+use super::consumer::{FetchAnswer, FetchSize, OpenFetch, Report};
 use super::lease::{self, Lease};
 use super::rooms_consumer::is_consumer_gone;
 use super::{Job, JobOutcome, Notice, Worker, consumers, parse_consumer_name, unreadable};
@@ -27,9 +27,9 @@ use crate::{Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Positio
 pub(super) const FETCH_WAIT: Duration = Duration::from_secs(5);
 /// Pause before a call that the cluster could not answer is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Maximum wait of one fetch for jobs that the consumer's rate limit holds back. It is short because another worker may
-/// take the last of them.
-const RATE_LIMITED_FETCH_WAIT: Duration = Duration::from_secs(1);
+/// Maximum wait of one fetch for jobs that a limit of the consumer holds back. It is short because another worker may take
+/// the last of them.
+const HELD_BACK_FETCH_WAIT: Duration = Duration::from_secs(1);
 /// Minimum interval between two warnings that a room has deleted unfinished jobs, which may happen every second.
 const MISSED_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of notices that wait for the program: twice the number of messages in a full fetch.
@@ -46,6 +46,9 @@ pub(super) struct JobSource<P: Platform> {
     pub(super) filter: SubjectFilter,
     pub(super) name: ConsumerName,
     pub(super) job_timeout: Duration,
+    /// Number of handlers that may run at a time.
+    parallel: usize,
+    leaves_undelivered: bool,
     /// The worker's room; `None` if a wildcard filter selects its rooms.
     room: Option<RoomKey>,
     consumers: ConsumerHandles<P>,
@@ -112,6 +115,8 @@ impl<P: Platform> JobSource<P> {
             filter,
             name,
             job_timeout: worker.job_timeout,
+            parallel: worker.parallel,
+            leaves_undelivered: worker.leaves_undelivered,
             room,
             consumers,
             open_fetch,
@@ -209,19 +214,19 @@ impl<P: Platform> JobSource<P> {
         }
     }
 
-    /// Fetches up to `count_max` messages, or none once `wait` has passed. Their leases are extended from here on,
+    /// Fetches messages, or none once `wait` has passed. Their leases are extended from here on,
     /// because looking for a key can take longer than the consumer's ack wait.
-    pub(super) async fn fetch(self: Arc<Self>, count_max: u32, wait: Duration) -> Result<LeasedMessages<P>, Error> {
+    pub(super) async fn fetch(self: Arc<Self>, size: FetchSize, wait: Duration) -> Result<LeasedMessages<P>, Error> {
         let begun = self.platform().now();
         self.prepare_to_receive_keys().await?;
         let wait = wait.saturating_sub(self.platform().now() - begun);
         let fetch = || async {
             match &self.consumers {
                 ConsumerHandles::OfRoom(consumer) => {
-                    Ok(Some((consumer.clone(), self.open_fetch.fetch(consumer, count_max, wait).await?)))
+                    Ok(Some((consumer.clone(), self.open_fetch.fetch(consumer, size, wait).await?)))
                 }
                 ConsumerHandles::OfFilter(rooms) => {
-                    rooms.lock().await.fetch_except(&self.parked_room_ids(), count_max, wait).await
+                    rooms.lock().await.fetch_except(&self.parked_room_ids(), size, wait).await
                 }
             }
         };
@@ -235,30 +240,57 @@ impl<P: Platform> JobSource<P> {
     }
 
     /// Starts the leases of the messages that `consumer` has just fetched, and reports any jobs that it has missed.
-    pub(super) fn lease(self: &Arc<Self>, consumer: &Consumer<P>, fetched: Vec<Fetched>) -> LeasedMessages<P> {
+    pub(super) fn lease(self: &Arc<Self>, consumer: &Consumer<P>, fetched: FetchAnswer) -> LeasedMessages<P> {
         if consumer.missed() > 0 {
-            let subject = fetched.first().map_or(self.filter.as_str(), |first| &first.message.subject);
+            let subject = fetched.messages.first().map_or(self.filter.as_str(), |first| &first.message.subject);
             self.report_missed(subject.into(), consumer.missed());
         }
         let leases = lease::begin_leases(self, consumer, &fetched);
-        fetched.into_iter().zip(leases).collect()
+        fetched.messages.into_iter().zip(leases).collect()
     }
 
-    /// Like [`fetch`](Self::fetch), but keeps waiting while jobs are held back only by the consumer's rate limit.
+    /// Finds out in the background whether a room's consumer delivers fewer jobs at a time than the worker has handlers,
+    /// and warns if so.
+    pub(super) fn warn_if_capped(self: &Arc<Self>, room: RoomId) {
+        let client = self.client.clone();
+        let source = Arc::downgrade(self);
+        self.platform().spawn(Box::pin(async move {
+            let consumers = client.consumers(room).await.unwrap_or_default();
+            let Some(source) = source.upgrade() else { return };
+            let Some(own) = consumers.into_iter().find(|consumer| consumer.name == source.name.as_str()) else {
+                return;
+            };
+            let unacked_max = own.settings.unwrap_or_default().unacked_max;
+            if (1..source.parallel).contains(&(unacked_max as usize)) {
+                source.queue_notice(Notice::Capped { subject: own.subject.into(), unacked_max });
+            }
+        }));
+    }
+
+    /// Like [`fetch`](Self::fetch), but keeps waiting while a limit of the consumer holds jobs back. Fails if a pause
+    /// does.
     pub(super) async fn fetch_ready(
         self: Arc<Self>,
-        count_max: u32,
+        size: FetchSize,
         mut wait: Duration,
     ) -> Result<LeasedMessages<P>, Error> {
         loop {
-            let sealed = self.clone().fetch(count_max, wait).await?;
-            let is_throttled = |consumer: &v1::Consumer| {
-                consumer.throttled && !self.parked.lock().contains_key(consumer.subject.as_str())
-            };
-            if !sealed.is_empty() || !self.retry_during_outage(|| self.any_consumer_matches(&is_throttled)).await? {
+            let sealed = self.clone().fetch(size, wait).await?;
+            if !sealed.is_empty() {
                 return Ok(sealed);
             }
-            wait = RATE_LIMITED_FETCH_WAIT;
+            let is_held_back = |consumer: &v1::Consumer| {
+                let has_jobs = consumer.throttled || consumer.undelivered > 0 && !self.leaves_undelivered;
+                has_jobs && !self.parked.lock().contains_key(consumer.subject.as_str())
+            };
+            match self.retry_during_outage(|| self.find_consumer(&is_held_back)).await? {
+                None => return Ok(sealed),
+                Some(consumer) if consumer.paused && !consumer.throttled => {
+                    return Err(paused_consumer_error(&consumer));
+                }
+                Some(_) => {}
+            }
+            wait = HELD_BACK_FETCH_WAIT;
         }
     }
 
@@ -266,14 +298,14 @@ impl<P: Platform> JobSource<P> {
     /// if there are neither. If `unreadable` is given, the call fails with that error instead of waiting.
     pub(super) async fn fetch_remaining(
         self: Arc<Self>,
-        count_max: u32,
+        size: FetchSize,
         unreadable: Option<Error>,
     ) -> Result<LeasedMessages<P>, Error> {
         let mut wait = Duration::ZERO;
         loop {
-            let sealed = self.clone().fetch_ready(count_max, wait).await?;
+            let sealed = self.clone().fetch_ready(size, wait).await?;
             if !sealed.is_empty()
-                || !self.retry_during_outage(|| self.any_consumer_matches(&|consumer| consumer.waiting > 0)).await?
+                || self.retry_during_outage(|| self.find_consumer(&|consumer| consumer.waiting > 0)).await?.is_none()
             {
                 return Ok(sealed);
             }
@@ -284,11 +316,14 @@ impl<P: Platform> JobSource<P> {
         }
     }
 
-    /// Returns whether the consumer's state satisfies the predicate `wanted` in any room of the worker.
-    async fn any_consumer_matches(&self, wanted: &(dyn Fn(&v1::Consumer) -> bool + Sync)) -> Result<bool, Error> {
+    /// Returns the consumer's state in one room of the worker in which it satisfies the predicate `wanted`.
+    async fn find_consumer(
+        &self,
+        wanted: &(dyn Fn(&v1::Consumer) -> bool + Sync),
+    ) -> Result<Option<v1::Consumer>, Error> {
         let is_wanted = |consumer: &v1::Consumer| consumer.name == self.name.as_str() && wanted(consumer);
         if let Some(room) = &self.room {
-            return Ok(self.client.consumers(room.clone()).await?.iter().any(is_wanted));
+            return Ok(self.client.consumers(room.clone()).await?.into_iter().find(is_wanted));
         }
 
         // One call covers all rooms, unless the user has more consumers than it lists.
@@ -296,22 +331,22 @@ impl<P: Platform> JobSource<P> {
             let listed = self.client.list_consumers(None, false).await?;
             let is_selected =
                 |consumer: &&v1::Consumer| consumer.subject.parse().is_ok_and(|it| self.filter.matches(&it));
-            let is_found = listed.consumers.iter().filter(is_selected).any(is_wanted);
+            let found = listed.consumers.iter().filter(is_selected).find(|consumer| is_wanted(consumer));
             // The list begins with those that have most to do, so none has work after one that has none.
             let is_idle = |last: &v1::Consumer| last.undelivered == 0 && last.unacked == 0 && last.dead == 0;
-            if is_found || !listed.more || listed.consumers.last().is_some_and(is_idle) {
-                return Ok(is_found);
+            if found.is_some() || !listed.more || listed.consumers.last().is_some_and(is_idle) {
+                return Ok(found.cloned());
             }
         }
         for room in self.client.list_rooms(Some(&self.filter)).await? {
-            match self.client.consumers(parse_room_id(&room)?).await {
-                Ok(consumers) if consumers.iter().any(is_wanted) => return Ok(true),
+            match self.client.consumers(parse_room_id(&room)?).await.map(|all| all.into_iter().find(is_wanted)) {
+                Ok(Some(found)) => return Ok(Some(found)),
                 Err(error) if error.is_transient() => return Err(error),
                 // The room is gone, or is of a kind that has no consumers for this user.
                 _ => {}
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Releases the messages that a cancelled [`fetch`](Self::fetch) has taken. If that fails, they are delivered again after
@@ -322,10 +357,9 @@ impl<P: Platform> JobSource<P> {
         else {
             return;
         };
-        let Some(first) = fetched.first() else { return };
+        let Some(first) = fetched.messages.first() else { return };
         let consumer = self.client.consumer(first.message.room_id, self.name.clone());
-        let sequences: Vec<_> = fetched.iter().map(|fetched| fetched.message.sequence).collect();
-        drop(consumer.release(sequences).await);
+        drop(consumer.report(&fetched.held_messages(), &Report::of(Outcome::Release)).await);
     }
 
     /// Decrypts fetched messages and returns the unreadable ones to the consumer. After an error, all of them are released,
@@ -454,4 +488,12 @@ impl<P: Platform> JobSource<P> {
         self.deliveries_max.lock().insert(room, deliveries_max);
         Ok((deliveries_max, (is_final || deliveries >= deliveries_max) && state.dead < state.dead_max.max(DEAD_MAX)))
     }
+}
+
+fn paused_consumer_error(v1::Consumer { name, subject, undelivered, .. }: &v1::Consumer) -> Error {
+    let message = format!(
+        "work until consumer {name} of {subject} is empty: the consumer is paused, and {undelivered} of its jobs are not \
+         delivered; to resume it, run: unibusctl consumer resume {subject} {name}"
+    );
+    Error::new(ErrorCode::Forbidden, message)
 }

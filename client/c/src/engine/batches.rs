@@ -5,20 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::join_all;
 use serde::Deserialize;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use unibus_client::proto::id::RoomId;
 use unibus_client::proto::limits::{BATCH_MESSAGES_MAX, DELAY_MS_MAX};
 use unibus_client::{Error, Job, JobOutcome, Jobs, LeasedJob};
 
 use super::consumers::ConsumerSpec;
 use super::handlers::{TaskSender, queue_notice_warning, queue_warning};
-use super::locks::EndReason;
 use super::reply::Frame;
+use super::request::Input;
 use super::wait::{self, Wait};
-use super::{Context, catch_panic, closed_error, invalid_error, locked, locks};
+use super::{Context, catch_panic, closed_error, invalid_error, locked};
 
 /// Maximum number of consumers whose handles are cached between `fetch` calls. An evicted consumer is looked up again
 /// when needed.
@@ -137,7 +138,7 @@ async fn hold_job_batch(
     Context { shared, replies, inputs }: Context,
 ) -> Result<Frame, Error> {
     let closing = shared.close_signal.subscribe();
-    let mut end = Box::pin(locks::wait_for_release_or_close(inputs, closing.clone()));
+    let mut end = Box::pin(wait_for_end(inputs, closing.clone()));
     let host = TaskSender::new(shared.clone(), replies, fetch.content_max);
     let (source, mut jobs) = tokio::select! {
         biased;
@@ -176,12 +177,39 @@ async fn hold_job_batch(
     let unsettled_jobs = shared.batches.take_unsettled_jobs(&tasks);
     match ended {
         None => return Ok(Frame::empty()),
-        Some(EndReason::Released) if is_handed_over => {
+        Some(BatchEnd::Cancelled) if is_handed_over => {
             join_all(unsettled_jobs.into_iter().map(|job| job.retry_later(MISSING_JOB_RESULT_REASON).boxed())).await;
         }
         Some(_) => drop(source.settle(unsettled_jobs, JobOutcome::Release).await),
     }
     Err(closed_error())
+}
+
+/// The reason why a `fetch` call ends before its jobs are settled.
+enum BatchEnd {
+    /// The host has cancelled the call, and its program may have worked on the jobs.
+    Cancelled,
+    /// The jobs are not at fault: the program has not seen them, or has closed the engine.
+    Withdrawn,
+}
+
+async fn wait_for_end(
+    mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>,
+    mut closing: watch::Receiver<bool>,
+) -> BatchEnd {
+    let asked = async {
+        loop {
+            match inputs.recv().await {
+                Some((Input::Drain, _)) => return BatchEnd::Withdrawn,
+                Some((Input::Release, _)) | None => return BatchEnd::Cancelled,
+                Some(_) => {}
+            }
+        }
+    };
+    tokio::select! {
+        end = asked => end,
+        _ = closing.wait_for(|is_closing| *is_closing) => BatchEnd::Withdrawn,
+    }
 }
 
 /// Fetches jobs from the consumer. Unreadable messages and the worker's notices go to the host as warnings.

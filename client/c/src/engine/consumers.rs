@@ -32,6 +32,7 @@ pub struct ConsumerSpec {
     ack_wait_ms: Option<u64>,
     retry_ms: Option<u64>,
     deliveries_max: Option<u32>,
+    unacked_max: Option<u32>,
     rate: Option<String>,
     pub timeout_ms: Option<u64>,
 }
@@ -120,7 +121,7 @@ impl ConsumerSpec {
             ack_wait_ms: self.ack_wait_ms.unwrap_or_default(),
             retry_ms: self.retry_ms.unwrap_or_default(),
             deliveries_max: self.deliveries_max.unwrap_or_default(),
-            ..ConsumerSettings::default()
+            unacked_max: self.unacked_max.unwrap_or_default(),
         };
         let rate = self.rate.as_deref().map(str::parse::<Rate>).transpose();
         let rate = rate.map_err(|why| invalid_error(format!("consumer {name}: {why}")))?;

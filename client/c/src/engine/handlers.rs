@@ -10,8 +10,9 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
 use unibus_client::headers::FAILED;
+use unibus_client::internal::{self, Claim};
 use unibus_client::proto::id::RoomId;
-use unibus_client::proto::limits::DELAY_MS_MAX;
+use unibus_client::proto::limits::{CONTENT_BYTES_DEFAULT, DELAY_MS_MAX};
 use unibus_client::{Error, ErrorCode, Job, JobError, Message, Notice, Position, Received, Unibus, WorkerEvent};
 
 use super::destination::Destination;
@@ -21,14 +22,14 @@ use super::{Context, Shared, connection, invalid_error, locked};
 
 /// The message header in which the HTTP gateway names the origin of a message, such as a webhook.
 const GATE_ORIGIN_HEADER: &str = "unibus-gate";
-/// Size in bytes of the largest webhook body that the HTTP gateway accepts.
-const WEBHOOK_BODY_BYTES_MAX: u64 = 25 << 20;
 
 /// An engine's table of the jobs and requests whose handlers are running in the host, by task number.
 #[derive(Default)]
 pub struct OpenTasks {
     last: AtomicU64,
     open: Mutex<BTreeMap<u64, oneshot::Sender<(Settle, Bytes)>>>,
+    /// The claims of the jobs that the host will settle even if they are abandoned.
+    claims: Mutex<BTreeMap<u64, Arc<Claim>>>,
 }
 
 impl OpenTasks {
@@ -40,6 +41,7 @@ impl OpenTasks {
     /// Passes the result of a job or request from the host program's handler to the worker or service that waits for
     /// it. The result is ignored if nothing waits for it any more.
     pub fn settle(&self, settle: Settle, body: Bytes) {
+        locked(&self.claims).remove(&settle.task);
         if let Some(waiting) = locked(&self.open).remove(&settle.task) {
             drop(waiting.send((settle, body)));
         }
@@ -69,8 +71,8 @@ impl Drop for AbandonGuard<'_> {
 }
 
 impl TaskSender {
-    /// Creates the sender for one call. Files of up to `content_max` bytes are loaded as message bodies. Without that
-    /// limit, only files from the HTTP gateway's webhooks are loaded.
+    /// Creates the sender for one call. Files of up to `content_max` bytes, or else of the default size, are loaded as
+    /// message bodies.
     pub fn new(shared: Arc<Shared>, replies: Replies, content_max: Option<u64>) -> Self {
         Self { shared, replies, content_max }
     }
@@ -79,8 +81,7 @@ impl TaskSender {
     /// limit. Returns `None` if there is no file to load.
     pub fn file_size_to_load(&self, message: &Received) -> Option<Result<u64, Error>> {
         let size = message.blob()?.size;
-        let is_hook = message.header(GATE_ORIGIN_HEADER).is_some_and(|via| via.starts_with("hook/"));
-        let limit = self.content_max.or(is_hook.then_some(WEBHOOK_BODY_BYTES_MAX)).filter(|limit| *limit > 0)?;
+        let limit = Some(self.content_max.unwrap_or(CONTENT_BYTES_DEFAULT)).filter(|limit| *limit > 0)?;
         if size <= limit {
             return Some(Ok(size));
         }
@@ -119,26 +120,38 @@ impl TaskSender {
         };
         match &content {
             Ok(_) => item["loaded"] = true.into(),
-            Err(error) => item["content_error"] = describe_error(error),
+            Err(error) => {
+                // A program that has not asked for the content may download the file itself. Webhooks are always expected.
+                let is_hook = message.header(GATE_ORIGIN_HEADER).is_some_and(|via| via.starts_with("hook/"));
+                item["content_error"] = describe_error(error);
+                item["content_optional"] = (self.content_max.is_none() && !is_hook).into();
+            }
         }
         Frame::of(&item).with_body(content.unwrap_or_default())
     }
 
-    async fn run_task_in_host(self, message: Received, deliveries: u32, position: Option<Position>) -> (Settle, Bytes) {
+    async fn run_task_in_host(
+        self,
+        message: Received,
+        deliveries: u32,
+        position: Option<Position>,
+        claim: Option<Arc<Claim>>,
+    ) -> (Settle, Bytes) {
         let handlers = &self.shared.open_tasks;
         let task = handlers.next_task_number();
         let item = self.build_task_frame(task, &message, deliveries, position).await;
 
         let (sender, settled) = oneshot::channel();
         locked(&handlers.open).insert(task, sender);
+        locked(&handlers.claims).extend(claim.map(|claim| (task, claim)));
         let _awaited = AbandonGuard(&self, task);
         self.replies.push_item(item);
         settled.await.expect("the sender is kept until it sends")
     }
 
-    async fn run_job_in_host(self, job: Job) -> Result<(), JobError> {
+    async fn run_job_in_host(self, job: Job, claim: Option<Arc<Claim>>) -> Result<(), JobError> {
         let replies = self.replies.clone();
-        let (settle, _) = self.run_task_in_host(job.message, job.deliveries, Some(job.position)).await;
+        let (settle, _) = self.run_task_in_host(job.message, job.deliveries, Some(job.position), claim).await;
         let Settle { task, outcome, reason, delay_ms, .. } = settle;
         match (outcome, delay_ms) {
             (Outcome::Done, _) => Ok(()),
@@ -224,7 +237,10 @@ pub async fn run_worker(
         WorkerEvent::Deferred { message, refusal, .. } => {
             queue_warning(&replies, &Error::unreadable(&message, refusal))
         }
-        WorkerEvent::Notice(notice) => queue_notice_warning(&replies, notice),
+        WorkerEvent::Notice(notice) => {
+            counter.fetch_add(matches!(notice, Notice::Lost { .. }).into(), Ordering::Relaxed);
+            queue_notice_warning(&replies, notice);
+        }
         WorkerEvent::Acknowledged { .. } | WorkerEvent::Failed(_) => {
             counter.fetch_add(1, Ordering::Relaxed);
         }
@@ -232,11 +248,11 @@ pub async fn run_worker(
     });
 
     let mut begun: u64 = 0;
-    let handler = |job| {
+    let handler = |job, claim: &Arc<Claim>| {
         begun += 1;
-        host.clone().run_job_in_host(job)
+        host.clone().run_job_in_host(job, (work.settles_abandoned == Some(true)).then(|| claim.clone()))
     };
-    let ended = worker.run(handler).await;
+    let ended = internal::run_with_claims(worker, handler).await;
     ended.map_err(|error| {
         mark_unknown_if_jobs_unconfirmed(error, begun.saturating_sub(recorded.load(Ordering::Relaxed)))
     })?;
@@ -276,7 +292,7 @@ pub async fn run_service(
     let host = TaskSender::new(shared, replies.clone(), Some(0));
     let service = service.on_unreadable(move |_, error| queue_warning(&replies, &error));
     let answer = |request: unibus_client::Request| {
-        let settled = tokio::time::timeout(timeout, host.clone().run_task_in_host(request.message, 1, None));
+        let settled = tokio::time::timeout(timeout, host.clone().run_task_in_host(request.message, 1, None, None));
         async move {
             match settled.await {
                 Ok((Settle { outcome: Outcome::Done, headers, .. }, body)) => Ok(build_reply_message(headers, body)),

@@ -36,16 +36,16 @@ impl CloseSignal {
     }
 }
 
-/// The reason why a call must give up its lock or its batch of jobs.
+/// The reason why a call must give up its lock.
 #[derive(Clone, Copy)]
-pub enum EndReason {
+enum EndReason {
     /// The host has released the lock, or cancelled the call.
     Released,
     Closed,
 }
 
 /// Waits until the host releases or cancels the call, or closes the engine, and returns which of these happened.
-pub async fn wait_for_release_or_close(
+async fn wait_for_release_or_close(
     mut inputs: mpsc::UnboundedReceiver<(Input, Bytes)>,
     mut closing: watch::Receiver<bool>,
 ) -> EndReason {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::Deserialize;
 use unibus_client::proto::position::Sequence;
+use unibus_client::proto::v1::RoomRetention;
 use unibus_client::proto::v1::{Header, RoomRole};
 use unibus_client::{Error, Message, Start};
 
@@ -96,18 +97,55 @@ pub enum Call {
     Connect(Connect),
     WaitConnected,
     Events,
-    Health { timeout_ms: u64 },
+    Health {
+        timeout_ms: u64,
+    },
     Stats,
-    TestUser { cluster: String, prefix: String, name: String },
-    Close { timeout_ms: u64 },
-    Room { room: String },
-    EnsureRoom { room: String, encrypted: bool, stored: bool, signed: bool, share_history: bool, private: Option<bool> },
-    RemoveRoom { room: String },
-    ListRooms { filter: Option<String> },
-    Members { room: String },
-    AddMember { room: String, user: String, role: Role },
-    RemoveMember { room: String, user: String },
-    Subscribe { filter: String, start: Position, after: Option<String>, until_end: bool },
+    TestUser {
+        cluster: String,
+        prefix: String,
+        name: String,
+    },
+    Close {
+        timeout_ms: u64,
+    },
+    Room {
+        room: String,
+    },
+    EnsureRoom {
+        room: String,
+        encrypted: bool,
+        stored: bool,
+        signed: bool,
+        share_history: bool,
+        private: Option<bool>,
+        retention: Option<Retention>,
+        work_queue: Option<bool>,
+    },
+    RemoveRoom {
+        room: String,
+    },
+    ListRooms {
+        filter: Option<String>,
+    },
+    Members {
+        room: String,
+    },
+    AddMember {
+        room: String,
+        user: String,
+        role: Role,
+    },
+    RemoveMember {
+        room: String,
+        user: String,
+    },
+    Subscribe {
+        filter: String,
+        start: Position,
+        after: Option<String>,
+        until_end: bool,
+    },
     Work(Work),
     Fetch(Fetch),
     SettleJobs(SettleJobs),
@@ -116,10 +154,36 @@ pub enum Call {
     DeadLetters(DeadLetterListing),
     RetryDead(DeadLetterSelection),
     DropDead(DeadLetterSelection),
-    Serve { to: Destination, parallel: usize, direct: Option<bool>, timeout_ms: u64 },
-    Request { to: Destination, headers: Headers, timeout_ms: u64 },
+    Serve {
+        to: Destination,
+        parallel: usize,
+        direct: Option<bool>,
+        timeout_ms: u64,
+    },
+    Request {
+        to: Destination,
+        headers: Headers,
+        timeout_ms: u64,
+    },
     PutFile(PutFile),
-    GetFile { room: String, sequence: u64 },
+    GetFile {
+        room: String,
+        sequence: u64,
+    },
+}
+
+/// The limits beyond which a room deletes its oldest messages.
+#[derive(Deserialize)]
+pub struct Retention {
+    age_ms: Option<u64>,
+    bytes: Option<u64>,
+    messages: Option<u64>,
+}
+
+impl From<Retention> for RoomRetention {
+    fn from(Retention { age_ms, bytes, messages }: Retention) -> Self {
+        Self { max_age_ms: age_ms.unwrap_or(0), max_bytes: bytes.unwrap_or(0), max_messages: messages.unwrap_or(0) }
+    }
 }
 
 /// The arguments of the `work` call: the worker's settings, and those of the consumer to create if it does not exist.
@@ -132,6 +196,8 @@ pub struct Work {
     pub in_order: Option<bool>,
     pub content_max: Option<u64>,
     pub until_empty: bool,
+    /// True if the host also sends `settle` for an abandoned task, once its handler has really ended.
+    pub settles_abandoned: Option<bool>,
 }
 
 /// A message from the host program to a call that is already running.
@@ -140,7 +206,8 @@ pub struct Work {
 pub enum Input {
     /// The host has consumed this many bytes of frames, so the call may queue that many more.
     Credit { bytes: usize },
-    /// Tells a worker or service to take no more tasks, and to end once its running handlers have finished.
+    /// Tells a worker or service to take no more tasks, and to end once its running handlers have finished. Tells a
+    /// fetch that the program has not seen its jobs.
     Drain,
     /// Supplies the next piece of a file that is being uploaded. The piece is the request's binary body.
     Write,

@@ -1,5 +1,5 @@
-//! Checks whether a file fits within a room's retention and quota. Each stored part may push older messages out of the
-//! room, so a file must be known to fit before its first part is sent.
+//! Checks whether a file fits within a room's retention and quota, so that a hopeless upload ends early. Unless
+//! the nodes track the upload, each part may push older messages out of the room, so the file must be certain to fit.
 
 use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::reason::phrase::{FILE_TOO_LARGE, ROOM_FULL};
@@ -18,11 +18,17 @@ const ENCRYPTION_OVERHEAD_BYTES: u64 = 2 << 10;
 /// Returns whether a room's retention limits can hold all parts of a file of `size` bytes, together with the message
 /// that announces the file.
 pub(super) fn fits_retention(policy: RoomPolicy, name: &str, size: u64) -> bool {
-    if unibus_machine::mutants::is("upload-refused-late") {
-        return true;
-    }
+    is_within_retention(policy, stored_size(policy, name, size))
+}
+
+/// Returns false if a file of `size` bytes is certain to exceed a room's retention limits.
+pub(super) fn may_fit_retention(policy: RoomPolicy, size: u64) -> bool {
+    let (entries, _) = stored_size(policy, "", size);
+    is_within_retention(policy, (entries, size))
+}
+
+fn is_within_retention(policy: RoomPolicy, (entries, bytes): (u64, u64)) -> bool {
     let limits = policy.retention.unwrap_or_default();
-    let (entries, bytes) = stored_size(policy, name, size);
     !(1..entries).contains(&limits.max_messages) && !(1..bytes).contains(&limits.max_bytes)
 }
 

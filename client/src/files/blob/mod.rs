@@ -1,12 +1,13 @@
 //! Blobs: the stored content of files. A blob is encrypted part by part with a key of its own, which only the readers
 //! of the message that names the blob get.
 //!
-//! `capacity.rs` checks that a blob fits into its room, `spool.rs` holds its parts back until that is known, and
-//! `download.rs` fetches parts.
+//! `upload.rs` tells the nodes which parts make a blob, `capacity.rs` refuses a blob that cannot fit into its room, and
+//! `download.rs` fetches parts. For older nodes, `spool.rs` holds the parts back until the blob is known to fit.
 
 mod capacity;
 mod download;
 mod spool;
+mod upload;
 
 use std::collections::VecDeque;
 
@@ -16,6 +17,7 @@ use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use futures::future::try_join;
 use prost::Message as _;
 use ring::digest;
+use unibus_proto::feature::UPLOADS_LEVEL;
 use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
 
@@ -26,6 +28,7 @@ use crate::transport::platform::{Platform, random};
 use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
 use download::Download;
 use spool::Spool;
+pub(super) use upload::TrackedUpload;
 
 /// Maximum number of uploaded file parts that may be unacknowledged, which amounts to 8 MiB. The publisher may hold
 /// some of them back before it sends them.
@@ -91,12 +94,20 @@ pub struct BlobWriter {
     quota_bytes: Option<u64>,
     /// Holds the encrypted parts back while the blob may still turn out too large for the room.
     spool: Option<Spool>,
+    /// `None` if the nodes take the parts for ordinary entries.
+    pub(super) upload: Option<TrackedUpload>,
 }
 
 impl<P: Platform> Client<P> {
     /// Begins to write a blob into a room. `name` is the name of the file.
     #[doc(hidden)]
     pub async fn write_blob(&self, room: impl Into<RoomKey>, name: &str) -> Result<BlobWriter, Error> {
+        self.begin_blob(room.into(), name, false).await
+    }
+
+    /// Begins to write a blob. If `may_track` is set and the nodes support it, they track its upload, which the caller must
+    /// then complete.
+    pub(super) async fn begin_blob(&self, room: RoomKey, name: &str, may_track: bool) -> Result<BlobWriter, Error> {
         let (key, prefix) = (random::<P, 32>(&self.core.platform), random::<P, 19>(&self.core.platform));
         let blob = Blob {
             name: name.into(),
@@ -111,7 +122,9 @@ impl<P: Platform> Client<P> {
         let quota_bytes = quotas.limit(&publisher.room().subject, Some(policy));
         let is_ample = capacity::fits_retention(policy, name, spool::BYTES_MAX)
             && capacity::check_quota(publisher.room(), quota_bytes, name, spool::BYTES_MAX).is_ok();
-        let spool = (!is_ample).then(Spool::default);
+        let is_tracked = may_track && publisher.level() >= UPLOADS_LEVEL;
+        let upload = is_tracked.then(|| TrackedUpload::begin(self, publisher.room()));
+        let spool = (!is_ample && !is_tracked).then(Spool::default);
         Ok(BlobWriter {
             publisher,
             cipher: PartCipher::new(key, prefix),
@@ -121,6 +134,7 @@ impl<P: Platform> Client<P> {
             policy,
             quota_bytes,
             spool,
+            upload,
         })
     }
 
@@ -156,12 +170,16 @@ impl BlobWriter {
     }
 
     fn require_size_fits_room(&self, size: u64) -> Result<(), Error> {
-        if capacity::fits_retention(self.policy, &self.blob.name, size) {
+        let may_fit = match self.upload {
+            Some(_) => capacity::may_fit_retention(self.policy, size),
+            None => capacity::fits_retention(self.policy, &self.blob.name, size),
+        };
+        if may_fit {
             return capacity::check_quota(self.publisher.room(), self.quota_bytes, &self.blob.name, size);
         }
-        let is_unsent = self.receipts.is_empty();
+        let is_harmless = self.receipts.is_empty() || self.upload.is_some();
         let effect =
-            if is_unsent { "nothing was stored" } else { "its first parts may have pushed out older messages" };
+            if is_harmless { "nothing was stored" } else { "its first parts may have pushed out older messages" };
         let message = format!(
             "store the file {:?}: found at least {size} bytes, but the room's retention cannot keep all its parts and its \
              message within {}; {effect}; raise the limit with `unibusctl room update`",
@@ -169,7 +187,7 @@ impl BlobWriter {
             capacity::describe_retention_limits(self.policy)
         );
         let error = Error::new(ErrorCode::QuotaExceeded, message);
-        Err(if is_unsent { error } else { error.after_partial_effect() })
+        Err(if is_harmless { error } else { error.after_partial_effect() })
     }
 
     /// Appends bytes to the blob. Waits while too many parts are unacknowledged.
@@ -203,7 +221,9 @@ impl BlobWriter {
     }
 
     async fn send_encrypted_part(&mut self, sealed: Bytes) -> Result<(), Error> {
-        self.receipts.push_back(self.publisher.enqueue_part(sealed).await?);
+        let position = self.upload.as_ref().map(TrackedUpload::position);
+        self.receipts.push_back(self.publisher.enqueue_part_of(position, sealed).await?);
+        self.upload.iter().for_each(TrackedUpload::count_part);
         while self.receipts.len() > UNACKED_PARTS_MAX {
             self.await_oldest_part().await?;
         }
@@ -224,14 +244,22 @@ impl BlobWriter {
     /// Returns once the whole blob is stored. Readers find it only through a [message](Message::of_blob) that names
     /// it. Unlike a [`FileWriter`](crate::FileWriter), this writer does not notice that a restore has lost parts.
     pub async fn finish(mut self) -> Result<Blob, Error> {
+        self.store_last_part().await
+    }
+
+    /// Like [`finish`](Self::finish), but leaves the upload to the caller. Nothing may be written afterwards.
+    pub(super) async fn store_last_part(&mut self) -> Result<Blob, Error> {
         self.require_size_fits_room(self.blob.size)?;
         let last = self.unsent.split();
         self.encrypt_and_store_part(&last, true).await?;
         while !self.receipts.is_empty() {
             self.await_oldest_part().await?;
         }
-        self.publisher.close().await?;
-        Ok(Blob { hash: Bytes::copy_from_slice(self.cipher.ciphertext_hash.finish().as_ref()), ..self.blob })
+        self.publisher.flush().await?;
+        Ok(Blob {
+            hash: Bytes::copy_from_slice(self.cipher.ciphertext_hash.clone().finish().as_ref()),
+            ..self.blob.clone()
+        })
     }
 }
 
@@ -281,6 +309,10 @@ impl<P: Platform> BlobReader<P> {
             self.fetched = self.download.next().await?.into();
         }
         let sealed = self.fetched.pop_front().ok_or_else(|| corrupt_blob_error("a part is missing"))?;
+        if sealed.is_empty() {
+            let message = "blob: the file was deleted from its room; discard the data that was already read";
+            return Err(Error::new(ErrorCode::OutOfRange, message));
+        }
         self.parts_left -= 1;
         self.cipher.open(&sealed, self.parts_left == 0).map(Some)
     }

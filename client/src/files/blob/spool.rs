@@ -1,4 +1,5 @@
-//! Holds the sealed parts of a file of unknown size until its end shows whether the room can keep it.
+//! Holds the sealed parts of a file of unknown size until its end shows whether the room can keep it. Only for
+//! uploads that the nodes do not track.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -1,16 +1,15 @@
 //! Consumers: a durable position in a room, shared by any number of a user's processes. Each message is delivered to
 //! one of those processes, and is redelivered until it is acknowledged.
 //!
-//! This file manages consumers and settles their messages. `fetch.rs` sends a fetch, `open_fetch.rs` recovers a
-//! cancelled one, `held.rs` guards against restores, and `filter.rs` manages consumers over filters.
+//! This file manages consumers. `fetch.rs` sends a fetch, `open_fetch.rs` recovers a cancelled one, `settle.rs` reports
+//! results, `held.rs` guards against restores, and `filter.rs` manages consumers over filters.
 
 mod fetch;
 mod filter;
 mod held;
 mod open_fetch;
+mod settle;
 
-use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -29,6 +28,7 @@ use unibus_proto::v1::{Settlement, settlement::Outcome};
 pub use self::filter::ConsumerUpdate;
 use self::held::FetchedRanges;
 pub(crate) use self::open_fetch::OpenFetch;
+pub(crate) use self::settle::{HeldMessage, Report};
 use crate::message::received::Received;
 use crate::read::subscription::{Start, messages};
 use crate::transport::core::{Core, unary};
@@ -52,6 +52,37 @@ pub struct Fetched {
     pub message: Received,
     /// Number of deliveries, this one included.
     pub deliveries: u32,
+}
+
+/// The number of messages that a fetch asks for.
+#[derive(Clone, Copy)]
+pub(crate) struct FetchSize {
+    pub count_max: u32,
+    /// Number of those messages that will wait for a free handler.
+    pub prefetch: u32,
+}
+
+impl From<u32> for FetchSize {
+    fn from(count_max: u32) -> Self {
+        Self { count_max, prefetch: 0 }
+    }
+}
+
+/// The messages that one fetch has delivered.
+#[derive(Default)]
+pub(crate) struct FetchAnswer {
+    pub messages: Vec<Fetched>,
+    /// Identifies this delivery; 0 if the nodes are too old for that.
+    pub lease_id: u64,
+    /// The header that holds the consumer's ordering key; empty if it has none, or if the node is too old to say.
+    pub key_header: String,
+}
+
+impl FetchAnswer {
+    pub fn held_messages(&self) -> Vec<HeldMessage> {
+        let held = |fetched: &Fetched| HeldMessage { sequence: fetched.message.sequence, lease_id: self.lease_id };
+        self.messages.iter().map(held).collect()
+    }
 }
 
 /// A handle for fetching and settling the messages of a consumer. Clones and other processes share the consumer.
@@ -430,25 +461,23 @@ impl<P: Platform> Consumer<P> {
     /// expire meanwhile. A lost answer never makes a message a dead letter.
     pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
         let retries_end = retries::deadline_for_wait(&self.core.platform, wait);
-        retries::with_deadline(retries_end, self.fetch_with_id(self.new_fetch_id(), count_max, wait)).await
+        let fetch = self.fetch_with_id(self.new_fetch_id(), count_max.into(), wait);
+        Ok(retries::with_deadline(retries_end, fetch).await?.messages)
     }
 
     fn new_fetch_id(&self) -> u64 {
         u64::from_le_bytes(random(&self.core.platform))
     }
 
-    async fn fetch_with_id(&self, fetch_id: u64, count_max: u32, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        self.fetch_with_request(v1::FetchRequest { fetch_id, count_max, ..v1::FetchRequest::default() }, wait).await
+    async fn fetch_with_id(&self, fetch_id: u64, size: FetchSize, wait: Duration) -> Result<FetchAnswer, Error> {
+        let FetchSize { count_max, prefetch } = size;
+        self.fetch_with_request(v1::FetchRequest { fetch_id, count_max, prefetch, ..v1::FetchRequest::default() }, wait)
+            .await
     }
 
     /// Fetches on behalf of another program. If that program does not get the messages, a fetch with the same `key`
     /// returns them again.
-    pub(crate) async fn fetch_with_key(
-        &self,
-        key: &str,
-        count_max: u32,
-        wait: Duration,
-    ) -> Result<Vec<Fetched>, Error> {
+    pub(crate) async fn fetch_with_key(&self, key: &str, count_max: u32, wait: Duration) -> Result<FetchAnswer, Error> {
         let fetch_id = u64::from_le_bytes(*sha256(key.as_bytes()).first_chunk().expect("32 bytes")).max(1);
         self.fetch_with_request(
             v1::FetchRequest { fetch_id, count_max, confirmed: true, ..v1::FetchRequest::default() },
@@ -457,7 +486,7 @@ impl<P: Platform> Consumer<P> {
         .await
     }
 
-    async fn fetch_with_request(&self, mut request: v1::FetchRequest, wait: Duration) -> Result<Vec<Fetched>, Error> {
+    async fn fetch_with_request(&self, mut request: v1::FetchRequest, wait: Duration) -> Result<FetchAnswer, Error> {
         request.room = Some(self.room.wire());
         request.name = self.name.to_string();
         let platform = &self.core.platform;
@@ -483,14 +512,16 @@ impl<P: Platform> Consumer<P> {
             if let (Some(history), Some(first), Some(last)) = (answer.history, found.first(), found.last()) {
                 self.fetched_ranges.lock().note(history, first.sequence.0..=last.sequence.0);
             }
+            let messages =
+                found.into_iter().zip(answer.deliveries).map(|(message, deliveries)| Fetched { message, deliveries });
+            let fetched =
+                FetchAnswer { messages: messages.collect(), lease_id: answer.lease_id, key_header: answer.key_header };
             if answer.confirm {
                 // A confirmation without an answer may have counted, so the caller gets the messages in any case.
-                let arrived: Vec<_> = found.iter().map(|message| message.sequence).collect();
-                drop(self.in_progress(arrived).await);
+                drop(self.report(&fetched.held_messages(), &Report::of(Outcome::InProgress)).await);
             }
-            if !found.is_empty() || left == wait {
-                let fetched = found.into_iter().zip(answer.deliveries);
-                return Ok(fetched.map(|(message, deliveries)| Fetched { message, deliveries }).collect());
+            if !fetched.messages.is_empty() || left == wait {
+                return Ok(fetched);
             }
         }
     }
@@ -512,149 +543,8 @@ impl<P: Platform> Consumer<P> {
     pub(crate) fn in_history(self, history: Option<u64>) -> Self {
         Self { fetched_ranges: Arc::new(FetchedRanges::only_in(history).into()), ..self }
     }
-
-    /// Acknowledges messages; they are settled on a majority of the nodes when this returns.
-    pub async fn ack(&self, done: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
-        self.settle(done, Outcome::Ack, Duration::ZERO).await
-    }
-
-    /// Reports messages as failed. They are delivered again after `delay`, or after the consumer's retry delay if
-    /// `delay` is zero.
-    pub async fn nak(&self, failed: impl IntoIterator<Item = Sequence>, delay: Duration) -> Result<(), Error> {
-        self.settle(failed, Outcome::Nak, delay).await
-    }
-
-    /// Turns messages into dead letters, which are not delivered again.
-    pub async fn term(&self, failed: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
-        self.settle(failed, Outcome::Term, Duration::ZERO).await
-    }
-
-    /// Reports a message as failed, with a reason. It is delivered again after the consumer's retry delay or, if
-    /// `is_last` is set, becomes a dead letter. The nodes keep the reason of a dead letter.
-    pub async fn fail(&self, failed: Sequence, reason: &str, is_last: bool) -> Result<(), Error> {
-        let outcome = if is_last { Outcome::Term } else { Outcome::Nak };
-        let reasons = vec![v1::FailureReason { sequence: failed.0, reason: reason.into() }];
-        let request = v1::AckRequest { reasons, ..v1::AckRequest::default() };
-        self.settle_with(request, [failed], outcome, Duration::ZERO).await.map(drop)
-    }
-
-    /// Like [`nak`](Self::nak), for a delay that a handler has asked for. Zero means at once, and the delay may exceed
-    /// an hour.
-    pub(crate) async fn retry_in(&self, failed: Vec<Sequence>, delay: Duration) -> Result<(), Error> {
-        let request = v1::AckRequest { long_delays: true, ..v1::AckRequest::default() };
-        self.settle_with(request, failed, Outcome::Nak, delay.max(Duration::from_millis(1))).await.map(drop)
-    }
-
-    /// Like [`defer`](Self::defer), for messages whose decryption keys are missing. The consumer skips (sets aside)
-    /// those that were published while the user was not a member, and the call returns their ranges of sequences.
-    pub(crate) async fn defer_unreadable(
-        &self,
-        held: Vec<Sequence>,
-        delay: Duration,
-    ) -> Result<Vec<Range<u64>>, Error> {
-        let request = v1::AckRequest { unreadable: true, ..v1::AckRequest::default() };
-        self.settle_with(request, held, Outcome::Release, delay).await
-    }
-
-    /// Renews the leases of messages that are still being worked on, each for the consumer's full ack wait.
-    pub async fn in_progress(&self, held: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
-        self.settle(held, Outcome::InProgress, Duration::ZERO).await
-    }
-
-    /// Gives back messages that nobody has worked on. Other workers may get them at once, and this delivery does not
-    /// count.
-    pub async fn release(&self, held: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
-        self.settle(held, Outcome::Release, Duration::ZERO).await
-    }
-
-    /// Gives back messages that nobody can work on yet. They are delivered again after `delay`, and this delivery does
-    /// not count, unless a node has a feature level below 5.
-    pub async fn defer(&self, held: impl IntoIterator<Item = Sequence>, delay: Duration) -> Result<(), Error> {
-        self.settle(held, Outcome::Release, delay).await
-    }
-
-    /// Ends the retry delay of the waiting messages in a range, so that they can be delivered at once. Needs feature
-    /// level 9.
-    pub async fn hasten(&self, range: Range<Sequence>) -> Result<(), Error> {
-        let count = u32::try_from(range.end.0.saturating_sub(range.start.0)).unwrap_or(u32::MAX);
-        let due =
-            Settlement { first_sequence: range.start.0, count, outcome: Outcome::Due.into(), ..Settlement::default() };
-        let request = v1::AckRequest { settlements: vec![due], ..v1::AckRequest::default() };
-        if count == 0 { Ok(()) } else { self.send_ack_request(request).await.map(drop) }
-    }
-
-    async fn settle(
-        &self,
-        sequences: impl IntoIterator<Item = Sequence>,
-        outcome: Outcome,
-        delay: Duration,
-    ) -> Result<(), Error> {
-        self.settle_with(v1::AckRequest::default(), sequences, outcome, delay).await.map(drop)
-    }
-
-    /// Reports the same outcome for several messages, using `request` as the template of each request. Returns the
-    /// ranges of sequences that the consumer has skipped because its user was not a member then.
-    async fn settle_with(
-        &self,
-        request: v1::AckRequest,
-        sequences: impl IntoIterator<Item = Sequence>,
-        outcome: Outcome,
-        delay: Duration,
-    ) -> Result<Vec<Range<u64>>, Error> {
-        let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
-        let mut set_aside = Vec::new();
-        let mut by_history = BTreeMap::<_, Vec<_>>::new();
-        for sequence in sequences {
-            by_history.entry(self.history_of(sequence)).or_default().push(sequence);
-        }
-        for (history, sequences) in by_history {
-            // Each dead letter is a row, so one request for all of them would hold up the room's shard.
-            for part in sequences.chunks(unibus_proto::limits::DEAD_MAX as usize) {
-                let settlements = to_settlements(part.iter().copied(), outcome, delay_ms);
-                for some in settlements.chunks(unibus_proto::limits::BATCH_MESSAGES_MAX) {
-                    let answer = self
-                        .send_ack_request(v1::AckRequest { settlements: some.to_vec(), history, ..request.clone() })
-                        .await?;
-                    set_aside.extend(answer.set_aside.iter().map(|time| time.start..time.end));
-                }
-            }
-        }
-        Ok(set_aside)
-    }
-
-    async fn send_ack_request(&self, request: v1::AckRequest) -> Result<v1::AckResponse, Error> {
-        let request = v1::AckRequest { room: Some(self.room.wire()), name: self.name.to_string(), ..request };
-        self.core.ack(&self.core.target(Target::Any), request).await
-    }
 }
 
 fn missing_consumer_error() -> Error {
     Error::new(ErrorCode::VersionSkew, "put consumer: the node's response contains no consumer")
-}
-
-/// Builds the settlements for `sequences`, one for each run of consecutive sequences.
-fn to_settlements(sequences: impl IntoIterator<Item = Sequence>, outcome: Outcome, delay_ms: u64) -> Vec<Settlement> {
-    let mut runs: Vec<Settlement> = Vec::new();
-    for Sequence(sequence) in sequences {
-        match runs.last_mut() {
-            Some(run) if run.first_sequence.checked_add(run.count.into()) == Some(sequence) => run.count += 1,
-            _ => {
-                let outcome = outcome.into();
-                runs.push(Settlement { first_sequence: sequence, count: 1, outcome, delay_ms, waits: false, lease_id: 0 });
-            }
-        }
-    }
-    runs
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_follows_each_other_is_one_settlement() {
-        let runs = to_settlements([3, 4, 5, u64::MAX, 1].map(Sequence), Outcome::Ack, 0);
-        let short: Vec<_> = runs.iter().map(|run| (run.first_sequence, run.count)).collect();
-        assert_eq!(short, [(3, 3), (u64::MAX, 1), (1, 1)]);
-    }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::{Consumer, Fetched};
+use super::{Consumer, FetchAnswer, FetchSize};
 use crate::Error;
 use crate::transport::platform::Platform;
 
@@ -24,20 +24,20 @@ impl<P: Platform> OpenFetch<P> {
     pub(crate) async fn fetch(
         &self,
         consumer: &Consumer<P>,
-        count_max: u32,
+        size: FetchSize,
         wait: Duration,
-    ) -> Result<Vec<Fetched>, Error> {
+    ) -> Result<FetchAnswer, Error> {
         let fetch_id = consumer.new_fetch_id();
         *self.0.lock() = Some((consumer.clone(), fetch_id));
-        let fetched = consumer.fetch_with_id(fetch_id, count_max, wait).await;
+        let fetched = consumer.fetch_with_id(fetch_id, size, wait).await;
         *self.0.lock() = None;
         fetched
     }
 
     /// Repeats the last fetch if it was cancelled, and returns the messages that the node had handed out for it. If
     /// there were none, the repetition may take one new message.
-    pub(crate) async fn recover(&self) -> Result<Vec<Fetched>, Error> {
-        let Some((consumer, fetch_id)) = self.0.lock().take() else { return Ok(Vec::new()) };
-        consumer.fetch_with_id(fetch_id, 1, Duration::ZERO).await
+    pub(crate) async fn recover(&self) -> Result<FetchAnswer, Error> {
+        let Some((consumer, fetch_id)) = self.0.lock().take() else { return Ok(FetchAnswer::default()) };
+        consumer.fetch_with_id(fetch_id, 1.into(), Duration::ZERO).await
     }
 }

@@ -11,7 +11,7 @@ use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::SubjectFilter;
 
 use self::polling::PollingConsumer;
-use super::consumer::OpenFetch;
+use super::consumer::{FetchAnswer, FetchSize, OpenFetch};
 use crate::transport::platform::Platform;
 use crate::transport::retries;
 use crate::{Client, Consumer, Error, ErrorCode, Fetched, TokioPlatform};
@@ -40,7 +40,7 @@ enum WorkDiscovery<P: Platform> {
     Polling(Box<PollingConsumer<P>>),
 }
 
-type FetchedBatch<P> = Option<(Consumer<P>, Vec<Fetched>)>;
+type FetchedBatch<P> = Option<(Consumer<P>, FetchAnswer)>;
 
 impl<P: Platform> Client<P> {
     /// Returns a handle for fetching from a consumer over a filter. Nothing is sent yet. If only single rooms have a
@@ -69,15 +69,15 @@ impl<P: Platform> RoomsConsumer<P> {
         wait: Duration,
     ) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
         let retries_end = retries::deadline_for_wait(&self.client.core.platform, wait);
-        retries::with_deadline(retries_end, self.fetch_except(&[], count_max, wait)).await
+        let found = retries::with_deadline(retries_end, self.fetch_except(&[], count_max.into(), wait)).await?;
+        Ok(found.map(|(consumer, answer)| (consumer, answer.messages)))
     }
 
-    /// Like [`fetch`](Self::fetch), but asks the nodes to leave out the rooms in `parked`, which the worker skips for
-    /// now.
+    /// Like [`fetch`](Self::fetch), but asks the nodes to leave out the rooms in `parked`.
     pub(crate) async fn fetch_except(
         &mut self,
         parked: &[RoomId],
-        count_max: u32,
+        size: FetchSize,
         wait: Duration,
     ) -> Result<FetchedBatch<P>, Error> {
         let Self { client, filter, name, discovery, open_fetch } = self;
@@ -88,7 +88,11 @@ impl<P: Platform> RoomsConsumer<P> {
         loop {
             let rooms = match discovery {
                 WorkDiscovery::ByNodes(rooms) => rooms,
-                WorkDiscovery::Polling(polling) => return polling.fetch(count_max, wait).await,
+                WorkDiscovery::Polling(polling) => {
+                    let found = polling.fetch(size.count_max, wait).await?;
+                    return Ok(found
+                        .map(|(consumer, messages)| (consumer, FetchAnswer { messages, ..FetchAnswer::default() })));
+                }
                 WorkDiscovery::Unknown => {
                     *discovery = match client.adopt_filter(filter, name).await? {
                         true => WorkDiscovery::ByNodes(VecDeque::new()),
@@ -101,7 +105,7 @@ impl<P: Platform> RoomsConsumer<P> {
                     continue;
                 }
             };
-            if let Some(found) = fetch_from_next_room(client, name, open_fetch, rooms, count_max).await? {
+            if let Some(found) = fetch_from_next_room(client, name, open_fetch, rooms, size).await? {
                 return Ok(Some(found));
             }
 
@@ -128,13 +132,13 @@ async fn fetch_from_next_room<P: Platform>(
     name: &ConsumerName,
     open_fetch: &OpenFetch<P>,
     rooms: &mut VecDeque<RoomId>,
-    count_max: u32,
+    size: FetchSize,
 ) -> Result<FetchedBatch<P>, Error> {
     let mut failed = None;
     while let Some(room) = rooms.pop_front() {
         let consumer = client.consumer(room, name.clone());
-        match open_fetch.fetch(&consumer, count_max, Duration::ZERO).await {
-            Ok(found) if found.is_empty() => {}
+        match open_fetch.fetch(&consumer, size, Duration::ZERO).await {
+            Ok(found) if found.messages.is_empty() => {}
             Ok(found) => return Ok(Some((consumer, found))),
             Err(error) if is_consumer_gone(&error) => {}
             // The shards of the other rooms may be available.
