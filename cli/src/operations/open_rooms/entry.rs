@@ -98,6 +98,15 @@ pub fn describe_notice(notice: &Notice) -> Value {
         Notice::Unverified { message, refusal, .. } => describe_unreadable_message("unverified", message, *refusal),
         Notice::Parked { subject, .. } => json!({ "kind": "parked", "subject": &**subject }),
         Notice::Missed { subject, total, .. } => json!({ "kind": "missed", "subject": &**subject, "total": total }),
+        Notice::Lost { subject, sequence, .. } => {
+            json!({ "kind": "lost", "subject": &**subject, "sequence": sequence.0 })
+        }
+        Notice::Blocked { subject, sequence, .. } => {
+            json!({ "kind": "blocked", "subject": &**subject, "sequence": sequence.0 })
+        }
+        Notice::Capped { subject, unacked_max, .. } => {
+            json!({ "kind": "capped", "subject": &**subject, "unacked_max": unacked_max })
+        }
         _ => json!({ "kind": "other" }),
     };
     value["message"] = notice.to_string().into();

@@ -88,8 +88,9 @@ pub async fn remove(cx: &Context, member: Member) -> Result<ChangedMember> {
     let done = client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"))?;
     for name in unfinished {
         cx.notify(format!(
-            "warning: consumer {name} of {user} has unfinished jobs, which the work queue keeps for only one more \
-             hour\nto take them over: unibusctl consumer put {subject} {name}"
+            "warning: consumer {name} of {user} has unfinished jobs, which the work queue keeps until the consumer \
+             is removed\nto take them over: unibusctl consumer put {subject} {name}, and then: unibusctl consumer remove \
+             {subject} {name} --owner {user}"
         ));
     }
     // Users who have removed themselves can no longer list the keys.

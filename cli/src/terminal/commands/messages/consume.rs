@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::SetOnce;
@@ -109,7 +110,7 @@ fn build_worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<ConsumeRun>) -> Wor
         .job_timeout(work.time_limit.saturating_add(args.grace))
         .shutdown_on(work.clone().wait_for_shutdown())
         .on_event(move |event| observer.report_worker_event(event));
-    if args.until_empty { worker.until_empty().fail_on_outage() } else { worker }
+    if args.until_empty { unibus_client::internal::until_none_is_ready(worker).fail_on_outage() } else { worker }
 }
 
 /// The error because of which `consume` stops its worker before the user asks it to.
@@ -202,8 +203,16 @@ impl ConsumeRun {
     async fn handle_job(self: Arc<Self>, job: Job) -> JobResult {
         self.outage_reporter.end_outage();
         match &self.handler {
-            None => self.print_job(job).await,
             Some(handler) => self.run_command_for_job(handler, job).await,
+            None => {
+                // The worker drops the handler of a lost job, but the output must not end in the middle of a message.
+                let run = self.clone();
+                let mut printing = Box::pin(async move { run.print_job(job).await });
+                match (&mut printing).now_or_never() {
+                    Some(printed) => printed,
+                    None => tokio::spawn(printing).await.unwrap_or_else(|_| Err(JobError::shutdown())),
+                }
+            }
         }
     }
 
@@ -388,8 +397,11 @@ impl ConsumeRun {
         // are not.
         let has_line = self.handler.is_none() || self.out.json;
         let is_ending = self.stop.is_requested() || self.aborted.initialized();
-        if has_line && !is_ending {
-            let mut sink = self.sink.try_lock().expect("deferred messages are reported between handlers");
+        // Deferred messages are reported between handlers, so only a lost job can still be writing.
+        if has_line
+            && !is_ending
+            && let Ok(mut sink) = self.sink.try_lock()
+        {
             // The line must not land inside the output of a command that runs in parallel.
             let _stdout = io::stdout().lock();
             sink.set_position(None);

@@ -3,13 +3,15 @@
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::os::fd::AsFd;
+use std::pin::pin;
 use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use unibus_client::e2e::Refusal;
-use unibus_client::{Item, Position, Received, RosterChange};
+use unibus_client::{FileReader, Item, Position, Received, RosterChange, Unibus};
 use unibus_proto::v1::{Blob, RosterEvent, RosterOp};
 
 use crate::base::exit::{Failure, Result};
@@ -17,6 +19,7 @@ use crate::base::output::{Output, bytes, count, preview, with_schema};
 use crate::base::time::rfc3339;
 use crate::operations::rooms::role_name;
 use crate::operations::state::times::fired_early;
+use crate::session::During;
 use crate::terminal::reader::Reader;
 
 /// Size of the output buffer in bytes. The buffer is also flushed whenever no more messages are waiting.
@@ -75,7 +78,7 @@ pub struct Sink {
     /// reused after the cluster is restored from a backup.
     position: Option<Position>,
     undecryptable: SkippedMessages,
-    files: SkippedMessages,
+    unreadable_files: SkippedMessages,
 }
 
 /// Counts the messages whose content was left out of the output.
@@ -105,7 +108,6 @@ impl Sink {
             MessageForm::Full => OutputStyle::Text { width: out.out_tty.then_some(PREVIEW_WIDTH) },
         };
         let writer = BufWriter::with_capacity(WRITE_BUFFER_BYTES, stdout);
-        let (undecryptable, files) = (SkippedMessages::default(), SkippedMessages::default());
         Ok(Self {
             writer,
             out,
@@ -114,8 +116,8 @@ impl Sink {
             bytes: 0,
             last_sequence: None,
             position: None,
-            undecryptable,
-            files,
+            undecryptable: SkippedMessages::default(),
+            unreadable_files: SkippedMessages::default(),
         })
     }
 
@@ -142,11 +144,33 @@ impl Sink {
             self.messages += 1;
             self.bytes += message.body.len() as u64;
             self.last_sequence = stored_sequence(message).or(self.last_sequence);
-            if self.is_raw() && message.blob().is_some() {
-                self.files.record_skipped(message);
-            }
         }
         write_item(&mut self.writer, item, self.position, self.style)
+    }
+
+    /// Writes the content of the file that `message` names, in place of its body. A file that is deleted or damaged from its
+    /// first part on is left out with a warning.
+    pub async fn write_file(&mut self, bus: &Unibus, message: &Received) -> Result<()> {
+        let step = format!("print the file {}/{}", message.subject, message.sequence);
+        self.messages += 1;
+        self.last_sequence = Some(message.sequence.0);
+        let mut pieces =
+            pin!(stream::iter(bus.file_of(message).transpose()).map_ok(FileReader::into_stream).try_flatten());
+        let mut last_byte = None;
+        while let Some(piece) = pieces.next().await {
+            let piece = match piece {
+                Err(error) if last_byte.is_none() && !error.is_transient() => {
+                    self.unreadable_files.record_skipped(message);
+                    self.out.hint(format!("warning: {step}: {}; it is left out of the output", error.message));
+                    return Ok(());
+                }
+                piece => piece.during(&step)?,
+            };
+            self.writer.write_all(&piece)?;
+            self.bytes += piece.len() as u64;
+            last_byte = piece.last().copied().or(last_byte);
+        }
+        Ok(self.writer.write_all(self.terminator_after(last_byte))?)
     }
 
     /// Returns the bytes that [`write`](Self::write) would write for `item`, without writing them.
@@ -225,8 +249,19 @@ impl Sink {
         }
     }
 
-    /// Returns the failure to report if `--raw` or `--lines` has skipped messages that could not be decrypted.
-    pub fn undecryptable_failure(&self) -> Option<Failure> {
+    /// Returns the failure to report if `--raw` or `--lines` has skipped messages or files that could not be read.
+    pub fn skipped_failure(&self) -> Option<Failure> {
+        self.undecryptable_failure().or_else(|| {
+            let (subject, sequence) = self.unreadable_files.first.as_ref()?;
+            let files = count(self.unreadable_files.count, "file");
+            let message =
+                format!("skipped {files} that cannot be read; the first is sequence {sequence} in room {subject}");
+            let failure = Failure { code: "UNOPENED".into(), ..Failure::local(message).partly() };
+            Some(failure.remedy(format!("for the reason, run: unibusctl blob get {subject}/{sequence}")))
+        })
+    }
+
+    fn undecryptable_failure(&self) -> Option<Failure> {
         let (subject, sequence) = self.undecryptable.first.as_ref().filter(|_| self.is_raw())?;
         let undecryptable = count(self.undecryptable.count, "message");
         let message = format!(
@@ -234,17 +269,6 @@ impl Sink {
         );
         let failure = Failure { code: "UNOPENED".into(), ..Failure::local(message).partly() };
         Some(failure.remedy(format!("unibusctl explain {subject} {sequence}")))
-    }
-
-    /// Returns a hint for the user if `--raw` or `--lines` has skipped messages that refer to uploaded files. Such a
-    /// message does not contain the file's content.
-    pub fn skipped_files_hint(&self) -> Option<String> {
-        let (subject, sequence) = self.files.first.as_ref()?;
-        let files = count(self.files.count, "file");
-        Some(format!(
-            "skipped {files}, because --raw and --lines do not print the content of files; to download the first file, run: \
-             unibusctl blob get {subject}/{sequence}"
-        ))
     }
 
     /// Writes buffered output, so that readers see it.

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::future::pending;
 use std::time::Duration;
 
-use unibus_client::{Client, Error, Item, MessageRef, Messages, Reason, SubscribeOptions};
+use unibus_client::{Client, Error, Item, MessageRef, Messages, Reason, SubscribeOptions, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 
@@ -68,7 +68,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
     // Messages may arrive at any time, so the wait is limited only on request.
     let is_bounded = args.count.is_some() && is_option_given("--timeout", std::env::args_os());
     let ended = tokio::select! {
-        ended = printer.run(args, out) => ended,
+        ended = printer.run(&bus, args, out) => ended,
         () = sleep_or_forever(is_bounded.then_some(global.timeout)) => {
             Err(too_few_messages_error(&printer.sink, args, global))
         }
@@ -83,10 +83,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
         return ended;
     }
     out.hint(sink.summary());
-    if let Some(files) = sink.skipped_files_hint() {
-        out.hint(files);
-    }
-    match (ended, sink.undecryptable_failure()) {
+    match (ended, sink.skipped_failure()) {
         (Ok(()), Some(unopened)) => Err(unopened.during(step)),
         (Err(failure), unopened) => {
             if let Some(unopened) = unopened {
@@ -158,7 +155,7 @@ struct SubscriptionPrinter {
 }
 
 impl SubscriptionPrinter {
-    async fn run(&mut self, args: &SubArgs, out: Output) -> Result<()> {
+    async fn run(&mut self, bus: &Unibus, args: &SubArgs, out: Output) -> Result<()> {
         let mut uncertified = BTreeSet::new();
         let mut received = BTreeMap::<RoomId, u64>::new();
         loop {
@@ -205,6 +202,9 @@ impl SubscriptionPrinter {
                     self.sink.write_unreadable(&message, refusal)?;
                 }
                 (Item::Roster(change), Some(refusal)) => self.sink.write_unverified_change(&change, refusal)?,
+                (Item::Message(message), None) if self.sink.is_raw() && message.blob().is_some() => {
+                    Box::pin(self.sink.write_file(bus, &message)).await?;
+                }
                 (item, _) => self.sink.write(&item)?,
             }
             if args.count.is_some_and(|count| self.sink.messages() >= count) {

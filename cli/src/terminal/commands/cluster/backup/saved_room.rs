@@ -1,6 +1,6 @@
 //! Reads one room from a backup: its state, and its entries in order.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::peer::{SnapshotManifest, SnapshotSegment};
-use unibus_proto::row::{DirectoryRow, MemberRow, RoomIdsRow, RoomRow, SubjectRow};
+use unibus_proto::row::{DirectoryRow, MemberRow, RoomIdsRow, RoomRow, SpanRow, SubjectRow};
 use unibus_proto::stored::footer::{Summary, TRAILER_BYTES};
 use unibus_proto::stored::{FileOwner, manifest, rows, segment};
 use unibus_proto::subject::Subject;
@@ -53,6 +53,8 @@ pub struct SavedRoom {
     /// Sequences of messages that were erased, but whose bytes the nodes had not yet removed from their files. The
     /// backup may still have their content.
     erased_unwiped: BTreeSet<u64>,
+    /// The start and end of each range above the floor whose entries are deleted. The files may still have them.
+    gaps: BTreeMap<u64, u64>,
     owner: FileOwner,
     files: Vec<SegmentFile>,
 }
@@ -103,6 +105,7 @@ impl SavedRoom {
         let consumers = shard.read_consumers(id)?;
         let message_ids = shard.read_row::<RoomIdsRow>(&Key::RoomIds(id))?.map_or(0, |ids| ids.count);
         let erased_unwiped = shard.read_erased_sequences(id)?;
+        let gaps = shard.read_gaps(id, &row)?;
         Ok(Self {
             id,
             row,
@@ -112,6 +115,7 @@ impl SavedRoom {
             consumers,
             message_ids,
             erased_unwiped,
+            gaps,
             owner: shard.owner,
             files,
         })
@@ -124,10 +128,16 @@ impl SavedRoom {
             room: self,
             files: self.files.iter(),
             reading: None,
-            next_sequence: self.row.floor,
+            next_sequence: self.first_stored_from(self.row.floor),
             skipped: 0,
             erased: 0,
         }
+    }
+
+    /// Returns the first sequence at or after `sequence` whose entry is not deleted.
+    fn first_stored_from(&self, sequence: u64) -> u64 {
+        let gap_end = self.gaps.range(..=sequence).next_back().map_or(0, |(_, end)| *end);
+        if gap_end > sequence { self.first_stored_from(gap_end) } else { sequence }
     }
 }
 
@@ -231,6 +241,16 @@ impl<'a> Snapshot<'a> {
             _ => false,
         })?;
         Ok(sequences)
+    }
+
+    /// Returns the start and end of each of the room's deleted ranges above its floor.
+    fn read_gaps(&self, id: RoomId, room: &RoomRow) -> Result<BTreeMap<u64, u64>> {
+        let mut spans: Vec<_> = room.oldest.iter().chain(&room.newest).cloned().collect();
+        for (_, value) in self.read_room_rows(ordinal::SPAN, id)? {
+            spans.push(SpanRow::decode(value).map_err(|error| Failure::local(error.to_string()))?);
+        }
+        let gaps = spans.iter().filter(|span| span.is_deleted);
+        Ok(gaps.map(|gap| (gap.first_sequence, gap.first_sequence + gap.count)).collect())
     }
 
     /// Returns the names of all rooms that this snapshot of the metadata group lists.
@@ -382,14 +402,14 @@ impl Entries<'_> {
             reading.offset += record.size;
             reading.buffer = reading.buffer.slice(record.size as usize..);
             let sequence = record.delivery.sequence.0;
-            if record.room != id || sequence < floor {
+            if record.room != id || sequence < floor || self.room.first_stored_from(sequence) != sequence {
                 continue;
             }
             if sequence != self.next_sequence {
                 let (found, expected) = (format!("sequence {sequence}"), format!("sequence {}", self.next_sequence));
                 return Err(damaged_file_error(&reading.from.path, found, &expected));
             }
-            self.next_sequence += 1;
+            self.next_sequence = self.room.first_stored_from(sequence + 1);
             let expires = expires_ms(&record.delivery.bytes) > 0;
             let delivery = Delivery::decode(record.delivery.bytes);
             let delivery =
