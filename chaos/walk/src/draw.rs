@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use unibus_sim::sim::random::Random;
 
 use crate::route::{
-    Action, Batch, Content, Fault, Health, Keeping, Lie, NodeChange, Place, Protection, Reading, Role, Rooting, Route,
-    Scope, Setting, Steering, Step, Tactic, Terms, User,
+    Action, Batch, Content, Fault, Health, Keeping, Lie, Mishap, NodeChange, Place, Protection, Reading, Role, Rooting,
+    Route, Scope, Setting, Steering, Step, Tactic, Terms, User,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -62,14 +62,14 @@ impl Feature {
             Action::Admit(..) | Action::Dismiss(_) => Self::Members,
             Action::ToggleGrant => Self::Grants,
             Action::PublishWithId(_) => Self::Ids,
-            Action::PutFile(_) => Self::Files,
+            Action::PutFile(_) | Action::BrokenUpload { .. } => Self::Files,
             Action::Delay(_) => Self::Delays,
             Action::Read(_) | Action::ReadBusy(_) => Self::Pages,
             Action::Bookmark | Action::Reply => Self::Positions,
             Action::Subscribe(_) => Self::Subscriptions,
             Action::Request(_) => Self::Requests,
             Action::PutConsumer(..) | Action::RemoveConsumer(_) | Action::Steer(_) => Self::Consumers,
-            Action::RestoreConsumer(_) => Self::Consumers,
+            Action::RestoreConsumer(_) | Action::SlowJobs(_) | Action::FrozenWorker => Self::Consumers,
             Action::StartWorker(_) | Action::Pull { .. } | Action::Drain(_) => Self::Consumers,
             Action::PutValue(_) | Action::DeleteValue(_) | Action::ReadValues => Self::Values,
             Action::ToggleLock => Self::Locks,
@@ -334,6 +334,7 @@ impl Draw {
                 Action::PublishWithId(self.pick(&[Content::Message, Content::Batch, Content::File, Content::Delayed]))
             }
             Feature::Positions => self.pick(&[Action::Bookmark, Action::Reply]),
+            Feature::Files if self.one_in(8) => Action::BrokenUpload { is_silent: self.one_in(6) },
             Feature::Files => Action::PutFile(self.pick(&[0, 1, 257])),
             Feature::Delays => Action::Delay(self.pick(&[1, 3])),
             Feature::Pages | Feature::Retention => {
@@ -399,6 +400,12 @@ impl Draw {
 
     /// Creates a consumer, or uses one that an earlier step has tried to create.
     fn consumer_step(&mut self, user: User, place: Place) {
+        if self.one_in(30) {
+            let mishap =
+                self.pick(&[Mishap::Outage, Mishap::Outage, Mishap::DeadNode, Mishap::CutOff, Mishap::Settings]);
+            let action = self.pick(&[Action::SlowJobs(mishap), Action::SlowJobs(mishap), Action::FrozenWorker]);
+            return self.steps.push(Step(user, place, action));
+        }
         let puts: Vec<_> =
             self.steps.iter().copied().filter(|step| matches!(step.2, Action::PutConsumer(..))).collect();
         let earlier = self.random.pick(&puts).filter(|_| !self.one_in(5));

@@ -25,8 +25,11 @@ use clap::Parser;
 use crate::route::Route;
 
 /// The planted bugs that walks must catch.
-const MUTANTS: [&str; 10] = [
-    "upload-refused-late",
+const MUTANTS: [&str; 13] = [
+    "stale-result-accepted",
+    "outage-ends-leases",
+    "finished-jobs-kept",
+    "parts-counted-early",
     "reader-deletes-jobs",
     "last-ignores-retention",
     "late-room-ignored",

@@ -110,6 +110,10 @@ pub enum Action {
     PublishWithId(Content),
     /// Stores a file of this number of KiB.
     PutFile(usize),
+    /// Breaks off an upload into a room of the user. A silent upload does not tell the nodes.
+    BrokenUpload {
+        is_silent: bool,
+    },
     /// Publishes after this number of seconds.
     Delay(u64),
     Read(Reading),
@@ -135,6 +139,10 @@ pub enum Action {
     /// Works until nothing is left to do, and checks the consumer.
     Drain(Scope),
     Steer(Steering),
+    /// Runs slow jobs in a queue of the user, and lets something happen meanwhile.
+    SlowJobs(Mishap),
+    /// Has a worker of the user report the result of a job that has become a dead letter.
+    FrozenWorker,
 
     PutValue(u8),
     DeleteValue(u8),
@@ -301,6 +309,18 @@ pub enum Steering {
     Pause,
     RetryDead,
     DiscardDead,
+}
+
+/// An event that running jobs meet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mishap {
+    /// All nodes are down for longer than every lease.
+    Outage,
+    DeadNode,
+    /// The workers get no answers from a cluster that works.
+    CutOff,
+    /// The consumer's ack wait and its limit of unacknowledged jobs are lowered.
+    Settings,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -154,6 +154,13 @@ impl Site {
         self.cluster.wait_ready(READY_TIMEOUT).await.map_err(|why| Error::new(ErrorCode::NoLeader, why))
     }
 
+    /// Waits until no fault has an effect any more.
+    pub async fn await_calm(&self) -> Result<(), Error> {
+        self.heal().await?;
+        sleep(self.faults_end.get().map_or(Duration::ZERO, |end| (end + AFTERMATH).saturating_sub(now()))).await;
+        Ok(())
+    }
+
     /// Makes a call. If a fault makes it fail, it is repeated after the fault, as a user would.
     pub fn insist<'a, T>(
         &'a self,

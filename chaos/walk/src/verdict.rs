@@ -11,6 +11,9 @@ pub enum Rule {
     Unchanged,
     /// Once faults end, every readable job is finished or dead, and no call hangs or fails without a reason.
     Progress,
+    /// Unless a worker dies or is cut off from a working cluster, the jobs of one key run once, in order and apart. The
+    /// result of a delivery that is over changes nothing.
+    Owned,
     /// Members read all that they are promised, and nobody reads or changes anything without the right.
     Access,
     /// Every count and list equals what can be fetched.

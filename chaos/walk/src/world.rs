@@ -251,6 +251,7 @@ impl World {
         let bus = self.bus(User::Ada);
         let Some(id) = self.model.rooms.get(&place).map(|room| room.id) else { return Ok(()) };
         self.find_pending(place).await?;
+        let gaps = self.find_gaps(place, earlier).await?;
         let found = self.site.insist(async || api!(bus.room_by_id(id)).await).await?;
         let room = self.model.room(place);
         ensure!(Kept, found.head >= room.head, "the head went back from {} to {}", room.head, found.head);
@@ -258,15 +259,28 @@ impl World {
         room.head = found.head;
 
         let room = &self.model.rooms[&place];
-        for (&sequence, sent) in room.stored().range(..found.floor) {
+        let is_deleted = |sequence: u64| sequence < found.floor || gaps.contains(&sequence);
+        for (sequence, sent) in room.stored().into_iter().filter(|(sequence, _)| is_deleted(*sequence)) {
             let allows = |keeping| self.may_be_deleted(room, keeping, sequence, sent);
             ensure!(Kept, allows(room.keeping) || earlier.is_some_and(allows), "{} has deleted {sent:?}", place.name());
         }
         let messages = self.model.room(place).messages.values_mut();
-        messages
-            .filter(|sent| sent.sequence().is_some_and(|it| it < found.floor))
-            .for_each(|it| it.fate = Fate::Deleted);
+        messages.filter(|sent| sent.sequence().is_some_and(is_deleted)).for_each(|it| it.fate = Fate::Deleted);
         Ok(())
+    }
+
+    /// Returns the sequences of the model's messages that a work queue no longer has.
+    async fn find_gaps(&self, place: Place, earlier: Option<Keeping>) -> Checked<BTreeSet<u64>> {
+        let room = &self.model.rooms[&place];
+        if room.keeping != Keeping::UntilDone && earlier != Some(Keeping::UntilDone) {
+            return Ok(BTreeSet::new());
+        }
+        let bus = self.bus(User::Ada);
+        let page = self.site.insist(async || bus.read(place.name(), Start::Earliest, 10_000).await).await?;
+        let mut gaps: BTreeSet<_> =
+            room.stored().into_iter().filter(|(_, sent)| !sent.may_have_expired()).map(|it| it.0).collect();
+        page.messages.iter().for_each(|opened| _ = gaps.remove(&opened.message.sequence.0));
+        Ok(gaps)
     }
 
     /// Learns the sequences of delayed messages, and of those whose answers were lost.

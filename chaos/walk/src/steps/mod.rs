@@ -4,6 +4,7 @@
 mod consumers;
 mod drain;
 mod ids;
+mod jobs;
 mod operator;
 mod people;
 mod positions;
@@ -74,6 +75,9 @@ impl World {
             Action::Orphan { is_private } => self.orphan(user, is_private).boxed_local(),
             Action::Inspect => self.inspect().boxed_local(),
             Action::BoundedQueue(protection) => self.bounded_queue(user, protection).boxed_local(),
+            Action::SlowJobs(mishap) => self.slow_jobs(user, mishap).boxed_local(),
+            Action::FrozenWorker => self.frozen_worker(user).boxed_local(),
+            Action::BrokenUpload { is_silent } => self.broken_upload(user, is_silent).boxed_local(),
             Action::Reclaim { fills_disks } => self.reclaim(user, fills_disks).boxed_local(),
             Action::TogglePolicy => self.toggle_policy().boxed_local(),
             Action::ChangeNodes(change) => self.change_nodes(change).boxed_local(),

@@ -156,7 +156,7 @@ impl World {
             // A message between the parts could push them out.
             Keeping::Entries(_) if room.has_pending() => return Ok(false),
             Keeping::Entries(count) => file_parts(bytes) < count,
-            keeping => keeping != Keeping::UntilDone,
+            _ => true,
         };
         let content = file_content(sent.number, bytes);
         let name = sent.number.to_string();

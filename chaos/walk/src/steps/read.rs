@@ -9,7 +9,7 @@ use unibus_client::{Entry, Error, ErrorCode, Item, PageStart, Received, Start};
 
 use super::publish::{file_content, file_parts};
 use crate::coverage::api;
-use crate::model::{Number, Room, Sent, number_of};
+use crate::model::{Fate, Number, Room, Sent, number_of};
 use crate::route::{Place, Reading, Scope, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
@@ -175,7 +175,8 @@ impl World {
             let room = self.model.room(place);
             let between = room.messages.values().filter(|other| other.is_delayed).count() as u64;
             let first = sequence.saturating_sub(sent.file_bytes.map_or(0, |bytes| file_parts(bytes) + between));
-            ensure!(Kept, first < room.floor || sent.may_have_expired(), "fetching {sent:?} gave {is_intact:?}");
+            let is_deleted = first < room.floor || room.messages[&sent.number].fate == Fate::Deleted;
+            ensure!(Kept, is_deleted || sent.may_have_expired(), "fetching {sent:?} gave {is_intact:?}");
         }
         Ok(())
     }

@@ -65,7 +65,9 @@ impl World {
     pub async fn check_full(&mut self, place: Place, refusal: &Error) -> Checked {
         let admin = self.bus(User::Ada);
         let room = self.site.insist(async || admin.room(place.name()).await).await?;
-        let has_shrunk = room.floor > self.model.room(place).floor;
+        let known = self.model.room(place);
+        // A work queue and the end of an upload also free space above the floor.
+        let has_shrunk = room.floor > known.floor || known.keeping == Keeping::UntilDone;
         let is_full = self.model.quotas.get(&place).is_some_and(|limit| room.size_bytes > *limit || has_shrunk);
         ensure!(Progress, is_full, "a room of {} bytes has refused: {refusal}", room.size_bytes);
         self.audit(place).await
