@@ -1376,7 +1376,10 @@ type FetchRequest struct {
 	BytesMax uint32 `protobuf:"varint,6,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
 	// With `fetch_id`: each delivery counts without a confirmation, and only a retry with the same id is free. For callers
 	// that pass the messages on, and cannot tell whether they arrive. Ignored below feature level 13.
-	Confirmed     bool `protobuf:"varint,7,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	Confirmed bool `protobuf:"varint,7,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	// Number of messages among `count_max` that will wait for a free handler. If their time runs out, their delivery does
+	// not count, and the consumer grants no prefetch until it has delivered them again. Ignored below feature level 14.
+	Prefetch      uint32 `protobuf:"varint,8,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1460,6 +1463,13 @@ func (x *FetchRequest) GetConfirmed() bool {
 	return false
 }
 
+func (x *FetchRequest) GetPrefetch() uint32 {
+	if x != nil {
+		return x.Prefetch
+	}
+	return 0
+}
+
 // The delivered messages; empty if there were none in time.
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1477,7 +1487,11 @@ type FetchResponse struct {
 	// The history in which the messages have these sequences (see RestoreService). Older nodes do not set it.
 	History *uint64 `protobuf:"fixed64,10,opt,name=history,proto3,oneof" json:"history,omitempty"`
 	// Consumer.missed, if retention has added to it in the last 24 hours; otherwise 0. Also set without messages.
-	Missed        uint64 `protobuf:"varint,11,opt,name=missed,proto3" json:"missed,omitempty"`
+	Missed uint64 `protobuf:"varint,11,opt,name=missed,proto3" json:"missed,omitempty"`
+	// Identifies this delivery of the messages, for Settlement.lease_id. 0 below feature level 14.
+	LeaseId uint64 `protobuf:"varint,12,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
+	// Consumer.key_header. Older nodes do not set it.
+	KeyHeader     string `protobuf:"bytes,13,opt,name=key_header,json=keyHeader,proto3" json:"key_header,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1559,6 +1573,20 @@ func (x *FetchResponse) GetMissed() uint64 {
 		return x.Missed
 	}
 	return 0
+}
+
+func (x *FetchResponse) GetLeaseId() uint64 {
+	if x != nil {
+		return x.LeaseId
+	}
+	return 0
+}
+
+func (x *FetchResponse) GetKeyHeader() string {
+	if x != nil {
+		return x.KeyHeader
+	}
+	return ""
 }
 
 // Reports the results of messages.
@@ -1752,7 +1780,10 @@ type Settlement struct {
 	DelayMs uint64 `protobuf:"varint,4,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	// Messages that wait for another delivery do not count as delivered meanwhile. Set by nodes; a client's value is
 	// ignored.
-	Waits         bool `protobuf:"varint,5,opt,name=waits,proto3" json:"waits,omitempty"`
+	Waits bool `protobuf:"varint,5,opt,name=waits,proto3" json:"waits,omitempty"`
+	// FetchResponse.lease_id of the delivery. If that delivery is over, the result changes nothing. With 0, the result
+	// applies to the messages in any state. One request may settle up to 1,024 messages with a lease.
+	LeaseId       uint64 `protobuf:"varint,6,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1822,11 +1853,21 @@ func (x *Settlement) GetWaits() bool {
 	return false
 }
 
+func (x *Settlement) GetLeaseId() uint64 {
+	if x != nil {
+		return x.LeaseId
+	}
+	return 0
+}
+
 // Done, on a majority of the nodes.
 type AckResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The times from which messages were set aside, in answer to `unreadable`.
-	SetAside      []*SequenceRange `protobuf:"bytes,1,rep,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
+	SetAside []*SequenceRange `protobuf:"bytes,1,rep,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
+	// The messages whose result was ignored, because the delivery that Settlement.lease_id names is over. Their receiver
+	// should stop working on them. A repeated result is not listed.
+	Lost          []*SequenceRange `protobuf:"bytes,2,rep,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1864,6 +1905,13 @@ func (*AckResponse) Descriptor() ([]byte, []int) {
 func (x *AckResponse) GetSetAside() []*SequenceRange {
 	if x != nil {
 		return x.SetAside
+	}
+	return nil
+}
+
+func (x *AckResponse) GetLost() []*SequenceRange {
+	if x != nil {
+		return x.Lost
 	}
 	return nil
 }
@@ -2675,7 +2723,7 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\x15RemoveConsumerRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\x18\n" +
-	"\x16RemoveConsumerResponse\"\xd6\x01\n" +
+	"\x16RemoveConsumerResponse\"\xf2\x01\n" +
 	"\fFetchRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1b\n" +
@@ -2683,7 +2731,8 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\await_ms\x18\x04 \x01(\x04R\x06waitMs\x12\x19\n" +
 	"\bfetch_id\x18\x05 \x01(\x06R\afetchId\x12\x1b\n" +
 	"\tbytes_max\x18\x06 \x01(\rR\bbytesMax\x12\x1c\n" +
-	"\tconfirmed\x18\a \x01(\bR\tconfirmed\"\xf7\x01\n" +
+	"\tconfirmed\x18\a \x01(\bR\tconfirmed\x12\x1a\n" +
+	"\bprefetch\x18\b \x01(\rR\bprefetch\"\xb1\x02\n" +
 	"\rFetchResponse\x12.\n" +
 	"\x05batch\x18\x01 \x01(\v2\x18.unibus.v1.DeliveryBatchR\x05batch\x12\x1e\n" +
 	"\n" +
@@ -2694,7 +2743,10 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\vack_wait_ms\x18\x05 \x01(\x04R\tackWaitMs\x12\x1d\n" +
 	"\ahistory\x18\n" +
 	" \x01(\x06H\x00R\ahistory\x88\x01\x01\x12\x16\n" +
-	"\x06missed\x18\v \x01(\x04R\x06missedB\n" +
+	"\x06missed\x18\v \x01(\x04R\x06missed\x12\x19\n" +
+	"\blease_id\x18\f \x01(\x04R\aleaseId\x12\x1d\n" +
+	"\n" +
+	"key_header\x18\r \x01(\tR\tkeyHeaderB\n" +
 	"\n" +
 	"\b_history\"\xd2\x02\n" +
 	"\n" +
@@ -2716,14 +2768,15 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\b_history\"C\n" +
 	"\rFailureReason\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xcb\x02\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xe6\x02\n" +
 	"\n" +
 	"Settlement\x12%\n" +
 	"\x0efirst_sequence\x18\x01 \x01(\x04R\rfirstSequence\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x127\n" +
 	"\aoutcome\x18\x03 \x01(\x0e2\x1d.unibus.v1.Settlement.OutcomeR\aoutcome\x12\x19\n" +
 	"\bdelay_ms\x18\x04 \x01(\x04R\adelayMs\x12\x14\n" +
-	"\x05waits\x18\x05 \x01(\bR\x05waits\"\x95\x01\n" +
+	"\x05waits\x18\x05 \x01(\bR\x05waits\x12\x19\n" +
+	"\blease_id\x18\x06 \x01(\x04R\aleaseId\"\x95\x01\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vOUTCOME_ACK\x10\x01\x12\x0f\n" +
@@ -2731,9 +2784,10 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\fOUTCOME_TERM\x10\x03\x12\x17\n" +
 	"\x13OUTCOME_IN_PROGRESS\x10\x04\x12\x13\n" +
 	"\x0fOUTCOME_RELEASE\x10\x05\x12\x0f\n" +
-	"\vOUTCOME_DUE\x10\x06\"D\n" +
+	"\vOUTCOME_DUE\x10\x06\"r\n" +
 	"\vAckResponse\x125\n" +
-	"\tset_aside\x18\x01 \x03(\v2\x18.unibus.v1.SequenceRangeR\bsetAside\"\xd9\x02\n" +
+	"\tset_aside\x18\x01 \x03(\v2\x18.unibus.v1.SequenceRangeR\bsetAside\x12,\n" +
+	"\x04lost\x18\x02 \x03(\v2\x18.unibus.v1.SequenceRangeR\x04lost\"\xd9\x02\n" +
 	"\x0eFilterConsumer\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x127\n" +
@@ -2896,42 +2950,43 @@ var file_unibus_v1_consumer_proto_depIdxs = []int32{
 	20, // 17: unibus.v1.AckRequest.reasons:type_name -> unibus.v1.FailureReason
 	0,  // 18: unibus.v1.Settlement.outcome:type_name -> unibus.v1.Settlement.Outcome
 	5,  // 19: unibus.v1.AckResponse.set_aside:type_name -> unibus.v1.SequenceRange
-	3,  // 20: unibus.v1.FilterConsumer.settings:type_name -> unibus.v1.ConsumerSettings
-	4,  // 21: unibus.v1.FilterConsumer.rate:type_name -> unibus.v1.Rate
-	3,  // 22: unibus.v1.ConsumerChange.settings:type_name -> unibus.v1.ConsumerSettings
-	7,  // 23: unibus.v1.ConsumerChange.sharing:type_name -> unibus.v1.Sharing
-	4,  // 24: unibus.v1.ConsumerChange.rate:type_name -> unibus.v1.Rate
-	1,  // 25: unibus.v1.ChangeFilterRequest.kind:type_name -> unibus.v1.ChangeFilterRequest.Kind
-	24, // 26: unibus.v1.ChangeFilterRequest.change:type_name -> unibus.v1.ConsumerChange
-	23, // 27: unibus.v1.ListFiltersResponse.consumers:type_name -> unibus.v1.FilterConsumer
-	33, // 28: unibus.v1.ExplainDeliveryRequest.room:type_name -> unibus.v1.RoomRef
-	2,  // 29: unibus.v1.ExplainDeliveryResponse.state:type_name -> unibus.v1.ExplainDeliveryResponse.State
-	6,  // 30: unibus.v1.ExplainDeliveryResponse.consumer:type_name -> unibus.v1.Consumer
-	8,  // 31: unibus.v1.ConsumerService.PutConsumer:input_type -> unibus.v1.PutConsumerRequest
-	10, // 32: unibus.v1.ConsumerService.ListConsumers:input_type -> unibus.v1.ListConsumersRequest
-	12, // 33: unibus.v1.ConsumerService.ListDead:input_type -> unibus.v1.ListDeadRequest
-	15, // 34: unibus.v1.ConsumerService.RemoveConsumer:input_type -> unibus.v1.RemoveConsumerRequest
-	17, // 35: unibus.v1.ConsumerService.Fetch:input_type -> unibus.v1.FetchRequest
-	19, // 36: unibus.v1.ConsumerService.Ack:input_type -> unibus.v1.AckRequest
-	25, // 37: unibus.v1.WorkService.ChangeFilter:input_type -> unibus.v1.ChangeFilterRequest
-	27, // 38: unibus.v1.WorkService.ListFilters:input_type -> unibus.v1.ListFiltersRequest
-	29, // 39: unibus.v1.WorkService.FindWork:input_type -> unibus.v1.FindWorkRequest
-	31, // 40: unibus.v1.WorkService.ExplainDelivery:input_type -> unibus.v1.ExplainDeliveryRequest
-	9,  // 41: unibus.v1.ConsumerService.PutConsumer:output_type -> unibus.v1.PutConsumerResponse
-	11, // 42: unibus.v1.ConsumerService.ListConsumers:output_type -> unibus.v1.ListConsumersResponse
-	13, // 43: unibus.v1.ConsumerService.ListDead:output_type -> unibus.v1.ListDeadResponse
-	16, // 44: unibus.v1.ConsumerService.RemoveConsumer:output_type -> unibus.v1.RemoveConsumerResponse
-	18, // 45: unibus.v1.ConsumerService.Fetch:output_type -> unibus.v1.FetchResponse
-	22, // 46: unibus.v1.ConsumerService.Ack:output_type -> unibus.v1.AckResponse
-	26, // 47: unibus.v1.WorkService.ChangeFilter:output_type -> unibus.v1.ChangeFilterResponse
-	28, // 48: unibus.v1.WorkService.ListFilters:output_type -> unibus.v1.ListFiltersResponse
-	30, // 49: unibus.v1.WorkService.FindWork:output_type -> unibus.v1.FindWorkResponse
-	32, // 50: unibus.v1.WorkService.ExplainDelivery:output_type -> unibus.v1.ExplainDeliveryResponse
-	41, // [41:51] is the sub-list for method output_type
-	31, // [31:41] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	5,  // 20: unibus.v1.AckResponse.lost:type_name -> unibus.v1.SequenceRange
+	3,  // 21: unibus.v1.FilterConsumer.settings:type_name -> unibus.v1.ConsumerSettings
+	4,  // 22: unibus.v1.FilterConsumer.rate:type_name -> unibus.v1.Rate
+	3,  // 23: unibus.v1.ConsumerChange.settings:type_name -> unibus.v1.ConsumerSettings
+	7,  // 24: unibus.v1.ConsumerChange.sharing:type_name -> unibus.v1.Sharing
+	4,  // 25: unibus.v1.ConsumerChange.rate:type_name -> unibus.v1.Rate
+	1,  // 26: unibus.v1.ChangeFilterRequest.kind:type_name -> unibus.v1.ChangeFilterRequest.Kind
+	24, // 27: unibus.v1.ChangeFilterRequest.change:type_name -> unibus.v1.ConsumerChange
+	23, // 28: unibus.v1.ListFiltersResponse.consumers:type_name -> unibus.v1.FilterConsumer
+	33, // 29: unibus.v1.ExplainDeliveryRequest.room:type_name -> unibus.v1.RoomRef
+	2,  // 30: unibus.v1.ExplainDeliveryResponse.state:type_name -> unibus.v1.ExplainDeliveryResponse.State
+	6,  // 31: unibus.v1.ExplainDeliveryResponse.consumer:type_name -> unibus.v1.Consumer
+	8,  // 32: unibus.v1.ConsumerService.PutConsumer:input_type -> unibus.v1.PutConsumerRequest
+	10, // 33: unibus.v1.ConsumerService.ListConsumers:input_type -> unibus.v1.ListConsumersRequest
+	12, // 34: unibus.v1.ConsumerService.ListDead:input_type -> unibus.v1.ListDeadRequest
+	15, // 35: unibus.v1.ConsumerService.RemoveConsumer:input_type -> unibus.v1.RemoveConsumerRequest
+	17, // 36: unibus.v1.ConsumerService.Fetch:input_type -> unibus.v1.FetchRequest
+	19, // 37: unibus.v1.ConsumerService.Ack:input_type -> unibus.v1.AckRequest
+	25, // 38: unibus.v1.WorkService.ChangeFilter:input_type -> unibus.v1.ChangeFilterRequest
+	27, // 39: unibus.v1.WorkService.ListFilters:input_type -> unibus.v1.ListFiltersRequest
+	29, // 40: unibus.v1.WorkService.FindWork:input_type -> unibus.v1.FindWorkRequest
+	31, // 41: unibus.v1.WorkService.ExplainDelivery:input_type -> unibus.v1.ExplainDeliveryRequest
+	9,  // 42: unibus.v1.ConsumerService.PutConsumer:output_type -> unibus.v1.PutConsumerResponse
+	11, // 43: unibus.v1.ConsumerService.ListConsumers:output_type -> unibus.v1.ListConsumersResponse
+	13, // 44: unibus.v1.ConsumerService.ListDead:output_type -> unibus.v1.ListDeadResponse
+	16, // 45: unibus.v1.ConsumerService.RemoveConsumer:output_type -> unibus.v1.RemoveConsumerResponse
+	18, // 46: unibus.v1.ConsumerService.Fetch:output_type -> unibus.v1.FetchResponse
+	22, // 47: unibus.v1.ConsumerService.Ack:output_type -> unibus.v1.AckResponse
+	26, // 48: unibus.v1.WorkService.ChangeFilter:output_type -> unibus.v1.ChangeFilterResponse
+	28, // 49: unibus.v1.WorkService.ListFilters:output_type -> unibus.v1.ListFiltersResponse
+	30, // 50: unibus.v1.WorkService.FindWork:output_type -> unibus.v1.FindWorkResponse
+	32, // 51: unibus.v1.WorkService.ExplainDelivery:output_type -> unibus.v1.ExplainDeliveryResponse
+	42, // [42:52] is the sub-list for method output_type
+	32, // [32:42] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_consumer_proto_init() }

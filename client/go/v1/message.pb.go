@@ -74,6 +74,64 @@ func (ContentMatch) EnumDescriptor() ([]byte, []int) {
 	return file_unibus_v1_message_proto_rawDescGZIP(), []int{0}
 }
 
+// A kind of change.
+type UploadChange_Action int32
+
+const (
+	// Not set.
+	UploadChange_ACTION_UNSPECIFIED UploadChange_Action = 0
+	// Keeps the upload for another 2 minutes.
+	UploadChange_ACTION_RENEW UploadChange_Action = 1
+	// Deletes its parts.
+	UploadChange_ACTION_ABANDON UploadChange_Action = 2
+	// Keeps its parts without a message, as ordinary entries. It is refused in the same cases as a message, and in a work
+	// queue (INVALID).
+	UploadChange_ACTION_DETACH UploadChange_Action = 3
+)
+
+// Enum value maps for UploadChange_Action.
+var (
+	UploadChange_Action_name = map[int32]string{
+		0: "ACTION_UNSPECIFIED",
+		1: "ACTION_RENEW",
+		2: "ACTION_ABANDON",
+		3: "ACTION_DETACH",
+	}
+	UploadChange_Action_value = map[string]int32{
+		"ACTION_UNSPECIFIED": 0,
+		"ACTION_RENEW":       1,
+		"ACTION_ABANDON":     2,
+		"ACTION_DETACH":      3,
+	}
+)
+
+func (x UploadChange_Action) Enum() *UploadChange_Action {
+	p := new(UploadChange_Action)
+	*p = x
+	return p
+}
+
+func (x UploadChange_Action) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (UploadChange_Action) Descriptor() protoreflect.EnumDescriptor {
+	return file_unibus_v1_message_proto_enumTypes[1].Descriptor()
+}
+
+func (UploadChange_Action) Type() protoreflect.EnumType {
+	return &file_unibus_v1_message_proto_enumTypes[1]
+}
+
+func (x UploadChange_Action) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use UploadChange_Action.Descriptor instead.
+func (UploadChange_Action) EnumDescriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{3, 0}
+}
+
 // A name and a value that are sent beside the body, in clear.
 type Header struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -145,7 +203,10 @@ type OutgoingMessage struct {
 	// The message of this room that this one answers; not set = none. If a restore has lost that message, or it is of another
 	// room, the reply is refused (OUT_OF_RANGE) and uses up its number. The field is not stored: readers get the header
 	// `unibus-reply-to`. It is ignored in ephemeral rooms and below feature level 13.
-	ReplyTo       *Position `protobuf:"bytes,8,opt,name=reply_to,json=replyTo,proto3" json:"reply_to,omitempty"`
+	ReplyTo *Position `protobuf:"bytes,8,opt,name=reply_to,json=replyTo,proto3" json:"reply_to,omitempty"`
+	// For a part of a blob, or the message that names it: the upload to which it belongs. Not set: the parts are ordinary
+	// entries, which work queues refuse (INVALID). The field is not stored. Set it only if Room.feature_level is 14 or more.
+	Upload        *Upload `protobuf:"bytes,9,opt,name=upload,proto3" json:"upload,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -215,6 +276,127 @@ func (x *OutgoingMessage) GetReplyTo() *Position {
 	return nil
 }
 
+func (x *OutgoingMessage) GetUpload() *Upload {
+	if x != nil {
+		return x.Upload
+	}
+	return nil
+}
+
+// The parts of one blob. They count for the room's quota at once, and for its retention once the blob's message is stored.
+// They are deleted with that message. An upload without a message is deleted 2 minutes after its last part or renewal.
+//
+// An entry is refused if retention could not keep the whole blob (QUOTA_EXCEEDED), or if the room lacks one of its earlier
+// parts (OUT_OF_RANGE). It uses up its number then, and the upload has ended.
+type Upload struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random number other than 0.
+	Id uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Number of the blob's parts that precede this entry.
+	Parts         uint64 `protobuf:"varint,2,opt,name=parts,proto3" json:"parts,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Upload) Reset() {
+	*x = Upload{}
+	mi := &file_unibus_v1_message_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Upload) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Upload) ProtoMessage() {}
+
+func (x *Upload) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Upload.ProtoReflect.Descriptor instead.
+func (*Upload) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Upload) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *Upload) GetParts() uint64 {
+	if x != nil {
+		return x.Parts
+	}
+	return 0
+}
+
+// A change of an upload that has no message yet. For any other upload, ACTION_ABANDON and ACTION_RENEW do nothing.
+type UploadChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The upload.
+	Upload *Upload `protobuf:"bytes,1,opt,name=upload,proto3" json:"upload,omitempty"`
+	// The kind of change.
+	Action        UploadChange_Action `protobuf:"varint,2,opt,name=action,proto3,enum=unibus.v1.UploadChange_Action" json:"action,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UploadChange) Reset() {
+	*x = UploadChange{}
+	mi := &file_unibus_v1_message_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UploadChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UploadChange) ProtoMessage() {}
+
+func (x *UploadChange) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UploadChange.ProtoReflect.Descriptor instead.
+func (*UploadChange) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *UploadChange) GetUpload() *Upload {
+	if x != nil {
+		return x.Upload
+	}
+	return nil
+}
+
+func (x *UploadChange) GetAction() UploadChange_Action {
+	if x != nil {
+		return x.Action
+	}
+	return UploadChange_ACTION_UNSPECIFIED
+}
+
 // An id by which a room recognises a message that is published again, by any producer. The repeated message uses up
 // its number and is answered as `duplicate`, with the first one's sequence. In a plaintext room, other content under
 // the same id is refused (ID_REUSED). Room.ids_reach_ms says for how long ids are remembered. Readers do not get ids.
@@ -247,7 +429,7 @@ type MessageId struct {
 
 func (x *MessageId) Reset() {
 	*x = MessageId{}
-	mi := &file_unibus_v1_message_proto_msgTypes[2]
+	mi := &file_unibus_v1_message_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -259,7 +441,7 @@ func (x *MessageId) String() string {
 func (*MessageId) ProtoMessage() {}
 
 func (x *MessageId) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[2]
+	mi := &file_unibus_v1_message_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -272,7 +454,7 @@ func (x *MessageId) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageId.ProtoReflect.Descriptor instead.
 func (*MessageId) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{2}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *MessageId) GetText() string {
@@ -337,7 +519,7 @@ type ContentDigest struct {
 
 func (x *ContentDigest) Reset() {
 	*x = ContentDigest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[3]
+	mi := &file_unibus_v1_message_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -349,7 +531,7 @@ func (x *ContentDigest) String() string {
 func (*ContentDigest) ProtoMessage() {}
 
 func (x *ContentDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[3]
+	mi := &file_unibus_v1_message_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -362,7 +544,7 @@ func (x *ContentDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContentDigest.ProtoReflect.Descriptor instead.
 func (*ContentDigest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{3}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ContentDigest) GetKeyTag() uint64 {
@@ -392,7 +574,7 @@ type FoundId struct {
 
 func (x *FoundId) Reset() {
 	*x = FoundId{}
-	mi := &file_unibus_v1_message_proto_msgTypes[4]
+	mi := &file_unibus_v1_message_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -404,7 +586,7 @@ func (x *FoundId) String() string {
 func (*FoundId) ProtoMessage() {}
 
 func (x *FoundId) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[4]
+	mi := &file_unibus_v1_message_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -417,7 +599,7 @@ func (x *FoundId) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundId.ProtoReflect.Descriptor instead.
 func (*FoundId) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{4}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *FoundId) GetRuns() []*PartRun {
@@ -459,7 +641,7 @@ type Blob struct {
 
 func (x *Blob) Reset() {
 	*x = Blob{}
-	mi := &file_unibus_v1_message_proto_msgTypes[5]
+	mi := &file_unibus_v1_message_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -471,7 +653,7 @@ func (x *Blob) String() string {
 func (*Blob) ProtoMessage() {}
 
 func (x *Blob) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[5]
+	mi := &file_unibus_v1_message_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -484,7 +666,7 @@ func (x *Blob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Blob.ProtoReflect.Descriptor instead.
 func (*Blob) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{5}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Blob) GetName() string {
@@ -542,7 +724,7 @@ type PartRun struct {
 
 func (x *PartRun) Reset() {
 	*x = PartRun{}
-	mi := &file_unibus_v1_message_proto_msgTypes[6]
+	mi := &file_unibus_v1_message_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -554,7 +736,7 @@ func (x *PartRun) String() string {
 func (*PartRun) ProtoMessage() {}
 
 func (x *PartRun) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[6]
+	mi := &file_unibus_v1_message_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -567,7 +749,7 @@ func (x *PartRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartRun.ProtoReflect.Descriptor instead.
 func (*PartRun) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{6}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PartRun) GetFirstSequence() uint64 {
@@ -618,7 +800,7 @@ type SealedBody struct {
 
 func (x *SealedBody) Reset() {
 	*x = SealedBody{}
-	mi := &file_unibus_v1_message_proto_msgTypes[7]
+	mi := &file_unibus_v1_message_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -630,7 +812,7 @@ func (x *SealedBody) String() string {
 func (*SealedBody) ProtoMessage() {}
 
 func (x *SealedBody) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[7]
+	mi := &file_unibus_v1_message_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -643,7 +825,7 @@ func (x *SealedBody) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealedBody.ProtoReflect.Descriptor instead.
 func (*SealedBody) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{7}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SealedBody) GetSessionId() []byte {
@@ -748,7 +930,7 @@ type SealedContent struct {
 
 func (x *SealedContent) Reset() {
 	*x = SealedContent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[8]
+	mi := &file_unibus_v1_message_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -760,7 +942,7 @@ func (x *SealedContent) String() string {
 func (*SealedContent) ProtoMessage() {}
 
 func (x *SealedContent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[8]
+	mi := &file_unibus_v1_message_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -773,7 +955,7 @@ func (x *SealedContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealedContent.ProtoReflect.Descriptor instead.
 func (*SealedContent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{8}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SealedContent) GetRoomId() []byte {
@@ -894,14 +1076,17 @@ type PublishRequest struct {
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// Up to 256 ids to look up instead of publishing, which is linearizable and changes nothing. Only the unary call takes
 	// them, with `room_id` and without messages. Needs feature level 13.
-	FindIds       []*MessageId `protobuf:"bytes,20,rep,name=find_ids,json=findIds,proto3" json:"find_ids,omitempty"`
+	FindIds []*MessageId `protobuf:"bytes,20,rep,name=find_ids,json=findIds,proto3" json:"find_ids,omitempty"`
+	// Changes an upload instead of publishing. Only the unary call takes it, with `room_id` and without messages. Safe to
+	// repeat. Needs feature level 14.
+	UploadChange  *UploadChange `protobuf:"bytes,21,opt,name=upload_change,json=uploadChange,proto3" json:"upload_change,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PublishRequest) Reset() {
 	*x = PublishRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[9]
+	mi := &file_unibus_v1_message_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -913,7 +1098,7 @@ func (x *PublishRequest) String() string {
 func (*PublishRequest) ProtoMessage() {}
 
 func (x *PublishRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[9]
+	mi := &file_unibus_v1_message_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -926,7 +1111,7 @@ func (x *PublishRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishRequest.ProtoReflect.Descriptor instead.
 func (*PublishRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{9}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PublishRequest) GetRequest() uint64 {
@@ -1006,6 +1191,13 @@ func (x *PublishRequest) GetFindIds() []*MessageId {
 	return nil
 }
 
+func (x *PublishRequest) GetUploadChange() *UploadChange {
+	if x != nil {
+		return x.UploadChange
+	}
+	return nil
+}
+
 // The outcome of consecutive messages of a producer.
 type PublishOutcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1028,7 +1220,7 @@ type PublishOutcome struct {
 
 func (x *PublishOutcome) Reset() {
 	*x = PublishOutcome{}
-	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	mi := &file_unibus_v1_message_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1040,7 +1232,7 @@ func (x *PublishOutcome) String() string {
 func (*PublishOutcome) ProtoMessage() {}
 
 func (x *PublishOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	mi := &file_unibus_v1_message_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1053,7 +1245,7 @@ func (x *PublishOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishOutcome.ProtoReflect.Descriptor instead.
 func (*PublishOutcome) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{10}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PublishOutcome) GetFirstNumber() uint64 {
@@ -1156,7 +1348,7 @@ type Stored struct {
 
 func (x *Stored) Reset() {
 	*x = Stored{}
-	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	mi := &file_unibus_v1_message_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1168,7 +1360,7 @@ func (x *Stored) String() string {
 func (*Stored) ProtoMessage() {}
 
 func (x *Stored) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	mi := &file_unibus_v1_message_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1181,7 +1373,7 @@ func (x *Stored) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stored.ProtoReflect.Descriptor instead.
 func (*Stored) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{11}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Stored) GetFirstSequence() uint64 {
@@ -1202,7 +1394,7 @@ type Accepted struct {
 
 func (x *Accepted) Reset() {
 	*x = Accepted{}
-	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	mi := &file_unibus_v1_message_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1214,7 +1406,7 @@ func (x *Accepted) String() string {
 func (*Accepted) ProtoMessage() {}
 
 func (x *Accepted) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	mi := &file_unibus_v1_message_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1227,7 +1419,7 @@ func (x *Accepted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Accepted.ProtoReflect.Descriptor instead.
 func (*Accepted) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{12}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Accepted) GetNodes() uint32 {
@@ -1257,7 +1449,7 @@ type Reject struct {
 
 func (x *Reject) Reset() {
 	*x = Reject{}
-	mi := &file_unibus_v1_message_proto_msgTypes[13]
+	mi := &file_unibus_v1_message_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1269,7 +1461,7 @@ func (x *Reject) String() string {
 func (*Reject) ProtoMessage() {}
 
 func (x *Reject) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[13]
+	mi := &file_unibus_v1_message_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1282,7 +1474,7 @@ func (x *Reject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reject.ProtoReflect.Descriptor instead.
 func (*Reject) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{13}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Reject) GetCode() string {
@@ -1348,7 +1540,7 @@ type PublishResponse struct {
 
 func (x *PublishResponse) Reset() {
 	*x = PublishResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[14]
+	mi := &file_unibus_v1_message_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1360,7 +1552,7 @@ func (x *PublishResponse) String() string {
 func (*PublishResponse) ProtoMessage() {}
 
 func (x *PublishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[14]
+	mi := &file_unibus_v1_message_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1373,7 +1565,7 @@ func (x *PublishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishResponse.ProtoReflect.Descriptor instead.
 func (*PublishResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{14}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PublishResponse) GetRequest() uint64 {
@@ -1455,7 +1647,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_unibus_v1_message_proto_msgTypes[15]
+	mi := &file_unibus_v1_message_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1467,7 +1659,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[15]
+	mi := &file_unibus_v1_message_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1480,7 +1672,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{15}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Failure) GetCode() string {
@@ -1548,7 +1740,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_unibus_v1_message_proto_msgTypes[16]
+	mi := &file_unibus_v1_message_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1560,7 +1752,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[16]
+	mi := &file_unibus_v1_message_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1573,7 +1765,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{16}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Delivery) GetSequence() uint64 {
@@ -1639,8 +1831,8 @@ type Delivery_Roster struct {
 }
 
 type Delivery_Part struct {
-	// A part of a blob. Subscriptions deliver it without content; FetchRange returns it whole. A message whose time to
-	// live is over is delivered as a part without content, by both.
+	// A part of a blob. Subscriptions deliver it without content; FetchRange returns it whole. An entry that has
+	// expired, or was deleted before older entries, is delivered as a part without content, by both.
 	Part *StoredMessage `protobuf:"bytes,5,opt,name=part,proto3,oneof"`
 }
 
@@ -1671,7 +1863,7 @@ type StoredMessage struct {
 
 func (x *StoredMessage) Reset() {
 	*x = StoredMessage{}
-	mi := &file_unibus_v1_message_proto_msgTypes[17]
+	mi := &file_unibus_v1_message_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +1875,7 @@ func (x *StoredMessage) String() string {
 func (*StoredMessage) ProtoMessage() {}
 
 func (x *StoredMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[17]
+	mi := &file_unibus_v1_message_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +1888,7 @@ func (x *StoredMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMessage.ProtoReflect.Descriptor instead.
 func (*StoredMessage) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{17}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StoredMessage) GetUser() string {
@@ -1757,7 +1949,7 @@ type Position struct {
 
 func (x *Position) Reset() {
 	*x = Position{}
-	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	mi := &file_unibus_v1_message_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1769,7 +1961,7 @@ func (x *Position) String() string {
 func (*Position) ProtoMessage() {}
 
 func (x *Position) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	mi := &file_unibus_v1_message_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1782,7 +1974,7 @@ func (x *Position) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Position.ProtoReflect.Descriptor instead.
 func (*Position) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{18}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Position) GetRoomId() []byte {
@@ -1819,7 +2011,7 @@ type RoomPosition struct {
 
 func (x *RoomPosition) Reset() {
 	*x = RoomPosition{}
-	mi := &file_unibus_v1_message_proto_msgTypes[19]
+	mi := &file_unibus_v1_message_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1831,7 +2023,7 @@ func (x *RoomPosition) String() string {
 func (*RoomPosition) ProtoMessage() {}
 
 func (x *RoomPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[19]
+	mi := &file_unibus_v1_message_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1844,7 +2036,7 @@ func (x *RoomPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoomPosition.ProtoReflect.Descriptor instead.
 func (*RoomPosition) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{19}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RoomPosition) GetRoomId() []byte {
@@ -1879,7 +2071,7 @@ type StartFrom struct {
 
 func (x *StartFrom) Reset() {
 	*x = StartFrom{}
-	mi := &file_unibus_v1_message_proto_msgTypes[20]
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1891,7 +2083,7 @@ func (x *StartFrom) String() string {
 func (*StartFrom) ProtoMessage() {}
 
 func (x *StartFrom) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[20]
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1904,7 +2096,7 @@ func (x *StartFrom) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartFrom.ProtoReflect.Descriptor instead.
 func (*StartFrom) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{20}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StartFrom) GetFrom() isStartFrom_From {
@@ -1991,7 +2183,7 @@ type Latest struct {
 
 func (x *Latest) Reset() {
 	*x = Latest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[21]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2003,7 +2195,7 @@ func (x *Latest) String() string {
 func (*Latest) ProtoMessage() {}
 
 func (x *Latest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[21]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2016,7 +2208,7 @@ func (x *Latest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Latest.ProtoReflect.Descriptor instead.
 func (*Latest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{21}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
 }
 
 // Starts at the lowest sequence that can be read.
@@ -2028,7 +2220,7 @@ type Earliest struct {
 
 func (x *Earliest) Reset() {
 	*x = Earliest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2040,7 +2232,7 @@ func (x *Earliest) String() string {
 func (*Earliest) ProtoMessage() {}
 
 func (x *Earliest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2053,7 +2245,7 @@ func (x *Earliest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Earliest.ProtoReflect.Descriptor instead.
 func (*Earliest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
 }
 
 // Opens a subscription.
@@ -2094,7 +2286,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2106,7 +2298,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2119,7 +2311,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SubscribeRequest) GetFilter() string {
@@ -2199,7 +2391,7 @@ type RequestSelector struct {
 
 func (x *RequestSelector) Reset() {
 	*x = RequestSelector{}
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2211,7 +2403,7 @@ func (x *RequestSelector) String() string {
 func (*RequestSelector) ProtoMessage() {}
 
 func (x *RequestSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2224,7 +2416,7 @@ func (x *RequestSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestSelector.ProtoReflect.Descriptor instead.
 func (*RequestSelector) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RequestSelector) GetRequester() []byte {
@@ -2259,7 +2451,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2271,7 +2463,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2284,7 +2476,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SubscribeResponse) GetItem() isSubscribeResponse_Item {
@@ -2381,7 +2573,7 @@ type DeliveryBatch struct {
 
 func (x *DeliveryBatch) Reset() {
 	*x = DeliveryBatch{}
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2393,7 +2585,7 @@ func (x *DeliveryBatch) String() string {
 func (*DeliveryBatch) ProtoMessage() {}
 
 func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2406,7 +2598,7 @@ func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryBatch.ProtoReflect.Descriptor instead.
 func (*DeliveryBatch) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeliveryBatch) GetRoomId() []byte {
@@ -2441,7 +2633,7 @@ type CaughtUp struct {
 
 func (x *CaughtUp) Reset() {
 	*x = CaughtUp{}
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2453,7 +2645,7 @@ func (x *CaughtUp) String() string {
 func (*CaughtUp) ProtoMessage() {}
 
 func (x *CaughtUp) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2466,7 +2658,7 @@ func (x *CaughtUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CaughtUp.ProtoReflect.Descriptor instead.
 func (*CaughtUp) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CaughtUp) GetPositions() []*RoomPosition {
@@ -2488,7 +2680,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2500,7 +2692,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2513,7 +2705,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Heartbeat) GetRestore() *Restore {
@@ -2540,7 +2732,7 @@ type Restore struct {
 
 func (x *Restore) Reset() {
 	*x = Restore{}
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2552,7 +2744,7 @@ func (x *Restore) String() string {
 func (*Restore) ProtoMessage() {}
 
 func (x *Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2565,7 +2757,7 @@ func (x *Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restore.ProtoReflect.Descriptor instead.
 func (*Restore) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Restore) GetHistory() uint64 {
@@ -2608,7 +2800,7 @@ type FetchRangeRequest struct {
 
 func (x *FetchRangeRequest) Reset() {
 	*x = FetchRangeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2620,7 +2812,7 @@ func (x *FetchRangeRequest) String() string {
 func (*FetchRangeRequest) ProtoMessage() {}
 
 func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2633,7 +2825,7 @@ func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeRequest.ProtoReflect.Descriptor instead.
 func (*FetchRangeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *FetchRangeRequest) GetRoom() *RoomRef {
@@ -2690,7 +2882,7 @@ type PageRequest struct {
 
 func (x *PageRequest) Reset() {
 	*x = PageRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2702,7 +2894,7 @@ func (x *PageRequest) String() string {
 func (*PageRequest) ProtoMessage() {}
 
 func (x *PageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2715,7 +2907,7 @@ func (x *PageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
 func (*PageRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PageRequest) GetStart() isPageRequest_Start {
@@ -2809,7 +3001,7 @@ type PageExtent struct {
 
 func (x *PageExtent) Reset() {
 	*x = PageExtent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2821,7 +3013,7 @@ func (x *PageExtent) String() string {
 func (*PageExtent) ProtoMessage() {}
 
 func (x *PageExtent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2834,7 +3026,7 @@ func (x *PageExtent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageExtent.ProtoReflect.Descriptor instead.
 func (*PageExtent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PageExtent) GetRoom() *Room {
@@ -2889,7 +3081,7 @@ type FetchRangeResponse struct {
 
 func (x *FetchRangeResponse) Reset() {
 	*x = FetchRangeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2901,7 +3093,7 @@ func (x *FetchRangeResponse) String() string {
 func (*FetchRangeResponse) ProtoMessage() {}
 
 func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2914,7 +3106,7 @@ func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeResponse.ProtoReflect.Descriptor instead.
 func (*FetchRangeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FetchRangeResponse) GetDeliveries() []*Delivery {
@@ -2952,13 +3144,25 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x17unibus/v1/message.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\xbc\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xe7\x01\n" +
 	"\x0fOutgoingMessage\x12+\n" +
 	"\aheaders\x18\x01 \x03(\v2\x11.unibus.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x02 \x01(\fR\x04body\x12\x12\n" +
 	"\x04part\x18\x03 \x01(\bR\x04part\x12$\n" +
 	"\x02id\x18\x04 \x01(\v2\x14.unibus.v1.MessageIdR\x02id\x12.\n" +
-	"\breply_to\x18\b \x01(\v2\x13.unibus.v1.PositionR\areplyTo\"\xe5\x01\n" +
+	"\breply_to\x18\b \x01(\v2\x13.unibus.v1.PositionR\areplyTo\x12)\n" +
+	"\x06upload\x18\t \x01(\v2\x11.unibus.v1.UploadR\x06upload\".\n" +
+	"\x06Upload\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x14\n" +
+	"\x05parts\x18\x02 \x01(\x04R\x05parts\"\xcc\x01\n" +
+	"\fUploadChange\x12)\n" +
+	"\x06upload\x18\x01 \x01(\v2\x11.unibus.v1.UploadR\x06upload\x126\n" +
+	"\x06action\x18\x02 \x01(\x0e2\x1e.unibus.v1.UploadChange.ActionR\x06action\"Y\n" +
+	"\x06Action\x12\x16\n" +
+	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fACTION_RENEW\x10\x01\x12\x12\n" +
+	"\x0eACTION_ABANDON\x10\x02\x12\x11\n" +
+	"\rACTION_DETACH\x10\x03\"\xe5\x01\n" +
 	"\tMessageId\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x1b\n" +
 	"\troom_wide\x18\x02 \x01(\bR\broomWide\x12\x1f\n" +
@@ -3018,7 +3222,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04body\x18\n" +
 	" \x01(\fR\x04body\x12!\n" +
 	"\fattached_key\x18\v \x01(\fR\vattachedKey\x12#\n" +
-	"\rattached_hash\x18\f \x01(\fR\fattachedHash\"\xf7\x02\n" +
+	"\rattached_hash\x18\f \x01(\fR\fattachedHash\"\xb5\x03\n" +
 	"\x0ePublishRequest\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\x04R\arequest\x12\x17\n" +
 	"\aroom_id\x18\x02 \x01(\fR\x06roomId\x12\x1f\n" +
@@ -3032,7 +3236,8 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\ftraceparents\x18\t \x03(\tR\ftraceparents\x12\x15\n" +
 	"\x06ttl_ms\x18\n" +
 	" \x01(\x04R\x05ttlMs\x12/\n" +
-	"\bfind_ids\x18\x14 \x03(\v2\x14.unibus.v1.MessageIdR\afindIds\"\x94\x02\n" +
+	"\bfind_ids\x18\x14 \x03(\v2\x14.unibus.v1.MessageIdR\afindIds\x12<\n" +
+	"\rupload_change\x18\x15 \x01(\v2\x17.unibus.v1.UploadChangeR\fuploadChange\"\x94\x02\n" +
 	"\x0ePublishOutcome\x12!\n" +
 	"\ffirst_number\x18\x01 \x01(\x04R\vfirstNumber\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12+\n" +
@@ -3186,103 +3391,110 @@ func file_unibus_v1_message_proto_rawDescGZIP() []byte {
 	return file_unibus_v1_message_proto_rawDescData
 }
 
-var file_unibus_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_unibus_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_unibus_v1_message_proto_goTypes = []any{
 	(ContentMatch)(0),          // 0: unibus.v1.ContentMatch
-	(*Header)(nil),             // 1: unibus.v1.Header
-	(*OutgoingMessage)(nil),    // 2: unibus.v1.OutgoingMessage
-	(*MessageId)(nil),          // 3: unibus.v1.MessageId
-	(*ContentDigest)(nil),      // 4: unibus.v1.ContentDigest
-	(*FoundId)(nil),            // 5: unibus.v1.FoundId
-	(*Blob)(nil),               // 6: unibus.v1.Blob
-	(*PartRun)(nil),            // 7: unibus.v1.PartRun
-	(*SealedBody)(nil),         // 8: unibus.v1.SealedBody
-	(*SealedContent)(nil),      // 9: unibus.v1.SealedContent
-	(*PublishRequest)(nil),     // 10: unibus.v1.PublishRequest
-	(*PublishOutcome)(nil),     // 11: unibus.v1.PublishOutcome
-	(*Stored)(nil),             // 12: unibus.v1.Stored
-	(*Accepted)(nil),           // 13: unibus.v1.Accepted
-	(*Reject)(nil),             // 14: unibus.v1.Reject
-	(*PublishResponse)(nil),    // 15: unibus.v1.PublishResponse
-	(*Failure)(nil),            // 16: unibus.v1.Failure
-	(*Delivery)(nil),           // 17: unibus.v1.Delivery
-	(*StoredMessage)(nil),      // 18: unibus.v1.StoredMessage
-	(*Position)(nil),           // 19: unibus.v1.Position
-	(*RoomPosition)(nil),       // 20: unibus.v1.RoomPosition
-	(*StartFrom)(nil),          // 21: unibus.v1.StartFrom
-	(*Latest)(nil),             // 22: unibus.v1.Latest
-	(*Earliest)(nil),           // 23: unibus.v1.Earliest
-	(*SubscribeRequest)(nil),   // 24: unibus.v1.SubscribeRequest
-	(*RequestSelector)(nil),    // 25: unibus.v1.RequestSelector
-	(*SubscribeResponse)(nil),  // 26: unibus.v1.SubscribeResponse
-	(*DeliveryBatch)(nil),      // 27: unibus.v1.DeliveryBatch
-	(*CaughtUp)(nil),           // 28: unibus.v1.CaughtUp
-	(*Heartbeat)(nil),          // 29: unibus.v1.Heartbeat
-	(*Restore)(nil),            // 30: unibus.v1.Restore
-	(*FetchRangeRequest)(nil),  // 31: unibus.v1.FetchRangeRequest
-	(*PageRequest)(nil),        // 32: unibus.v1.PageRequest
-	(*PageExtent)(nil),         // 33: unibus.v1.PageExtent
-	(*FetchRangeResponse)(nil), // 34: unibus.v1.FetchRangeResponse
-	(*RosterEntry)(nil),        // 35: unibus.v1.RosterEntry
-	(*RoomRef)(nil),            // 36: unibus.v1.RoomRef
-	(*Room)(nil),               // 37: unibus.v1.Room
+	(UploadChange_Action)(0),   // 1: unibus.v1.UploadChange.Action
+	(*Header)(nil),             // 2: unibus.v1.Header
+	(*OutgoingMessage)(nil),    // 3: unibus.v1.OutgoingMessage
+	(*Upload)(nil),             // 4: unibus.v1.Upload
+	(*UploadChange)(nil),       // 5: unibus.v1.UploadChange
+	(*MessageId)(nil),          // 6: unibus.v1.MessageId
+	(*ContentDigest)(nil),      // 7: unibus.v1.ContentDigest
+	(*FoundId)(nil),            // 8: unibus.v1.FoundId
+	(*Blob)(nil),               // 9: unibus.v1.Blob
+	(*PartRun)(nil),            // 10: unibus.v1.PartRun
+	(*SealedBody)(nil),         // 11: unibus.v1.SealedBody
+	(*SealedContent)(nil),      // 12: unibus.v1.SealedContent
+	(*PublishRequest)(nil),     // 13: unibus.v1.PublishRequest
+	(*PublishOutcome)(nil),     // 14: unibus.v1.PublishOutcome
+	(*Stored)(nil),             // 15: unibus.v1.Stored
+	(*Accepted)(nil),           // 16: unibus.v1.Accepted
+	(*Reject)(nil),             // 17: unibus.v1.Reject
+	(*PublishResponse)(nil),    // 18: unibus.v1.PublishResponse
+	(*Failure)(nil),            // 19: unibus.v1.Failure
+	(*Delivery)(nil),           // 20: unibus.v1.Delivery
+	(*StoredMessage)(nil),      // 21: unibus.v1.StoredMessage
+	(*Position)(nil),           // 22: unibus.v1.Position
+	(*RoomPosition)(nil),       // 23: unibus.v1.RoomPosition
+	(*StartFrom)(nil),          // 24: unibus.v1.StartFrom
+	(*Latest)(nil),             // 25: unibus.v1.Latest
+	(*Earliest)(nil),           // 26: unibus.v1.Earliest
+	(*SubscribeRequest)(nil),   // 27: unibus.v1.SubscribeRequest
+	(*RequestSelector)(nil),    // 28: unibus.v1.RequestSelector
+	(*SubscribeResponse)(nil),  // 29: unibus.v1.SubscribeResponse
+	(*DeliveryBatch)(nil),      // 30: unibus.v1.DeliveryBatch
+	(*CaughtUp)(nil),           // 31: unibus.v1.CaughtUp
+	(*Heartbeat)(nil),          // 32: unibus.v1.Heartbeat
+	(*Restore)(nil),            // 33: unibus.v1.Restore
+	(*FetchRangeRequest)(nil),  // 34: unibus.v1.FetchRangeRequest
+	(*PageRequest)(nil),        // 35: unibus.v1.PageRequest
+	(*PageExtent)(nil),         // 36: unibus.v1.PageExtent
+	(*FetchRangeResponse)(nil), // 37: unibus.v1.FetchRangeResponse
+	(*RosterEntry)(nil),        // 38: unibus.v1.RosterEntry
+	(*RoomRef)(nil),            // 39: unibus.v1.RoomRef
+	(*Room)(nil),               // 40: unibus.v1.Room
 }
 var file_unibus_v1_message_proto_depIdxs = []int32{
-	1,  // 0: unibus.v1.OutgoingMessage.headers:type_name -> unibus.v1.Header
-	3,  // 1: unibus.v1.OutgoingMessage.id:type_name -> unibus.v1.MessageId
-	19, // 2: unibus.v1.OutgoingMessage.reply_to:type_name -> unibus.v1.Position
-	4,  // 3: unibus.v1.MessageId.digest:type_name -> unibus.v1.ContentDigest
-	7,  // 4: unibus.v1.FoundId.runs:type_name -> unibus.v1.PartRun
-	0,  // 5: unibus.v1.FoundId.content:type_name -> unibus.v1.ContentMatch
-	7,  // 6: unibus.v1.Blob.parts:type_name -> unibus.v1.PartRun
-	2,  // 7: unibus.v1.PublishRequest.messages:type_name -> unibus.v1.OutgoingMessage
-	3,  // 8: unibus.v1.PublishRequest.find_ids:type_name -> unibus.v1.MessageId
-	12, // 9: unibus.v1.PublishOutcome.stored:type_name -> unibus.v1.Stored
-	12, // 10: unibus.v1.PublishOutcome.duplicate:type_name -> unibus.v1.Stored
-	14, // 11: unibus.v1.PublishOutcome.reject:type_name -> unibus.v1.Reject
-	13, // 12: unibus.v1.PublishOutcome.accepted:type_name -> unibus.v1.Accepted
-	11, // 13: unibus.v1.PublishResponse.outcomes:type_name -> unibus.v1.PublishOutcome
-	16, // 14: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
-	5,  // 15: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
-	18, // 16: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
-	35, // 17: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
-	18, // 18: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
-	1,  // 19: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
-	22, // 20: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
-	23, // 21: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
-	21, // 22: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
-	20, // 23: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
-	19, // 24: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
-	25, // 25: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
-	27, // 26: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
-	28, // 27: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
-	29, // 28: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
-	27, // 29: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
-	17, // 30: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
-	20, // 31: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
-	30, // 32: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
-	20, // 33: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
-	36, // 34: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
-	32, // 35: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
-	21, // 36: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
-	19, // 37: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
-	37, // 38: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
-	17, // 39: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
-	33, // 40: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
-	10, // 41: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
-	10, // 42: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
-	24, // 43: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
-	31, // 44: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
-	15, // 45: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
-	15, // 46: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
-	26, // 47: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
-	34, // 48: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
-	45, // [45:49] is the sub-list for method output_type
-	41, // [41:45] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	2,  // 0: unibus.v1.OutgoingMessage.headers:type_name -> unibus.v1.Header
+	6,  // 1: unibus.v1.OutgoingMessage.id:type_name -> unibus.v1.MessageId
+	22, // 2: unibus.v1.OutgoingMessage.reply_to:type_name -> unibus.v1.Position
+	4,  // 3: unibus.v1.OutgoingMessage.upload:type_name -> unibus.v1.Upload
+	4,  // 4: unibus.v1.UploadChange.upload:type_name -> unibus.v1.Upload
+	1,  // 5: unibus.v1.UploadChange.action:type_name -> unibus.v1.UploadChange.Action
+	7,  // 6: unibus.v1.MessageId.digest:type_name -> unibus.v1.ContentDigest
+	10, // 7: unibus.v1.FoundId.runs:type_name -> unibus.v1.PartRun
+	0,  // 8: unibus.v1.FoundId.content:type_name -> unibus.v1.ContentMatch
+	10, // 9: unibus.v1.Blob.parts:type_name -> unibus.v1.PartRun
+	3,  // 10: unibus.v1.PublishRequest.messages:type_name -> unibus.v1.OutgoingMessage
+	6,  // 11: unibus.v1.PublishRequest.find_ids:type_name -> unibus.v1.MessageId
+	5,  // 12: unibus.v1.PublishRequest.upload_change:type_name -> unibus.v1.UploadChange
+	15, // 13: unibus.v1.PublishOutcome.stored:type_name -> unibus.v1.Stored
+	15, // 14: unibus.v1.PublishOutcome.duplicate:type_name -> unibus.v1.Stored
+	17, // 15: unibus.v1.PublishOutcome.reject:type_name -> unibus.v1.Reject
+	16, // 16: unibus.v1.PublishOutcome.accepted:type_name -> unibus.v1.Accepted
+	14, // 17: unibus.v1.PublishResponse.outcomes:type_name -> unibus.v1.PublishOutcome
+	19, // 18: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
+	8,  // 19: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
+	21, // 20: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
+	38, // 21: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
+	21, // 22: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
+	2,  // 23: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
+	25, // 24: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
+	26, // 25: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
+	24, // 26: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
+	23, // 27: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
+	22, // 28: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
+	28, // 29: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
+	30, // 30: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
+	31, // 31: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
+	32, // 32: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
+	30, // 33: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
+	20, // 34: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
+	23, // 35: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
+	33, // 36: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
+	23, // 37: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
+	39, // 38: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
+	35, // 39: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
+	24, // 40: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
+	22, // 41: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
+	40, // 42: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
+	20, // 43: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
+	36, // 44: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
+	13, // 45: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
+	13, // 46: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
+	27, // 47: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
+	34, // 48: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
+	18, // 49: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
+	18, // 50: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
+	29, // 51: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
+	37, // 52: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
+	49, // [49:53] is the sub-list for method output_type
+	45, // [45:49] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_message_proto_init() }
@@ -3291,32 +3503,32 @@ func file_unibus_v1_message_proto_init() {
 		return
 	}
 	file_unibus_v1_room_proto_init()
-	file_unibus_v1_message_proto_msgTypes[7].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[10].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[9].OneofWrappers = []any{}
+	file_unibus_v1_message_proto_msgTypes[12].OneofWrappers = []any{
 		(*PublishOutcome_Stored)(nil),
 		(*PublishOutcome_Duplicate)(nil),
 		(*PublishOutcome_Reject)(nil),
 		(*PublishOutcome_Accepted)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[16].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[18].OneofWrappers = []any{
 		(*Delivery_Message)(nil),
 		(*Delivery_Roster)(nil),
 		(*Delivery_Part)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[20].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[22].OneofWrappers = []any{
 		(*StartFrom_Latest)(nil),
 		(*StartFrom_Earliest)(nil),
 		(*StartFrom_Sequence)(nil),
 		(*StartFrom_TimeMs)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[23].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[25].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[25].OneofWrappers = []any{}
+	file_unibus_v1_message_proto_msgTypes[27].OneofWrappers = []any{
 		(*SubscribeResponse_Batch)(nil),
 		(*SubscribeResponse_CaughtUp)(nil),
 		(*SubscribeResponse_Heartbeat)(nil),
 		(*SubscribeResponse_Ephemeral)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[31].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[33].OneofWrappers = []any{
 		(*PageRequest_From)(nil),
 		(*PageRequest_Position)(nil),
 	}
@@ -3325,8 +3537,8 @@ func file_unibus_v1_message_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_message_proto_rawDesc), len(file_unibus_v1_message_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   34,
+			NumEnums:      2,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
