@@ -3,6 +3,8 @@
 import asyncio
 import contextvars
 import io
+import json
+import time
 
 import pytest
 from support import TIMEOUT, ctl, in_loop, raises, wait_until
@@ -41,6 +43,79 @@ def test_a_batch_settles_each_job_once_and_acknowledges_the_rest(room: Room) -> 
     assert (first.message.body, first.reason, first.deliveries, second.message.body) == (b"1", "bad", 1, b"2")
     assert [consumer.drop_dead([]), consumer.drop_dead([first.sequence]), consumer.retry_dead()] == [0, 1, 1]
     assert list(consumer.dead_letters()) == []
+
+
+@pytest.mark.parametrize("order", [iter, reversed])
+def test_a_settling_loop_that_is_left_early_releases_the_jobs_that_it_has_not_reached(plain: Room, order) -> None:
+    consumer = consumer_with(plain, 5)
+
+    with consumer.fetch(10, wait=30) as batch:
+        jobs = order(batch)
+        batch.ack(next(jobs))
+        next(jobs)
+
+    with consumer.fetch(10, wait=30) as rest:
+        expected = [b"2", b"3", b"4"] if order is iter else [b"0", b"1", b"2"]
+        assert [(job.body, job.deliveries) for job in rest] == [(body, 1) for body in expected]
+
+
+@pytest.mark.parametrize("use", ["peek", "whole loop", "index"])
+def test_any_other_batch_acknowledges_the_rest(plain: Room, use: str) -> None:
+    consumer = consumer_with(plain, 3)
+
+    with consumer.fetch(10, wait=30) as batch:
+        if use == "peek":
+            next(iter(batch))
+        elif use == "whole loop":
+            batch.ack([job for job in batch if job.body == b"0"])
+        else:
+            assert batch[0] in batch
+            batch.ack(batch[0])
+
+    assert consumer.backlog() == unibus.Backlog(undelivered=0, running=0, waiting=0, dead=0)
+
+
+@in_loop
+async def test_a_fetch_that_is_cancelled_before_the_program_has_its_jobs_uses_up_no_delivery(plain: Room) -> None:
+    async with unibus.connect() as bus:
+        consumer = bus.consumer(plain.subject, "w", deliveries_max=1, ack_wait=600)
+        await consumer.ensure()
+        plain.publish("job")
+        fetching = asyncio.ensure_future(consumer.fetch(1, wait=30))
+        await asyncio.sleep(0)
+
+        # The loop stands still while the library takes the job and hands it over.
+        wait_until(lambda: plain.consumer("w").backlog().running)
+        time.sleep(0.5)  # noqa: ASYNC251
+        fetching.cancel()
+        await asyncio.wait([fetching])
+
+        async with consumer.fetch(1, wait=30) as batch:
+            assert (fetching.cancelled(), [(job.body, job.deliveries) for job in batch]) == (True, [(b"job", 1)])
+
+
+def test_a_program_creates_a_work_queue_with_retention_and_a_limit_of_unacknowledged_jobs(bus: unibus.sync.Bus) -> None:
+    retention = unibus.Retention(age=3600, bytes=1 << 20, messages=100)
+    room = bus.ensure_room("test.queue", retention=retention, work_queue=True)
+
+    info = json.loads(ctl("room", "info", room.subject, "--json"))
+    limits = {"max_age_ms": 3_600_000, "max_bytes": 1 << 20, "max_messages": 100, "until_acked": True}
+    assert info["policy"]["retention"] == limits
+    assert bus.ensure_room(room.subject, retention=retention).subject == room.subject
+    with raises("ALREADY_EXISTS"):
+        bus.ensure_room(room.subject, retention=retention, work_queue=False)
+    with raises("ALREADY_EXISTS"):
+        bus.ensure_room(room.subject, retention=unibus.Retention(age=3600))
+    with raises("INVALID", "retention.bytes"):
+        bus.ensure_room(room.subject, retention=unibus.Retention(bytes=0))
+    with pytest.raises(TypeError, match="unibus.Retention"):
+        bus.ensure_room(room.subject, retention={"bytes": 1})
+
+    room.consumer("w", start="latest", unacked_max=2).ensure()
+    for body in "abc":
+        room.publish(body)
+    with room.consumer("w").fetch(3, wait=30) as batch:
+        assert [job.body for job in batch] == [b"a", b"b"]
 
 
 def test_an_exception_fails_the_open_jobs_of_a_batch_with_its_type_only(room: Room) -> None:
@@ -90,6 +165,28 @@ def test_a_file_above_the_limit_fails_its_job_and_its_dead_letter_has_the_conten
     assert [dead.message.body for dead in consumer.dead_letters()] == [b"content"]
     with raises("INVALID", "found 7 bytes, expected at most 6"):
         _ = next(consumer.dead_letters(content_max=6)).message.body
+
+
+def test_a_job_has_its_file_by_default_and_a_larger_one_raises_unless_the_handler_has_checked(plain: Room) -> None:
+    size = (25 << 20) + 1
+    plain.put_file(io.BytesIO(b"content"), name="small")
+    plain.put_file(io.BytesIO(bytes(size)), name="large")
+
+    def jobs_of(name: str, **options: int) -> list[unibus.Job]:
+        jobs = []
+        plain.consumer(name).run(jobs.append, until_empty=True, **options)
+        return jobs
+
+    small, large = jobs_of("default")
+    assert small.body == b"content"
+    with raises("INVALID", f"found {size} bytes"):
+        _ = large.body
+    assert (large.file.size, large.body) == (size, b"")
+
+    _, large = jobs_of("limited", content_max=7)
+    with raises("INVALID", "expected at most 7"):
+        _ = (large.file, large.body)
+    assert [(job.file.name, job.body) for job in jobs_of("off", content_max=0)] == [("small", b""), ("large", b"")]
 
 
 def test_a_misplaced_bundle_and_an_unshared_consumer_are_explained(unibus_sandbox: Sandbox) -> None:
@@ -159,7 +256,7 @@ def test_all_values_of_a_repeated_header_are_readable(plain: Room) -> None:
 
 
 async def store_batch(consumer, insert_rows):
-    async with consumer.fetch(100, wait=5, content_max=25 << 20) as batch:
+    async with consumer.fetch(100, wait=5) as batch:
         await insert_rows([job.body for job in batch])
 
 

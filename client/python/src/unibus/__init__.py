@@ -18,7 +18,7 @@ from ._errors import Cut, DeadLetter, Error, RetryIn, ServiceError, UncheckedBod
 from ._locks import Lock
 from ._monitor import ConnectionEvent, Health, Stats
 from ._state import State, Watch
-from ._values import Ack, File, Job, Member, Message, Reply, Response, StoredFile
+from ._values import Ack, File, Job, Member, Message, Reply, Response, Retention, StoredFile
 
 __all__ = [
     "Ack",
@@ -46,6 +46,7 @@ __all__ = [
     "Reply",
     "Resealed",
     "Response",
+    "Retention",
     "RetryIn",
     "Room",
     "Schedule",

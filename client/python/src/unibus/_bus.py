@@ -19,7 +19,7 @@ from ._loop import LoopConnection
 from ._monitor import ConnectionEvent, ConnectionState, Health, Monitor, Stats, error_of
 from ._requests import Start, count, encode, milliseconds, pairs, to_bytes
 from ._state import State
-from ._values import Ack, Body, File, Headers, Member, Message, Reply, Response, Role, StoredFile
+from ._values import Ack, Body, File, Headers, Member, Message, Reply, Response, Retention, Role, StoredFile
 
 if TYPE_CHECKING:
     from .opentelemetry import Tracing
@@ -115,13 +115,20 @@ class Bus(Resource):
         signed: bool = False,
         share_history: bool = False,
         private: bool = False,
+        retention: Retention | None = None,
+        work_queue: bool | None = None,
     ) -> Room:
-        """Creates a room unless it exists. An existing room with another policy is refused.
+        """Creates a room unless it exists. An existing room with another policy or `retention` is refused.
 
-        A `private` room does not get the cluster's spare admin, who could read it.
+        A `private` room does not get the cluster's spare admin, who could read it. A `work_queue` deletes each job that
+        all its consumers have finished. Without that option, a new room is none, and an existing one may be either.
         """
         policy = {"encrypted": encrypted, "stored": stored, "signed": signed, "share_history": share_history}
-        fields, _ = await self._connection.call(encode("ensure_room", room=subject, private=private, **policy))
+        limits = _requests.retention(retention)
+        request = encode(
+            "ensure_room", room=subject, private=private, retention=limits, work_queue=work_queue, **policy
+        )
+        fields, _ = await self._connection.call(request)
         return Room(self._connection, fields)
 
     async def rooms(self, filter: str | None = None) -> list[Room]:
@@ -147,16 +154,18 @@ class Bus(Resource):
         ack_wait: float | None = None,
         retry: float | None = None,
         deliveries_max: int | None = None,
+        unacked_max: int | None = None,
         rate: str | None = None,
     ) -> Consumer:
         """Describes a work queue over all rooms that match a filter. `run` creates it at `start` unless it exists.
 
         An existing consumer keeps its position, and the settings that are not given here. `rate`, such as "10/s"
         or "600/m", limits the deliveries in each room for all workers together, and "none" removes the limit.
+        `unacked_max` limits the unacknowledged jobs in each room, also for all workers together.
 
         `owner` names the user who has shared the consumer. Such a consumer is neither created nor changed.
         """
-        settings = _requests.consumer_settings(start, key, ack_wait, retry, deliveries_max, rate)
+        settings = _requests.consumer_settings(start, key, ack_wait, retry, deliveries_max, unacked_max, rate)
         return Consumer(self._connection, {"filter": filter, "consumer": name, "owner": owner}, settings)
 
     @property
@@ -303,10 +312,11 @@ class Room:
         ack_wait: float | None = None,
         retry: float | None = None,
         deliveries_max: int | None = None,
+        unacked_max: int | None = None,
         rate: str | None = None,
     ) -> Consumer:
         """Describes a work queue of the room, as `Bus.consumer` does."""
-        settings = _requests.consumer_settings(start, key, ack_wait, retry, deliveries_max, rate)
+        settings = _requests.consumer_settings(start, key, ack_wait, retry, deliveries_max, unacked_max, rate)
         names = {"filter": self.subject, "consumer": name, "owner": owner, "pinned": self._to}
         return Consumer(self._connection, names, settings)
 

@@ -87,6 +87,9 @@ class Task(Protocol):
 
     async def run(self, call_handler: Callable[[Task], Awaitable[object]]) -> None: ...
 
+    def settle_cancelled(self) -> None:
+        """Reports that a cancelled handler has ended, so that its job or key may run again in this worker."""
+
 
 class Pool(ABC):
     """Runs the handlers of one worker or service side by side, and drains its call once `stop` is set."""
@@ -102,7 +105,7 @@ class Pool(ABC):
 
     @abstractmethod
     def abandon(self, task: int) -> None:
-        """Gives up a handler that has exceeded its timeout."""
+        """Gives up a handler that has exceeded its timeout or lost its job. Its task is settled when it ends."""
 
     @abstractmethod
     async def close(self) -> None: ...

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from types import EllipsisType
@@ -75,13 +75,17 @@ class Consumer:
         `RetryIn` chooses the delay of that retry, and `DeadLetter` gives the job up.
 
         After `stop` is set, the running handlers finish and the call returns.
-        `until_empty` waits for retries and for the rate, and raises if a job that waits for its key is left.
+        `until_empty` waits for retries and for the consumer's limits. It raises if a job is left that waits for its
+        key, or that a paused consumer has not delivered.
         `prefetch` is the number of jobs to fetch ahead. `in_order` takes the jobs of a room one at a time, in order.
-        A job that is a file of at most `content_max` bytes has the content as its body; by default only a hook does.
-        Reading the body of a file above that limit raises. With 0, no file is loaded.
 
-        With asyncio, cancelling the call cancels the handlers, whose jobs are delivered again. In `unibus.sync`,
-        handlers run in threads, which nothing can interrupt, so one that exceeds `timeout` runs on beside its retry.
+        A job that is a file of at most `content_max` bytes, by default 25 MiB, has the content as its body. Reading the
+        body raises if the file is larger or its download has failed. Without `content_max`, it is empty instead for a
+        handler that has looked at `file`, unless the job is a webhook. With 0, no file is loaded.
+
+        With asyncio, a handler is cancelled if it exceeds `timeout`, if its job is lost to another worker, or if the
+        call is cancelled. In `unibus.sync`, handlers run in threads, which nothing can interrupt. Until such a handler
+        has ended, this worker starts neither its job again nor another one with the same key.
         """
         request = encode(
             "work",
@@ -92,6 +96,7 @@ class Consumer:
             prefetch=_requests.count("prefetch", prefetch, 0),
             in_order=in_order,
             content_max=_requests.count("content_max", content_max, 0),
+            settles_abandoned=True,
         )
         await run_handlers(self._connection, request, handler, stop, ready, self._names["consumer"])
 
@@ -101,6 +106,7 @@ class Consumer:
         """Fetches up to `count` jobs, at most 256. The batch is empty if no job has come within `wait`.
 
         The leases of the jobs are renewed for up to `timeout`. `content_max` is that of `run`.
+        A fetch that is cancelled or interrupted uses up no delivery.
         """
         request = encode(
             "fetch",
@@ -122,6 +128,8 @@ class Consumer:
                 elif "warning" in item[0]:
                     log_warning(item[0]["warning"])
         except BaseException:
+            # The library may have handed jobs over already, and would count their deliveries.
+            items.stream.drain()
             items.close()
             raise
         return Batch(self._connection, items, tasks)
@@ -177,6 +185,23 @@ class JobSequence(Sequence[Job]):
     """The jobs of a batch, including the settled ones."""
 
     _jobs: list[Job]
+    _yielded: set[Job]
+    """The jobs that an iteration has given to the program."""
+
+    def __iter__(self) -> Iterator[Job]:
+        return self._noting(self._jobs)
+
+    def __reversed__(self) -> Iterator[Job]:
+        return self._noting(reversed(self._jobs))
+
+    def _noting(self, jobs: Iterable[Job]) -> Iterator[Job]:
+        for job in jobs:
+            self._yielded.add(job)
+            yield job
+
+    def __contains__(self, job: object) -> bool:
+        # The inherited method would count as an iteration that was left early.
+        return job in self._jobs
 
     def __len__(self) -> int:
         return len(self._jobs)
@@ -202,6 +227,9 @@ class Batch(JobSequence, Resource):
 
     Leaving a `with` block settles the open jobs as the end of a handler would. They also fail if the block is
     cancelled, or if nothing refers to this object any more. Ctrl-C, `SystemExit` and closing the bus release them.
+    If the program has settled single jobs and has left its loop over the batch early, the jobs that no loop has
+    reached are released instead of acknowledged.
+
     If the cluster does not confirm a call, its jobs are no longer open, and may be delivered again.
     """
 
@@ -209,6 +237,7 @@ class Batch(JobSequence, Resource):
         self._connection = connection
         self._items = items
         self._jobs = list(tasks)
+        self._yielded = set()
         self._open = tasks
         weakref.finalize(self, _warn_of_unsettled, tasks).atexit = False
 
@@ -255,10 +284,16 @@ class Batch(JobSequence, Resource):
             raise Error("INVALID", f"settle a batch: {job!r} is settled already, or belongs to another batch")
         return self._open[job]
 
+    async def _finish(self) -> None:
+        """Acknowledges the open jobs, except those that a loop which settles its jobs has not reached."""
+        if self._yielded and len(self._open) < len(self._jobs):
+            await self.release([job for job in self._open if job not in self._yielded])
+        await self.ack()
+
     async def _leave(self, error: BaseException | None, timeout: float | None) -> None:
         try:
             if error is None:
-                await self.ack()
+                await self._finish()
             elif isinstance(error, (KeyboardInterrupt, SystemExit)):
                 await self._settle(..., {"outcome": "release"}, timeout)
             else:

@@ -240,8 +240,9 @@ class Stream:
         self.send(b'{"op":"write"}' if piece else b'{"op":"finish"}', piece)
 
     def drain(self) -> None:
-        """Lets a worker or service end once its running handlers have."""
-        self.send(b'{"op":"drain"}')
+        """Lets a worker or service end once its running handlers have, or makes a fetch release its jobs."""
+        if not self._engine.is_inherited():
+            self.send(b'{"op":"drain"}')
 
     def forget(self) -> None:
         """Ends a call that has no reader any more. A finalizer may call it on any thread."""

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import math
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -17,22 +18,36 @@ from ._values import Message, Response, job_of
 
 # Seconds after a request in which its caller's next one may arrive directly.
 DIRECT_WINDOW = 1.5
+# The nodes keep only the beginning of a reason, and refuse a call that is too large.
+REASON_CHARS_MAX = 1000
 
 
 def log_warning(fields: Fields) -> None:
-    """Logs jobs or requests that do not reach the handler."""
+    """Logs a warning of the library, such as one of a job that is unreadable or lost."""
     log.warning("%s", Error(**fields))
+
+
+def verdict_of(error: BaseException) -> DeadLetter | RetryIn | None:
+    """Returns the handler's decision on its job, which may be a group of one kind. The longest retry delay wins."""
+    if sys.version_info >= (3, 11) and isinstance(error, BaseExceptionGroup):  # noqa: F821
+        verdicts = [verdict_of(inner) for inner in error.exceptions]
+        if all(isinstance(verdict, DeadLetter) for verdict in verdicts):
+            return verdicts[0]
+        retries = [verdict for verdict in verdicts if isinstance(verdict, RetryIn)]
+        return max(retries, key=lambda retry: retry.seconds) if len(retries) == len(verdicts) else None
+    return error if isinstance(error, (DeadLetter, RetryIn)) else None
 
 
 def outcome_of(error: BaseException, is_job: bool = True) -> Fields:
     """Returns the fields that settle a failed task."""
-    if not is_job or not isinstance(error, (DeadLetter, RetryIn)):
+    verdict = verdict_of(error) if is_job else None
+    if verdict is None:
         # The text of an error may quote an encrypted message.
         return {"outcome": "failed", "reason": type(error).__name__}
-    reason = str(error).encode(errors="replace").decode()
-    if isinstance(error, DeadLetter):
+    reason = str(verdict)[:REASON_CHARS_MAX].encode(errors="replace").decode()
+    if isinstance(verdict, DeadLetter):
         return {"outcome": "dead", "reason": reason}
-    return {"outcome": "failed", "reason": reason, "delay_ms": math.ceil(error.seconds * 1000)}
+    return {"outcome": "failed", "reason": reason, "delay_ms": math.ceil(verdict.seconds * 1000)}
 
 
 class Delivery:
@@ -60,6 +75,10 @@ class Delivery:
             if not isinstance(error, Exception):
                 raise
 
+    def settle_cancelled(self) -> None:
+        # The library ignores this if the handler has reported a result of its own.
+        self._stream.send(encode("settle", task=self.id, **outcome_of(asyncio.CancelledError())))
+
     def _success(self, returned: Any) -> tuple[bytes, bytes]:
         """Returns the input that acknowledges the job or answers the request. Raises if `returned` is unusable."""
         done = b'{"op":"settle","task":%d,"outcome":"done"}' % self.id
@@ -78,10 +97,11 @@ class Delivery:
     def _fail(self, error: BaseException) -> None:
         outcome = outcome_of(error, self._is_job)
         reason = outcome["reason"]
-        if self._is_job and isinstance(error, DeadLetter):
+        if outcome["outcome"] == "dead":
             log.warning("%r is given up as a dead letter: %s", self.message, reason)
-        elif self._is_job and isinstance(error, RetryIn):
-            log.warning("the handler of %r asks for a retry in %s s: %s", self.message, error.seconds, reason)
+        elif "delay_ms" in outcome:
+            seconds = outcome["delay_ms"] / 1000
+            log.warning("the handler of %r asks for a retry in %g s: %s", self.message, seconds, reason)
         else:
             log.error("the handler of %r has failed", self.message, exc_info=error)
         self._stream.send(encode("settle", task=self.id, **outcome))

@@ -233,11 +233,13 @@ class TaskPool(Pool):
     def abandon(self, task: int) -> None:
         if task in self._running:
             late = self._cancel(task)
-            log.warning("the handler of %s has exceeded its timeout, and is cancelled", late.get_name())
+            log.warning("the handler of %s has exceeded its timeout or lost its job, and is cancelled", late.get_name())
 
     def _cancel(self, id: int) -> asyncio.Task[None]:
         task, running = self._running.pop(id)
         task.is_cancelled = True
+        # A coroutine that is cancelled before its first step runs none of its code, and so cannot report its own end.
+        running.add_done_callback(lambda _: task.settle_cancelled())
         running.cancel()
         return running
 

@@ -8,7 +8,7 @@ from typing import Literal
 
 from ._engine import Fields
 from ._errors import Error
-from ._values import EPOCH, Body, Headers
+from ._values import EPOCH, Body, Headers, Retention
 
 Start = Literal["earliest", "latest"] | int | datetime
 
@@ -82,12 +82,25 @@ def subscribe(filter: str, start: Start, after: str | None, until_end: bool, pin
     return encode("subscribe", filter=filter, start=position(start), after=after, until_end=until_end, pinned=pinned)
 
 
+def retention(limits: Retention | None) -> Fields | None:
+    if limits is None:
+        return None
+    if not isinstance(limits, Retention):
+        raise TypeError(f"retention is of type {type(limits).__name__}; expected a unibus.Retention")
+    return {
+        "age_ms": milliseconds("retention.age", limits.age),
+        "bytes": count("retention.bytes", limits.bytes),
+        "messages": count("retention.messages", limits.messages),
+    }
+
+
 def consumer_settings(
     start: Start,
     key: str | None,
     ack_wait: float | None,
     retry: float | None,
     deliveries_max: int | None,
+    unacked_max: int | None,
     rate: str | None,
 ) -> Fields:
     if rate is not None and not isinstance(rate, str):
@@ -98,5 +111,6 @@ def consumer_settings(
         "ack_wait_ms": milliseconds("ack_wait", ack_wait),
         "retry_ms": milliseconds("retry", retry),
         "deliveries_max": count("deliveries_max", deliveries_max),
+        "unacked_max": count("unacked_max", unacked_max),
         "rate": rate,
     }

@@ -281,7 +281,8 @@ class ThreadPool(Pool):
 
     def abandon(self, task: int) -> None:
         if late := self._running.get(task):
-            log.warning("the handler of %r has exceeded its timeout, and its result will be ignored", late.message)
+            text = "the handler of %r has exceeded its timeout or lost its job, and its result will be ignored"
+            log.warning(text, late.message)
 
     async def close(self) -> None:
         for _ in range(self._threads):

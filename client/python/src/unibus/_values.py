@@ -16,10 +16,7 @@ Role = Literal["reader", "member", "admin"]
 EPOCH = datetime.fromtimestamp(0, timezone.utc)
 
 # Python shows a warning once for each text and line, so these texts name no message.
-UNCHECKED_FILE = (
-    "the message is a file, so its body is empty; check `file` first and call `get_file`, "
-    "or give the consumer's call a `content_max`"
-)
+UNCHECKED_FILE = "the message is a file, so its body is empty; check `file` first and call `get_file`"
 UNCHECKED_FAILURE = "the service has failed, so the body is no answer; use `Room.call`, or check `failed` first"
 
 
@@ -70,12 +67,23 @@ class Member:
     role: Role
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Retention:
+    """The limits beyond which a room deletes its oldest messages. None means no limit."""
+
+    age: float | None = None
+    """The age of a message, in seconds."""
+    bytes: int | None = None
+    messages: int | None = None
+
+
 class Message:
     """A message of a room. `unibus.testing` constructs messages and jobs for unit tests."""
 
     __slots__ = (
         "_body",
         "_file",
+        "_is_content_optional",
         "_obstacle",
         "_repeated",
         "_room_id",
@@ -109,12 +117,15 @@ class Message:
         self._file = File(**fields["file"]) if "file" in fields else None
         self._obstacle: str | Error | None = UNCHECKED_FILE if self._file and len(body) != self._file.size else None
         """The warning or the error for a program that reads the body."""
+        self._is_content_optional = self._obstacle is not None
+        """True if a look at `file` removes the obstacle, because the program may download the file itself."""
 
     @property
     def body(self) -> bytes:
         """The content. Raises `error` if the message is unreadable.
 
-        The body of a file is empty unless a worker has loaded it, and reading it warns unless `file` was checked.
+        The body of a job that is a file is the file's content, or raises if that is not loaded; see `Consumer.run`.
+        The body of any other file is empty, and reading it warns unless `file` was checked.
         """
         if self.error is not None:
             raise self.error.with_traceback(None)
@@ -127,7 +138,7 @@ class Message:
     @property
     def file(self) -> File | None:
         """The file that `get_file` fetches with this message's sequence, if there is one."""
-        if self._obstacle == UNCHECKED_FILE:
+        if self._is_content_optional:
             self._obstacle = None
         return self._file
 
@@ -170,6 +181,7 @@ class Reply(Message):
         self._failed = failed
         if failed:
             self._obstacle = UNCHECKED_FAILURE
+            self._is_content_optional = False
 
     @property
     def failed(self) -> bool:
@@ -200,3 +212,4 @@ def note_content_error(message: Message, item: Fields) -> None:
     """Makes the body raise if the message's file was to be loaded and is not."""
     if error := item.get("content_error"):
         message._obstacle = Error(**error)
+        message._is_content_optional = item.get("content_optional", False)
