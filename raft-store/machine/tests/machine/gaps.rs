@@ -44,6 +44,18 @@ fn add_jobs(log: &mut Log, alice: &Person, count: usize) {
     log.apply_unchecked(publish(vec![group]));
 }
 
+/// Fetches as a node does, which acknowledges the entries that are no jobs. Returns the lease id and the jobs.
+fn fetch_jobs(log: &mut Log, name: &str, count_max: u32) -> (u64, Vec<u64>) {
+    let (id, entries) = lease(log, name, count_max, 0);
+    let stored = stored(log);
+    let (jobs, others): (Vec<_>, Vec<_>) =
+        entries.iter().map(|(sequence, _)| *sequence).partition(|it| stored.contains(it));
+    for sequence in others {
+        report(log, name, 0, (sequence, 1), Outcome::Ack);
+    }
+    (id, jobs)
+}
+
 /// A queue whose first job is a dead letter, with `batches` of 200 finished jobs behind it.
 fn behind_dead_letter(batches: usize) -> Log {
     let alice = Person::new("alice");
@@ -77,8 +89,8 @@ fn a_replaced_consumer_gets_only_the_unfinished_jobs() {
     log.apply(put("alice", "work", ConsumerSettings::default()));
 
     assert_eq!(consumer(&log).undelivered, 2);
-    let jobs = [lease(&mut log, "work", 9, 0).1, lease(&mut log, "work", 9, 0).1].concat();
-    assert_eq!(jobs, [(1, 1), (402, 1)]);
+    let jobs = [fetch_jobs(&mut log, "work", 9).1, fetch_jobs(&mut log, "work", 9).1].concat();
+    assert_eq!(jobs, [1, 402]);
 }
 
 #[test]
@@ -142,8 +154,8 @@ proptest! {
                     open.iter_mut().for_each(|open| open.extend(first..first + count as u64));
                 }
                 Action::Work(at, outcomes) => {
-                    let (id, jobs) = lease(&mut log, names[at], outcomes.len() as u32, 0);
-                    for ((job, _), outcome) in jobs.into_iter().zip(outcomes).filter(|((job, _), _)| *job > 0) {
+                    let (id, jobs) = fetch_jobs(&mut log, names[at], outcomes.len() as u32);
+                    for (job, outcome) in jobs.into_iter().zip(outcomes) {
                         prop_assert!(open[at].contains(&job), "job {job} was finished or deleted");
                         prop_assert!(report(&mut log, names[at], id, (job, 1), outcome).is_empty());
                         if outcome == Outcome::Ack {
@@ -153,7 +165,10 @@ proptest! {
                 }
                 Action::DiscardDead(at) => {
                     let dead = log.machine.dead_messages(room_id(ROOM), &alice.handle, &names[at].parse().unwrap());
-                    for letter in dead.unwrap() {
+                    // A discarded letter that lies ahead of a rewound consumer is delivered as a new job.
+                    let mut consumers = log.machine.consumers(room_id(ROOM), &alice.handle).into_iter();
+                    let next_sequence = consumers.find(|consumer| consumer.name == names[at]).unwrap().next_sequence;
+                    for letter in dead.unwrap().into_iter().filter(|letter| letter.sequence < next_sequence) {
                         report(&mut log, names[at], 0, (letter.sequence, 1), Outcome::Ack);
                         open[at].remove(&letter.sequence);
                     }
