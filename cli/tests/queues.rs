@@ -54,3 +54,13 @@ fn removing_a_filter_names_the_narrower_ones_that_go_with_it() {
     let said = dev.ok("unibusctl consumer remove 'd.>' w 2>&1");
     assert!(said.contains("consumer w of d.* was removed too"), "{said}");
 }
+
+#[test]
+fn a_file_in_a_work_queue_is_printed_by_a_subscriber_and_a_worker() {
+    let dev = Dev::shared();
+    dev.ok("unibusctl room create jobs --retain work; unibusctl consumer put jobs w; printf content > job");
+    dev.ok("unibusctl blob put jobs job; unibusctl pub jobs message");
+
+    assert_eq!(dev.ok("unibusctl sub jobs --from earliest --until-end --lines"), "content\nmessage\n");
+    assert_eq!(dev.ok("unibusctl consume jobs w --until-empty --lines"), "content\nmessage\n");
+}

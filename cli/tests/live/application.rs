@@ -1,13 +1,15 @@
 //! The parts of the Rust SDK with which an application is tested and watched.
 
-use std::sync::OnceLock;
+use std::future::pending;
+use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
 
 use unibus_client::testing::{self, Sandbox, TestCluster};
 use unibus_client::{
     Comparison, ConnectionChange, ConnectionState, ConsumerSetup, Credentials, ErrorCode, Job, JobError, Message,
-    Reason, Unibus, in_trace,
+    Notice, Reason, RoomSettings, Start, Unibus, WorkerEvent, in_trace, internal,
 };
+use unibus_proto::v1::{ConsumerSettings, RoomPolicy};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -163,4 +165,108 @@ async fn one_replica_too_many_learns_the_setting() {
     let error = tokio::time::timeout(TIMEOUT, refused).await.unwrap();
     assert!(error.message.contains("has 64 connections"), "{error}");
     assert!(error.remedy().unwrap().contains("limits.user_connections"));
+}
+
+/// Returns an observer for a worker, and the receiver of its warnings.
+fn notices() -> (impl FnMut(WorkerEvent) + Send, mpsc::Receiver<Notice>) {
+    let (sender, receiver) = mpsc::channel();
+    let observer = move |event| {
+        if let WorkerEvent::Notice(notice) = event {
+            sender.send(notice).unwrap();
+        }
+    };
+    (observer, receiver)
+}
+
+#[tokio::test]
+async fn the_handler_of_a_lost_job_is_cancelled() {
+    let (bus, room) = bus_with_room(&sandbox()).await;
+    let settings = ConsumerSettings { ack_wait_ms: 3_000, ..Default::default() };
+    bus.ensure_consumer(&room, "w", ConsumerSetup::default().settings(settings)).await.unwrap();
+    let job = bus.publisher(&room).await.unwrap().send("job").await.unwrap().sequence;
+    let (observer, notices) = notices();
+
+    let handler = |job: Job| {
+        let bus = bus.clone();
+        async move {
+            bus.client().reset_consumer(job.message.room_id, &"w".parse().unwrap(), Start::Latest).await.unwrap();
+            pending().await
+        }
+    };
+    let worker = bus.worker(&room, "w").count(1).on_event(observer).run(handler);
+    tokio::time::timeout(TIMEOUT, worker).await.unwrap().unwrap();
+
+    let notices: Vec<_> = notices.try_iter().collect();
+    assert!(matches!(notices[..], [Notice::Lost { sequence, .. }] if sequence == job), "{notices:?}");
+    assert_eq!([bus.stats().jobs_done, bus.stats().jobs_failed], [0, 0]);
+}
+
+#[tokio::test]
+async fn no_job_runs_beside_an_abandoned_handler_of_its_key() {
+    let (bus, room) = bus_with_room(&sandbox()).await;
+    let settings = ConsumerSettings { deliveries_max: 1, ..Default::default() };
+    bus.ensure_consumer(&room, "w", ConsumerSetup::default().key("host").settings(settings)).await.unwrap();
+    let publisher = bus.publisher(&room).await.unwrap();
+    for body in ["hangs", "next"] {
+        publisher.send(Message::new(body).header("Host", "a")).await.unwrap();
+    }
+
+    // The first handler "ends" only when the worker has reported that it holds up a job.
+    let (claims, abandoned) = mpsc::channel();
+    let (events, seen) = mpsc::channel();
+    let blocked = events.clone();
+    let worker = bus.worker(&room, "w").job_timeout(Duration::from_millis(100)).until_done().on_event(move |event| {
+        if let WorkerEvent::Notice(Notice::Blocked { .. }) = event {
+            blocked.send("blocked".into()).unwrap();
+            drop(abandoned.try_recv());
+        }
+    });
+    let run = internal::run_with_claims(worker, |job, claim| {
+        events.send(job.message.body.clone()).unwrap();
+        let hangs = job.message.body == "hangs";
+        if hangs {
+            claims.send(claim.clone()).unwrap();
+        }
+        async move { if hangs { pending().await } else { Ok(()) } }
+    });
+    tokio::time::timeout(TIMEOUT, run).await.unwrap().unwrap();
+
+    assert_eq!(seen.try_iter().collect::<Vec<_>>(), ["hangs", "blocked", "next"]);
+}
+
+#[tokio::test]
+async fn a_drain_of_a_paused_consumer_fails() {
+    let (bus, room) = bus_with_room(&sandbox()).await;
+    bus.ensure_consumer(&room, "w", ConsumerSetup::default()).await.unwrap();
+    let publisher = bus.publisher(&room).await.unwrap();
+    publisher.send("job").await.unwrap();
+    let subject: unibus_proto::subject::Subject = room.parse().unwrap();
+    bus.client().pause_consumer(subject, &"w".parse().unwrap(), true).await.unwrap();
+
+    let error = bus.worker(&room, "w").until_empty().run(refuse).await.unwrap_err();
+
+    assert!(error.code == ErrorCode::Forbidden && error.message.contains("consumer resume"), "{error}");
+}
+
+#[tokio::test]
+async fn a_work_queue_delivers_a_file_and_then_deletes_its_parts() {
+    let sandbox = sandbox();
+    let bus = sandbox.connect("app").await.unwrap();
+    let room = sandbox.subject("files");
+    let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
+    bus.ensure_room_with(&room, RoomSettings::new(policy).until_acked(true)).await.unwrap();
+    bus.ensure_consumer(&room, "w", ConsumerSetup::default()).await.unwrap();
+    let content = vec![7; 600_000];
+    bus.put_file(&room, "job", &content[..]).await.unwrap();
+
+    let job = bus.worker(&room, "w").jobs().unwrap().next().await.unwrap();
+    assert_eq!(bus.content(&job.message, 1 << 20).await.unwrap(), content);
+    job.ack().await.unwrap();
+
+    let emptied = async {
+        while bus.room(&room).await.unwrap().size_bytes > 0 {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, emptied).await.unwrap();
 }

@@ -280,6 +280,6 @@ fn a_work_queue_shares_its_history_only_with_keyrings() {
         "room update jobs.letters --retain work",
     ] {
         let said = node.shell(&format!("u {refused}"));
-        assert!(said.code == Some(1) && said.err.contains("cannot store files"), "{refused}: {said:?}");
+        assert!(said.code == Some(1) && said.err.contains("would delete it"), "{refused}: {said:?}");
     }
 }

@@ -155,7 +155,7 @@ impl RoomSettings {
             .is_some_and(|room| room.policy.is_some_and(|old| old.share_history) && room.until_acked && !room.keyrings);
         if conflicts && !conflicted {
             let message = "a forward-secret room shares its history as a file of keys, but a work queue (`--retain \
-                           work`) cannot store files; use keyrings, or give up either the shared history or the work \
+                           work`) would delete it; use keyrings, or give up either the shared history or the work \
                            retention";
             return Err(Error::new(ErrorCode::Invalid, message));
         }

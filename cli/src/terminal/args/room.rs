@@ -283,9 +283,8 @@ pub struct RetainArgs {
     /// With `work`, the room is a work queue: a message is deleted once every consumer has acknowledged it. With `all`,
     /// messages are kept after they are acknowledged
     ///
-    /// With `--retain work`, messages are deleted strictly from oldest to newest. An unacknowledged message, a dead
-    /// letter or a paused consumer therefore blocks the deletion of all later messages. If the room has no consumers,
-    /// `--retain work` deletes nothing. A room with this setting cannot store files (`blob put`).
+    /// With `--retain work`, a paused consumer keeps all messages that it has not reached, and a room without consumers
+    /// deletes nothing.
     #[arg(long = "retain", value_name = "work|all", value_parser = parse::retain_work)]
     pub retain_work: Option<bool>,
     /// Delete messages that are older than this, such as 90m or 7d; `none` removes the limit

@@ -70,8 +70,8 @@ pub struct SubArgs {
 
     /// Write only the message bodies, without metadata
     ///
-    /// With --raw, messages that cannot be decrypted are skipped. The command reports them on standard error and exits
-    /// with code 3.
+    /// For a file, --raw writes its content. Messages and files that cannot be read are skipped. The command reports them
+    /// on standard error and exits with code 3.
     #[arg(long)]
     pub raw: bool,
 

@@ -177,7 +177,7 @@ impl<P: Platform> Sealer<P> {
             let subject = &found.subject;
             let message = format!(
                 "{user} cannot be given the keys of earlier forward-secret messages: they travel as a file, but room \
-                 {subject} is a work queue and cannot store files; run `unibusctl room update {subject} --retain \
+                 {subject} is a work queue and would delete it; run `unibusctl room update {subject} --retain \
                  all`, and then `unibusctl room member share {subject} {user}`"
             );
             return Err(Error::new(ErrorCode::Invalid, message));
