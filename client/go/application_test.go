@@ -96,13 +96,14 @@ func TestClosingABatchAfterItsContextCountsTheDelivery(t *testing.T) {
 
 func TestAFileHasItsContentOrAnError(t *testing.T) {
 	s := newScene(t)
-	ok(s.room.PutFile(s.ctx, "hook", strings.NewReader("event"), WithHeader(gateHeader, "hook/h")))
+	ok(s.room.PutFile(s.ctx, "report", strings.NewReader("event")))
 	bus := s.alice.connect(t, s.liar.option())
 	fetch := func(options ...WorkOption) *Message {
 		return ok(bus.Consumer(s.room.Subject(), unique("w")).Fetch(s.ctx, 1, time.Minute, options...)).Jobs[0]
 	}
 
 	same(t, "loaded", string(ok(fetch().Body())), "event")
+	fails(t, errorOf(fetch().Content(s.ctx, 4)), ErrInvalid, "a file of 5 bytes")
 	fails(t, errorOf(fetch(ContentMax(4)).Body()), ErrInvalid, "a file of 5 bytes, expected at most 4")
 	file := fetch(ContentMax(0))
 	same(t, "content", string(ok(file.Content(s.ctx, 5))), "event")

@@ -23,7 +23,8 @@ const giveBackTimeout = 5 * time.Second
 const failoverTime = 5 * time.Second
 
 // Batch holds jobs whose results the program reports itself. A job is open until it has a result, and the SDK renews
-// its lease meanwhile. A method that is given any other message fails with [ErrInvalid] and changes nothing.
+// its lease meanwhile. A method that is given any other message fails with [ErrInvalid] and changes nothing. The
+// result of a job that was taken from the batch meanwhile is ignored with a warning.
 //
 // Retry, Release and Close also work with a context that has already ended, as in a shutdown, for up to 5 seconds.
 type Batch struct {
@@ -71,8 +72,13 @@ func (c *Consumer) Fetch(ctx context.Context, count int, wait time.Duration, opt
 		return nil, err
 	}
 	if len(b.Jobs) > 0 {
-		b.hold(o.timeout)
+		life := b.hold(o.timeout)
 		b.load(ctx, o)
+		for _, m := range b.Jobs {
+			if m.missing != nil {
+				context.AfterFunc(life, m.watchDownloads())
+			}
+		}
 	}
 	return b, nil
 }
@@ -104,10 +110,10 @@ func (b *Batch) fill(ctx context.Context, w *worker, count int, deadline time.Ti
 	return fault.Ended(ctx)
 }
 
-// hold renews the leases until all jobs have results, the bus is closed, or the timeout is over.
-func (b *Batch) hold(timeout time.Duration) {
+// hold renews the leases until all jobs have results, the bus is closed, or the timeout is over. The returned
+// context ends then.
+func (b *Batch) hold(timeout time.Duration) (life context.Context) {
 	bus := b.lease.bus
-	var life context.Context
 	life, b.end = context.WithTimeout(bus.conn.Life(), timeout)
 	bus.batches.Store(b, nil)
 	go func() {
@@ -117,6 +123,7 @@ func (b *Batch) hold(timeout time.Duration) {
 		defer b.mu.Unlock()
 		clear(b.open)
 	}()
+	return life
 }
 
 func (b *Batch) renew(ctx context.Context) {
@@ -144,8 +151,14 @@ func (b *Batch) load(ctx context.Context, o workOptions) {
 	}
 }
 
-// Ack records that jobs are done. Without jobs it does nothing: to acknowledge all, pass batch.Jobs.
+// Ack records that jobs are done. Without jobs it does nothing: to acknowledge all, pass batch.Jobs. It fails with
+// [ErrInvalid] and changes nothing if only the empty body of a file was read; see [ContentMax].
 func (b *Batch) Ack(ctx context.Context, jobs ...*Message) error {
+	for _, m := range jobs {
+		if err := m.checkContentUsed(); err != nil {
+			return err
+		}
+	}
 	return b.settle(ctx, v1.Settlement_OUTCOME_ACK, 0, "", jobs)
 }
 
@@ -204,7 +217,7 @@ func (b *Batch) settle(
 	if err != nil || len(taken) == 0 {
 		return err
 	}
-	if err := b.lease.report(ctx, result, delayMs, reason, taken...); err != nil {
+	if _, err := b.lease.report(ctx, result, delayMs, reason, taken...); err != nil {
 		return unrepeatable(err, "the batch no longer holds these jobs", "a job without a result is delivered again")
 	}
 	return nil

@@ -26,6 +26,7 @@ import (
 	"unibus/internal/credentials"
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/publish"
 	"unibus/internal/signed"
@@ -68,6 +69,8 @@ type Bus struct {
 	bodyWarnings throttle
 	// batches has a key for each Batch with open jobs.
 	batches sync.Map
+	// unloaded has the place of each held job whose file was not loaded, by its missingContent.
+	unloaded sync.Map
 
 	mu sync.Mutex
 	// rooms holds the rooms in use by id, so that all lookups of a room share one publisher.
@@ -267,6 +270,22 @@ func (b *Bus) lookUp(ctx context.Context, room *v1.RoomRef) (*v1.Room, error) {
 	return answer.GetRoom(), err
 }
 
+// requireLevel fails if a node is below a feature level, and so lacks an ability that a step needs.
+func (b *Bus) requireLevel(ctx context.Context, level uint32, step, ability string) error {
+	status, err := v1.NewClusterServiceClient(b.conn).GetStatus(ctx, &v1.GetStatusRequest{})
+	if err != nil {
+		return fault.Harmless(err)
+	}
+	for _, node := range status.Nodes {
+		if node.Reachable && node.FeatureLevel < level {
+			const problem = "%s: node %s has version %s, which cannot %s; nothing was changed"
+			err := fault.New(fault.VersionSkew, problem, step, node.Name, node.Version, ability)
+			return fault.Advise(err, "upgrade the node first")
+		}
+	}
+	return nil
+}
+
 // Room finds a room and verifies it. It never creates one: the error is [ErrRoomNotFound] if the room does not exist
 // or the user may not read it. For a service or an agent with a root, it is [ErrForbidden] if the room's creator is not
 // entitled to its subject.
@@ -324,7 +343,9 @@ type RoomOption func(*roomOptions)
 
 type roomOptions struct {
 	roomPolicy
-	isPrivate bool
+	retention   retention
+	isWorkQueue bool
+	isPrivate   bool
 }
 
 type roomPolicy struct{ Encrypted, Stored, Signed, ShareHistory bool }
@@ -346,6 +367,7 @@ func Private() RoomOption { return func(o *roomOptions) { o.isPrivate = true } }
 
 // EnsureRoom returns a room, and creates it first if it does not exist. Without options the room is encrypted and
 // stored. The error is [ErrAlreadyExists] if the room exists with other options, or the user may not read it.
+// Without a limit of retention, any retention matches, and without [WorkQueue], so does a work queue.
 //
 // With a root in the credentials, a new room gets the cluster's spare admin, and an existing one is checked as by
 // [Bus.Room]. Repeating a failed call completes it.
@@ -356,6 +378,9 @@ func (b *Bus) EnsureRoom(ctx context.Context, subject string, options ...RoomOpt
 	}
 	if wanted.Signed && wanted.Encrypted {
 		return nil, fault.New(fault.Invalid, "ensure room %s: only a Plaintext room can be Signed", subject)
+	}
+	if err := wanted.checkRetention(subject); err != nil {
+		return nil, err
 	}
 
 	found, err := b.lookUp(ctx, names.BySubject(subject))
@@ -377,7 +402,8 @@ func (b *Bus) EnsureRoom(ctx context.Context, subject string, options ...RoomOpt
 
 // adopt opens an existing room if it has the wanted options.
 func (b *Bus) adopt(ctx context.Context, subject string, found *v1.Room, wanted roomOptions) (*Room, error) {
-	if err := cmp.Or(b.keys.CheckCreator(ctx, subject, found), wanted.compare(subject, found.GetPolicy())); err != nil {
+	difference := cmp.Or(wanted.compare(subject, found.GetPolicy()), wanted.compareRetention(subject, found))
+	if err := cmp.Or(b.keys.CheckCreator(ctx, subject, found), difference); err != nil {
 		return nil, err
 	}
 	room, err := b.open(ctx, subject, found)
@@ -423,7 +449,14 @@ func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*
 			Persist:      wanted.Stored,
 			Sign:         wanted.Signed,
 			ShareHistory: wanted.ShareHistory,
+			Retention:    wanted.retention.wire(),
 		},
+	}
+	if wanted.isWorkQueue {
+		if err := b.requireLevel(ctx, feature.UntilAcked, "create room "+subject, "keep a work queue"); err != nil {
+			return nil, err
+		}
+		e.UntilAcked = new(true)
 	}
 	if wanted.Encrypted {
 		e.Keyrings = new(true)

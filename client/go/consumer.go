@@ -20,6 +20,9 @@ const (
 	ratePeriodMax = 24 * time.Hour
 )
 
+// A consumer has at most this many jobs with its workers.
+const unackedMaxLimit = 1024
+
 // Consumer is a durable work queue on one room or on all rooms of a filter. Any number of workers share it.
 type Consumer struct {
 	bus    *Bus
@@ -39,6 +42,7 @@ type consumerOptions struct {
 	ackWait       time.Duration
 	retryPause    time.Duration
 	deliveriesMax int
+	unackedMax    int
 	rate          *rate
 	start         *v1.StartFrom
 	keyHeader     string
@@ -62,6 +66,10 @@ func RetryPause(pause time.Duration) ConsumerOption {
 func DeliveriesMax(count int) ConsumerOption {
 	return func(o *consumerOptions) { o.deliveriesMax = count }
 }
+
+// UnackedMax sets the number of jobs that all workers together may hold in each room, at most 1,024. The default
+// is 256.
+func UnackedMax(count int) ConsumerOption { return func(o *consumerOptions) { o.unackedMax = count } }
 
 // Rate limits the deliveries in each room to count per period, for all workers together. The count is at most 1,000,000,
 // and the period is 1 second to 24 hours. Rate(0, 0) removes the limit. Below feature level 13, [Consumer.Run] fails with
@@ -123,7 +131,9 @@ func (c *Consumer) check() error {
 	switch {
 	case c.ackWait < 0 || c.retryPause < 0 || c.deliveriesMax < 0:
 		return fault.New(fault.Invalid, "consumer %s: found a negative setting, expected positive ones", c.name)
-	case isShared && (hasSettings || c.rate != nil || c.keyHeader != ""):
+	case c.unackedMax < 0 || c.unackedMax > unackedMaxLimit:
+		return fault.New(fault.Invalid, "consumer %s: UnackedMax is %d, expected 1 to 1,024", c.name, c.unackedMax)
+	case isShared && (hasSettings || c.unackedMax != 0 || c.rate != nil || c.keyHeader != ""):
 		err := fault.New(fault.Invalid, "consumer %s: found a setting, which only the owner's workers can make", c.name)
 		return fault.Advise(err, "leave the option out; the settings of the owner hold for all workers")
 	case c.start != earliest && c.start != latest && !names.IsSubject(c.filter):
@@ -167,6 +177,7 @@ func (c *Consumer) create(ctx context.Context) (*Room, error) {
 		AckWaitMs:     uint64(c.ackWait.Milliseconds()),
 		RetryMs:       uint64(c.retryPause.Milliseconds()),
 		DeliveriesMax: uint32(c.deliveriesMax),
+		UnackedMax:    uint32(c.unackedMax),
 	}
 	switch _, _, isShared := c.parts(); {
 	case isShared:
@@ -205,16 +216,8 @@ func (c *Consumer) checkedRate(ctx context.Context) (*v1.Rate, error) {
 		return nil, fault.New(fault.Invalid, problem, c.name, r.count, r.period, rateCountMax)
 	}
 
-	status, err := v1.NewClusterServiceClient(c.bus.conn).GetStatus(ctx, &v1.GetStatusRequest{})
-	if err != nil {
-		return nil, fault.Harmless(err)
-	}
-	for _, node := range status.Nodes {
-		if node.Reachable && node.FeatureLevel < feature.Jobs {
-			const problem = "consumer %s: node %s has version %s, which cannot limit a rate; nothing was changed"
-			err := fault.New(fault.VersionSkew, problem, c.name, node.Name, node.Version)
-			return nil, fault.Advise(err, "upgrade the node first")
-		}
+	if err := c.bus.requireLevel(ctx, feature.Jobs, "consumer "+c.name, "limit a rate"); err != nil {
+		return nil, err
 	}
 	return &v1.Rate{Count: uint32(r.count), PeriodMs: uint64(r.period.Milliseconds())}, nil
 }

@@ -85,7 +85,7 @@ func rewind(content io.Reader, count counter) bool {
 
 // PutFile stores content of any size without holding it in memory. Readers find the file only once it is complete.
 // The options apply to the message that names the file. The error is [ErrOutOfOrder] if the cluster is restored
-// meanwhile.
+// meanwhile. From feature level 14 on, an upload that fails pushes out no older message, and its parts are deleted.
 //
 // After an error, content that is an [io.Seeker] is back where it was. If the call has taken bytes from any other
 // reader, the error says so and has [RetryNever], because the rest would be stored as a truncated file.
@@ -136,17 +136,26 @@ func (r *Room) putFile(
 	if hasDigest {
 		content = io.TeeReader(content, contentHash)
 	}
-	if err := r.putParts(ctx, blob, bufio.NewReader(content), size); err != nil {
+
+	parts, err := r.beginUpload(ctx, blob, size)
+	if err != nil {
 		return File{}, err
+	}
+	defer parts.close(ctx)
+	if err := parts.putParts(ctx, bufio.NewReader(content)); err != nil {
+		return File{}, parts.explain(ctx, err, history)
 	}
 	if err := r.checkUnrestored(ctx, blob, history); err != nil {
 		return File{}, err
 	}
 
-	// A user who may only publish cannot look the room up.
-	room, _ := r.bus.lookUp(ctx, names.ByID(r.id))
-	if err := checkKept(blob, floorAfterMessage(room, blob)); err != nil {
-		return File{}, err
+	var room *v1.Room
+	if o.upload = parts.position(); o.upload == nil {
+		// A user who may only publish cannot look the room up.
+		room, _ = r.bus.lookUp(ctx, names.ByID(r.id))
+		if err := checkKept(blob, floorAfterMessage(room, blob)); err != nil {
+			return File{}, err
+		}
 	}
 	if hasDigest {
 		o.id.Digest = fileDigest(name, o.headers, contentHash.Sum(nil))
@@ -154,8 +163,9 @@ func (r *Room) putFile(
 	r.bus.counters.published.Add(1)
 	ack, err := r.send(ctx, signed.Encode(blob), o)
 	if err != nil {
-		return File{}, err
+		return File{}, parts.explain(ctx, err, history)
 	}
+	parts.hasMessage = true
 	if ack.Duplicate {
 		return File{Sequence: ack.Sequence, Duplicate: true}, nil
 	}
@@ -165,7 +175,7 @@ func (r *Room) putFile(
 		return File{}, fault.Uncertain(err)
 	}
 
-	// Only the nodes know how many bytes the entries take, and others may have published meanwhile.
+	// Only the nodes know how many bytes untracked parts take, and others may have published meanwhile.
 	if room.GetPolicy().GetRetention() != nil {
 		room, _ = r.bus.lookUp(ctx, names.ByID(r.id))
 		if err := checkKept(blob, room.GetFloor()); err != nil {
@@ -212,22 +222,9 @@ func notKept(blob *v1.Blob) error {
 	return fault.Advise(err, "raise the room's limit with `unibusctl room update`")
 }
 
-func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reader, expected uint64) error {
-	current, err := r.bus.lookUp(ctx, names.ByID(r.id))
-	if err != nil {
-		return err
-	}
-	quota, err := r.bus.quotaOf(ctx, current)
-	if err != nil {
-		return err
-	}
-	parts := upload{room: r, policy: current.GetPolicy(), blob: blob, quota: quota, used: current.SizeBytes}
-	defer parts.close()
-	if err := parts.check(expected); err != nil {
-		return err
-	}
-	parts.isHolding = expected == 0 && parts.check(spoolBytesMax) != nil
-
+// putParts encrypts and stores the content, and completes the blob.
+func (u *upload) putParts(ctx context.Context, content *bufio.Reader) error {
+	blob := u.blob
 	cipher, err := chacha20poly1305.NewX(blob.Key)
 	if err != nil {
 		return err
@@ -248,7 +245,10 @@ func (r *Room) putParts(ctx context.Context, blob *v1.Blob, content *bufio.Reade
 		sealed := cipher.Seal(nil, partNonce(blob, number, isLast), buffer.Bytes(), nil)
 		sum.Write(sealed)
 		blob.Size += uint64(size)
-		if err := parts.add(ctx, sealed, isLast); err != nil {
+		if err := u.add(ctx, sealed, isLast); err != nil && u.id != 0 {
+			// Without a message, tracked parts have no effect.
+			return fault.Harmless(err)
+		} else if err != nil {
 			return err
 		}
 	}
@@ -301,6 +301,7 @@ func (r *Room) CopyFile(ctx context.Context, sequence uint64, target io.Writer) 
 }
 
 func (r *Room) copyFile(ctx context.Context, sequence uint64, target io.Writer) (File, error) {
+	r.bus.noteDownload(place{r.id, sequence})
 	oneEntry := func(o *readOptions) { o.entriesMax = 1 }
 	for m, err := range r.Messages(ctx, FromSequence(sequence), UntilEnd(), oneEntry, uncounted) {
 		if err == nil && m.Sequence == sequence && m.unreadable != nil {
@@ -344,6 +345,11 @@ func (r *Room) getParts(ctx context.Context, blob *v1.Blob, target io.Writer) er
 			}
 			for _, delivery := range deliveries {
 				sealed := delivery.GetPart().GetBody()
+				if delivery.GetPart() != nil && len(sealed) == 0 {
+					const problem = "get the file %.80q from %s: the file was deleted from its room"
+					deleted := fault.New(fault.OutOfRange, problem, blob.Name, r.Subject())
+					return fault.Advise(deleted, "have its sender store it again")
+				}
 				sum.Write(sealed)
 				part, err := cipher.Open(sealed[:0], partNonce(blob, number, uint64(number)+1 == parts), sealed, nil)
 				if err != nil {

@@ -17,9 +17,6 @@ import (
 // Without a limit, a handler that hangs would keep its job for ever.
 const defaultHandlerTimeout = time.Hour
 
-// The gate accepts webhooks up to this size, and stores those above 1 MiB as files.
-const hookBytesMax = 25 << 20
-
 // WorkOption is an option of [Consumer.Run], [Consumer.Fetch] and [Room.Serve].
 type WorkOption func(*workOptions)
 
@@ -42,29 +39,19 @@ func HandlerTimeout(limit time.Duration) WorkOption {
 }
 
 // UntilEmpty ends a worker once no job is left, apart from those that other workers hold. It waits for the retries of
-// failed jobs, and for the consumer's [Rate]. A missing key may never come and a refused room may stay refused, so the
-// worker ends with the error of such a job if it is left.
+// failed jobs, and for jobs that the consumer's [Rate] or [UnackedMax] holds back. A missing key may never come and a
+// refused room may stay refused, so the worker ends with the error of such a job if it is left. The error is
+// [ErrForbidden] if a paused consumer has undelivered jobs.
 func UntilEmpty() WorkOption { return func(o *workOptions) { o.untilEmpty = true } }
 
 // OnReady calls a function once the consumer exists or the service is subscribed.
 func OnReady(ready func()) WorkOption { return func(o *workOptions) { o.onReady = ready } }
 
-// ContentMax gives each job that is a file of up to this many bytes its content as [Message.Body]; with 0, none gets it.
-// By default, only the large webhooks of the gate do. For a larger file or a failed download, Body returns an error.
+// ContentMax gives each job that is a file of up to this many bytes its content as [Message.Body]; with 0, none gets
+// it. The default is 25 MiB. After a failed download, and for a file above a limit that this option has set, Body
+// returns an error. A program that calls Body of a job which is too large or whose download has failed cannot
+// acknowledge it, unless it also calls [Message.Content], [Room.CopyFile] or [Room.GetFile] for it.
 func ContentMax(bytes int64) WorkOption { return func(o *workOptions) { o.contentMax = &bytes } }
-
-// contentLimit returns the size up to which the file of a job becomes its body, or 0 if it is not to be loaded.
-func (o workOptions) contentLimit(m *Message) int64 {
-	switch {
-	case m.blob == nil:
-		return 0
-	case o.contentMax != nil:
-		return max(*o.contentMax, 0)
-	case strings.HasPrefix(m.LastHeader(gateHeader), "hook/"):
-		return hookBytesMax
-	}
-	return 0
-}
 
 func workOptionsOf(options []WorkOption) (workOptions, error) {
 	o := apply(workOptions{parallel: 1, timeout: defaultHandlerTimeout}, options)
@@ -93,8 +80,23 @@ type panicked struct{}
 
 func (panicked) Error() string { return "the handler panicked" }
 
-// handle runs a handler until it returns, panics or exceeds its timeout. The context of the handler has the values of
-// ctx, but outlasts it, so that a worker that is stopped finishes its work.
+// typeOf names the type of an error, without the wrappers of package fmt, which say nothing about a failure.
+func typeOf(err error) string {
+	name := fmt.Sprintf("%T", err)
+	var inner error
+	switch wrapper := err.(type) {
+	case interface{ Unwrap() error }:
+		inner = wrapper.Unwrap()
+	case interface{ Unwrap() []error }:
+		inner = cmp.Or(wrapper.Unwrap()...)
+	}
+	if inner == nil || !strings.HasPrefix(name, "*fmt.") {
+		return name
+	}
+	return typeOf(inner)
+}
+
+// handle runs a handler until it returns or panics, its timeout is over, or the context ends.
 func (b *Bus) handle(
 	ctx context.Context, operation Operation, timeout time.Duration,
 	handler func(context.Context, *Message) ([]byte, error),
@@ -102,7 +104,7 @@ func (b *Bus) handle(
 	m := operation.Message
 	sequence := m.Sequence
 	ctx, end := b.tracer.Start(ctx, operation)
-	ctx, unbind := b.conn.Bind(context.WithoutCancel(ctx))
+	ctx, unbind := b.conn.Bind(ctx)
 	defer unbind(nil)
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -125,10 +127,13 @@ func (b *Bus) handle(
 			slog.Warn("unibus: a handler asks for a retry", "message", m.String(), "error", err)
 			result = outcome{reason: cmp.Or(retry.reason, "the handler asked for a retry")}
 			result.delayMs = uint64(max(retry.delay.Milliseconds(), 1))
+		} else if _, ok := err.(unreadFile); ok {
+			slog.Warn("unibus: a job fails, because its handler has not read its file", "error", err)
+			result = outcome{reason: unreadFileReason}
 		} else if err != nil {
 			// The text of the error may quote the message, so only its type leaves this machine.
 			slog.Warn("unibus: a handler failed", "message", m.String(), "error", err)
-			result = outcome{reason: fmt.Sprintf("%T", err)}
+			result = outcome{reason: typeOf(err)}
 		} else {
 			result = outcome{answer: answer, headers: dropProtocolHeaders(m.replyHeaders)}
 		}
@@ -141,7 +146,10 @@ func (b *Bus) handle(
 		return result
 	case <-ctx.Done():
 		end(sequence, context.Cause(ctx))
-		slog.Warn("unibus: a handler was abandoned", "message", m.String(), "cause", context.Cause(ctx))
+		// The loss of a job has a warning of its own.
+		if cause := context.Cause(ctx); !errors.Is(cause, fault.OutOfOrder) {
+			slog.Warn("unibus: a handler was abandoned", "message", m.String(), "cause", cause)
+		}
 		return outcome{reason: fmt.Sprintf("the handler did not finish within %v", timeout)}
 	}
 }

@@ -50,19 +50,27 @@ type Message struct {
 	blob       *v1.Blob
 	unreadable *Error
 	// isLoaded is true if body is the content of the file, or loadErr the reason why it is not.
-	isLoaded     bool
-	loadErr      error
+	isLoaded bool
+	loadErr  error
+	// isOptional is true if the program has not asked for the file to be loaded.
+	isOptional bool
+	// missing is set if a job's file exceeds the limit, or its download has failed.
+	missing      *missingContent
 	replyHeaders []*v1.Header
 }
 
 // NewMessage returns a message that belongs to no room, with which a test can call a handler.
 func NewMessage(body []byte) *Message { return &Message{body: body} }
 
-// Body returns the content, or the reason why this device cannot read the message. For a file that a worker has not
-// loaded (see [ContentMax]), it is empty and logs a warning: check the field File first, or call [Message.Content].
+// Body returns the content, or the reason why this device cannot read the message. A job that is a file has the file's
+// content, as [ContentMax] describes. For any other file, Body is empty and logs a warning: check the field File first,
+// or call [Message.Content].
 func (m *Message) Body() ([]byte, error) {
 	if m.unreadable != nil {
 		return nil, m.unreadable
+	}
+	if m.missing != nil {
+		m.missing.hasReadBody.Store(true)
 	}
 	if m.blob != nil && !m.isLoaded && m.bus.bodyWarnings.allows() {
 		slog.Warn("unibus: the message is a file, so its Body is empty", "message", m.String(),
@@ -74,10 +82,14 @@ func (m *Message) Body() ([]byte, error) {
 // Content returns the body, or downloads the file that the message names. The error is [ErrInvalid] if that download
 // would exceed bytesMax.
 func (m *Message) Content(ctx context.Context, bytesMax int64) ([]byte, error) {
-	if m.blob == nil || m.isLoaded && m.loadErr == nil {
+	isTooLarge := m.blob.GetSize() > uint64(max(bytesMax, 0))
+	if m.blob == nil || m.isLoaded && m.loadErr == nil && !(m.isOptional && isTooLarge) {
 		return m.Body()
 	}
-	if m.blob.Size > uint64(max(bytesMax, 0)) {
+	if m.missing != nil {
+		m.missing.hasAskedFor.Store(true)
+	}
+	if isTooLarge {
 		err := fault.New(fault.Invalid, "%v is a file of %d bytes, expected at most %d", m, m.blob.Size, bytesMax)
 		return nil, fault.Advise(err, "raise the limit, or stream the file with Room.CopyFile")
 	}
@@ -86,19 +98,11 @@ func (m *Message) Content(ctx context.Context, bytesMax int64) ([]byte, error) {
 		return nil, err
 	}
 	// The size is only the sender's claim, so it reserves no more memory than a webhook may need.
-	content := bytes.NewBuffer(make([]byte, 0, min(m.blob.Size, hookBytesMax)))
+	content := bytes.NewBuffer(make([]byte, 0, min(m.blob.Size, contentBytesDefault)))
 	if err := room.getParts(ctx, m.blob, content); err != nil {
 		return nil, err
 	}
 	return content.Bytes(), nil
-}
-
-// load makes the content of a file the body of its message, if the options ask for that.
-func (m *Message) load(ctx context.Context, o workOptions) {
-	if limit := o.contentLimit(m); limit > 0 {
-		m.body, m.loadErr = m.Content(ctx, limit)
-		m.isLoaded = true
-	}
 }
 
 // Header returns the value of the first header with a name, or the empty string.

@@ -34,6 +34,7 @@ type publishOptions struct {
 	id          *v1.MessageId
 	ttl         time.Duration
 	replyTo     *v1.Position
+	upload      *v1.Upload
 	traceparent string
 }
 
@@ -158,6 +159,7 @@ func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, onResu
 	}
 	m := &publish.Message{Headers: o.headers, Body: bytes.Clone(body), ID: o.id, TTL: o.ttl, ReplyTo: o.replyTo}
 	m.Traceparent = o.traceparent
+	m.Upload = o.upload
 	p := &Pending{message: m, unseen: &r.bus.unseen}
 	m.OnResult = func(sequence uint64, err error) {
 		if err != nil {

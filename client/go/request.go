@@ -132,11 +132,19 @@ func (r *Room) listen(
 
 // say publishes a step of a request. It ignores the loss of a message, because the protocol repeats it.
 func (r *Room) say(ctx context.Context, kind, id string, body []byte, headers ...*v1.Header) error {
+	return ignoreTransient(r.sendStep(ctx, kind, id, body, headers...))
+}
+
+func (r *Room) sendStep(ctx context.Context, kind, id string, body []byte, headers ...*v1.Header) error {
 	o := publishOptions{headers: append(slices.Clip(headers), &v1.Header{Name: kind, Value: id})}
 	if kind == requestHeader {
 		r.trace(ctx, &o)
 	}
 	_, err := r.send(ctx, body, o)
+	return err
+}
+
+func ignoreTransient(err error) error {
 	if err != nil && fault.IsTransient(err) {
 		return nil
 	}
@@ -347,23 +355,29 @@ var errRefused = errors.New("refused")
 func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySkipSearch bool) (*Message, error) {
 	c := &call{heard: make(chan *Message, 2)}
 	retries := r.bus.conn.Retries()
+	var hasAsked, isLastAskSent bool
+	failure := func(err error) error {
+		return r.searchFailure(err, hasAsked, !isLastAskSent && r.bus.conn.Retries() > retries)
+	}
 	l, err := r.join(ctx, c)
-	if errors.Is(err, context.DeadlineExceeded) && r.bus.conn.Retries() > retries {
-		unsent := fault.New(fault.Unreachable, "request to %s: calls to the nodes fail, so nothing was sent", r.Subject())
-		return nil, fault.Because(unsent, err)
-	} else if err != nil {
-		return nil, r.searchFailure(err)
+	if err != nil {
+		return nil, failure(err)
 	}
 	defer l.leave(c.id)
 
 	o.headers = slices.Clone(o.headers)
-	ask := func() error { return r.say(ctx, askHeader, c.id, nil) }
+	ask := func() error {
+		err := r.sendStep(ctx, askHeader, c.id, nil)
+		isLastAskSent = err == nil
+		hasAsked = hasAsked || isLastAskSent
+		return ignoreTransient(err)
+	}
 	rosterChanges := r.bus.rosterChanges.Load()
 	isDirect := maySkipSearch && l.useInvitation(c, rosterChanges)
 	if isDirect {
 		onlyHeader(directHeader, c.id)(&o)
 	} else if _, err := l.repeat(ctx, c, 250*time.Millisecond, time.Second, ask); err != nil {
-		return nil, r.searchFailure(err)
+		return nil, failure(err)
 	}
 	onlyHeader(toHeader, hex.EncodeToString([]byte(c.to.producer)))(&o)
 
@@ -376,7 +390,7 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 	})
 	switch {
 	case err != nil && !wasSent:
-		return nil, r.searchFailure(err)
+		return nil, failure(err)
 	case errors.Is(err, context.DeadlineExceeded) && isDirect:
 		const problem = "request to %s: %s did not answer in time; its service was asked directly, and may be gone"
 		const remedy = "check whether the work was done; allow more time, or give the service the option NoDirect"
@@ -403,10 +417,19 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 	return reply, nil
 }
 
-// searchFailure returns the error of a request that no service has taken.
-func (r *Room) searchFailure(err error) error {
-	if !errors.Is(err, context.DeadlineExceeded) {
+// searchFailure returns the error of a request that no service has taken. hasAsked says whether the nodes have passed
+// on a search for a service, and isOutage whether calls to them fail now.
+func (r *Room) searchFailure(err error, hasAsked, isOutage bool) error {
+	switch {
+	case !errors.Is(err, context.DeadlineExceeded):
 		return err
+	case isOutage:
+		const problem = "request to %s: calls to the nodes fail, so nothing was sent"
+		return fault.Because(fault.New(fault.Unreachable, problem, r.Subject()), err)
+	case !hasAsked:
+		const problem = "request to %s: the nodes did not answer in time, so nothing was sent"
+		slow := fault.New(fault.Overloaded, problem, r.Subject())
+		return fault.Advise(fault.Because(slow, err), "allow more time, or check the nodes with `unibusctl status`")
 	}
 	busy := fault.New(fault.Overloaded, "request to %s: no service was free in time", r.Subject())
 	return fault.Advise(fault.Because(busy, err), "start a service in the room, allow more time, or check the nodes")

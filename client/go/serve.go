@@ -317,7 +317,8 @@ func (s *service) start(request *Message) {
 	go func() {
 		begun := time.Now()
 		operation := Operation{Name: "serve", Subject: request.Subject, Message: request}
-		result := s.room.bus.handle(s.life, operation, s.timeout, s.handler)
+		// A service that is stopped finishes its work.
+		result := s.room.bus.handle(context.WithoutCancel(s.life), operation, s.timeout, s.handler)
 		took := time.Since(begun)
 		// The next handler may reuse the buffer.
 		result.answer = slices.Clone(result.answer)

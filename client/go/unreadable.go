@@ -107,7 +107,7 @@ func (l lease) settleUnreadable(ctx context.Context, jobs []*Message) error {
 			continue
 		}
 		keyless = append(keyless, m)
-		release := &v1.Settlement{FirstSequence: m.Sequence, Outcome: v1.Settlement_OUTCOME_RELEASE, DelayMs: deferralMs}
+		release := l.settlement(m.Sequence, v1.Settlement_OUTCOME_RELEASE, deferralMs)
 		request.Settlements = append(request.Settlements, release)
 	}
 	if len(keyless) == 0 {

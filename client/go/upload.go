@@ -4,9 +4,13 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math/rand/v2"
 	"os"
+	"sync/atomic"
+	"time"
 
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/publish"
 	v1 "unibus/v1"
@@ -20,10 +24,17 @@ const (
 	protectionBytes  = 2 << 10
 	// A larger file is not held back, because it might fill the temporary directory.
 	spoolBytesMax = 4 << 30
+	// The nodes keep a silent upload for 2 minutes, so several renewals may fail.
+	uploadRenewalInterval = 30 * time.Second
+	// The nodes are told for this long that an upload has ended. They also find out by its silence.
+	abandonTimeout = 2 * time.Second
 )
 
-// upload sends the sealed parts of a file. Each part may push older messages out of the room, so the parts of a file
-// of unknown size are held back until its end shows that the room can keep it.
+// upload sends the sealed parts of a file. From feature level 14 on, the nodes track it: its parts count for retention
+// only once the file is complete, and are deleted if it ends without a file.
+//
+// With older nodes, each part may push older messages out of the room, so the parts of a file of unknown size are held
+// back until its end shows that the room can keep it.
 type upload struct {
 	room     *Room
 	policy   *v1.RoomPolicy
@@ -32,11 +43,81 @@ type upload struct {
 	// The quota of the room in bytes, or 0, and its size when the upload began.
 	quota, used uint64
 
+	// id is 0 if the nodes do not track the upload.
+	id           uint64
+	sentParts    atomic.Uint64
+	hasMessage   bool
+	stopRenewing context.CancelFunc
+
 	isHolding bool
 	// The first parts that are held back stay in memory. Later ones, all of the same length, go into a temporary file.
 	held    [][]byte
 	spool   *os.File
 	spooled int64
+}
+
+// beginUpload prepares the upload of a file whose size in bytes is expected, or 0 if it is unknown.
+func (r *Room) beginUpload(ctx context.Context, blob *v1.Blob, expected uint64) (*upload, error) {
+	current, err := r.bus.lookUp(ctx, names.ByID(r.id))
+	if err != nil {
+		return nil, err
+	}
+	quota, err := r.bus.quotaOf(ctx, current)
+	if err != nil {
+		return nil, err
+	}
+	u := &upload{room: r, policy: current.GetPolicy(), blob: blob, quota: quota, used: current.GetSizeBytes()}
+	if current.GetFeatureLevel() >= feature.Uploads {
+		u.id = rand.Uint64() | 1
+	}
+	if err := u.check(expected); err != nil {
+		return nil, err
+	}
+
+	if u.id == 0 {
+		u.isHolding = expected == 0 && u.check(spoolBytesMax) != nil
+		return u, nil
+	}
+	ctx, u.stopRenewing = context.WithCancel(ctx)
+	go func() {
+		for sleep(ctx, uploadRenewalInterval); ctx.Err() == nil; sleep(ctx, uploadRenewalInterval) {
+			u.change(ctx, v1.UploadChange_ACTION_RENEW)
+		}
+	}()
+	return u, nil
+}
+
+// position returns the place of the next part or of the message in a tracked upload, and otherwise nil.
+func (u *upload) position() *v1.Upload {
+	if u.id == 0 {
+		return nil
+	}
+	return &v1.Upload{Id: u.id, Parts: u.sentParts.Load()}
+}
+
+// change renews or abandons a tracked upload. If that fails, the nodes end the upload, and refuse its next part.
+func (u *upload) change(ctx context.Context, action v1.UploadChange_Action) {
+	change := &v1.UploadChange{Upload: u.position(), Action: action}
+	// The nodes learn of an upload from its first part.
+	if change.Upload.Parts > 0 {
+		request := &v1.PublishRequest{RoomId: []byte(u.room.id), UploadChange: change}
+		_, _ = v1.NewMessageServiceClient(u.room.bus.conn).Publish(ctx, request)
+	}
+}
+
+// explain names a restore or the room's retention as the cause of an error, if the nodes have lost parts.
+func (u *upload) explain(ctx context.Context, err error, history uint64) error {
+	if !fault.HasLostParts(fault.Of(err)) {
+		return err
+	}
+	if restored := u.room.checkUnrestored(ctx, u.blob, history); errors.Is(restored, fault.OutOfOrder) {
+		return restored
+	}
+	if u.policy.GetRetention() != nil {
+		exceeded := fault.New(fault.QuotaExceeded, "%s", fault.Of(err).Message)
+		return fault.Advise(exceeded, "if this happens again, raise the room's limit with `unibusctl room update`")
+	}
+	return err
 }
 
 // remainingBytes returns the number of bytes that a reader has left, or 0 if that is unknown.
@@ -71,16 +152,21 @@ func (b *Bus) quotaOf(ctx context.Context, room *v1.Room) (uint64, error) {
 	return 0, nil
 }
 
-// check fails unless the room takes and keeps all parts of a file of this size, and the message that names it.
+// check fails unless the room takes and keeps all parts of a file of this size, and the message that names it. In a
+// tracked upload, a file that only may exceed the retention is left to the nodes.
 func (u *upload) check(size uint64) error {
 	entries := max((size+partBytes-1)/partBytes, 1) + 1
 	bytes := size + entries*entryBytes + descriptionBytes + uint64(len(u.blob.Name))
 	if u.policy.GetEncrypt() || u.policy.GetSign() {
 		bytes += protectionBytes
 	}
+	retained := bytes
+	if u.id != 0 {
+		retained = size
+	}
 	limits := u.policy.GetRetention()
 	isWithin := func(amount, limit uint64) bool { return limit == 0 || amount <= limit }
-	if !isWithin(entries, limits.GetMaxMessages()) || !isWithin(bytes, limits.GetMaxBytes()) {
+	if !isWithin(entries, limits.GetMaxMessages()) || !isWithin(retained, limits.GetMaxBytes()) {
 		return notKept(u.blob)
 	}
 	if isWithin(u.used+bytes, u.quota) {
@@ -158,9 +244,11 @@ func (u *upload) release(ctx context.Context) error {
 
 func (u *upload) send(ctx context.Context, sealed []byte, isLast bool) error {
 	pending := &Pending{message: &publish.Message{Body: sealed, IsPart: true}, unseen: &u.room.bus.unseen}
+	pending.message.Upload = u.position()
 	if err := u.room.publisher.Enqueue(ctx, pending.message); err != nil {
 		return err
 	}
+	u.sentParts.Add(1)
 	u.inFlight = append(u.inFlight, pending)
 	for len(u.inFlight) > partsInFlight || isLast && len(u.inFlight) > 0 {
 		ack, err := u.inFlight[0].Wait(ctx)
@@ -173,8 +261,24 @@ func (u *upload) send(ctx context.Context, sealed []byte, isLast bool) error {
 	return nil
 }
 
-func (u *upload) close() {
+// close ends the upload, and has the nodes delete tracked parts without a message, even if the context has ended.
+func (u *upload) close(ctx context.Context) {
 	if u.spool != nil {
 		_ = u.spool.Close()
 	}
+	if u.id == 0 {
+		return
+	}
+	u.stopRenewing()
+	if u.hasMessage {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), abandonTimeout)
+	defer cancel()
+	if len(u.blob.Parts) == 0 && len(u.inFlight) > 0 {
+		// The nodes would ignore a change that overtakes the first part.
+		_, _ = u.inFlight[0].Wait(ctx)
+	}
+	u.change(ctx, v1.UploadChange_ACTION_ABANDON)
 }

@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -23,12 +25,17 @@ const (
 	fetchWaitMs      = 2000
 	workerRetryPause = 200 * time.Millisecond
 	defaultAckWait   = 30 * time.Second
+	// This many characters of a failure's reason are sent. The nodes store fewer.
+	reasonCharsMax = 1000
 )
 
 // Run creates the consumer unless it exists, and calls the handler for each job. A job is
 // acknowledged when its handler returns nil, and delivered again after an error or a panic, except after [DeadLetter].
 // [RetryIn] chooses the delay. The worker extends the lease of a job while its handler runs, and outlasts outages of
 // the cluster. It logs the jobs that it cannot read, and those that retention has deleted.
+//
+// If a job is taken from the worker nevertheless, its handler's context ends with the cause [ErrOutOfOrder], and its
+// result is ignored. Until a handler has returned, the worker starts no other one for the same job or ordering key.
 //
 // When the context ends, Run takes no more jobs, waits for the running handlers and returns nil.
 func (c *Consumer) Run(
@@ -51,6 +58,7 @@ func (c *Consumer) Run(
 		return err
 	}
 	p := &pool{worker: w, workOptions: o, handler: handler, slots: make(chan struct{}, o.parallel)}
+	p.claims.running = map[scope]bool{}
 	o.onReady()
 
 	defer p.running.Wait()
@@ -100,8 +108,10 @@ type pool struct {
 	workOptions
 	handler func(context.Context, *Message) error
 	// slots has an element for each job that the worker holds or is about to fetch.
-	slots   chan struct{}
-	running sync.WaitGroup
+	slots    chan struct{}
+	running  sync.WaitGroup
+	claims   claims
+	capCheck sync.Once
 }
 
 // reserve waits for a free handler, and takes all that are free.
@@ -134,26 +144,65 @@ func (p *pool) fill(ctx context.Context, room string, waitMs uint64) (int, error
 	}()
 
 	return p.fetch(ctx, room, free, waitMs, func(held lease, m *Message, job *v1.Delivery) {
+		if p.parallel > 1 {
+			p.capCheck.Do(func() { p.running.Go(func() { p.warnIfCapped(ctx, held.room) }) })
+		}
 		free--
+		// Older nodes do not name the header.
+		release := p.claims.claim(m, cmp.Or(held.fetched.KeyHeader, p.keyHeader))
 		p.running.Go(func() {
 			defer func() { <-p.slots }()
-			p.work(context.WithoutCancel(ctx), held, m, job)
+			// A worker that is stopped finishes its work.
+			lasting := context.WithoutCancel(ctx)
+			if release == nil {
+				held.settle(lasting, v1.Settlement_OUTCOME_RELEASE, blockedDelayMs, "", job)
+			} else {
+				p.work(lasting, held, m, job, release)
+			}
 		})
 	})
 }
 
-func (p *pool) work(ctx context.Context, held lease, m *Message, job *v1.Delivery) {
-	extending, stop := context.WithCancel(ctx)
+// warnIfCapped warns if the consumer of a room delivers fewer jobs at a time than the worker has handlers.
+func (p *pool) warnIfCapped(ctx context.Context, room *v1.RoomRef) {
+	owner, name, isShared := p.parts()
+	// The warning is not worth waiting out an outage.
+	request := &v1.ListConsumersRequest{Room: room, OfAllUsers: isShared}
+	listed, _ := p.service.ListConsumers(ctx, request, transport.Route{Patience: failoverTime})
+	for _, state := range listed.GetConsumers() {
+		limit := int(state.GetSettings().GetUnackedMax())
+		if state.User == owner && state.Name == name && 0 < limit && limit < p.parallel {
+			const problem = "unibus: the consumer gives all its workers together only %d jobs at a time, " +
+				"so some handlers stay idle"
+			slog.Warn(fmt.Sprintf(problem, limit), "room", state.Subject, "consumer", p.name, "parallel", p.parallel,
+				"remedy", "raise the consumer's limit with the option UnackedMax")
+		}
+	}
+}
+
+// work runs a job and reports its result. It calls release once the handler has returned, which may be later.
+func (p *pool) work(ctx context.Context, held lease, m *Message, job *v1.Delivery, release func()) {
+	owning, lose := context.WithCancelCause(ctx)
+	defer lose(nil)
+	extending, stop := context.WithCancel(owning)
 	var extender sync.WaitGroup
-	renew := func() { held.settle(extending, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", job) }
+	renew := func() {
+		if lost := held.settle(extending, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", job); len(lost) > 0 {
+			lose(held.noteLoss(job))
+		}
+	}
 	extender.Go(func() { held.extend(extending, renew) })
+
 	operation := Operation{Name: "process", Subject: m.Subject, Consumer: p.name, Message: m}
-	result := p.bus.handle(ctx, operation, p.timeout, func(ctx context.Context, m *Message) ([]byte, error) {
-		m.load(ctx, p.workOptions)
-		return nil, p.handler(ctx, m)
+	result := p.bus.handle(owning, operation, p.timeout, func(ctx context.Context, m *Message) ([]byte, error) {
+		defer release()
+		return nil, p.loadAndHandle(ctx, m)
 	})
 	stop()
 	extender.Wait()
+	if owning.Err() != nil {
+		return
+	}
 
 	settlement := v1.Settlement_OUTCOME_ACK
 	if result.isDead {
@@ -162,6 +211,20 @@ func (p *pool) work(ctx context.Context, held lease, m *Message, job *v1.Deliver
 		settlement = v1.Settlement_OUTCOME_NAK
 	}
 	held.settle(ctx, settlement, result.delayMs, result.reason, job)
+}
+
+func (p *pool) loadAndHandle(ctx context.Context, m *Message) error {
+	if m.load(ctx, p.workOptions); m.loadErr != nil && ctx.Err() != nil {
+		return m.loadErr
+	}
+	defer m.watchDownloads()()
+	if err := p.handler(ctx, m); err != nil {
+		return err
+	}
+	if err := m.checkContentUsed(); err != nil {
+		return unreadFile{err}
+	}
+	return nil
 }
 
 // worker fetches and opens the jobs of a consumer. Only one goroutine at a time uses its own fields.
@@ -193,27 +256,42 @@ type remainder int
 const (
 	noJobs remainder = iota
 	waitingJobs
-	throttledJobs
+	heldBackJobs
 )
 
-// remainingJobs reports whether jobs wait for another delivery or for the rate, in any room of the worker.
+// remainingJobs reports whether jobs wait for another delivery or for a limit of the consumer, in any room of the
+// worker. It fails if the only jobs that are left are those of a paused consumer.
 func (w *worker) remainingJobs(ctx context.Context) (remainder, error) {
 	left := noJobs
+	var paused error
 	for state, err := range w.states(ctx) {
+		isHeldBack := (state.GetThrottled() || state.GetUndelivered() > 0) && !w.isParked(state.Subject)
 		switch {
 		case errors.Is(err, fault.ConsumerNotFound):
 		case err != nil:
 			return noJobs, err
-		case state.Throttled && !w.isParked(state.Subject):
-			return throttledJobs, nil
+		case isHeldBack && state.Paused && !state.Throttled:
+			paused = pausedError(state)
+		case isHeldBack:
+			return heldBackJobs, nil
 		case state.Waiting > 0 && w.deferred == nil:
 			return waitingJobs, nil
 		case state.Waiting > 0:
-			// Waiting jobs end a worker that has deferred one, so it must first look for throttled jobs in all rooms.
+			// Waiting jobs end a worker that has deferred one, so it must first look for held-back jobs in all rooms.
 			left = waitingJobs
 		}
 	}
+	if left == noJobs {
+		return noJobs, paused
+	}
 	return left, nil
+}
+
+func pausedError(state *v1.Consumer) error {
+	const problem = "work until consumer %s of %s is empty: the consumer is paused, " +
+		"and %d of its jobs are not delivered"
+	err := fault.New(fault.Forbidden, problem, state.Name, state.Subject, state.Undelivered)
+	return fault.Advise(err, "to resume it, run: unibusctl consumer resume "+state.Subject+" "+state.Name)
 }
 
 // round calls fetch once for each room that has work, and returns the number of jobs.
@@ -280,11 +358,15 @@ func (w *worker) fetch(
 	}
 
 	held := lease{w, request.Room, answer}
+	var lost []*v1.Delivery
 	if answer.Confirm && ctx.Err() == nil {
-		err = held.report(lasting, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", deliveries...)
+		lost, err = held.report(lasting, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", deliveries...)
 	}
 	var unreadable []*Message
 	for i, delivery := range deliveries {
+		if slices.Contains(lost, delivery) {
+			continue
+		}
 		var m *Message
 		if err == nil && ctx.Err() == nil && delivery.GetMessage() != nil {
 			m, err = w.bus.receive(lasting, w.reader, answer.Batch, delivery, false)
@@ -331,37 +413,65 @@ func (l lease) extend(ctx context.Context, renew func()) {
 	}
 }
 
-// settle only logs a failure, because the nodes deliver a job without a result again.
+// settle is report, but only logs a failure, because the nodes deliver a job without a result again.
 func (l lease) settle(
 	ctx context.Context, result v1.Settlement_Outcome, delayMs uint64, reason string, jobs ...*v1.Delivery,
-) {
-	err := l.report(ctx, result, delayMs, reason, jobs...)
+) (lost []*v1.Delivery) {
+	lost, err := l.report(ctx, result, delayMs, reason, jobs...)
 	if err != nil && ctx.Err() == nil && l.bus.jobWarnings.allows() {
 		slog.Warn("unibus: the state of a job was not recorded, so it may be delivered again", "error", err)
 	}
+	return lost
 }
 
+// report sends a result or a renewal, and returns the jobs for which it came too late. It warns if work was in vain.
 func (l lease) report(
 	ctx context.Context, result v1.Settlement_Outcome, delayMs uint64, reason string, jobs ...*v1.Delivery,
-) error {
+) (lost []*v1.Delivery, err error) {
+	reason = fmt.Sprintf("%.*s", reasonCharsMax, strings.ToValidUTF8(reason, "?"))
 	request := &v1.AckRequest{Room: l.room, Name: l.name, History: l.fetched.History, LongDelays: true}
 	for _, job := range jobs {
-		settlement := &v1.Settlement{FirstSequence: job.Sequence, Outcome: result, DelayMs: delayMs}
-		request.Settlements = append(request.Settlements, settlement)
+		request.Settlements = append(request.Settlements, l.settlement(job.Sequence, result, delayMs))
 		if reason != "" {
-			failure := &v1.FailureReason{Sequence: job.Sequence, Reason: strings.ToValidUTF8(reason, "?")}
-			request.Reasons = append(request.Reasons, failure)
+			request.Reasons = append(request.Reasons, &v1.FailureReason{Sequence: job.Sequence, Reason: reason})
 		}
 	}
-	if _, err := l.service.Ack(ctx, request); err != nil {
-		return err
+	answer, err := l.service.Ack(ctx, request)
+	if err != nil {
+		return nil, err
+	}
+	for _, job := range jobs {
+		if slices.ContainsFunc(answer.Lost, func(over *v1.SequenceRange) bool { return covers(over, job.Sequence) }) {
+			lost = append(lost, job)
+		}
 	}
 
-	switch result {
+	switch recorded := uint64(len(jobs) - len(lost)); result {
 	case v1.Settlement_OUTCOME_ACK:
-		l.bus.counters.jobsDone.Add(uint64(len(jobs)))
+		l.bus.counters.jobsDone.Add(recorded)
 	case v1.Settlement_OUTCOME_NAK, v1.Settlement_OUTCOME_TERM:
-		l.bus.counters.jobsFailed.Add(uint64(len(jobs)))
+		l.bus.counters.jobsFailed.Add(recorded)
+	default:
+		return lost, nil
 	}
-	return nil
+	for _, job := range lost {
+		l.noteLoss(job)
+	}
+	return lost, nil
+}
+
+func (l lease) settlement(sequence uint64, result v1.Settlement_Outcome, delayMs uint64) *v1.Settlement {
+	return &v1.Settlement{FirstSequence: sequence, Outcome: result, DelayMs: delayMs, LeaseId: l.fetched.LeaseId}
+}
+
+// noteLoss warns that a job no longer belongs to this worker, and returns that as an error.
+func (l lease) noteLoss(job *v1.Delivery) error {
+	subject := l.fetched.Batch.Subject
+	const problem = "sequence %d of %s was taken from this worker, so this run of it does not count: the worker " +
+		"did not renew it within the consumer's ack wait, or a command has moved or deleted it"
+	err := fault.Because(fault.New(fault.OutOfOrder, problem, job.Sequence, subject), context.Canceled)
+	remedy := fmt.Sprintf("for its state, run: unibusctl explain %s %d", subject, job.Sequence)
+	err = fault.Advise(fault.ForbidRetry(err), remedy)
+	slog.Warn("unibus: a job is lost", "consumer", l.name, "error", err)
+	return err
 }

@@ -49,6 +49,24 @@ func TestAProgramStartsDuringAnOutage(t *testing.T) {
 	}
 }
 
+func TestARequestOnAnOpenLineBlamesNoServiceForAnOutage(t *testing.T) {
+	cluster := NewCluster(t)
+	box := cluster.Sandbox(t)
+	room, err := box.Connect("app").EnsureRoom(t.Context(), box.Subject("prices"), unibus.Ephemeral())
+	check(t, err)
+	request := func(expected unibus.Code) {
+		brief, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		if _, err := room.Request(brief, nil); !errors.Is(err, expected) {
+			t.Errorf("found %v, expected %s", err, expected)
+		}
+	}
+
+	request(unibus.ErrOverloaded)
+	cluster.StopNode(t)
+	request(unibus.ErrUnreachable)
+}
+
 func TestTheLimitOfACallHoldsInAnOutage(t *testing.T) {
 	cluster := NewCluster(t)
 	box := cluster.Sandbox(t)

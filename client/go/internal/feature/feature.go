@@ -4,6 +4,8 @@ package feature
 
 // The levels, in ascending order.
 const (
+	// UntilAcked is the level of work queues.
+	UntilAcked = 6
 	// IDs is the level of message ids.
 	IDs = 9
 	// State is the level of keys, locks and schedules.
@@ -12,4 +14,6 @@ const (
 	BatchIDs = 13
 	// Jobs is the level from which consumers have rates.
 	Jobs = 13
+	// Uploads is the level from which the nodes know which parts make a file.
+	Uploads = 14
 )

@@ -29,6 +29,8 @@ type Message struct {
 	ReplyTo *v1.Position
 	// IsPart marks a part of a file, which is encrypted with the file's key already.
 	IsPart bool
+	// Upload is set for the parts and the message of a file whose upload the nodes track.
+	Upload *v1.Upload
 	// Traceparent names the span that the nodes continue, or is empty.
 	Traceparent string
 	// OnResult, if set, is called before Done is closed.

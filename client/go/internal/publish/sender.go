@@ -308,6 +308,7 @@ func (s *sender) admit() error {
 	}
 	for _, m := range s.waiting[:count] {
 		m.wire = &v1.OutgoingMessage{Headers: m.Headers, Body: m.Body, Id: m.ID, Part: m.IsPart, ReplyTo: m.ReplyTo}
+		m.wire.Upload = m.Upload
 		var err error
 		switch {
 		case m.IsPart:
@@ -365,7 +366,9 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 				s.renumber(x, answer, reject)
 				return err
 			}
-			if err.Code == fault.OutOfRange {
+			if fault.HasLostParts(err) {
+				err = fault.Advise(err, "repeat the upload")
+			} else if err.Code == fault.OutOfRange {
 				err = LostQuestion(err)
 			}
 			s.reject(s.advance(count), err)

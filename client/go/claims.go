@@ -1,0 +1,60 @@
+package unibus
+
+import (
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+)
+
+// A job that had to wait for an earlier handler of the same job or key is delivered again after this time.
+const blockedDelayMs = 1000
+
+// claims keeps a worker from running a job beside its own earlier run of that job, or of another one with the same key.
+// The consumer delivers such a job only after the earlier delivery is over, but a handler may outlive its delivery.
+type claims struct {
+	mu sync.Mutex
+	// running has the scopes of the running handlers. The value is true once a handler has held up another job.
+	running map[scope]bool
+}
+
+// scope is the part of a room's jobs of which a worker runs one at a time: those with a key, or else a single job.
+type scope struct {
+	room     string
+	key      string
+	sequence uint64
+}
+
+// scopeOf finds the key of a job as the nodes do: they prefer the exact name of the header, and otherwise ignore case.
+func scopeOf(m *Message, keyHeader string) scope {
+	at := slices.IndexFunc(m.Headers, func(header Header) bool { return header.Name == keyHeader })
+	if at < 0 {
+		at = slices.IndexFunc(m.Headers, func(header Header) bool { return strings.EqualFold(header.Name, keyHeader) })
+	}
+	if at < 0 || keyHeader == "" {
+		return scope{room: m.room, sequence: m.Sequence}
+	}
+	return scope{room: m.room, key: m.Headers[at].Value}
+}
+
+// claim reserves the scope of a job until release is called. If another handler has it, the result is nil.
+func (c *claims) claim(m *Message, keyHeader string) (release func()) {
+	wanted := scopeOf(m, keyHeader)
+	c.mu.Lock()
+	hasWarned, isTaken := c.running[wanted]
+	c.running[wanted] = isTaken
+	c.mu.Unlock()
+
+	if !isTaken {
+		return func() {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			delete(c.running, wanted)
+		}
+	}
+	if !hasWarned {
+		slog.Warn("unibus: a job waits, because an earlier handler of the same job or key still runs in this worker",
+			"message", m.String(), "remedy", "make the handler return when its context ends")
+	}
+	return nil
+}

@@ -1,0 +1,291 @@
+package unibus
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"log"
+	"os"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"unibus/internal/names"
+	v1 "unibus/v1"
+)
+
+func await(ctx context.Context, isReached func() bool) {
+	for !isReached() {
+		done(ctx.Err())
+		sleep(ctx, 20*time.Millisecond)
+	}
+}
+
+// soon ends well before the nodes delete a silent upload.
+func soon(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+// journal collects text from several goroutines.
+type journal struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (j *journal) Write(p []byte) (int, error) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return j.text.Write(p)
+}
+
+func (j *journal) String() string {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return j.text.String()
+}
+
+func (j *journal) count(text string) int { return strings.Count(j.String(), text) }
+
+// warnings collects the log of a test, which must not be parallel.
+func warnings(t *testing.T) *journal {
+	logged := &journal{}
+	log.SetOutput(logged)
+	t.Cleanup(func() { log.SetOutput(os.Stderr) })
+	return logged
+}
+
+// takeAway ends the delivery of a job of the consumer w, as a command does.
+func (s *scene) takeAway(m *Message) {
+	request := &v1.AckRequest{Room: names.ByID(s.room.id), Name: "w"}
+	request.Settlements = []*v1.Settlement{{FirstSequence: m.Sequence, Outcome: v1.Settlement_OUTCOME_NAK, DelayMs: 1}}
+	ok(v1.NewConsumerServiceClient(s.room.bus.conn).Ack(s.ctx, request))
+}
+
+func (s *scene) reasons(consumer *Consumer) string {
+	var reasons []string
+	for dead, err := range consumer.DeadLetters(s.ctx, ContentMax(0)) {
+		done(err)
+		reasons = append(reasons, dead.Reason)
+	}
+	return strings.Join(reasons, ", ")
+}
+
+func TestALostJobCancelsItsHandlerAndRunsAgainOnlyAfterIt(t *testing.T) {
+	s := newScene(t)
+	logged := warnings(t)
+	ok(s.room.Publish(s.ctx, nil))
+	consumer := s.room.Consumer("w", AckWait(3*time.Second))
+
+	var runs journal
+	done(consumer.Run(s.ctx, func(ctx context.Context, m *Message) error {
+		fmt.Fprintf(&runs, "+%d", m.Deliveries)
+		defer fmt.Fprintf(&runs, "-%d", m.Deliveries)
+		if m.Deliveries > 1 {
+			return nil
+		}
+		s.takeAway(m)
+		<-ctx.Done()
+		fails(t, context.Cause(ctx), ErrOutOfOrder, "was taken from this worker")
+		await(s.ctx, func() bool { return logged.count("a job waits") > 0 })
+		return DeadLetter("too late")
+	}, Parallel(2), UntilEmpty()))
+
+	same(t, "runs", runs.String(), "+1-1+2-2")
+	same(t, "backlog", ok(consumer.Backlog(s.ctx)), Backlog{})
+	same(t, "warnings of the loss", logged.count("a job is lost"), 1)
+	same(t, "failed jobs", s.room.bus.counters.jobsFailed.Load(), 0)
+}
+
+func TestALateResultOfABatchOnlyWarns(t *testing.T) {
+	s := newScene(t)
+	logged := warnings(t)
+	ok(s.room.Publish(s.ctx, nil))
+	consumer := s.room.Consumer("w")
+	batch := ok(consumer.Fetch(s.ctx, 1, time.Minute))
+	s.takeAway(batch.Jobs[0])
+	next := ok(consumer.Fetch(s.ctx, 1, time.Minute))
+	done(next.DeadLetter(s.ctx, "hopeless", next.Jobs...))
+
+	done(batch.Retry(s.ctx, 0, "late", batch.Jobs...))
+
+	same(t, "backlog", ok(consumer.Backlog(s.ctx)), Backlog{Dead: 1})
+	same(t, "warnings", logged.count("a job is lost"), 1)
+}
+
+func TestAKeyWaitsForAHandlerThatOutlivesItsTimeout(t *testing.T) {
+	s := newScene(t)
+	logged := warnings(t)
+	ok(s.room.Publish(s.ctx, []byte("old"), WithHeader("KEY", "b"), WithHeader("key", "a"), WithHeader("key", "c")))
+	ok(s.room.Publish(s.ctx, []byte("new"), WithHeader("Key", "a")))
+	done(s.room.Consumer("w", OrderBy("key"), DeliveriesMax(1)).Ensure(s.ctx))
+	var nodes relay
+	consumer := s.alice.connect(t, nodes.option()).Consumer(s.room.Subject(), "w")
+	deferrals := func() (count int) {
+		for _, sent := range nodes.sent() {
+			if ack, isAck := sent.(*v1.AckRequest); isAck && ack.Settlements[0].DelayMs == blockedDelayMs {
+				count++
+			}
+		}
+		return count
+	}
+
+	var runs journal
+	done(consumer.Run(s.ctx, func(_ context.Context, m *Message) error {
+		fmt.Fprintf(&runs, "+%s%d", m.body, m.Deliveries)
+		defer fmt.Fprintf(&runs, "-%s", m.body)
+		await(s.ctx, func() bool { return deferrals() >= 2 || runs.count("new") > 0 })
+		return nil
+	}, HandlerTimeout(500*time.Millisecond), UntilEmpty()))
+
+	same(t, "runs", runs.String(), "+old1-old+new1-new")
+	same(t, "warnings", logged.count("a job waits"), 1)
+}
+
+func TestUntilEmptyFailsOnAPausedConsumer(t *testing.T) {
+	s := newScene(t)
+	subject := s.room.Subject()
+	done(s.room.Consumer("w").Ensure(s.ctx))
+	s.alice.ctl("consumer", "pause", subject, "w")
+	done(s.room.Consumer("w").Run(s.ctx, nil, UntilEmpty()))
+	ok(s.room.Publish(s.ctx, nil))
+
+	const says = "the consumer is paused, and 1 of its jobs are not delivered"
+	fails(t, s.room.Consumer("w").Run(s.ctx, nil, UntilEmpty()), ErrForbidden, says)
+}
+
+func TestUntilEmptyWaitsForJobsBehindTheLimitOfUnacknowledgedOnes(t *testing.T) {
+	s := newScene(t)
+	logged := warnings(t)
+	for range 3 {
+		ok(s.room.Publish(s.ctx, nil))
+	}
+	other := ok(s.room.Consumer("w", UnackedMax(1)).Fetch(s.ctx, 3, time.Minute))
+	same(t, "jobs of the other worker", len(other.Jobs), 1)
+	nodes := &liar{}
+	finish := sync.OnceFunc(func() { done(other.Ack(s.ctx, other.Jobs...)) })
+	tell(nodes, func(*v1.ListConsumersResponse) { finish() })
+
+	var runs journal
+	consumer := s.alice.connect(t, nodes.option()).Consumer(s.room.Subject(), "w")
+	done(consumer.Run(s.ctx, func(context.Context, *Message) error {
+		return errorOf(fmt.Fprint(&runs, "+"))
+	}, Parallel(2), UntilEmpty()))
+
+	same(t, "runs", runs.String(), "++")
+	same(t, "warnings", logged.count("only 1 jobs at a time"), 1)
+	fails(t, s.room.Consumer("w", UnackedMax(1025)).Ensure(s.ctx), ErrInvalid, "1 to 1,024")
+}
+
+func TestAJobIsNotAcknowledgedWithTheEmptyBodyOfALargeFile(t *testing.T) {
+	s := newScene(t, Plaintext())
+	ok(s.room.PutFile(s.ctx, "large", zeros(contentBytesDefault+1)))
+	type handler = func(context.Context, *Message) error
+	reasonsAfter := func(handle handler, options ...WorkOption) string {
+		consumer := s.room.Consumer(unique("w"), DeliveriesMax(1))
+		done(consumer.Run(s.ctx, handle, append(options, UntilEmpty())...))
+		return s.reasons(consumer)
+	}
+	careless := func(_ context.Context, m *Message) error {
+		_, _ = m.Body()
+		return nil
+	}
+	streaming := func(ctx context.Context, m *Message) error {
+		if _, err := m.Body(); err != nil {
+			return err
+		}
+		return errorOf(s.room.CopyFile(ctx, m.File.Sequence, io.Discard))
+	}
+	skipping := func(ctx context.Context, m *Message) error {
+		if m.File != nil {
+			return nil
+		}
+		return careless(ctx, m)
+	}
+
+	same(t, "by default", reasonsAfter(careless), unreadFileReason)
+	same(t, "with a limit", reasonsAfter(careless, ContentMax(1)), unreadFileReason)
+	same(t, "without loading", reasonsAfter(careless, ContentMax(0)), "")
+	same(t, "after streaming", reasonsAfter(streaming), "")
+	same(t, "after checking File", reasonsAfter(skipping), "")
+
+	batch := ok(s.room.Consumer("w").Fetch(s.ctx, 1, time.Minute))
+	done(careless(s.ctx, batch.Jobs[0]))
+	fails(t, batch.Ack(s.ctx, batch.Jobs...), ErrInvalid, "only its empty Body was read")
+	done(streaming(s.ctx, batch.Jobs[0]))
+	done(batch.Ack(s.ctx, batch.Jobs...))
+}
+
+func TestAJobIsNotAcknowledgedAfterAnIgnoredFailureOfItsDownload(t *testing.T) {
+	s := newScene(t)
+	ok(s.room.PutFile(s.ctx, "small", zeros(10)))
+	consumer := s.diskless().Consumer(s.room.Subject(), "w", DeliveriesMax(1))
+	tell(&s.liar, func(answer *v1.FetchRangeResponse) {
+		if part := answer.Deliveries[0].GetPart(); part != nil {
+			part.Body[0]++
+		}
+	})
+
+	done(consumer.Run(s.ctx, func(_ context.Context, m *Message) error {
+		fails(t, errorOf(m.Body()), ErrCorrupt, "altered")
+		return nil
+	}, UntilEmpty()))
+
+	same(t, "reasons", s.reasons(consumer), unreadFileReason)
+}
+
+func TestAReasonNamesTheWrappedErrorAndMayBeHuge(t *testing.T) {
+	s := newScene(t)
+	failures := []error{
+		fmt.Errorf("a: %w", fmt.Errorf("b: %w, %w", &fs.PathError{Err: io.EOF}, io.EOF)),
+		DeadLetter(strings.Repeat("ä", 5<<20)),
+	}
+	for i := range failures {
+		ok(s.room.Publish(s.ctx, []byte{byte(i)}))
+	}
+	consumer := s.room.Consumer("w", DeliveriesMax(1))
+
+	done(consumer.Run(s.ctx, func(_ context.Context, m *Message) error { return failures[m.body[0]] }, UntilEmpty()))
+
+	same(t, "reasons", fmt.Sprintf("%.18s", s.reasons(consumer)), "*fs.PathError, äää")
+}
+
+func TestAFetchLetsTheNodesWaitNoLongerThanItsContext(t *testing.T) {
+	s := newScene(t)
+	var nodes relay
+	consumer := s.alice.connect(t, nodes.option()).Consumer(s.room.Subject(), "w")
+	ok(consumer.Fetch(s.ctx, 1, 0))
+	brief, cancel := context.WithTimeout(s.ctx, 100*time.Millisecond)
+	defer cancel()
+
+	same(t, "has timed out", errors.Is(errorOf(consumer.Fetch(brief, 1, time.Minute)), context.DeadlineExceeded), true)
+	for _, sent := range nodes.sent() {
+		if fetch, isFetch := sent.(*v1.FetchRequest); isFetch && fetch.WaitMs > 100 {
+			t.Errorf("found a wait of %d ms, expected at most 100", fetch.WaitMs)
+		}
+	}
+}
+
+func TestARoomIsEnsuredWithItsRetention(t *testing.T) {
+	options := []RoomOption{RetainFor(time.Hour), RetainBytes(1 << 30), RetainMessages(1000), WorkQueue()}
+	s := newScene(t, options...)
+	ensure := func(subject string, options ...RoomOption) error {
+		return errorOf(s.room.bus.EnsureRoom(s.ctx, subject, options...))
+	}
+	subject := s.room.Subject()
+
+	found := ok(s.room.bus.lookUp(s.ctx, names.BySubject(subject)))
+	limits := found.Policy.Retention
+	same(t, "settings", fmt.Sprint(limits.MaxAgeMs, limits.MaxBytes, limits.MaxMessages, found.UntilAcked),
+		"3600000 1073741824 1000 true")
+	done(ensure(subject, options...))
+	done(ensure(subject))
+	fails(t, ensure(subject, RetainFor(time.Hour)), ErrAlreadyExists, "found {Age:1h0m0s Bytes:1073741824")
+	fails(t, ensure(s.create(unique("team.r")).Subject(), WorkQueue()), ErrAlreadyExists, "is no work queue")
+	fails(t, ensure("team.new", RetainBytes(-1)), ErrInvalid, "no negative limit")
+	fails(t, ensure("team.new", Ephemeral(), WorkQueue()), ErrInvalid, "Ephemeral")
+}
