@@ -2,7 +2,7 @@ import { type Abortable, callable, known, text, wrong } from "./arguments.js";
 import { admit, Call, nothing } from "./call.js";
 import type { Engine } from "./engine.js";
 import { cancelled, invalid } from "./errors.js";
-import { type Notice, refuseGenerator, retryDelay, verdictOfJob } from "./handlers.js";
+import { type Notice, refuseGenerator, retryDelay, shortReason, verdictOfJob } from "./handlers.js";
 import { Job, type Respond } from "./message.js";
 import { abortable } from "./signals.js";
 
@@ -46,6 +46,8 @@ export async function fetchBatch(
   try {
     await abortable(Promise.race([completed, call.result]), signal, () => cancelled(step, "unknown", signal?.reason));
   } catch (error) {
+    // The library may have handed jobs over already, and would count their deliveries.
+    call.send({ op: "drain" });
     call.fail(error);
     throw error;
   }
@@ -88,14 +90,14 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
     const [jobs, options = {}] = this.#select(given);
     const { reason = "the worker asked for a retry", delay, signal } = known(options, "reason", "delay", "signal");
     const delay_ms = delay === undefined ? delay : retryDelay("delay", delay);
-    await this.#settle(jobs, { outcome: "failed", reason: text("reason", reason), delay_ms }, signal);
+    await this.#settle(jobs, { outcome: "failed", reason: shortReason(text("reason", reason)), delay_ms }, signal);
   }
 
   /** Gives jobs up. */
   async deadLetter(...given: Selection<DeadLetterOptions>): Promise<void> {
     const [jobs, options = {}] = this.#select(given);
     const { reason = "the worker gave the job up", signal } = known(options, "reason", "signal");
-    await this.#settle(jobs, { outcome: "dead", reason: text("reason", reason) }, signal);
+    await this.#settle(jobs, { outcome: "dead", reason: shortReason(text("reason", reason)) }, signal);
   }
 
   /** Returns jobs to the queue without counting their delivery. */

@@ -1,6 +1,6 @@
 import { clearTimeout, setTimeout } from "node:timers";
 
-import { type Abortable, callable, checkSignal, known, milliseconds, text, wrong } from "./arguments.js";
+import { type Abortable, callable, checkSignal, integer, known, milliseconds, text, wrong } from "./arguments.js";
 import { Call, nothing } from "./call.js";
 import { type ConnectionEvent, type ConnectionState, followEvents, type Health, type Stats } from "./connection.js";
 import { toHealth, toStats } from "./connection.js";
@@ -40,6 +40,14 @@ export interface HealthOptions extends Abortable {
   timeout?: number | undefined;
 }
 
+/** The limits beyond which a room deletes its oldest messages. A missing one means no limit. */
+export interface Retention {
+  /** The age of a message, in milliseconds. */
+  age?: number | undefined;
+  bytes?: number | undefined;
+  messages?: number | undefined;
+}
+
 export interface EnsureRoomOptions extends Abortable {
   /** Encrypts messages end to end. The default is true. */
   encrypted?: boolean | undefined;
@@ -51,6 +59,10 @@ export interface EnsureRoomOptions extends Abortable {
   shareHistory?: boolean | undefined;
   /** Leaves out the cluster's spare admin, who could read the room. The default is false. */
   private?: boolean | undefined;
+  /** Limits what the room keeps. The default is no limit, and an existing room must have the same limits. */
+  retention?: Retention | undefined;
+  /** Deletes each job that all consumers have finished. By default a new room does not, and an existing one may. */
+  workQueue?: boolean | undefined;
 }
 
 export interface CloseOptions extends Abortable {
@@ -114,6 +126,15 @@ function checkConnect(options: ConnectOptions = {}): ConnectOptions {
     throw wrong("tracing", "the result of `openTelemetry()` from unibus/opentelemetry", tracing);
   }
   return options;
+}
+
+function retentionLimits(retention: Retention): object {
+  const { age, bytes, messages } = known(retention, "age", "bytes", "messages");
+  return {
+    age_ms: milliseconds("retention.age", age),
+    bytes: bytes === undefined ? bytes : integer("retention.bytes", bytes, 1),
+    messages: messages === undefined ? messages : integer("retention.messages", messages, 1),
+  };
 }
 
 /** Returns `process.env` if it chooses a user. In Jest and in worker threads it is a copy, which the library lacks. */
@@ -192,10 +213,11 @@ export class Bus implements AsyncDisposable {
 
   /** Creates a room unless it exists, and refuses an existing room with another policy. */
   async ensureRoom(subject: string, options: EnsureRoomOptions = {}): Promise<Room> {
-    known(options, "encrypted", "stored", "signed", "shareHistory", "private", "signal");
+    known(options, "encrypted", "stored", "signed", "shareHistory", "private", "retention", "workQueue", "signal");
     const { encrypted = true, stored = true, signed = false, shareHistory = false, signal } = options;
     const room = text("subject", subject);
-    const policy = { encrypted, stored, signed, share_history: shareHistory };
+    const retention = options.retention === undefined ? undefined : retentionLimits(options.retention);
+    const policy = { encrypted, stored, signed, share_history: shareHistory, retention, work_queue: options.workQueue };
     const request = { op: "ensure_room", room, ...policy, private: options.private ?? false };
     const step = `ensure the room ${subject}`;
     return new Call(this.#engine, { step, request, happened: "unknown", signal, result: this.#toRoom }).result;

@@ -82,7 +82,7 @@ export class Call<T> implements Receiver {
     }
   }
 
-  /** Gives input to the call, unless it has ended. */
+  /** Gives input to the call. */
   send(input: object, body?: Uint8Array): void {
     this.#engine.send(this.#id, JSON.stringify(input), body);
   }

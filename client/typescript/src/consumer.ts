@@ -25,6 +25,8 @@ export interface ConsumerOptions {
   retry?: number | undefined;
   /** Deliveries after which a job becomes a dead letter. */
   deliveriesMax?: number | undefined;
+  /** Maximum number of unacknowledged jobs in each room, for all workers together. */
+  unackedMax?: number | undefined;
   /** Limits the deliveries in each room for all workers together, such as `"10/s"`. `"none"` removes the limit. */
   rate?: string | undefined;
   /** The user who owns a shared consumer. It is never created or changed, so it takes none of the settings above. */
@@ -33,13 +35,14 @@ export interface ConsumerOptions {
 
 export interface ContentOptions {
   /**
-   * Maximum size in bytes of a file whose content becomes the job's `body`. The `body` of a larger file throws. By
-   * default only webhooks are loaded, and with 0 no file is.
+   * Maximum size in bytes of a file whose content becomes the job's `body`. The default is 25 MiB, and with 0 no file
+   * is loaded. `body` throws if the file is larger or its download has failed. Without this option, it is empty instead
+   * for a program that has read `file` before, unless the job is a webhook.
    */
   contentMax?: number | undefined;
 }
 
-/** The signal ends only the wait, and has no effect on a batch that was returned. */
+/** The signal ends only the wait, which uses up no delivery. It has no effect on a batch that was returned. */
 export interface FetchOptions extends ContentOptions, Abortable {
   /** Milliseconds to wait for the first job. The default is 5 seconds. */
   wait?: number | undefined;
@@ -84,7 +87,8 @@ export interface RunOptions extends HandlerOptions, ContentOptions {
   inOrder?: boolean | undefined;
   /**
    * Ends when no job is left, apart from those that other workers hold. It waits for the retries of failed jobs and
-   * for the rate, and throws if a job that waits for its key is left.
+   * for the consumer's limits. It throws if a job is left that waits for its key, or that a paused consumer has not
+   * delivered.
    */
   untilEmpty?: boolean | undefined;
 }
@@ -105,8 +109,8 @@ export class Consumer {
     options: ConsumerOptions,
     pinned?: Destination,
   ) {
-    known(options, "start", "key", "ackWait", "retry", "deliveriesMax", "rate", "owner");
-    const { start = "earliest", key, ackWait, retry, deliveriesMax, rate, owner } = options;
+    known(options, "start", "key", "ackWait", "retry", "deliveriesMax", "unackedMax", "rate", "owner");
+    const { start = "earliest", key, ackWait, retry, deliveriesMax, unackedMax, rate, owner } = options;
     this.#id = {
       filter: text("filter", filter),
       pinned,
@@ -120,6 +124,7 @@ export class Consumer {
       ack_wait_ms: milliseconds("ackWait", ackWait),
       retry_ms: milliseconds("retry", retry),
       deliveries_max: deliveriesMax === undefined ? deliveriesMax : integer("deliveriesMax", deliveriesMax, 1),
+      unacked_max: unackedMax === undefined ? unackedMax : integer("unackedMax", unackedMax, 1),
       rate: rate === undefined ? rate : text("rate", rate),
     };
     this.#engine = engine;
@@ -130,6 +135,9 @@ export class Consumer {
    * Creates the consumer unless it exists, and calls the handler for each job. The job is acknowledged when the handler
    * returns or its promise resolves. It is retried if the handler throws, and given up if it throws a `DeadLetter`.
    * A `RetryIn` chooses the delay of the retry.
+   *
+   * Until a handler whose `job.signal` is aborted has ended, this worker starts neither its job again nor another one
+   * with the same key.
    */
   async run(handler: (job: Job) => unknown, options: RunOptions = {}): Promise<void> {
     callable("handler", handler);
@@ -142,6 +150,7 @@ export class Consumer {
       prefetch: prefetch === undefined ? prefetch : integer("prefetch", prefetch, 0),
       in_order: inOrder,
       content_max: contentMax(options),
+      settles_abandoned: true,
     } as const;
     const handle = (job: Job): Promise<undefined> => {
       const operation = { name: "process", subject: job.subject, consumer: this.#id.consumer, message: job } as const;

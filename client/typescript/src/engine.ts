@@ -83,11 +83,9 @@ export class Engine {
     return id;
   }
 
-  /** Gives input to a call, unless it has ended. */
+  /** Gives input to a call. After the call's end, the library takes only the `settle` of a handler that has run on. */
   send(id: number, json: string, body?: Uint8Array): void {
-    if (this.#receivers.has(id)) {
-      this.#native?.submit(id, json, body);
-    }
+    this.#native?.submit(id, json, body);
   }
 
   /** Ends a call, unless it has ended. Its receiver gets no further result. */

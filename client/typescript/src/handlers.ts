@@ -15,6 +15,8 @@ import { watch } from "./signals.js";
 const TIMEOUT_MS = 3_600_000;
 /** The nodes delay a job for at most 7 days. */
 const DELAY_MS_MAX = 604_800_000;
+/** The nodes keep only the beginning of a reason, and refuse a call that is too large. */
+const REASON_LENGTH_MAX = 1000;
 
 /** A handler throws this to choose the delay of its job's retry. The delivery counts, and nodes can read the reason. */
 export class RetryIn extends Error {
@@ -46,7 +48,7 @@ export interface HandlerOptions {
   signal?: AbortSignal | undefined;
   /** Called once messages can arrive. */
   onReady?: (() => void) | undefined;
-  /** Takes the errors of handlers, and reports of unreadable or missed jobs. The default is the bus's logger. */
+  /** Takes the errors of handlers, and the worker's warnings, as of lost jobs. The default is the bus's logger. */
   onError?: ((error: unknown, job?: Job) => void) | undefined;
 }
 
@@ -82,17 +84,22 @@ interface Verdict {
   delay_ms?: number;
 }
 
+/** @internal Cuts the reason for a failure to a length that the library can send. */
+export function shortReason(reason: string): string {
+  return reason.slice(0, REASON_LENGTH_MAX).toWellFormed();
+}
+
 /** Nodes and requesters learn only the type of an error, because its text may quote an encrypted message. */
 function verdict(error: unknown): Verdict {
-  return { outcome: "failed", reason: typeName(error).toWellFormed() };
+  return { outcome: "failed", reason: shortReason(typeName(error)) };
 }
 
 /** @internal */
 export function verdictOfJob(error: unknown): Verdict {
   if (error instanceof RetryIn) {
-    return { outcome: "failed", reason: error.message.toWellFormed(), delay_ms: error.delay };
+    return { outcome: "failed", reason: shortReason(error.message), delay_ms: error.delay };
   }
-  return error instanceof DeadLetter ? { outcome: "dead", reason: error.message.toWellFormed() } : verdict(error);
+  return error instanceof DeadLetter ? { outcome: "dead", reason: shortReason(error.message) } : verdict(error);
 }
 
 /** @internal Checks the result of a handler. Calling a generator function runs none of its code. */

@@ -3,7 +3,7 @@
 export type { Abortable, Body, HeadersInit, Start } from "./arguments.js";
 export type { Batch, DeadLetterOptions, RetryOptions } from "./batch.js";
 export { type Bus, type CloseOptions, connect, type ConnectOptions, type EnsureRoomOptions } from "./bus.js";
-export type { HealthOptions } from "./bus.js";
+export type { HealthOptions, Retention } from "./bus.js";
 export type { ConnectionEvent, ConnectionState, Health, Stats } from "./connection.js";
 export type { Backlog, Consumer, ConsumerOptions, DeadJob, FetchOptions, RunOptions } from "./consumer.js";
 export type { Logger } from "./engine.js";

@@ -38,12 +38,14 @@ export interface Loading {
   loaded?: boolean;
   /** The reason why it is not: the file exceeds the limit, or its download has failed. */
   content_error?: Failure;
+  /** True if the program has not asked for the content, and so may download the file itself. */
+  content_optional?: boolean;
 }
 
 /** The warnings for a body that is not the content, by the property that says so. */
 const FALSE_BODIES = {
   failed: "the service has failed, and the body is only the reason; use `room.call`, or check `reply.failed`",
-  file: "it is a file, and the body is empty; check `message.file` and use `room.getFile`, or set `contentMax`",
+  file: "it is a file, and the body is empty; check `message.file` and use `room.getFile`",
 };
 type Flag = keyof typeof FALSE_BODIES;
 
@@ -84,13 +86,15 @@ export class Message {
   readonly #described: Described;
   readonly #body: Buffer;
   readonly #respond: Respond;
+  /** The reason why the file of a job is not loaded. `body` throws it until the program has read `file`. */
+  readonly #contentError: Failure | undefined;
   #headers: Record<string, string> | undefined;
   /** The property that marks the body as something other than the content, until the program has read it. */
   #unchecked: Flag | undefined;
 
   /** @internal */
   constructor(described: Described, body: Buffer, respond: Respond, loading: Loading = {}) {
-    const failure = described.unreadable ?? loading.content_error;
+    const failure = described.unreadable ?? (loading.content_optional ? undefined : loading.content_error);
     this.subject = described.subject;
     this.sequence = described.sequence;
     this.position = described.position;
@@ -101,20 +105,25 @@ export class Message {
     this.#described = described;
     this.#body = body;
     this.#respond = respond;
+    this.#contentError = loading.content_error;
     if (this.file !== undefined && !loading.loaded) {
       this.expectCheck("file", this.file);
     }
   }
 
   /**
-   * The content. Throws `error` if the message cannot be read. A file that the worker has not loaded and a failed reply
-   * have no content here, so reading their body emits a warning unless you also read `file` or `failed`.
+   * The content. Throws `error` if the message cannot be read. The body of a job that is a file is the file's content,
+   * or throws if that is not loaded; see `contentMax`. Any other file and a failed reply have no content here, so
+   * reading their body emits a warning unless you also read `file` or `failed`.
    */
   get body(): Buffer {
     if (this.error !== undefined) {
       throw this.error;
     }
     if (this.#unchecked !== undefined) {
+      if (this.#contentError !== undefined) {
+        throw new UnibusError(this.#contentError);
+      }
       this.#warn(this.#unchecked);
     }
     return this.#body;
@@ -207,7 +216,10 @@ export class Job extends Message {
     this.#controller = controller;
   }
 
-  /** Aborted when the handler's result no longer counts: after its timeout, or when its worker or batch has ended. */
+  /**
+   * Aborted when the handler's result no longer counts: after its timeout, when a worker has lost the job to another
+   * one, or when its worker or batch has ended.
+   */
   get signal(): AbortSignal {
     return this.#controller.signal;
   }

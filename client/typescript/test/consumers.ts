@@ -1,9 +1,9 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import { connect, DeadLetter, type Room } from "unibus";
+import { connect, DeadLetter, type Job, type Room } from "unibus";
 
-import { bus, check, failure, latch, newRoom, TIMEOUT_MS, until } from "./cluster.js";
+import { bus, check, ctl, failure, latch, newRoom, TIMEOUT_MS, until } from "./cluster.js";
 
 async function roomWith(...bodies: string[]): Promise<Room> {
   const room = await newRoom();
@@ -55,6 +55,64 @@ check("a file above the limit fails its job, and its dead letter has the content
 
   const { value: dead } = await consumer.deadLetters({ contentMax: 7 }).next();
   assert.equal(dead?.message?.text, "content");
+});
+
+check("a job has its file by default, and a larger one throws unless the handler has checked", async () => {
+  const room = await newRoom({ encrypted: false });
+  const size = 25 * 2 ** 20 + 1;
+  await room.putFile(Buffer.from("content"), { name: "small" });
+  await room.putFile(Buffer.alloc(size), { name: "large" });
+  const jobsOf = async (name: string, contentMax?: number): Promise<Job[]> => {
+    const jobs: Job[] = [];
+    await room.consumer(name).run((job) => jobs.push(job), { untilEmpty: true, contentMax });
+    return jobs;
+  };
+
+  const [small, large] = await jobsOf("default");
+  assert.equal(small?.text, "content");
+  assert.throws(() => large?.body, { code: "INVALID", message: new RegExp(`found ${size} bytes`) });
+  assert.deepEqual([large?.file?.size, large?.text, large?.error], [size, "", undefined]);
+
+  const [, limited] = await jobsOf("limited", 7);
+  assert.throws(() => [limited?.file, limited?.body], /expected at most 7/);
+  assert.deepEqual((await jobsOf("off", 0)).map((job) => [job.file?.name, job.text]), [["small", ""], ["large", ""]]);
+});
+
+check("a fetch that is aborted before the program has its jobs uses up no delivery", async () => {
+  const consumer = (await roomWith("job")).consumer("w", { deliveriesMax: 1, ackWait: 600_000 });
+  await consumer.ensure();
+  const stop = new AbortController();
+  const fetching = failure(consumer.fetch(1, { wait: TIMEOUT_MS, signal: stop.signal }));
+
+  // The loop stands still while the library takes the job and hands it over.
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2000);
+  stop.abort();
+
+  assert.equal((await fetching).code, "CANCELLED");
+  const batch = await consumer.fetch(1, { wait: 30_000 });
+  assert.deepEqual(batch.jobs.map((job) => [job.text, job.deliveries]), [["job", 1]]);
+  await batch.ack();
+});
+
+check("a program creates a work queue with retention and a limit of unacknowledged jobs", async () => {
+  const retention = { age: 3_600_000, bytes: 2 ** 20, messages: 100 };
+  const room = await newRoom({ retention, workQueue: true });
+
+  const info = JSON.parse(await ctl("room", "info", room.subject, "--json")) as { policy: { retention: object } };
+  const limits = { max_age_ms: 3_600_000, max_bytes: 2 ** 20, max_messages: 100, until_acked: true };
+  assert.deepEqual(info.policy.retention, limits);
+  await bus.ensureRoom(room.subject, { retention });
+  await assert.rejects(bus.ensureRoom(room.subject, { retention, workQueue: false }), { code: "ALREADY_EXISTS" });
+  await assert.rejects(bus.ensureRoom(room.subject, { retention: { age: 3_600_000 } }), { code: "ALREADY_EXISTS" });
+  await assert.rejects(bus.ensureRoom(room.subject, { retention: { bytes: 0 } }), /retention\.bytes/);
+  await assert.rejects(bus.ensureRoom(room.subject, { retention: { size: 1 } as never }), /found "size"/);
+
+  const consumer = room.consumer("w", { start: "latest", unackedMax: 2 });
+  await consumer.ensure();
+  await Promise.all(["a", "b", "c"].map((body) => room.publish(body)));
+  const batch = await consumer.fetch(3, { wait: TIMEOUT_MS });
+  assert.deepEqual(batch.jobs.map((job) => job.text), ["a", "b"]);
+  await batch.ack();
 });
 
 check("close waits for a batch that is being processed", async () => {

@@ -4,7 +4,7 @@ import { setTimeout } from "node:timers/promises";
 
 import { DeadLetter, type Job, RetryIn, type Room } from "unibus";
 
-import { check, ctl, failure, latch, newRoom } from "./cluster.js";
+import { check, ctl, failure, latch, newRoom, TIMEOUT_MS } from "./cluster.js";
 
 /** Returns the jobs that the consumer `w` still has. */
 async function leftJobs(room: Room): Promise<string[]> {
@@ -76,6 +76,76 @@ check("a handler that hangs is aborted, and its late result acknowledges nothing
   await room.consumer("w", { retry: 100 }).run(handle, { timeout: 500, onError, signal: stop.signal });
 
   assert.deepEqual(events, ["delivery 1", "TimeoutError", "delivery 2"]);
+});
+
+check("a key waits for a handler that runs on after its timeout", async () => {
+  const room = await newRoom();
+  await room.publish("old", { headers: { key: "7" } });
+  await room.publish("new", { headers: { key: "7" } });
+  const events: string[] = [];
+  const passed = latch();
+  const handle = async (job: Job): Promise<void> => {
+    events.push(`+${job.text}`);
+    if (job.text === "new") {
+      passed.open();
+    }
+    await passed.opened;
+    events.push(`-${job.text}`);
+  };
+  const onError = (error: unknown): void => {
+    if ((error as Error).message.includes("still runs")) {
+      passed.open();
+    }
+  };
+
+  const options = { parallel: 2, timeout: 1000, untilEmpty: true, onError };
+  await room.consumer("w", { key: "key", deliveriesMax: 1 }).run(handle, options);
+
+  assert.deepEqual(events, ["+old", "-old", "+new", "-new"]);
+});
+
+check("a handler whose job is lost is aborted", async () => {
+  const room = await newRoom();
+  await room.publish("job");
+  const events: string[] = [];
+  const logged: string[] = [];
+  const handle = async (job: Job): Promise<void> => {
+    if (events.push("begun") === 1) {
+      const reset = ctl("consumer", "reset", room.subject, "w", "--to", "earliest", "--yes");
+      await Promise.all([once(job.signal, "abort"), reset]);
+      events.push("aborted");
+    }
+  };
+  const onError = (error: unknown): void => void logged.push((error as Error).message);
+
+  await room.consumer("w", { ackWait: 4000 }).run(handle, { untilEmpty: true, onError });
+
+  assert.deepEqual(events, ["begun", "aborted", "begun"]);
+  assert.match(logged.join("\n"), /was taken from this worker/);
+});
+
+check("a huge reason is cut", async () => {
+  const room = await newRoom();
+  const reason = "x".repeat(5_000_000);
+  const consumer = room.consumer("w", { deliveriesMax: 1 });
+  const handle = (job: Job): never => {
+    throw job.text === "dead" ? new DeadLetter(reason) : new RetryIn(0, reason);
+  };
+
+  for (const method of ["deadLetter", "retry"] as const) {
+    await room.publish("batch");
+    const batch = await consumer.fetch(1, { wait: TIMEOUT_MS });
+    await batch[method](batch.open, { reason });
+  }
+  await room.publish("dead");
+  await room.publish("retry");
+  await consumer.run(handle, { untilEmpty: true, onError: () => undefined });
+
+  const reasons = [];
+  for await (const dead of consumer.deadLetters()) {
+    reasons.push(dead.reason);
+  }
+  assert.deepEqual(reasons, Array(4).fill(reason.slice(0, 200)));
 });
 
 check("a stopped worker finishes its running job and leaves the others", async () => {

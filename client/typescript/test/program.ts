@@ -67,9 +67,10 @@ switch (scenario) {
   case "file-body": {
     const room = await open();
     const untilEmpty = true;
-    await room.consumer("a").run((job) => console.error(job.headers["kind"], job.text), { untilEmpty, contentMax: 99 });
-    await room.consumer("b").run((job) => console.error(job.file?.name, job.body.length), { untilEmpty });
-    await room.consumer("c").run((job) => console.error(job.body.length), { untilEmpty });
+    await room.consumer("a").run((job) => console.error(job.headers["kind"], job.text), { untilEmpty });
+    const unloaded = { untilEmpty, contentMax: 0 };
+    await room.consumer("b").run((job) => console.error(job.file?.name, job.body.length), unloaded);
+    await room.consumer("c").run((job) => console.error(job.body.length), unloaded);
     break;
   }
   case "exit":
