@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{OnceCell, oneshot};
 use tokio::time::sleep;
+use unibus_client::proto::limits::CONTENT_BYTES_DEFAULT;
 use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::state::StateError;
 use unibus_client::testing::{self, TestCluster};
@@ -43,9 +44,6 @@ struct KnownRoom {
     encrypted: bool,
     publisher: Arc<OnceCell<Arc<RoomPublisher>>>,
 }
-
-/// The size up to which a handler loads a hook, as the other SDKs do by themselves.
-const HOOK_BYTES_MAX: u64 = 25 << 20;
 
 fn message(headers: Headers, body: Vec<u8>) -> Message {
     let headers = headers.into_iter().flatten();
@@ -430,8 +428,8 @@ fn trace_id() -> Option<String> {
 
 async fn handle(bus: Unibus, job: Job, work: Arc<Work>, output: Output) -> Result<(), JobError> {
     let file = job.message.blob();
-    let is_hook = job.message.header("unibus-gate").is_some_and(|via| via.starts_with("hook/"));
-    let content_max = work.content_max.unwrap_or(if is_hook { HOOK_BYTES_MAX } else { 0 });
+    // The other SDKs load files up to this size by themselves.
+    let content_max = work.content_max.unwrap_or(CONTENT_BYTES_DEFAULT);
     let body = match &file {
         Some(file) if file.size > content_max => Vec::new().into(),
         _ => Box::pin(bus.content(&job.message, content_max)).await?,

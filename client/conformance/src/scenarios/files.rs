@@ -146,7 +146,7 @@ pub async fn file_jobs(sdk: &Sdk<'_>) -> Checked {
 
     let content = encode(noise(SIZE));
     let workers = [
-        (json!({ "consumer": "default" }), [false, true]),
+        (json!({ "consumer": "default" }), [true, true]),
         (json!({ "consumer": "all", "content_max": SIZE }), [true, true]),
         (json!({ "consumer": "none", "content_max": 0 }), [false, false]),
     ];
@@ -158,5 +158,11 @@ pub async fn file_jobs(sdk: &Sdk<'_>) -> Checked {
             same("the file of a job", &job["file"], &json!({ "name": NAME, "size": SIZE }))?;
         }
     }
-    Ok(())
+
+    let queue = sdk.subject("queue");
+    sdk.ctl(&format!("room create {queue} --retain work")).await?;
+    put(sdk, &driver, &queue, SIZE).await?;
+    let jobs = jobs_of(&driver, until_empty(&queue, json!({}))).await?;
+    let loaded: Vec<_> = jobs.iter().map(|job| job["body"] == content).collect();
+    same("whether the file of a work queue has its content", loaded, [true])
 }

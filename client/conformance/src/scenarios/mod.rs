@@ -76,7 +76,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("broken-files", Quick, each files::broken_files, "A failed download leaves nothing behind"),
     scenario!("files-at-limit", Quick, each files::files_at_limit, "A file that retention cannot keep is refused"),
     scenario!("file-options", Quick, each files::file_options, "A file has an id and headers, and is streamed"),
-    scenario!("file-jobs", Quick, each files::file_jobs, "A large webhook reaches its handler with its content"),
+    scenario!("file-jobs", Quick, each files::file_jobs, "A file reaches its handler with its content"),
     scenario!("ids", Quick, each messages::ids, "A message with an id is stored once"),
     scenario!("workers", Quick, each workers::workers, "Workers share the jobs of a filter, and do each once"),
     scenario!("failing-jobs", Quick, each workers::failing_jobs, "Failed jobs are retried, and their text stays local"),
