@@ -70,8 +70,6 @@ reasons! {
     TooManyRooms = TOO_MANY_ROOMS, "the quota for each user is";
     /// A file exceeds the quota of its room, even if the room is empty.
     FileTooLarge = FILE_TOO_LARGE, "it is too large for";
-    /// An upload cannot go on, because some of its parts were deleted.
-    PartsLost = PARTS_LOST, "the room no longer has all its parts";
     /// The last attempt has failed, but an earlier one got no answer and may have taken effect.
     AnswerLost = ANSWER_LOST, "an earlier attempt got no answer";
     /// A warning from a worker about jobs that reach no handler; the worker keeps running. The message includes the
@@ -89,6 +87,8 @@ reasons! {
          certificate";
     /// The user has reached the node's limit of connections per user.
     TooManyConnections = TOO_MANY_CONNECTIONS, "connections to this node, which is the limit per user";
+    /// An upload cannot go on, because some of its parts were deleted.
+    PartsLost = PARTS_LOST, "the room no longer has all its parts";
 }
 
 impl Reason {

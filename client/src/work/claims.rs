@@ -39,10 +39,10 @@ pub(super) struct Conflict {
 impl Claims {
     /// Claims a job, or its key if the message has the header `key_header`.
     pub fn claim(&self, message: &Received, key_header: &str) -> Result<Claim, Conflict> {
-        // The nodes, too, prefer the exact name, and otherwise ignore case.
+        // The nodes, too, take the first header with the exact name, and otherwise ignore case.
         let similar = || message.headers.iter().find(|header| header.name.eq_ignore_ascii_case(key_header));
-        let key = message.header(key_header).or_else(|| similar().map(|header| header.value.as_str()));
-        let key = key.filter(|_| !key_header.is_empty());
+        let key = message.headers.iter().find(|header| header.name == key_header).or_else(similar);
+        let key = key.filter(|_| !key_header.is_empty()).map(|header| header.value.as_str());
         let place = (message.room_id, key.map_or(Scope::Job(message.sequence), |key| Scope::Key(key.into())));
         match self.0.lock().entry(place.clone()) {
             Entry::Occupied(mut other) => return Err(Conflict { is_first: !other.insert(true) }),

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::AckResponse;
@@ -37,8 +37,8 @@ struct LeaseBatch<P: Platform> {
     deadlines: Mutex<BTreeMap<Sequence, Duration>>,
     /// The messages that a renewal has found to be lost.
     lost: Mutex<BTreeSet<Sequence>>,
-    /// Wakes the handlers when `lost` grows.
-    losses: Notify,
+    /// Dropping one of these senders tells a running handler that its message is lost.
+    loss_signals: Mutex<BTreeMap<Sequence, oneshot::Sender<()>>>,
     /// Locked while a renewal of the leases is in flight.
     renewing: tokio::sync::Mutex<()>,
     /// Dropping this sender ends the task that renews the leases.
@@ -73,7 +73,7 @@ pub(super) fn begin_leases<P: Platform>(
         key_header: key_header.clone(),
         renewal_interval,
         lost: Mutex::default(),
-        losses: Notify::new(),
+        loss_signals: Mutex::default(),
         deadlines: Mutex::new(fetched.iter().map(|fetched| (fetched.message.sequence, deadline)).collect()),
         renewing: tokio::sync::Mutex::default(),
         _alive: alive,
@@ -113,7 +113,7 @@ async fn renew_leases<P: Platform>(
         for sequence in lost_among(&held, &answer) {
             batch.deadlines.lock().remove(&sequence);
             batch.lost.lock().insert(sequence);
-            batch.losses.notify_waiters();
+            batch.loss_signals.lock().remove(&sequence);
         }
     }
 }
@@ -168,13 +168,12 @@ impl<P: Platform> Lease<P> {
 
     /// Waits until a renewal finds that the lease is over, and warns of that.
     pub(super) async fn wait_for_loss(&self) {
-        loop {
-            let notified = self.batch.losses.notified();
-            if self.is_lost() {
-                return self.batch.warn_of_loss(self.sequence);
-            }
-            notified.await;
+        let (signal, lost) = oneshot::channel();
+        self.batch.loss_signals.lock().insert(self.sequence, signal);
+        if !self.is_lost() {
+            drop(lost.await);
         }
+        self.batch.warn_of_loss(self.sequence);
     }
 
     /// Restarts the job timeout, so that it counts from now.

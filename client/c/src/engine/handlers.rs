@@ -113,6 +113,7 @@ impl TaskSender {
             return Frame::of(&item).with_body_of(message);
         };
 
+        let is_too_large = size.is_err();
         let content = match size {
             // A frame's length has 32 bits.
             Ok(size) => Box::pin(bus.content(message, size.min(u32::MAX.into()))).await,
@@ -121,10 +122,10 @@ impl TaskSender {
         match &content {
             Ok(_) => item["loaded"] = true.into(),
             Err(error) => {
-                // A program that has not asked for the content may download the file itself. Webhooks are always expected.
+                // A program that has not asked for the content may download a large file itself. Webhooks are always expected.
                 let is_hook = message.header(GATE_ORIGIN_HEADER).is_some_and(|via| via.starts_with("hook/"));
                 item["content_error"] = describe_error(error);
-                item["content_optional"] = (self.content_max.is_none() && !is_hook).into();
+                item["content_optional"] = (is_too_large && self.content_max.is_none() && !is_hook).into();
             }
         }
         Frame::of(&item).with_body(content.unwrap_or_default())
