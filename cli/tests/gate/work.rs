@@ -172,7 +172,7 @@ fn a_token_cannot_delete_waiting_jobs_by_skipping_them() {
 
     gate.send("PUT", "/rooms/ops.jobs/consumers/late?from=latest", &[], b"").json(200);
     // Long enough for a tick, which would delete the jobs.
-    node.ok("pub ops.jobs third --in 2s && u consume ops.jobs late --count 1");
+    node.ok("pub ops.jobs third --in 2s && u sub ops.jobs --from earliest --count 3");
 
     assert_eq!(
         node.ok("consumer put ops.jobs all >/dev/null && u consume ops.jobs all --until-empty -- cat"),

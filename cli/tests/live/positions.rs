@@ -155,7 +155,7 @@ fn readers_get_the_sequences_of_reactions_and_delayed_replies() {
 }
 
 #[test]
-fn a_refused_upload_stores_no_part_or_says_so() {
+fn a_refused_upload_leaves_no_part() {
     let node = Node::start();
     node.ok("room create log");
     let foreign = format!("{}-0-1", "01".repeat(16));
@@ -171,10 +171,17 @@ fn a_refused_upload_stores_no_part_or_says_so() {
             }
             assert_eq!(bus.room("log").await.unwrap().head, head);
 
+            let size = bus.room("log").await.unwrap().size_bytes;
             let mut late = bus.begin_file(&publisher, "f").await.unwrap();
             late.write(&content).await.unwrap();
             let error = late.header(name, &foreign).finish().await.unwrap_err();
-            assert_eq!((error.code, error.outcome), (code, Outcome::Unknown), "{error}");
+            assert_eq!((error.code, error.outcome), (code, Outcome::None), "{error}");
+            let deleted = async {
+                while bus.room("log").await.unwrap().size_bytes != size {
+                    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                }
+            };
+            tokio::time::timeout(std::time::Duration::from_secs(60), deleted).await.unwrap();
         }
     });
 }
