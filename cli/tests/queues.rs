@@ -58,9 +58,9 @@ fn removing_a_filter_names_the_narrower_ones_that_go_with_it() {
 #[test]
 fn a_file_in_a_work_queue_is_printed_by_a_subscriber_and_a_worker() {
     let dev = Dev::shared();
-    dev.ok("unibusctl room create jobs --retain work; unibusctl consumer put jobs w; printf content > job");
-    dev.ok("unibusctl blob put jobs job; unibusctl pub jobs message");
+    dev.ok("unibusctl room create filed --retain work; unibusctl consumer put filed w; printf content > job");
+    dev.ok("unibusctl blob put filed job; unibusctl pub filed message");
 
-    assert_eq!(dev.ok("unibusctl sub jobs --from earliest --until-end --lines"), "content\nmessage\n");
-    assert_eq!(dev.ok("unibusctl consume jobs w --until-empty --lines"), "content\nmessage\n");
+    assert_eq!(dev.ok("unibusctl sub filed --from earliest --until-end --lines"), "content\nmessage\n");
+    assert_eq!(dev.ok("unibusctl consume filed w --until-empty --lines"), "content\nmessage\n");
 }

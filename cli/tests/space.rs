@@ -1,6 +1,6 @@
 //! Quotas, and the admin's view of all rooms, against real nodes.
 
-use crate::dev::Dev;
+use crate::dev::{Dev, until};
 
 const LOGGER: &str = "UNIBUS_CREDENTIALS_FILE=logger.credentials unibusctl";
 
@@ -40,17 +40,21 @@ fn a_work_queue_with_a_quota_is_a_bounded_queue() {
 }
 
 #[test]
-fn a_file_that_would_fill_its_room_stores_no_part() {
+fn a_file_that_would_fill_its_room_leaves_no_part() {
     let dev = Dev::single();
     dev.ok("unibusctl room create files && unibusctl policy quota files --room-bytes 1MiB");
     dev.ok("head -c 600000 /dev/zero > file && unibusctl blob put files file");
-    let before = dev.ok("unibusctl room list files");
+    let size = || {
+        let room: serde_json::Value = serde_json::from_str(&dev.ok("unibusctl room info files --json")).unwrap();
+        room["size_bytes"].as_u64().unwrap()
+    };
+    let before = size();
 
     let said = dev.ok("! unibusctl blob put files file 2>&1");
     assert!(said.contains("DISK_FULL") && said.contains("policy quota ROOM"), "{said}");
     assert!(dev.ok("! cat file | unibusctl blob put files - --name piped 2>&1").contains("DISK_FULL"));
     assert!(dev.ok("cat file file > large && ! unibusctl blob put files large 2>&1").contains("QUOTA_EXCEEDED"));
-    assert_eq!(dev.ok("unibusctl room list files"), before);
+    until("the parts of the piped file are deleted", || size() == before);
 }
 
 #[test]

@@ -379,8 +379,8 @@ impl<P: Platform> FileWriter<'_, P> {
     /// if that is its cause.
     async fn end_upload_on_error<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
         let Err(error) = &result else { return result };
-        if let Some(upload) = self.parts.upload.as_mut().filter(|_| !error.is_transient()) {
-            upload.abandon().await;
+        if !error.is_transient() {
+            self.parts.abandon().await;
         }
         let has_retention = self.publisher.room().policy.is_some_and(|policy| policy.retention.is_some());
         self.upload.attribute_error_to_restore(result).await.map_err(|error| {

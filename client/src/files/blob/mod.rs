@@ -241,6 +241,16 @@ impl BlobWriter {
         Ok(())
     }
 
+    /// Makes the nodes delete the parts of a tracked upload.
+    pub(super) async fn abandon(&mut self) {
+        let Some(upload) = &mut self.upload else { return };
+        // The first part would begin the upload anew if it arrived later.
+        if let Some(first) = self.receipts.pop_front().filter(|_| self.blob.parts.is_empty()) {
+            drop(first.await);
+        }
+        upload.abandon().await;
+    }
+
     /// Returns once the whole blob is stored. Readers find it only through a [message](Message::of_blob) that names
     /// it. Unlike a [`FileWriter`](crate::FileWriter), this writer does not notice that a restore has lost parts.
     pub async fn finish(mut self) -> Result<Blob, Error> {
