@@ -379,7 +379,8 @@ impl<P: Platform> FileWriter<'_, P> {
     /// if that is its cause.
     async fn end_upload_on_error<T>(&mut self, result: Result<T, Error>) -> Result<T, Error> {
         let Err(error) = &result else { return result };
-        if !error.is_transient() {
+        // In an outage, the nodes would not answer this either.
+        if !error.is_transient() || error.code == ErrorCode::DiskFull {
             self.parts.abandon().await;
         }
         let has_retention = self.publisher.room().policy.is_some_and(|policy| policy.retention.is_some());
