@@ -73,9 +73,21 @@ impl<E: Env> Service<E> {
     /// Returns true if every shard has a consumer with the owner and name in `named`, whose filter is the same or
     /// wider.
     fn all_shards_have_consumer(&self, named: &FilterConsumerId) -> bool {
-        let has =
-            |shard| self.shards().group(shard).is_ok_and(|it| it.view(|machine| named.is_covered_in_shard(machine)));
-        self.room_shards().all(has)
+        self.room_shards().all(|shard| self.shard_has_consumer(shard, named))
+    }
+
+    fn shard_has_consumer(&self, shard: GroupId, named: &FilterConsumerId) -> bool {
+        self.shards().group(shard).is_ok_and(|it| it.view(|machine| named.is_covered_in_shard(machine)))
+    }
+
+    /// Returns true if a consumer that not all shards have is being removed, rather than created. Every change reaches
+    /// the first shard before the others.
+    async fn is_being_removed(&self, named: &FilterConsumerId) -> Outcome<bool> {
+        if !self.room_shards().any(|shard| self.shard_has_consumer(shard, named)) {
+            return Ok(false);
+        }
+        self.shards().barriers(self.room_shards().take(1)).await?;
+        Ok(!self.room_shards().take(1).all(|first| self.shard_has_consumer(first, named)))
     }
 
     /// Creates, changes or removes a consumer that covers all rooms matching a filter. The change is made in every
@@ -99,6 +111,9 @@ impl<E: Env> Service<E> {
         self.shards().barriers(self.room_shards()).await?;
         if request.kind() == Kind::Adopt && self.all_shards_have_consumer(&named) {
             return self.wait_until_all_rooms_updated(&named).await.map(|()| ChangeFilterResponse {});
+        }
+        if request.kind() == Kind::Adopt && self.is_being_removed(&named).await? {
+            return Err(named.not_found(&named.user));
         }
 
         let model = if kind == filter_change::Kind::Put {
