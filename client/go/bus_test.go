@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"unibus/internal/fault"
 	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/signed"
@@ -482,4 +483,27 @@ func TestARevokedWorkerIsToldSo(t *testing.T) {
 		return errorOf(room.Publish(ctx, []byte("second")))
 	}, Parallel(2))
 	fails(t, err, ErrForbidden, "user "+worker.name+" is revoked")
+}
+
+func TestARevokedPublisherIsToldThatNothingWasStored(t *testing.T) {
+	ctx := limited(t)
+	writer := newUser("writer")
+	owner := connect(t)
+	bus := writer.connect(t)
+	join := func(options ...RoomOption) *Room {
+		room := ok(owner.EnsureRoom(ctx, unique("team.r"), append(options, Plaintext())...))
+		done(room.AddMember(ctx, writer.name, RoleMember))
+		return ok(bus.Room(ctx, room.Subject()))
+	}
+	// Only the first room has an open stream. The node refuses those of the others when they are opened.
+	rooms := []*Room{join(), join(), join(Ephemeral())}
+	ok(rooms[0].Publish(ctx, nil))
+
+	user{}.ctl("user", "revoke", writer.name, "--yes")
+
+	for _, room := range rooms {
+		err := errorOf(room.Publish(ctx, nil))
+		fails(t, err, ErrForbidden, "is revoked")
+		same(t, "happened", fault.Of(err).Happened, fault.No)
+	}
 }

@@ -162,8 +162,8 @@ func (s *sender) stream() (err error) {
 			}
 			if isOpen {
 				err = s.settle(x, answer)
-			} else {
-				err = x.err
+			} else if err = x.err; x.WasRefused(err) {
+				x.sent = 0
 			}
 			if err != nil {
 				x.Note(err)

@@ -64,6 +64,17 @@ func (s *Stream) Receive(response any) error {
 	return s.node.translate(s.ctx, err, true)
 }
 
+// WasRefused reports whether the node has refused the stream itself with err, and so has read none of its requests.
+// err is the error of Receive.
+func (s *Stream) WasRefused(err error) bool {
+	if fault.Of(err).Happened != fault.No {
+		return false
+	}
+	// A node sends the headers before it reads a request.
+	headers, _ := s.inner.Header()
+	return headers == nil
+}
+
 // Note records the error with which the stream has failed, so that the next one avoids its node or its token.
 func (s *Stream) Note(err error) {
 	s.node.note(fault.Of(err))
