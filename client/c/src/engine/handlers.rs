@@ -28,8 +28,8 @@ const GATE_ORIGIN_HEADER: &str = "unibus-gate";
 pub struct OpenTasks {
     last: AtomicU64,
     open: Mutex<BTreeMap<u64, oneshot::Sender<(Settle, Bytes)>>>,
-    /// The claims of the jobs that the host will settle even if they are abandoned.
-    claims: Mutex<BTreeMap<u64, Arc<Claim>>>,
+    /// The claims of the jobs that the host will settle even if they are abandoned, each with its worker's number.
+    claims: Mutex<BTreeMap<u64, (u64, Arc<Claim>)>>,
 }
 
 impl OpenTasks {
@@ -45,6 +45,30 @@ impl OpenTasks {
         if let Some(waiting) = locked(&self.open).remove(&settle.task) {
             drop(waiting.send((settle, body)));
         }
+    }
+}
+
+/// Keeps the claims of one worker until the host settles their tasks. Dropping it removes the remaining claims, because
+/// the host never settles the tasks that were still queued when it cancelled the worker.
+struct ClaimKeeper {
+    shared: Arc<Shared>,
+    worker: u64,
+}
+
+impl ClaimKeeper {
+    fn new(shared: Arc<Shared>) -> Arc<Self> {
+        let worker = shared.open_tasks.next_task_number();
+        Arc::new(Self { shared, worker })
+    }
+
+    fn keep(&self, task: u64, claim: Arc<Claim>) {
+        locked(&self.shared.open_tasks.claims).insert(task, (self.worker, claim));
+    }
+}
+
+impl Drop for ClaimKeeper {
+    fn drop(&mut self) {
+        locked(&self.shared.open_tasks.claims).retain(|_, (worker, _)| *worker != self.worker);
     }
 }
 
@@ -136,7 +160,7 @@ impl TaskSender {
         message: Received,
         deliveries: u32,
         position: Option<Position>,
-        claim: Option<Arc<Claim>>,
+        claim: Option<(Arc<ClaimKeeper>, Arc<Claim>)>,
     ) -> (Settle, Bytes) {
         let handlers = &self.shared.open_tasks;
         let task = handlers.next_task_number();
@@ -144,13 +168,15 @@ impl TaskSender {
 
         let (sender, settled) = oneshot::channel();
         locked(&handlers.open).insert(task, sender);
-        locked(&handlers.claims).extend(claim.map(|claim| (task, claim)));
+        if let Some((keeper, claim)) = claim {
+            keeper.keep(task, claim);
+        }
         let _awaited = AbandonGuard(&self, task);
         self.replies.push_item(item);
         settled.await.expect("the sender is kept until it sends")
     }
 
-    async fn run_job_in_host(self, job: Job, claim: Option<Arc<Claim>>) -> Result<(), JobError> {
+    async fn run_job_in_host(self, job: Job, claim: Option<(Arc<ClaimKeeper>, Arc<Claim>)>) -> Result<(), JobError> {
         let replies = self.replies.clone();
         let (settle, _) = self.run_task_in_host(job.message, job.deliveries, Some(job.position), claim).await;
         let Settle { task, outcome, reason, delay_ms, .. } = settle;
@@ -231,6 +257,7 @@ pub async fn run_worker(
     if work.until_empty {
         worker = worker.until_done();
     }
+    let keeper = (work.settles_abandoned == Some(true)).then(|| ClaimKeeper::new(shared.clone()));
     let host = TaskSender::new(shared, replies.clone(), work.content_max);
     let recorded = Arc::new(AtomicU64::new(0));
     let counter = recorded.clone();
@@ -251,7 +278,7 @@ pub async fn run_worker(
     let mut begun: u64 = 0;
     let handler = |job, claim: &Arc<Claim>| {
         begun += 1;
-        host.clone().run_job_in_host(job, (work.settles_abandoned == Some(true)).then(|| claim.clone()))
+        host.clone().run_job_in_host(job, keeper.clone().map(|keeper| (keeper, claim.clone())))
     };
     let ended = internal::run_with_claims(worker, handler).await;
     ended.map_err(|error| {
