@@ -340,16 +340,18 @@ fn parse_user(text: &str) -> Result<Handle, Error> {
 /// Fails if an existing room differs from `settings` in `until_acked`, `keyrings` or `guests`.
 fn require_matching_settings(room: &str, found: &Room, settings: &RoomSettings) -> Result<(), Error> {
     let choices = [
-        ("until_acked", found.until_acked, settings.until_acked),
-        ("keyrings", found.keyrings, settings.keyrings),
-        ("guests", found.guests, settings.guests),
+        ("a work queue", found.until_acked, settings.until_acked),
+        ("a room with keyrings", found.keyrings, settings.keyrings),
+        ("a room that takes guests", found.guests, settings.guests),
     ];
     let differing = choices.into_iter().find(|(_, found, wanted)| *wanted == Some(!*found));
-    let Some((name, found, _)) = differing else { return Ok(()) };
-    let message = format!(
-        "ensure room {room}: found {name} = {found}, expected {}; change the room, or use another subject",
-        !found
-    );
+    let Some((kind, is_found, _)) = differing else { return Ok(()) };
+    let difference = match is_found {
+        true => format!("is {kind}, expected one that is not"),
+        false => format!("is not {kind}"),
+    };
+    let message =
+        format!("ensure room {room}: the room exists, but {difference}; change the room, or use another subject");
     Err(Error::new(ErrorCode::AlreadyExists, message))
 }
 
