@@ -41,7 +41,7 @@ func HandlerTimeout(limit time.Duration) WorkOption {
 // UntilEmpty ends a worker once no job is left, apart from those that other workers hold. It waits for the retries of
 // failed jobs, and for jobs that the consumer's [Rate] or [UnackedMax] holds back. A missing key may never come and a
 // refused room may stay refused, so the worker ends with the error of such a job if it is left. The error is
-// [ErrForbidden] if a paused consumer has undelivered jobs.
+// [ErrForbidden] if a paused consumer has undelivered jobs or retries.
 func UntilEmpty() WorkOption { return func(o *workOptions) { o.untilEmpty = true } }
 
 // OnReady calls a function once the consumer exists or the service is subscribed.

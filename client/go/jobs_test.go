@@ -158,6 +158,18 @@ func TestUntilEmptyFailsOnAPausedConsumer(t *testing.T) {
 	fails(t, s.room.Consumer("w").Run(s.ctx, nil, UntilEmpty()), ErrForbidden, says)
 }
 
+func TestUntilEmptyFailsOnAPausedConsumerWithOnlyARetryLeft(t *testing.T) {
+	s := newScene(t)
+	ok(s.room.Publish(s.ctx, nil))
+	pauseAndFail := func(context.Context, *Message) error {
+		s.alice.ctl("consumer", "pause", s.room.Subject(), "w")
+		return RetryIn(time.Millisecond, "later")
+	}
+
+	const says = "the consumer is paused, and 1 of its jobs are not delivered"
+	fails(t, s.room.Consumer("w").Run(s.ctx, pauseAndFail, UntilEmpty()), ErrForbidden, says)
+}
+
 func TestUntilEmptyWaitsForJobsBehindTheLimitOfUnacknowledgedOnes(t *testing.T) {
 	s := newScene(t)
 	logged := warnings(t)

@@ -270,7 +270,7 @@ func (w *worker) remainingJobs(ctx context.Context) (remainder, error) {
 		case errors.Is(err, fault.ConsumerNotFound):
 		case err != nil:
 			return noJobs, err
-		case isHeldBack && state.Paused && !state.Throttled:
+		case state.Paused && !state.Throttled && (isHeldBack || state.Waiting > 0 && w.deferred == nil):
 			paused = pausedError(state)
 		case isHeldBack:
 			return heldBackJobs, nil
@@ -290,7 +290,7 @@ func (w *worker) remainingJobs(ctx context.Context) (remainder, error) {
 func pausedError(state *v1.Consumer) error {
 	const problem = "work until consumer %s of %s is empty: the consumer is paused, " +
 		"and %d of its jobs are not delivered"
-	err := fault.New(fault.Forbidden, problem, state.Name, state.Subject, state.Undelivered)
+	err := fault.New(fault.Forbidden, problem, state.Name, state.Subject, state.Undelivered+uint64(state.Waiting))
 	return fault.Advise(err, "to resume it, run: unibusctl consumer resume "+state.Subject+" "+state.Name)
 }
 

@@ -209,7 +209,7 @@ impl<P: Platform> Worker<P> {
     /// Like [`until_empty`](Self::until_empty), but waits for retries until each failed job is done or a dead letter.
     /// Jobs that other workers hold may remain. The key of a job that cannot be decrypted may never come, so
     /// [`run`](Self::run) then ends with an error that has a [refusal](Error::refusal), or with the error of a
-    /// [parked](Notice::Parked) room.
+    /// [parked](Notice::Parked) room. The error is `FORBIDDEN` if a paused consumer has retries or undelivered jobs.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {

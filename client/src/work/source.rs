@@ -295,22 +295,29 @@ impl<P: Platform> JobSource<P> {
     }
 
     /// Fetches the messages that are ready, or else waits for those that will be redelivered. The result is empty only
-    /// if there are neither. If `unreadable` is given, the call fails with that error instead of waiting.
+    /// if there are neither. If `unreadable` is given, the call fails with that error instead of waiting. It also fails
+    /// if only paused consumers have messages to redeliver.
     pub(super) async fn fetch_remaining(
         self: Arc<Self>,
         size: FetchSize,
         unreadable: Option<Error>,
     ) -> Result<LeasedMessages<P>, Error> {
+        let has_retries = |consumer: &v1::Consumer| consumer.waiting > 0;
+        let will_retry = |consumer: &v1::Consumer| consumer.waiting > 0 && !consumer.paused;
         let mut wait = Duration::ZERO;
         loop {
             let sealed = self.clone().fetch_ready(size, wait).await?;
-            if !sealed.is_empty()
-                || self.retry_during_outage(|| self.find_consumer(&|consumer| consumer.waiting > 0)).await?.is_none()
-            {
+            if !sealed.is_empty() {
                 return Ok(sealed);
             }
+            let Some(consumer) = self.retry_during_outage(|| self.find_consumer(&has_retries)).await? else {
+                return Ok(sealed);
+            };
             if let Some(error) = unreadable {
                 return Err(error);
+            }
+            if consumer.paused && self.retry_during_outage(|| self.find_consumer(&will_retry)).await?.is_none() {
+                return Err(paused_consumer_error(&consumer));
             }
             wait = FETCH_WAIT;
         }
@@ -490,9 +497,10 @@ impl<P: Platform> JobSource<P> {
     }
 }
 
-fn paused_consumer_error(v1::Consumer { name, subject, undelivered, .. }: &v1::Consumer) -> Error {
+fn paused_consumer_error(v1::Consumer { name, subject, undelivered, waiting, .. }: &v1::Consumer) -> Error {
+    let left = undelivered.saturating_add(u64::from(*waiting));
     let message = format!(
-        "work until consumer {name} of {subject} is empty: the consumer is paused, and {undelivered} of its jobs are not \
+        "work until consumer {name} of {subject} is empty: the consumer is paused, and {left} of its jobs are not \
          delivered; to resume it, run: unibusctl consumer resume {subject} {name}"
     );
     Error::new(ErrorCode::Forbidden, message)

@@ -87,8 +87,7 @@ export interface RunOptions extends HandlerOptions, ContentOptions {
   inOrder?: boolean | undefined;
   /**
    * Ends when no job is left, apart from those that other workers hold. It waits for the retries of failed jobs and
-   * for the consumer's limits. It throws if a job is left that waits for its key, or that a paused consumer has not
-   * delivered.
+   * for the consumer's limits. It throws if a job is left that waits for its key, or whose consumer is paused.
    */
   untilEmpty?: boolean | undefined;
 }
