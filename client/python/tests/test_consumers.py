@@ -59,6 +59,20 @@ def test_a_settling_loop_that_is_left_early_releases_the_jobs_that_it_has_not_re
         assert [(job.body, job.deliveries) for job in rest] == [(body, 1) for body in expected]
 
 
+@pytest.mark.parametrize(("stop_at", "acknowledged"), [(b"0", 3), (b"1", 1), (b"2", 1), (b"never", 0)])
+def test_a_batch_warns_if_it_acknowledges_the_job_at_which_a_loop_was_left(
+    plain: Room, caplog: pytest.LogCaptureFixture, stop_at: bytes, acknowledged: int
+) -> None:
+    with consumer_with(plain, 3).fetch(10, wait=30) as batch:
+        for job in batch:
+            if job.body == stop_at:
+                break
+            batch.ack(job)
+
+    warnings = [text for text in caplog.messages if "a loop over a batch was left" in text]
+    assert [f"the open jobs ({acknowledged})" in text for text in warnings] == [True] * (acknowledged > 0)
+
+
 @pytest.mark.parametrize("use", ["peek", "whole loop", "index"])
 def test_any_other_batch_acknowledges_the_rest(plain: Room, use: str) -> None:
     consumer = consumer_with(plain, 3)
@@ -94,6 +108,16 @@ async def test_a_fetch_that_is_cancelled_before_the_program_has_its_jobs_uses_up
             assert (fetching.cancelled(), [(job.body, job.deliveries) for job in batch]) == (True, [(b"job", 1)])
 
 
+def test_until_empty_fails_on_a_paused_consumer_with_only_a_retry_left(plain: Room) -> None:
+    consumer = consumer_with(plain, 1)
+    with consumer.fetch(1, wait=30) as batch:
+        batch.retry()
+    ctl("consumer", "pause", plain.subject, "w")
+
+    with raises("FORBIDDEN", "the consumer is paused, and 1 of its jobs are not delivered"):
+        consumer.run(lambda _: None, until_empty=True)
+
+
 def test_a_program_creates_a_work_queue_with_retention_and_a_limit_of_unacknowledged_jobs(bus: unibus.sync.Bus) -> None:
     retention = unibus.Retention(age=3600, bytes=1 << 20, messages=100)
     room = bus.ensure_room("test.queue", retention=retention, work_queue=True)
@@ -102,7 +126,7 @@ def test_a_program_creates_a_work_queue_with_retention_and_a_limit_of_unacknowle
     limits = {"max_age_ms": 3_600_000, "max_bytes": 1 << 20, "max_messages": 100, "until_acked": True}
     assert info["policy"]["retention"] == limits
     assert bus.ensure_room(room.subject, retention=retention).subject == room.subject
-    with raises("ALREADY_EXISTS"):
+    with raises("ALREADY_EXISTS", "is a work queue"):
         bus.ensure_room(room.subject, retention=retention, work_queue=False)
     with raises("ALREADY_EXISTS"):
         bus.ensure_room(room.subject, retention=unibus.Retention(age=3600))

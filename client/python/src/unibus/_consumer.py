@@ -76,7 +76,7 @@ class Consumer:
 
         After `stop` is set, the running handlers finish and the call returns.
         `until_empty` waits for retries and for the consumer's limits. It raises if a job is left that waits for its
-        key, or that a paused consumer has not delivered.
+        key, or whose consumer is paused.
         `prefetch` is the number of jobs to fetch ahead. `in_order` takes the jobs of a room one at a time, in order.
 
         A job that is a file of at most `content_max` bytes, by default 25 MiB, has the content as its body. Reading the
@@ -181,12 +181,20 @@ class DeadLetters(Reader[DeadJob]):
         return DeadJob(dead["subject"], dead["sequence"], dead["deliveries"], dead["reason"], time, message)
 
 
+class LoopProgress:
+    """Records how far the program's loops over a batch have come."""
+
+    def __init__(self) -> None:
+        self.reached: set[Job] = set()
+        self.current: Job | None = None
+        """The job that the last loop got last; None if that loop has run to its end."""
+
+
 class JobSequence(Sequence[Job]):
     """The jobs of a batch, including the settled ones."""
 
     _jobs: list[Job]
-    _yielded: set[Job]
-    """The jobs that an iteration has given to the program."""
+    _progress: LoopProgress
 
     def __iter__(self) -> Iterator[Job]:
         return self._noting(self._jobs)
@@ -196,8 +204,10 @@ class JobSequence(Sequence[Job]):
 
     def _noting(self, jobs: Iterable[Job]) -> Iterator[Job]:
         for job in jobs:
-            self._yielded.add(job)
+            self._progress.reached.add(job)
+            self._progress.current = job
             yield job
+        self._progress.current = None
 
     def __contains__(self, job: object) -> bool:
         # The inherited method would count as an iteration that was left early.
@@ -228,7 +238,7 @@ class Batch(JobSequence, Resource):
     Leaving a `with` block settles the open jobs as the end of a handler would. They also fail if the block is
     cancelled, or if nothing refers to this object any more. Ctrl-C, `SystemExit` and closing the bus release them.
     If the program has settled single jobs and has left its loop over the batch early, the jobs that no loop has
-    reached are released instead of acknowledged.
+    reached are released instead of acknowledged. The job at which a loop was left is acknowledged with a warning.
 
     If the cluster does not confirm a call, its jobs are no longer open, and may be delivered again.
     """
@@ -237,7 +247,7 @@ class Batch(JobSequence, Resource):
         self._connection = connection
         self._items = items
         self._jobs = list(tasks)
-        self._yielded = set()
+        self._progress = LoopProgress()
         self._open = tasks
         weakref.finalize(self, _warn_of_unsettled, tasks).atexit = False
 
@@ -286,8 +296,19 @@ class Batch(JobSequence, Resource):
 
     async def _finish(self) -> None:
         """Acknowledges the open jobs, except those that a loop which settles its jobs has not reached."""
-        if self._yielded and len(self._open) < len(self._jobs):
-            await self.release([job for job in self._open if job not in self._yielded])
+        reached, current = self._progress.reached, self._progress.current
+        unreached = [job for job in self._open if job not in reached]
+        settles_singly = len(self._open) < len(self._jobs)
+        if reached and settles_singly:
+            await self.release(unreached)
+        # `zip` may stop at the last job without ending the loop, so that alone does not show a `break`.
+        if current in self._open and (settles_singly or unreached):
+            log.warning(
+                "a loop over a batch was left at %r, and the end of the block acknowledges the open jobs (%d); "
+                "call `release` if they are not done, or else `ack`",
+                current,
+                len(self._open),
+            )
         await self.ack()
 
     async def _leave(self, error: BaseException | None, timeout: float | None) -> None:

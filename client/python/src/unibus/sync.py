@@ -181,7 +181,7 @@ class Batch(_Closing[_consumer.Batch], _consumer.JobSequence):
     def __init__(self, inner: _consumer.Batch) -> None:
         super().__init__(inner)
         self._jobs = inner._jobs
-        self._yielded = inner._yielded
+        self._progress = inner._progress
 
     ack = _blocking(_consumer.Batch.ack)
     retry = _blocking(_consumer.Batch.retry)
