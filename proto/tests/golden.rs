@@ -230,6 +230,7 @@ fn fields_of_level_14() {
     let upload = Some(v1::Upload { id: 7, parts: 2 });
     check("outgoing-message-upload", &v1::OutgoingMessage { upload, ..Default::default() });
     check("row-room-files", &row::RoomRow { files: 1, uploading_entries: 2, uploading_bytes: 3, ..Default::default() });
+    check("row-room-untracked-parts", &row::RoomRow { untracked_below: 9, ..Default::default() });
     let file = row::FileRow {
         user: "alice".into(),
         first_sequence: 1,

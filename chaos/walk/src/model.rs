@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use unibus_client::{Message, Received};
 use unibus_proto::id::RoomId;
+use unibus_proto::limits::FILE_PART_BYTES;
 
 use crate::route::{Content, Health, Keeping, Place, Protection, Role, Scope, Terms, User};
 use crate::site::now;
@@ -37,6 +38,8 @@ pub struct Room {
     pub id: RoomId,
     pub protection: Protection,
     pub keeping: Keeping,
+    /// It is or was a work queue, so it may have deleted jobs above its floor.
+    pub has_been_queue: bool,
     pub members: BTreeMap<User, Role>,
     pub floor: u64,
     pub head: u64,
@@ -141,6 +144,27 @@ impl Room {
         self.messages.values().any(Sent::is_pending)
     }
 
+    /// Returns the lowest sequence that the first part of a stored file can have, or `sequence` for another message.
+    pub fn first_entry_of(&self, sequence: u64, sent: &Sent) -> u64 {
+        let between = self.messages.values().filter(|other| other.is_delayed).count() as u64;
+        sequence.saturating_sub(sent.file_bytes.map_or(0, |bytes| file_parts(bytes) + between))
+    }
+
+    /// Records a purge, and returns the sequence that the floor must reach. A purge spares the parts of the files that it
+    /// keeps, unless a delayed message has fired between them.
+    pub fn purge(&mut self, before: u64) -> u64 {
+        self.give_up_before(before);
+        let kept = self.stored().split_off(&before).into_iter();
+        let firsts = kept.map(|(sequence, sent)| (self.first_entry_of(sequence, sent), sent.number));
+        let reaching_back: Vec<_> = firsts.filter(|(first, _)| *first < before).collect();
+        if self.messages.values().any(|sent| sent.is_delayed) {
+            for (_, number) in &reaching_back {
+                self.messages.entry(*number).and_modify(|sent| sent.is_given_up = true);
+            }
+        }
+        reaching_back.into_iter().map(|(first, _)| first).fold(before, u64::min)
+    }
+
     /// Allows the deletion of the messages before a sequence, and of those whose sequence is not known yet.
     pub fn give_up_before(&mut self, sequence: u64) {
         let earlier = self.messages.values_mut().filter(|sent| sent.sequence() < Some(sequence));
@@ -185,4 +209,9 @@ pub fn number_of(message: &Received) -> Option<Number> {
         Some(number) => number.parse().ok(),
         None => message.blob()?.name.parse().ok(),
     }
+}
+
+/// The number of parts of a file of this size.
+pub fn file_parts(bytes: usize) -> u64 {
+    bytes.div_ceil(FILE_PART_BYTES).max(1) as u64
 }

@@ -269,16 +269,19 @@ impl World {
         Ok(())
     }
 
-    /// Returns the sequences of the model's messages that a work queue no longer has.
+    /// Returns the sequences of the model's messages that were deleted above the floor: finished jobs of a work queue,
+    /// and files that have lost a part.
     async fn find_gaps(&self, place: Place, earlier: Option<Keeping>) -> Checked<BTreeSet<u64>> {
         let room = &self.model.rooms[&place];
-        if room.keeping != Keeping::UntilDone && earlier != Some(Keeping::UntilDone) {
-            return Ok(BTreeSet::new());
+        let is_queue = room.keeping == Keeping::UntilDone || earlier == Some(Keeping::UntilDone);
+        let may_be_gap = |sent: &Sent| (is_queue || sent.file_bytes.is_some()) && !sent.may_have_expired();
+        let mut gaps: BTreeSet<_> =
+            room.stored().into_iter().filter(|(_, sent)| may_be_gap(sent)).map(|it| it.0).collect();
+        if gaps.is_empty() {
+            return Ok(gaps);
         }
         let bus = self.bus(User::Ada);
         let page = self.site.insist(async || bus.read(place.name(), Start::Earliest, 10_000).await).await?;
-        let mut gaps: BTreeSet<_> =
-            room.stored().into_iter().filter(|(_, sent)| !sent.may_have_expired()).map(|it| it.0).collect();
         page.messages.iter().for_each(|opened| _ = gaps.remove(&opened.message.sequence.0));
         Ok(gaps)
     }
@@ -304,7 +307,7 @@ impl World {
     fn may_be_deleted(&self, room: &Room, keeping: Keeping, sequence: u64, sent: &Sent) -> bool {
         let is_due = match keeping {
             Keeping::Always => false,
-            Keeping::Entries(count) => sequence + count <= room.head,
+            Keeping::Entries(count) => room.first_entry_of(sequence, sent) + count <= room.head,
             Keeping::Seconds(seconds) => sent.began + Duration::from_secs(seconds) <= now(),
             Keeping::UntilDone => {
                 let finished = &self.journal.lock().ever_finished;

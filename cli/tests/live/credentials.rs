@@ -130,7 +130,8 @@ fn a_late_worker_sets_earlier_jobs_aside_and_a_work_queue_keeps_them() {
     assert!(ok(&node, "svc check consumer jobs.in w").contains("'set aside'=2000"));
     assert!(ok(&node, "svc explain jobs.in 1500 --consumer w").starts_with("set_aside: "));
     node.ok("consumer put jobs.in own");
-    assert_eq!(node.ok("consume jobs.in own --until-empty --lines").lines().count(), 2_001);
+    // The job that the late worker has finished is deleted.
+    assert_eq!(node.ok("consume jobs.in own --until-empty --lines"), ok(&node, "seq 2000"));
 }
 
 #[test]

@@ -1304,7 +1304,7 @@ type PurgeRoomRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The room.
 	Room *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
-	// The first entry that stays.
+	// The first entry that stays. From feature level 14 on, a file with parts before it stays or goes as a whole.
 	//
 	// Types that are valid to be assigned to Before:
 	//

@@ -66,7 +66,8 @@ impl RoomKey {
     }
 }
 
-/// The point up to which a purge deletes a room's entries. It identifies the oldest entry that is kept.
+/// The point up to which a purge deletes a room's entries. It identifies the oldest entry that is kept. A file with
+/// earlier parts is kept whole, or deleted whole if other entries lie between its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PurgeBefore {
     /// Keeps the entries from this sequence on. To delete everything, pass the room's newest sequence plus one.

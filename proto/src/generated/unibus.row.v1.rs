@@ -346,6 +346,10 @@ pub struct RoomRow {
     /// Bytes of these parts.
     #[prost(uint64, tag = "32")]
     pub uploading_bytes: u64,
+    /// Below this sequence, a work queue may have parts whose message it does not know. It keeps them until all jobs below
+    /// this sequence are finished. 0 = there are none.
+    #[prost(uint64, tag = "33")]
+    pub untracked_below: u64,
 }
 /// Entries that a room has deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -1339,13 +1339,13 @@ pub struct PurgeRoomRequest {
     /// The room.
     #[prost(message, optional, tag = "1")]
     pub room: ::core::option::Option<RoomRef>,
-    /// The first entry that stays.
+    /// The first entry that stays. From feature level 14 on, a file with parts before it stays or goes as a whole.
     #[prost(oneof = "purge_room_request::Before", tags = "2, 3")]
     pub before: ::core::option::Option<purge_room_request::Before>,
 }
 /// Nested message and enum types in `PurgeRoomRequest`.
 pub mod purge_room_request {
-    /// The first entry that stays.
+    /// The first entry that stays. From feature level 14 on, a file with parts before it stays or goes as a whole.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Before {
         /// By sequence; one above the head deletes everything.

@@ -8,10 +8,9 @@ use futures::future::join_all;
 use unibus_client::state::When;
 use unibus_client::{Error, ErrorCode, Reason, RoomPublisher};
 use unibus_proto::code::Outcome;
-use unibus_proto::limits::FILE_PART_BYTES;
 
 use crate::coverage::api;
-use crate::model::{EXPIRY_LAG, Fate, NUMBER_HEADER, Number, Sent, TTL, body_of};
+use crate::model::{EXPIRY_LAG, Fate, NUMBER_HEADER, Number, Sent, TTL, body_of, file_parts};
 use crate::route::{Batch, Health, Keeping, Place, Role, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
@@ -23,10 +22,6 @@ const FIRING_LAG: Duration = Duration::from_secs(4);
 
 pub fn file_content(number: Number, bytes: usize) -> Vec<u8> {
     vec![number as u8; bytes]
-}
-
-pub fn file_parts(bytes: usize) -> u64 {
-    bytes.div_ceil(FILE_PART_BYTES).max(1) as u64
 }
 
 impl World {
@@ -212,7 +207,9 @@ impl World {
 
             // A room that deletes may have done so before anybody looked.
             let room = &self.model.rooms[&place];
-            for sent in room.messages.values().filter(|sent| due(sent).is_some() && room.floor == 0) {
+            for sent in
+                room.messages.values().filter(|sent| due(sent).is_some() && room.floor == 0 && !room.has_been_queue)
+            {
                 ensure!(Kept, self.model.revoked.contains(&sent.sender), "{sent:?} was never published");
             }
         }

@@ -7,7 +7,7 @@ use futures::future::join;
 use unibus_client::e2e::Refusal;
 use unibus_client::{Entry, Error, ErrorCode, Item, PageStart, Received, Start};
 
-use super::publish::{file_content, file_parts};
+use super::publish::file_content;
 use crate::coverage::api;
 use crate::model::{Fate, Number, Room, Sent, number_of};
 use crate::route::{Place, Reading, Scope, User};
@@ -173,9 +173,9 @@ impl World {
         if is_intact != Ok(true) {
             self.audit(place).await?;
             let room = self.model.room(place);
-            let between = room.messages.values().filter(|other| other.is_delayed).count() as u64;
-            let first = sequence.saturating_sub(sent.file_bytes.map_or(0, |bytes| file_parts(bytes) + between));
-            let is_deleted = first < room.floor || room.messages[&sent.number].fate == Fate::Deleted;
+            // A tick can run out of rows between the parts of a finished job and its message.
+            let is_going = room.has_been_queue && room.first_entry_of(sequence, &sent) < room.floor;
+            let is_deleted = is_going || room.messages[&sent.number].fate == Fate::Deleted;
             ensure!(Kept, is_deleted || sent.may_have_expired(), "fetching {sent:?} gave {is_intact:?}");
         }
         Ok(())

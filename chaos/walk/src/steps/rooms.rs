@@ -69,6 +69,7 @@ impl World {
             id: self.room_id(&bus, place.name()).await?,
             protection,
             keeping,
+            has_been_queue: keeping == Keeping::UntilDone,
             members: BTreeMap::new(),
             floor: 0,
             head: 0,
@@ -122,6 +123,7 @@ impl World {
         }
 
         // Either policy may have deleted a message by now.
+        self.model.room(place).has_been_queue |= keeping == Keeping::UntilDone;
         let before = std::mem::replace(&mut self.model.room(place).keeping, keeping);
         self.audit_under(place, Some(before)).await?;
         Ok(true)
@@ -135,10 +137,10 @@ impl World {
             return Ok(false);
         }
 
-        self.model.room(place).give_up_before(before);
+        let end = self.model.room(place).purge(before);
         self.audit(place).await?;
         let floor = self.model.room(place).floor;
-        ensure!(Access, floor >= before, "the floor is {floor} after a purge before {before}");
+        ensure!(Access, floor >= end, "the floor is {floor} after a purge before {before}");
         let wipe = self.site.insist(async || bus.client().begin_wipe(place.subject()).await).await?;
         self.site.insist(async || bus.client().wipe_state(wipe).await).await?;
         Ok(true)

@@ -3,6 +3,7 @@
 use std::fs;
 
 use serde_json::json;
+use unibus_client::{Credentials, Unibus};
 
 use super::jobs::{jobs_of, until_empty};
 use crate::check::{Checked, require, same};
@@ -69,18 +70,30 @@ pub async fn files(trial: &Trial<'_>) -> Checked {
     Ok(())
 }
 
+/// Publishes the message of a file after a purge has deleted its parts, and returns its sequence.
+async fn put_without_parts(sdk: &Sdk<'_>, room: &str) -> Checked<u64> {
+    let credentials = Credentials::from_bundle(sdk.service.bundle.as_deref().ok_or("the service has no bundle")?)?;
+    let bus = Box::pin(Unibus::from_credentials(&credentials)).await?;
+    let publisher = Box::pin(bus.publisher(room)).await?;
+    let mut writer = Box::pin(bus.begin_file(&publisher, NAME)).await?;
+    Box::pin(writer.write(&noise(SIZE))).await?;
+    let message = Box::pin(writer.into_message()).await?;
+
+    sdk.ctl(&format!("room purge {room} --before latest --yes")).await?;
+    Ok(Box::pin(publisher.send(message)).await?.sequence.0)
+}
+
 pub async fn broken_files(sdk: &Sdk<'_>) -> Checked {
     let driver = sdk.connect(sdk.service).await?;
     let room = sdk.room(&driver, Kind::Encrypted, &[]).await?;
-    let file = put(sdk, &driver, &room, SIZE).await?;
     let message = driver.publish(&room, "no file").await?;
     let folder = sdk.dir.join("downloads");
     fs::create_dir(&folder)?;
     let get = |sequence| json!({ "op": "get_file", "room": room, "sequence": sequence, "path": folder.join("file") });
 
     driver.refuses(get(message), &["INVALID"]).await?;
-    sdk.ctl(&format!("room purge {room} --before {} --yes", file.sequence)).await?;
-    driver.refuses(get(file.sequence), &["OUT_OF_RANGE"]).await?;
+    let file = put_without_parts(sdk, &room).await?;
+    driver.refuses(get(file), &["OUT_OF_RANGE"]).await?;
 
     same("files that failed downloads have left", fs::read_dir(&folder)?.count(), 0)
 }

@@ -20,7 +20,8 @@ use unibus_proto::v1::{Header, OutgoingMessage};
 pub(crate) use self::check::check_invariants;
 pub(crate) use self::expiring::skip_expired_messages;
 pub(crate) use self::skips::{
-    delete_pages_below, delete_pages_within, is_marked, mark_skipped, page_of, skipped_ranges_in, split_by_page,
+    ENTRIES_PER_PAGE, delete_pages_below, delete_pages_within, is_marked, mark_skipped, page_of, skipped_ranges_in,
+    split_by_page,
 };
 use crate::apply::Machine;
 use crate::key::Key;

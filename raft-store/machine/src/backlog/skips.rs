@@ -20,7 +20,7 @@ use crate::rows::{self, Rows};
 
 /// Number of a room's entries that one page of the bitmap of skipped entries covers. Larger pages would save rows in a
 /// busy room, but each message with a time to live rewrites the expiry times of its whole page.
-pub(super) const ENTRIES_PER_PAGE: u64 = 256;
+pub(crate) const ENTRIES_PER_PAGE: u64 = 256;
 const WORD_BITS: u64 = u64::BITS as u64;
 
 /// Returns the number of the page that covers `sequence`, in the bitmap of the entries that consumers skip.

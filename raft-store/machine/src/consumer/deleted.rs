@@ -181,3 +181,27 @@ pub(crate) fn remove_from_all_consumers<R: Rows>(step: &mut Step<'_, R>, room_id
         }
     });
 }
+
+/// Removes a job that was deleted above the floor from all consumers of its room, and counts it as missed for those that
+/// have not finished it.
+pub(crate) fn remove_missed_job<R: Rows>(
+    step: &mut Step<'_, R>,
+    (room_id, room): (RoomId, &mut RoomRow),
+    sequence: u64,
+    is_purge: bool,
+) {
+    for (id, row) in read_room_consumers(step.rows, room_id, usize::MAX) {
+        let finished = first_needed_sequence(&row);
+        let mut cursor = Cursor::for_step(row, step);
+        let job = sequence..sequence + 1;
+        let removed = remove_unleased_entries(step.rows, &id, &mut cursor, &[job], usize::MAX);
+        let is_leased = cursor.unacked.find(sequence).is_some();
+        if is_leased || !removed.is_empty() || sequence >= cursor.row.next_sequence {
+            cursor.row.missed += 1;
+            if !is_purge {
+                cursor.row.missed_ms = step.now();
+            }
+            save_and_schedule_retention(step, &id, cursor, room, finished);
+        }
+    }
+}

@@ -358,6 +358,8 @@ fn create_from_filter<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId,
     if !may.subscribe || rows::exists(step.rows, &id.filter_exclusion_key()) {
         return;
     }
+    work_queue::delete_finished_jobs_now(step, (id.room, room));
+
     let has_messages = room.next_sequence > room.roster_height + 1;
     let wants_earlier = filter.from_earliest || room.created_ms >= filter.created_ms;
     // A work queue deletes the jobs that a consumer has passed over as soon as it is the only one.

@@ -184,7 +184,7 @@ fn update_room<R: Rows, T>(
 
 pub(crate) fn put_consumer<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<CommandReply, Reject> {
     let id = ConsumerId::from_reference(put.consumer.as_ref())?;
-    let room = id.require_readable_room(step.rows)?;
+    let mut room = id.require_readable_room(step.rows)?;
     require(!is_ephemeral(&room), || {
         invalid(format!(
             "cannot create a consumer: room {} is ephemeral and stores no messages; subscribe to the room instead",
@@ -214,16 +214,24 @@ pub(crate) fn put_consumer<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) ->
     put.sharing.as_ref().map_or(Ok(()), validate_sharing)?;
     validate_rate(put.rate)?;
 
-    let next_sequence = put.next_sequence.clamp(room.floor, room.next_sequence);
-    let moved_from = known.as_ref().filter(|_| put.moves).map(|row| row.next_sequence);
-    let first_skipped = match &known {
-        None => Some(room.floor),
-        Some(row) if put.clears => moved_from.map(|_| first_needed_sequence(row)),
-        Some(_) => moved_from,
-    };
     let mut row = match known {
         Some(row) => row,
-        None => ConsumerRow { next_sequence, key_header: put.key_header, ..new_consumer_row(step, &id, &room)? },
+        None => {
+            let row = ConsumerRow { key_header: put.key_header, ..new_consumer_row(step, &id, &room)? };
+            room = update_room(step, (id.room, &room), |step, room| {
+                work_queue::delete_finished_jobs_now(step, (id.room, room));
+                room.clone()
+            });
+            ConsumerRow { next_sequence: put.next_sequence.clamp(room.floor, room.next_sequence), ..row }
+        }
+    };
+
+    let next_sequence = put.next_sequence.clamp(room.floor, room.next_sequence);
+    let moved_from = (put.moves && !created).then_some(row.next_sequence);
+    let first_skipped = match moved_from {
+        None => created.then_some(room.floor),
+        Some(_) if put.clears => Some(first_needed_sequence(&row)),
+        Some(_) => moved_from,
     };
     if let Some(first) = first_skipped {
         // Moving backwards undoes an earlier skip.

@@ -24,6 +24,9 @@ use crate::step::Step;
 const UNSWEPT_ALIGNMENT: u64 = 256;
 /// Maximum number of ranges to sweep again, which keeps the room's row small. Beyond it, the closest two are joined.
 const UNSWEPT_RANGES_MAX: usize = 32;
+/// Number of entries that one step of a sweep may look at for each row of its budget. Spans from before a room was a work
+/// queue can hold many thousands of entries each, so their number is no bound.
+const ENTRIES_PER_BUDGET_ROW: u64 = 128;
 
 /// Makes the next tick look at `range` of a work queue, because a consumer no longer needs some of its entries.
 pub(super) fn reconsider<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), range: Range<u64>) {
@@ -89,8 +92,19 @@ fn sweep_range<R: Rows>(
     range: Range<u64>,
     budget: &mut DeletionBudget,
 ) -> u64 {
+    let start = spans::first_stored_from(step.rows, (id, room), range.start);
+    if start >= range.end {
+        return range.end;
+    }
+    let range = start..range.end.min(start + ENTRIES_PER_BUDGET_ROW * budget.left() as u64);
+
     let mut kept = KeptEntries { window: range.clone(), limit: budget.left(), ranges: Vec::new() };
     kept.add_sequences(backlog::roster_sequences_in(step.rows, (id, room), range, kept.limit));
+    // Any entry that is no job may be an untracked part.
+    let untracked = kept.window.start..kept.window.end.min(room.untracked_below);
+    if !untracked.is_empty() {
+        kept.ranges.extend(backlog::skipped_ranges_in(step.rows, id, untracked));
+    }
     for (consumer, row) in consumers {
         kept.add_unfinished_jobs(step.rows, consumer, row);
     }
@@ -101,8 +115,9 @@ fn sweep_range<R: Rows>(
     }
 
     let end = kept.window.end;
-    let finished = kept.into_complement(budget);
-    let deletion = gaps::delete_entries(step, (id, room), &finished, 0, budget);
+    let deletion = gaps::delete_entries(step, (id, room), &kept.complement(), 0, budget);
+    // The kept entries are charged last, because a long list of them would leave nothing for deleting.
+    budget.spend(kept.ranges.len().max(1));
     if room.files > 0 {
         let deleted: Vec<_> =
             deletion.spans.iter().map(|span| span.first_sequence..spans::end_sequence(span)).collect();
@@ -141,15 +156,14 @@ impl KeptEntries {
         self.ranges.extend(ascending);
     }
 
-    /// Returns the other entries of the window in ascending order, and charges `budget` for the kept ones.
-    fn into_complement(mut self, budget: &mut DeletionBudget) -> Vec<Range<u64>> {
+    /// Drops the ranges outside the window, and returns the window's other entries in ascending order.
+    fn complement(&mut self) -> Vec<Range<u64>> {
         let Range { mut start, end } = self.window;
         self.ranges.retain(|kept| kept.start.max(start) < kept.end.min(end));
         self.ranges.sort_by_key(|kept| kept.start);
-        budget.spend(self.ranges.len().max(1));
 
         let mut others = Vec::new();
-        for kept in self.ranges {
+        for kept in &self.ranges {
             others.extend((start < kept.start).then_some(start..kept.start));
             start = start.max(kept.end);
         }

@@ -102,10 +102,24 @@ pub(crate) fn delete_finished_jobs<R: Rows>(
     let finished = if mutants::is(mutants::SLOWEST_IGNORED) { finished.max() } else { finished.min() };
     let Some(finished) = finished.map(|finished| finished.min(released)) else { return };
 
-    let floor = files::floor_below_needed_parts(step.rows, (id, room), finished, budget.left());
-    room.purged_below = room.purged_below.max(floor);
+    if finished >= room.untracked_below {
+        room.untracked_below = 0;
+        let floor = files::floor_below_needed_parts(step.rows, (id, room), finished, budget.left());
+        room.purged_below = room.purged_below.max(floor);
+    }
     if step.has_gaps_level() && !closing::is_closed(room) && !mutants::is(mutants::FINISHED_JOBS_KEPT) {
         sweep::sweep_finished_jobs(step, (id, room), &consumers, budget);
+    }
+}
+
+/// Deletes the finished jobs of a work queue ahead of the next tick. Call it before a consumer is created, for which
+/// the tick would keep them.
+pub(super) fn delete_finished_jobs_now<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
+    if room.until_acked && step.has_gaps_level() && !closing::is_closed(room) {
+        let mut budget = DeletionBudget::default();
+        delete_finished_jobs(step, (id, room), &mut budget);
+        retention::enforce_retention(step, (id, room), &mut budget);
+        budget.finish(step);
     }
 }
 

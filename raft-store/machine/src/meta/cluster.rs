@@ -14,6 +14,7 @@ use crate::deletion::wipe;
 use crate::fields::{invalid, parse_public_key, reject, require, require_at_most};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::meta::node;
+use crate::room::retention;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
@@ -48,10 +49,14 @@ pub(crate) fn raise_feature_level<R: Rows>(
         })?;
         wipe::schedule_wipe_for_upgrade(step, raise.level);
         let knew_wipes = step.has_wipes_level();
+        let knew_gaps = step.has_gaps_level();
         step.group.feature_level = step.group.feature_level.max(raise.level);
         if !knew_wipes && (step.group.segment > 0 || step.group.segment_bytes > 0) {
             // Earlier deletions were not recorded.
             wipe::schedule_wipe_for_deletion(step, step.now());
+        }
+        if !knew_gaps && step.has_gaps_level() {
+            retention::schedule_all_queue_checks(step);
         }
         return Ok(done());
     }

@@ -24,8 +24,8 @@ use crate::key::{Key, ordinal, range_of_producers, range_of_room};
 use crate::meta::{audit, directory, user};
 use crate::mutants;
 use crate::room;
-use crate::room::access;
 use crate::room::retention::{self, DeletionBudget};
+use crate::room::{access, files};
 use crate::rows::{self, Rows};
 use crate::state;
 use crate::step::{CommandReply, Step, done};
@@ -96,7 +96,8 @@ pub(crate) fn delete_last_rows<R: Rows>(
         return false;
     }
     let kinds = [ordinal::MEMBER, ordinal::INVITEE, ordinal::EPOCH_BUMP, ordinal::ROSTER];
-    if !state::delete_for_removed_room(step, id, budget)
+    if step.has_gaps_level() && !consumer::delete_for_removed_room(step.rows, id, budget)
+        || !state::delete_for_removed_room(step, id, budget)
         || !kinds.into_iter().all(|kind| budget.delete(step.rows, range_of_room(kind, id)))
     {
         retention::schedule_check(step, (id, room), now);
@@ -158,7 +159,7 @@ pub(crate) fn purge_as_cluster_admin<R: Rows>(
 }
 
 fn purge_before<R: Rows>(step: &mut Step<'_, R>, id: RoomId, mut row: RoomRow, sequence: u64) -> CommandReply {
-    let before = sequence.min(row.next_sequence);
+    let before = files::end_of_purge(step.rows, (id, &row), sequence.min(row.next_sequence));
     if before > row.purged_below.max(row.floor) && !mutants::is(mutants::PURGE_IGNORED) {
         row.purged_below = before;
         room::save_with_retention(step, id, row);

@@ -2,7 +2,8 @@
 //!
 //! A file is *incomplete* until its message is stored. Its parts then count for the room's size, but push out nothing. A
 //! file is *dropped* when its message or one of its parts is deleted, or when its upload ends without a message. The next
-//! ticks delete its remaining parts, and its row goes with the last one.
+//! ticks delete its remaining parts, and its row goes with the last one. If retention deletes a part, the message goes at
+//! once.
 
 use std::ops::Range;
 
@@ -18,6 +19,8 @@ use unibus_proto::v1::{Reject, Upload};
 
 use super::retention::{self, DeletionBudget};
 use super::{closing, gaps, spans};
+use crate::backlog;
+use crate::consumer;
 use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::rows::{self, Rows};
@@ -91,7 +94,8 @@ pub(crate) fn check_upload<R: Rows>(
     let mut needed = own.plus(added.entries, added.bytes);
     if !needed.plus(retention::counted_entries(room), retention::counted_bytes(room)).fits_retention(room) {
         let counts = |span: &&SpanRow| {
-            !span.is_deleted && (span.upload == 0 || read_file(rows, id, span.upload).is_some_and(|it| it.is_complete))
+            let is_complete = || read_file(rows, id, span.upload).is_some_and(|file| file.is_complete);
+            !span.is_deleted && span.upload != upload.id && (span.upload == 0 || is_complete())
         };
         let since = spans::read_spans(rows, (id, room), file.first_sequence..u64::MAX, usize::MAX);
         needed = since.iter().filter(counts).fold(needed, |sum, span| sum.plus(span.count, span.bytes));
@@ -242,6 +246,53 @@ pub(crate) fn delete_due_files<R: Rows>(step: &mut Step<'_, R>) {
     budget.finish(step);
 }
 
+/// Lets a work queue keep its *untracked* parts until the jobs before `sequence` are finished.
+/// Older clients, `backup extract` and detached uploads store such parts, and any of those jobs may name them.
+pub(crate) fn protect_untracked_parts<R: Rows>(step: &Step<'_, R>, (id, room): (RoomId, &mut RoomRow), sequence: u64) {
+    if !step.has_gaps_level() {
+        return;
+    }
+    let stored = backlog::count_messages_in(step.rows, (id, room), room.floor..sequence) - room.deleted_entries;
+    let has_others = stored > backlog::count_jobs_in(step.rows, (id, room), room.floor..sequence);
+    room.untracked_below = if room.until_acked && has_others { sequence } else { 0 };
+}
+
+/// Returns the sequence of the message of a file that is complete and has all its parts, if it has a message.
+pub(crate) fn message_of_whole_file<R: Rows>(rows: &R, id: RoomId, upload: u64) -> Option<u64> {
+    let file = read_file(rows, id, upload).filter(|file| !file.is_dropped)?;
+    (file.message_sequence != 0).then_some(file.message_sequence)
+}
+
+/// Deletes the message of a file whose first parts the floor has passed. Consumers that have not finished it miss it.
+pub(crate) fn delete_message_of_cut_file<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    sequence: u64,
+    is_purge: bool,
+    budget: &mut DeletionBudget,
+) {
+    // The floor is about to pass a purged message, and an expired one is no job any more.
+    if sequence >= room.purged_below && !backlog::is_marked(step.rows, id, sequence) {
+        let message = sequence..sequence + 1;
+        gaps::delete_entries(step, (id, room), &[message], 0, budget);
+        consumer::deleted::remove_missed_job(step, (id, room), sequence, is_purge);
+    }
+}
+
+/// Returns where a purge of the entries before `sequence` ends. It spares the parts of a file whose message it keeps,
+/// unless other entries lie between them.
+pub(crate) fn end_of_purge<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), sequence: u64) -> u64 {
+    if room.files == 0 {
+        return sequence;
+    }
+    let last = spans::read_spans(rows, (id, room), sequence.saturating_sub(1)..sequence, 1).pop();
+    let file = last.and_then(|span| read_file(rows, id, span.upload));
+    let is_spared = |file: &FileRow| {
+        !file.is_dropped && file.message_sequence >= sequence && file.first_sequence + file.parts == file.end_sequence
+    };
+    file.filter(is_spared).map_or(sequence, |file| file.first_sequence)
+}
+
 /// Returns how far a work queue may raise its floor, if all jobs before `finished` are done: not beyond the first part of
 /// a file that is still needed. Looks at no more than `limit` spans.
 pub(crate) fn floor_below_needed_parts<R: Rows>(
@@ -253,7 +304,7 @@ pub(crate) fn floor_below_needed_parts<R: Rows>(
     if room.files == 0 {
         return finished;
     }
-    let is_needed = |file: FileRow| !file.is_dropped && !(1..finished).contains(&file.message_sequence);
+    let is_needed = |file: FileRow| !file.is_dropped && (!file.is_complete || file.message_sequence >= finished);
     let passed = spans::read_spans(rows, (id, room), room.floor..finished, limit);
     let needed = passed.iter().find(|span| span.upload != 0 && read_file(rows, id, span.upload).is_some_and(is_needed));
     let examined_end = passed.last().map_or(finished, spans::end_sequence);
@@ -275,7 +326,17 @@ pub(crate) fn change_upload<R: Rows>(step: &mut Step<'_, R>, command: &UploadCha
 
     match change.action() {
         Action::Unspecified => return Err(invalid("change an upload: its action is not set")),
-        Action::Abandon => abandon_upload(step, id, (user, upload.id)),
+        Action::Abandon => {
+            // The parts go at once, because the sender may need their space for its next upload.
+            if let Some(file) =
+                read_file(step.rows, id, upload.id).filter(|file| file.user == user && !file.is_complete)
+            {
+                let mut budget = DeletionBudget::default();
+                drop_file(step.rows, id, upload.id, file);
+                delete_parts(step, id, upload.id, &mut budget);
+                budget.finish(step);
+            }
+        }
         Action::Renew => {
             if let Some(file) = file.filter(|file| !file.is_complete) {
                 rows::put(step.rows, &Key::File(id, upload.id), &FileRow { used_ms: step.now(), ..file });

@@ -64,6 +64,7 @@ pub(crate) fn delete_entries<R: Rows>(
     // The marks come first, because a gap implies those of its pages.
     for span in &deletion.spans {
         backlog::mark_skipped(step.rows, (id, room), span.first_sequence..end_sequence(span));
+        budget.spend((span.count / backlog::ENTRIES_PER_PAGE) as usize);
     }
     spans::replace_spans(step.rows, (id, room), &old, &new);
     for span in &deletion.spans {

@@ -162,6 +162,7 @@ fn apply_roster_change<R: Rows>(
                 // Jobs that were finished meanwhile were not recorded.
                 row.swept_to = 0;
                 row.unswept.clear();
+                files::protect_untracked_parts(step, (room, &mut row), sequence.0);
                 filter::create_work_queue_consumers(step, (room, &mut row), None);
             }
         }

@@ -291,6 +291,8 @@ fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRo
             return schedule_check(step, (id, room), step.expiry_clock_ms());
         }
         let passed = spans::clip(&span, room.floor..floor).expect("the floor lies in the oldest span");
+        let cuts_file = passed.upload != 0 && !is_expired;
+        let cut_message = cuts_file.then(|| files::message_of_whole_file(step.rows, id, passed.upload)).flatten();
         subtract_passed_entries(step, (id, room), &passed, budget);
         room.expired = if is_expired { room.expired + floor - room.floor } else { 0 };
         consumer::deleted::record_floor_rise(step, (id, room), floor, is_expired);
@@ -301,6 +303,10 @@ fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRo
             spans::drop_oldest_span(step.rows, (id, room));
         }
         budget.left = budget.left.saturating_sub(pages);
+        if let Some(sequence) = cut_message {
+            let is_purge = passed.first_sequence < room.purged_below;
+            files::delete_message_of_cut_file(step, (id, room), sequence, is_purge, budget);
+        }
     }
     if closing::is_closed(room) {
         return closing::delete_room_contents(step, (id, room), budget);
@@ -376,6 +382,22 @@ pub(crate) fn schedule_queue_check<R: Rows>(step: &mut Step<'_, R>, (id, room): 
     }
 }
 
+/// Schedules a retention check of every work queue, when a shard reaches the feature level at which they delete more. A
+/// queue that is full might otherwise get no further command that schedules one.
+pub(crate) fn schedule_all_queue_checks<R: Rows>(step: &mut Step<'_, R>) {
+    let (from, to) = range_of_kind(ordinal::ROOM);
+    for (key, value) in step.rows.scan(&from, &to, usize::MAX) {
+        let Some(Key::Room(id)) = Key::parse(&key) else { continue };
+        let mut room: RoomRow = rows::decode(&key, value);
+        if room.until_acked {
+            let end = room.next_sequence;
+            files::protect_untracked_parts(step, (id, &mut room), end);
+            schedule_queue_check(step, (id, &mut room));
+            rows::put(step.rows, &Key::Room(id), &room);
+        }
+    }
+}
+
 /// Applies retention to the rooms whose check is due, and deletes the remaining rows of removed rooms.
 pub(crate) fn enforce_in_due_rooms<R: Rows>(step: &mut Step<'_, R>) {
     let mut budget = DeletionBudget::of_tick(step);
@@ -389,7 +411,9 @@ pub(crate) fn enforce_in_due_rooms<R: Rows>(step: &mut Step<'_, R>) {
         step.rows.delete(&key);
         let mut room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a deadline has its room");
         room.retention_due_ms = 0;
-        if closing::is_ready_to_forget(&room, step.expiry_clock_ms()) {
+        // The deadlines of files refer to their room, so its entries must go first.
+        let is_emptied = room.floor >= room.purged_below || !step.has_gaps_level();
+        if is_emptied && closing::is_ready_to_forget(&room, step.expiry_clock_ms()) {
             if !closing::delete_last_rows(step, (id, &mut room), &mut budget) {
                 rows::put(step.rows, &Key::Room(id), &room);
             }

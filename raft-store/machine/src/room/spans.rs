@@ -90,20 +90,21 @@ pub(crate) fn read_spans<R: Rows>(
 }
 
 /// Finds the row of the span that contains `sequence`, and returns its first sequence. A span begins at `lowest`. Rows
-/// can only be scanned forwards, so the search looks back over ranges that double.
+/// can only be scanned forwards, so the search looks back over ranges that double, and then halves the last one.
 fn first_sequence_of_span_at<R: Rows>(rows: &R, id: RoomId, lowest: u64, sequence: u64) -> u64 {
-    let mut end = sequence + 1;
-    let mut width = 16;
-    while end > lowest {
-        let start = end.saturating_sub(width).max(lowest);
-        let last = rows.scan(&Key::Span(id, start).encode(), &Key::Span(id, end).encode(), usize::MAX).pop();
-        if let Some(Key::Span(_, first)) = last.as_ref().and_then(|(key, _)| Key::parse(key)) {
-            return first;
+    let mut candidates = lowest..sequence + 1;
+    let mut width = 16u64;
+    while candidates.start + 1 < candidates.end {
+        let Range { start, end } = candidates;
+        let probe = end.saturating_sub(width).max(start.midpoint(end));
+        let next = rows.scan(&Key::Span(id, probe).encode(), &Key::Span(id, end).encode(), 1).pop();
+        match next.as_ref().and_then(|(key, _)| Key::parse(key)) {
+            Some(Key::Span(_, first)) => candidates.start = first,
+            _ => candidates.end = probe,
         }
-        end = start;
-        width *= 2;
+        width = width.saturating_mul(2);
     }
-    lowest
+    candidates.start
 }
 
 /// Replaces the consecutive spans `old` with `new`, which cover the same stored entries. A newest span that changes

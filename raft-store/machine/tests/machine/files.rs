@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 
 use unibus_machine::Limits;
-use unibus_proto::limits::UPLOAD_IDLE_MAX;
+use unibus_proto::limits::{REMOVED_ROOM_LIFETIME, UPLOAD_IDLE_MAX};
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{MessageErase, PublishGroup, RoomPurge, UploadChange};
+use unibus_proto::log::{MessageErase, PublishGroup, RoomForget, RoomPurge, UploadChange};
 use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::upload_change::Action;
-use unibus_proto::v1::{self, OutgoingMessage, RoomPolicy, RoomRetention, RosterOp, Upload};
+use unibus_proto::v1::{self, ConsumerSettings, OutgoingMessage, RoomPolicy, RoomRetention, RosterOp, Upload};
 
-use crate::common::{Log, Person, message, room_id};
-use crate::consumers::ROOM;
+use crate::common::{Log, PLAIN, Person, message, room_id};
+use crate::consumers::{ROOM, consumer, put};
 use crate::gaps::{room, stored, work_queue};
 use crate::leases::{lease, report};
 
@@ -111,7 +111,6 @@ fn an_upload_lasts_while_it_is_renewed_and_ends_when_it_is_abandoned() {
     assert_eq!(entries(&log), parts);
 
     log.answer(change(1, 2, Action::Abandon));
-    log.pass(0);
     assert_eq!((entries(&log), room(&log).files), (BTreeSet::new(), 0));
 }
 
@@ -179,4 +178,84 @@ fn a_work_queue_keeps_a_file_until_its_job_is_finished() {
     report(&mut log, "work", 0, (dead, 1), Outcome::Ack);
     log.pass(1_000);
     assert_eq!((room(&log).size_bytes, room(&log).files), (0, 0));
+}
+
+#[test]
+fn untracked_parts_stay_in_a_later_work_queue_until_its_earlier_jobs_are_finished() {
+    let alice = Person::new("alice");
+    let mut log = small_room();
+    send_parts(&mut log, 1, 2);
+    log.answer(change(1, 2, Action::Detach));
+    let part = OutgoingMessage { part: true, ..message("of an older client") };
+    let messages = vec![part, message("finished"), message("names the parts")];
+    log.publish(PublishGroup { messages, ..alice.group(ROOM, "p", 1, &[]) });
+    log.apply(put("alice", "work", ConsumerSettings::default()));
+    log.roster(&alice, ROOM, |event| {
+        event.set_op(RosterOp::Policy);
+        event.policy = Some(PLAIN);
+        event.until_acked = Some(true);
+    });
+
+    let (id, jobs) = lease(&mut log, "work", 99, 0);
+    for (job, _) in jobs {
+        report(&mut log, "work", id, (job, 1), if job == 6 { Outcome::Term } else { Outcome::Ack });
+    }
+    log.pass(1_000);
+    assert_eq!(stored(&log), [1, 2, 3, 4, 6, 7].into());
+
+    report(&mut log, "work", 0, (6, 1), Outcome::Ack);
+    log.pass(1_000);
+    assert_eq!((room(&log).size_bytes, room(&log).files), (0, 0));
+}
+
+#[test]
+fn a_removed_room_is_forgotten_only_after_its_files() {
+    let mut limits = Limits::default();
+    limits.tick_rows = 4;
+    let mut log = work_queue(limits);
+    // Alternating parts have a span each, and the removal itself deletes only 1,000 spans.
+    for earlier in 0..550 {
+        send(&mut log, 1, earlier, true).unwrap();
+        send(&mut log, 2, earlier, true).unwrap();
+    }
+    log.roster(&Person::new("alice"), ROOM, |event| event.set_op(RosterOp::Close));
+    log.apply(Command::RoomForget(RoomForget { room_id: room_id(ROOM).to_bytes(), ..Default::default() }));
+
+    log.pass(REMOVED_ROOM_LIFETIME.as_millis() as u64);
+    assert_eq!(log.machine.room(room_id(ROOM)), None);
+}
+
+#[test]
+fn retention_deletes_a_file_as_a_whole_and_its_consumers_miss_it() {
+    let alice = Person::new("alice");
+    let mut log = small_room();
+    log.apply(put("alice", "work", ConsumerSettings::default()));
+    send(&mut log, 1, 0, true).unwrap();
+    log.publish(alice.group(ROOM, "p", 1, &["between the parts"]));
+    send(&mut log, 1, 1, true).unwrap();
+    assert_eq!(send(&mut log, 1, 2, false), Ok(5));
+
+    log.publish(alice.group(ROOM, "p", 2, &[&"x".repeat(2_500)]));
+    assert!(!stored(&log).contains(&5));
+    log.pass(1_000);
+
+    assert_eq!(entries(&log), [3, 6].into());
+    assert_eq!((consumer(&log).missed, consumer(&log).undelivered), (1, 2));
+}
+
+#[test]
+fn a_purge_spares_the_parts_of_the_file_that_it_keeps() {
+    let mut log = small_room();
+    store_file(&mut log, 1, 1);
+    let kept = store_file(&mut log, 2, 2);
+
+    let before_sequence = *kept.last().unwrap();
+    log.answer(Command::RoomPurge(RoomPurge {
+        room_id: room_id(ROOM).to_bytes(),
+        user: "alice".into(),
+        before_sequence,
+    }));
+    log.pass(1_000);
+
+    assert_eq!(entries(&log), kept);
 }

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use unibus_machine::Limits;
+use unibus_proto::feature::GAPS_LEVEL;
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{ConsumerPut, ConsumerRemove, RoomCreate, RoomPurge};
+use unibus_proto::log::{ConsumerAck, ConsumerPut, ConsumerRemove, FeatureLevel, RoomCreate, RoomPurge, Tick};
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::settlement::Outcome;
-use unibus_proto::v1::{ConsumerSettings, RoomPolicy};
+use unibus_proto::v1::{ConsumerSettings, RoomPolicy, Settlement};
 
 use crate::common::{Log, Person, publish, room_id};
 use crate::consumers::{ROOM, consumer, put, which};
@@ -16,9 +17,13 @@ use crate::leases::{lease, report};
 
 /// Creates a work queue of Alice with the consumer `work`.
 pub fn work_queue(limits: Limits) -> Log {
-    let alice = Person::new("alice");
     let mut log = Log::newest_shard();
     log.machine = log.machine.with_limits(limits);
+    work_queue_in(log)
+}
+
+fn work_queue_in(mut log: Log) -> Log {
+    let alice = Person::new("alice");
     let mut event = alice.create_event(ROOM, RoomPolicy { persist: true, ..RoomPolicy::default() });
     event.until_acked = Some(true);
     let event = Some(alice.sign(&event));
@@ -94,6 +99,22 @@ fn a_replaced_consumer_gets_only_the_unfinished_jobs() {
 }
 
 #[test]
+fn a_consumer_that_is_created_before_the_next_tick_gets_no_finished_job() {
+    for has_dead_letter in [false, true] {
+        let mut log = if has_dead_letter { behind_dead_letter(0) } else { work_queue(Limits::default()) };
+        add_jobs(&mut log, &Person::new("alice"), 3);
+        let (id, jobs) = fetch_jobs(&mut log, "work", 2);
+        report(&mut log, "work", id, (jobs[0], 2), Outcome::Ack);
+
+        log.apply(put("alice", "late", ConsumerSettings::default()));
+
+        let unfinished: &[u64] = if has_dead_letter { &[1, 4] } else { &[3] };
+        let jobs = [fetch_jobs(&mut log, "late", 9).1, fetch_jobs(&mut log, "late", 9).1].concat();
+        assert_eq!(jobs, unfinished);
+    }
+}
+
+#[test]
 fn the_floor_passes_a_gap_once_the_dead_letter_is_gone() {
     let mut log = behind_dead_letter(2);
     report(&mut log, "work", 0, (1, 1), Outcome::Ack);
@@ -102,6 +123,42 @@ fn the_floor_passes_a_gap_once_the_dead_letter_is_gone() {
     let room = room(&log);
     assert_eq!((room.floor, room.size_bytes, room.deleted_entries), (402, 0, 0));
     assert_eq!(consumer(&log).missed, 0);
+}
+
+#[test]
+fn a_sweep_past_thousands_of_dead_letters_takes_few_ticks() {
+    let alice = Person::new("alice");
+    let mut log = work_queue(Limits::default());
+    for _ in 0..30 {
+        add_jobs(&mut log, &alice, 200);
+        let (_, jobs) = lease(&mut log, "work", 200, 0);
+        let settle = |(first_sequence, _): (u64, u32)| {
+            let outcome = if first_sequence % 2 == 1 { Outcome::Term } else { Outcome::Ack };
+            Settlement { first_sequence, count: 1, outcome: outcome.into(), ..Settlement::default() }
+        };
+        let settlements = jobs.into_iter().map(settle).collect();
+        let ack = ConsumerAck { consumer: which("alice", "work"), settlements, ..ConsumerAck::default() };
+        log.apply_unchecked(Command::ConsumerAck(ack));
+    }
+
+    for _ in 0..15 {
+        log.apply_unchecked(Command::Tick(Tick::default()));
+    }
+    assert_eq!(stored(&log), (1..6_000).step_by(2).collect());
+}
+
+#[test]
+fn an_upgrade_frees_a_queue_that_gets_no_further_command() {
+    let mut log = work_queue_in(Log::shard_at(GAPS_LEVEL - 1));
+    add_jobs(&mut log, &Person::new("alice"), 10);
+    lease(&mut log, "work", 10, 0);
+    report(&mut log, "work", 0, (2, 9), Outcome::Ack);
+    log.pass(1_000);
+    assert_eq!(stored(&log).len(), 10);
+
+    log.answer(Command::FeatureLevel(FeatureLevel { level: GAPS_LEVEL }));
+    log.pass(0);
+    assert_eq!(stored(&log), [1].into());
 }
 
 #[derive(Clone, Debug)]
