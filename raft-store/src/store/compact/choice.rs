@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use unibus_machine::FLOORS_MAX;
+use unibus_machine::{FLOORS_MAX, GAPS_MAX};
 use unibus_proto::segment_id::last_segment;
 
 /// Time without further deletions after which a segment file that is at least a third deleted is compacted. Compacting
@@ -29,6 +29,8 @@ pub(super) struct FileUsage {
     pub live_bytes: u64,
     /// Number of rooms that have deleted records in the file.
     pub rooms_with_deletions: usize,
+    /// Number of deleted ranges above the floors of their rooms that still have records in the file.
+    pub gaps: usize,
     /// The earliest expiry time, in ms, among the file's messages whose content is still stored, or 0 if none of them
     /// expires. It is measured by the log's timestamps.
     pub expires_ms: u64,
@@ -60,6 +62,7 @@ pub(super) fn choose_files_to_rewrite(files: &[FileUsage], segment_bytes: u64) -
         pair[0].bytes <= 2 * pair[1].bytes
             && pair[0].bytes + pair[1].bytes <= merged_file_bytes_max(segment_bytes)
             && pair[0].rooms_with_deletions + pair[1].rooms_with_deletions <= FLOORS_MAX
+            && pair[0].gaps + pair[1].gaps <= GAPS_MAX
             && are_close_enough(&pair[0], &pair[1])
     };
     let chosen = sparse.or_else(|| files.windows(2).position(belong_together).map(|at| at..at + 2))?;
@@ -77,10 +80,12 @@ pub(super) fn extend_with_neighbours(
     while chosen.len() < MERGED_FILES_MAX {
         let bytes: u64 = files[chosen.clone()].iter().map(|file| file.live_bytes).sum();
         let rooms: usize = files[chosen.clone()].iter().map(|file| file.rooms_with_deletions).sum();
+        let gaps: usize = files[chosen.clone()].iter().map(|file| file.gaps).sum();
         let fits = |file: &FileUsage| {
             (file.is_rewrite_due() || file.live_bytes <= 2 * bytes)
                 && bytes + file.live_bytes <= merged_file_bytes_max(segment_bytes)
                 && rooms + file.rooms_with_deletions <= FLOORS_MAX
+                && gaps + file.gaps <= GAPS_MAX
         };
         if files[..chosen.start].last().is_some_and(|file| fits(file) && are_close_enough(file, &files[chosen.end - 1]))
         {
@@ -139,6 +144,12 @@ mod tests {
         let full = file(SEGMENT, SEGMENT);
         let files = [full, file(30, 30), file(SEGMENT, 20), file(SEGMENT, 900), full, file(SEGMENT, 5)];
         assert_eq!(choose_files_to_rewrite(&files, SEGMENT), Some(1..4));
+    }
+
+    #[test]
+    fn files_are_joined_only_as_far_as_one_rewrite_can_leave_out_their_gaps() {
+        let scattered = FileUsage { gaps: GAPS_MAX / 2, ..file(SEGMENT, 600) };
+        assert_eq!(choose_files_to_rewrite(&[scattered; 5], SEGMENT), Some(0..2));
     }
 
     #[test]

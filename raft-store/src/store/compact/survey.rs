@@ -81,6 +81,7 @@ impl<E: Env> Survey<E> {
             let deleted = find_deleted_records(group, &rooms).await;
             known.file.live_bytes = rooms.iter().map(|(room, runs)| deleted.live_bytes(*room, runs)).sum();
             known.file.rooms_with_deletions = deleted.count_rooms();
+            known.file.gaps = deleted.gaps.ranges().count();
             known.live_records = row.live;
             known.changed_at = now::<E>();
             known.sparse_since = known.sparse_since.or(known.file.is_sparse().then(now::<E>));
