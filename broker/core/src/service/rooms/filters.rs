@@ -284,7 +284,9 @@ impl<E: Env> Service<E> {
                 for (due_ms, room) in
                     machine.rooms_with_work((&named.user, &named.name), until_ms, ROOMS_PER_RESPONSE_MAX, wanted)
                 {
-                    match due_ms.saturating_sub(now_ms) {
+                    // An outage extends leases, but not their times in the index.
+                    let ready_ms = machine.fetch_ready_ms(room, &named.user, &named.name, 0).unwrap_or(0);
+                    match due_ms.max(ready_ms).saturating_sub(now_ms) {
                         0 => ready.push((due_ms, room)),
                         ms => pause = pause.min(Duration::from_millis(ms)),
                     }
