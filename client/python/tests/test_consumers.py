@@ -73,6 +73,16 @@ def test_a_batch_warns_if_it_acknowledges_the_job_at_which_a_loop_was_left(
     assert [f"the open jobs ({acknowledged})" in text for text in warnings] == [True] * (acknowledged > 0)
 
 
+def test_a_batch_warns_if_its_result_comes_too_late(plain: Room, caplog: pytest.LogCaptureFixture) -> None:
+    consumer = consumer_with(plain, 1)
+
+    with consumer.fetch(1, wait=30):
+        ctl("consumer", "reset", plain.subject, "w", "--to", "earliest", "--yes")
+
+    assert "was taken from this worker" in caplog.text
+    assert consumer.backlog().undelivered == 1
+
+
 @pytest.mark.parametrize("use", ["peek", "whole loop", "index"])
 def test_any_other_batch_acknowledges_the_rest(plain: Room, use: str) -> None:
     consumer = consumer_with(plain, 3)

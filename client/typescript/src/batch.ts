@@ -1,7 +1,7 @@
 import { type Abortable, callable, known, text, wrong } from "./arguments.js";
 import { admit, Call, nothing } from "./call.js";
 import type { Engine } from "./engine.js";
-import { cancelled, invalid } from "./errors.js";
+import { cancelled, type Failure, invalid } from "./errors.js";
 import { type Notice, refuseGenerator, retryDelay, shortReason, verdictOfJob } from "./handlers.js";
 import { Job, type Respond } from "./message.js";
 import { abortable } from "./signals.js";
@@ -170,7 +170,12 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
     // The signal ends only the wait. A cancelled call could leave leases renewed for jobs that nobody can settle.
     admit(this.#engine, step, signal);
     const request = { op: "settle_jobs", tasks, ...verdict };
-    const call = new Call(this.#engine, { step, request, happened: "unknown", result: nothing });
+    const result = ({ warnings }: { warnings: Failure[] }): void => {
+      for (const warning of warnings) {
+        this.#engine.log("warn", warning.message);
+      }
+    };
+    const call = new Call(this.#engine, { step, request, happened: "unknown", result });
     chosen.forEach((job) => this.#open.delete(job));
     await abortable(call.result, signal, () => cancelled(step, "unknown", signal?.reason));
   }

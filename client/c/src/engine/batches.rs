@@ -9,13 +9,14 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::join_all;
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use unibus_client::proto::id::RoomId;
 use unibus_client::proto::limits::{BATCH_MESSAGES_MAX, DELAY_MS_MAX};
 use unibus_client::{Error, Job, JobOutcome, Jobs, LeasedJob};
 
 use super::consumers::ConsumerSpec;
-use super::handlers::{TaskSender, queue_notice_warning, queue_warning};
+use super::handlers::{TaskSender, describe_notice, queue_notice_warning, queue_warning};
 use super::reply::Frame;
 use super::request::Input;
 use super::wait::{self, Wait};
@@ -81,8 +82,12 @@ struct OwningFetch {
 
 impl FetchState {
     /// Reports the same outcome to the cluster for all of the given jobs. Fails without changing anything if one of
-    /// them has been reported already or its batch has timed out.
-    pub async fn settle(&self, SettleJobs { tasks, outcome, reason, delay_ms }: SettleJobs) -> Result<(), Error> {
+    /// them has been reported already or its batch has timed out. Returns the consumer's warnings, such as those of jobs
+    /// that were lost to another worker.
+    pub async fn settle(
+        &self,
+        SettleJobs { tasks, outcome, reason, delay_ms }: SettleJobs,
+    ) -> Result<Vec<Value>, Error> {
         if let Some(delay_ms) = delay_ms.filter(|delay_ms| *delay_ms > DELAY_MS_MAX) {
             return Err(invalid_error(format!("settle jobs: found a delay of {delay_ms} ms, expected at most 7 days")));
         }
@@ -96,20 +101,21 @@ impl FetchState {
             }
             tasks.iter().filter_map(|task| unsettled_jobs.remove(task)).unzip()
         };
-        let Some(OwningFetch { source, .. }) = batches.first() else { return Ok(()) };
+        let Some(OwningFetch { source, .. }) = batches.first() else { return Ok(Vec::new()) };
 
         let reason = reason.unwrap_or_default();
         let mut failures = Vec::new();
         match outcome {
-            Outcome::Done => return source.settle(jobs, JobOutcome::Done).await,
-            Outcome::Release => return source.settle(jobs, JobOutcome::Release).await,
+            Outcome::Done => source.settle(jobs, JobOutcome::Done).await?,
+            Outcome::Release => source.settle(jobs, JobOutcome::Release).await?,
             Outcome::Dead => failures.extend(jobs.into_iter().map(|job| job.dead_letter(&reason).boxed())),
             Outcome::Failed => failures.extend(jobs.into_iter().map(|job| match delay_ms {
                 Some(delay_ms) => job.retry_in(Duration::from_millis(delay_ms), &reason).boxed(),
                 None => job.retry_later(&reason).boxed(),
             })),
         }
-        join_all(failures).await.into_iter().collect()
+        join_all(failures).await.into_iter().collect::<Result<(), _>>()?;
+        Ok(source.take_notices().into_iter().map(describe_notice).collect())
     }
 
     fn take_unsettled_jobs(&self, tasks: &[u64]) -> Vec<LeasedJob> {

@@ -115,7 +115,7 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
         Call::Fetch(fetch) => return batches::run_fetch(fetch, pinned, context).await,
         Call::SettleJobs(jobs) => {
             bus?;
-            Box::pin(shared.batches.settle(jobs)).await.map(|()| json!({}))?
+            json!({ "warnings": Box::pin(shared.batches.settle(jobs)).await? })
         }
         Call::EnsureConsumer(setup) => setup.ensure_consumer_exists(bus?).await.map(|()| json!({}))?,
         Call::Backlog(consumer) => consumer.backlog(bus?).await?,

@@ -223,9 +223,15 @@ pub fn queue_warning(replies: &Replies, error: &Error) {
 
 /// Queues a worker's notice as a warning for the host program's log.
 pub fn queue_notice_warning(replies: &Replies, notice: Notice) {
-    let mut warning = describe_error(&notice.clone().into());
-    warning["message"] = notice.to_string().into();
-    replies.push_item(Frame::of(&json!({ "warning": warning })));
+    replies.push_item(Frame::of(&json!({ "warning": describe_notice(notice) })));
+}
+
+/// Describes a worker's notice as JSON, in the format of an error.
+pub fn describe_notice(notice: Notice) -> Value {
+    let message = notice.to_string();
+    let mut warning = describe_error(&notice.into());
+    warning["message"] = message.into();
+    warning
 }
 
 /// Runs the `work` call: a worker that passes each job to a handler in the host program. The worker ends after it is

@@ -285,7 +285,10 @@ class Batch(JobSequence, Resource):
         # A job whose `retry` raises must not be acknowledged at the end of the block.
         for job in tasks:
             self._open.pop(job, None)
-        await self._connection.call(encode("settle_jobs", tasks=list(tasks.values()), **fields), timeout=timeout)
+        request = encode("settle_jobs", tasks=list(tasks.values()), **fields)
+        answer, _ = await self._connection.call(request, timeout=timeout)
+        for warning in answer["warnings"]:
+            log_warning(warning)
 
     def _task_of(self, job: Job) -> int:
         if not isinstance(job, Job):
