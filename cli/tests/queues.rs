@@ -56,6 +56,17 @@ fn removing_a_filter_names_the_narrower_ones_that_go_with_it() {
 }
 
 #[test]
+fn every_form_of_consume_prints_the_content_of_a_file_that_the_queue_then_deletes() {
+    let dev = Dev::shared();
+    dev.ok("unibusctl room create formed --retain work; unibusctl consumer put formed w; printf content > formed");
+    dev.ok("unibusctl blob put formed formed; unibusctl blob put formed formed");
+
+    assert!(dev.ok("unibusctl consume formed w --count 1").ends_with("\tcontent\n"));
+    let line = dev.ok("unibusctl consume formed w --count 1 --json");
+    assert!(line.contains(r#""body":"Y29udGVudA==""#) && line.contains(r#""name":"formed""#), "{line}");
+}
+
+#[test]
 fn a_file_in_a_work_queue_is_printed_by_a_subscriber_and_a_worker() {
     let dev = Dev::shared();
     dev.ok("unibusctl room create filed --retain work; unibusctl consumer put filed w; printf content > job");

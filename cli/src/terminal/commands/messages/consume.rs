@@ -8,16 +8,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::SetOnce;
 use unibus_client::e2e::Refusal;
 use unibus_client::{
-    FailedJob, FileReader, Item, Job, JobError, Notice, Received, Unibus, Worker, WorkerEnd, WorkerEvent,
+    Error, FailedJob, FileReader, Item, Job, JobError, Notice, Received, Unibus, Worker, WorkerEnd, WorkerEvent,
 };
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::limits::CONTENT_BYTES_DEFAULT;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
@@ -239,7 +241,11 @@ impl ConsumeRun {
         let file = if sink.is_raw() { self.open_referenced_file(&message)? } else { None };
         let Some(mut file) = file else {
             sink.set_position(Some(position));
-            let bytes = sink.render(&Item::Message(message)).map_err(|error| self.abort_on_output_error(error))?;
+            let content = self.load_queued_file(&message).await.map_err(|error| JobError::retry(error.message))?;
+            let bytes = match content {
+                Some(content) => sink.render_file(&message, &content),
+                None => sink.render(&Item::Message(message)).map_err(|error| self.abort_on_output_error(error))?,
+            };
             return self.write_and_wait(&mut sink, &bytes).await;
         };
 
@@ -265,6 +271,15 @@ impl ConsumeRun {
                 }
             }
         }
+    }
+
+    /// Loads the file that `message` names, if its room is a work queue. The queue deletes the file once the job is
+    /// acknowledged, so the reader of the output could not fetch it later.
+    async fn load_queued_file(&self, message: &Received) -> std::result::Result<Option<Bytes>, Error> {
+        if message.blob().is_none() || !self.bus.client().room(message.room_id).await?.until_acked {
+            return Ok(None);
+        }
+        Box::pin(self.bus.content(message, CONTENT_BYTES_DEFAULT)).await.map(Some)
     }
 
     /// Opens a reader for the uploaded file that `message` refers to, or returns `None` for an ordinary message. A

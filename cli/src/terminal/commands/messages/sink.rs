@@ -180,6 +180,19 @@ impl Sink {
         Ok(bytes)
     }
 
+    /// Like [`render`](Self::render), for the message of a file with the file's `content` as its body.
+    pub fn render_file(&self, message: &Received, content: &[u8]) -> Vec<u8> {
+        let line = match self.style {
+            OutputStyle::Text { width } => text_line(message, &preview(content, width)),
+            _ => {
+                let mut value = message_json(message, self.position);
+                value["body"] = BASE64.encode(content).into();
+                with_schema("message", value).to_string()
+            }
+        };
+        (line + "\n").into_bytes()
+    }
+
     /// Writes `bytes` to standard output. If that is a pipe, waits until its `reader` has read them, and returns false
     /// if the reader closes the pipe first.
     pub async fn write_and_wait(&mut self, bytes: &[u8], reader: Option<&Reader>) -> io::Result<bool> {
@@ -311,11 +324,8 @@ fn write_item(writer: &mut impl Write, item: &Item, position: Option<Position>, 
                 let id = format!("{}/{}", message.subject, message.sequence);
                 format!("* {}, {}: unibusctl blob get {id}", preview(blob.name.as_bytes(), width), bytes(blob.size))
             };
-            let time = rfc3339(message.time_ms);
             let body = message.blob().map_or_else(|| preview(&message.body, width), named);
-            let place = sequence_text(message);
-            let mark = if message.is_unverified() { " (unverified)" } else { "" };
-            writeln!(writer, "{time}\t{}\t{place}\t{}{mark}\t{body}", message.subject, message.user)
+            writeln!(writer, "{}", text_line(message, &body))
         }
         (OutputStyle::Text { .. }, Item::Roster(change)) => {
             let (time, event) = (rfc3339(change.time_ms), change.event.as_ref());
@@ -324,6 +334,13 @@ fn write_item(writer: &mut impl Write, item: &Item, position: Option<Position>, 
             writeln!(writer, "{time}\t{}\t{}\t{actor}\t* {words}", change.subject, change.sequence)
         }
     }
+}
+
+fn text_line(message: &Received, body: &str) -> String {
+    let time = rfc3339(message.time_ms);
+    let place = sequence_text(message);
+    let mark = if message.is_unverified() { " (unverified)" } else { "" };
+    format!("{time}\t{}\t{place}\t{}{mark}\t{body}", message.subject, message.user)
 }
 
 /// Describes a change of a room's members or settings, such as "added bob as member", without naming who made it.
