@@ -273,9 +273,13 @@ impl Omissions {
 
 /// Returns the producer name under which the copied messages are published. The cluster deduplicates by this name and
 /// each message's number, so a repeated `backup extract` continues where the last one stopped. Skipping other
-/// `unreadable` messages would shift the numbers, and therefore gives another name.
+/// `unreadable` messages, or jobs that a work queue has deleted since, would shift the numbers, and therefore gives
+/// another name.
 fn producer_name(saved: &SavedRoom, unreadable: &BTreeSet<u64>) -> String {
-    let name = format!("extract {} {}", saved.id, saved.row.floor);
+    let mut name = format!("extract {} {}", saved.id, saved.row.floor);
+    if saved.row.deleted_entries > 0 {
+        name = format!("{name} less {}", saved.row.deleted_entries);
+    }
     if unreadable.is_empty() {
         return name;
     }
