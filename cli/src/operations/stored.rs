@@ -15,7 +15,7 @@ pub async fn message(bus: &Unibus, place: &MessagePlace, step: &str) -> Result<O
         Entry::Roster(_) => "this entry is a change of the room's members or settings, not a message",
         _ => {
             "there is no message with this sequence number: the number belongs to a part of an uploaded file, the \
-             message has expired or was erased, or the room has not reached this number yet"
+             message has expired, was erased or was a finished job, or the room has not reached this number yet"
         }
     };
     Err(Failure::local(format!("{step}: {found}"))

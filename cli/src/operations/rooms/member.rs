@@ -4,6 +4,7 @@ use unibus_client::e2e::GivenHistory;
 use unibus_client::state::Entry;
 use unibus_client::{AddedMember, Client, Reason};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::GAPS_LEVEL;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, RoomRole, StateKind};
@@ -84,13 +85,16 @@ pub async fn remove(cx: &Context, member: Member) -> Result<ChangedMember> {
     let client = &cx.client;
     let consequence = format!("{user} will no longer be able to read or publish in {subject}");
     cx.confirm(&consequence, user.as_str())?;
-    let unfinished = unfinished_consumers(client, subject, user).await.unwrap_or_default();
+    let queue = client.room(subject).await.ok().filter(|room| room.until_acked);
+    let unfinished = if queue.is_some() { unfinished_consumers(client, subject, user).await } else { None };
+    let keeps_jobs = queue.is_some_and(|room| room.feature_level >= GAPS_LEVEL);
+    let period = if keeps_jobs { "until the consumer is removed" } else { "for only one more hour" };
     let done = client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"))?;
-    for name in unfinished {
+    for name in unfinished.unwrap_or_default() {
         cx.notify(format!(
-            "warning: consumer {name} of {user} has unfinished jobs, which the work queue keeps until the consumer \
-             is removed\nto take them over: unibusctl consumer put {subject} {name}, and then: unibusctl consumer remove \
-             {subject} {name} --owner {user}"
+            "warning: consumer {name} of {user} has unfinished jobs, which the work queue keeps {period}\nto take them \
+             over: unibusctl consumer put {subject} {name}, and then: unibusctl consumer remove {subject} {name} \
+             --owner {user}"
         ));
     }
     // Users who have removed themselves can no longer list the keys.
@@ -210,7 +214,6 @@ async fn list_state_entries(client: &Client, subject: &Subject, kind: StateKind)
 
 /// The names of a user's consumers that have jobs left in a work queue; `None` in other rooms, or if that is unknown.
 async fn unfinished_consumers(client: &Client, subject: &Subject, user: &Handle) -> Option<Vec<String>> {
-    client.room(subject).await.ok().filter(|room| room.until_acked)?;
     let consumers = client.list_consumers(Some(subject.into()), true).await.ok()?.consumers;
     let has_jobs = |consumer: &Consumer| consumer.undelivered > 0 || consumer.unacked > 0 || consumer.dead > 0;
     let of_user = consumers.into_iter().filter(|consumer| consumer.user == user.as_str());

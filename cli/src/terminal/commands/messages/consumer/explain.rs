@@ -150,7 +150,10 @@ fn explain_state(found: &ExplainDeliveryResponse, sequence: u64, named: &str) ->
             "it was acknowledged, has expired or holds no job, or the consumer began after it or was reset past it"
                 .into(),
         ),
-        State::Deleted => ("deleted", "the room's retention, a purge or its time to live has deleted it".into()),
+        State::Deleted => (
+            "deleted",
+            "it was a finished job of a work queue, or retention, a purge or its time to live has deleted it".into(),
+        ),
         State::Unspecified => ("unknown", "this version of unibusctl does not know its state; upgrade it".into()),
     }
 }
