@@ -330,3 +330,23 @@ fn a_job_that_fails_verification_is_a_dead_letter_and_frees_its_key() {
     let dead = node.ok("consumer dead list ops.jobs w");
     assert!(dead.starts_with("2\t") && dead.contains("REPLAY: "), "{dead}");
 }
+
+#[test]
+fn a_worker_warns_if_its_consumer_cannot_keep_all_handlers_busy() {
+    let node = node_with_jobs(&["job"], "--unacked-max 2");
+    block_on(async {
+        let bus = connect(&node).await;
+        let limit = Arc::new(SetOnce::new());
+        let warned = limit.clone();
+        let observed = limit.clone();
+        let worker = bus.worker("ops.jobs", "w").parallel(3).on_event(move |event| {
+            if let WorkerEvent::Notice(Notice::Capped { unacked_max, .. }) = event {
+                observed.set(unacked_max.to_string()).ok();
+            }
+        });
+
+        let worker = worker.shutdown_on(async move { _ = warned.wait().await });
+        assert_eq!(worker.run(|_| async { Ok(()) }).await.unwrap(), WorkerEnd::Shutdown);
+        assert_eq!(limit.get().unwrap(), "2");
+    });
+}
