@@ -63,7 +63,8 @@ pub struct Program {
     pub sender: Sender,
     pub process: Domain,
     pub publishers: BTreeMap<Place, Arc<RoomPublisher<Wire>>>,
-    pub states: BTreeMap<RoomId, RoomState<Wire>>,
+    /// A lying node can give two subjects the same room id.
+    pub states: BTreeMap<(Place, RoomId), RoomState<Wire>>,
     pub locks: BTreeMap<Place, Lock<Wire>>,
     pub tasks: Vec<Task>,
     /// The rooms in which it answers requests.

@@ -25,12 +25,12 @@ impl World {
     pub async fn state(&mut self, user: User, place: Place) -> Result<RoomState<Wire>, Error> {
         self.ask(user, Wish::Write(place.name().into()));
         let id = self.model.room(place).id;
-        if let Some(state) = self.program(user).states.get(&id) {
+        if let Some(state) = self.program(user).states.get(&(place, id)) {
             return Ok(state.clone());
         }
         let bus = self.bus(user);
         let state = self.site.insist(async || api!(bus.state(place.name())).await).await?;
-        self.program(user).states.insert(id, state.clone());
+        self.program(user).states.insert((place, id), state.clone());
         Ok(state)
     }
 
