@@ -1,5 +1,5 @@
-//! `/readyz` and `/metrics` of three processes: two are killed, and one listens at another address than the others
-//! know.
+//! `/readyz` and `/metrics` of three processes: two are killed, one listens at another address than the others know,
+//! and one has too many clients.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use unibus_broker::api::connection::NOT_SIGNED_IN_MAX;
 use unibus_broker::commands::admin_add;
 use unibus_broker::commands::dev::loopback::{self, LOOPBACK, Ports};
 use unibus_broker::env::SystemRng;
@@ -63,8 +64,13 @@ impl Cluster {
         command.args(["run", "--exit-with-stdin", "--config"]).arg(self.folder(node).join("node.toml"));
         // Small log files, because each start fills two of them with zeros.
         command.env("UNIBUS_NODE_STORE_WAL_FILE_BYTES", (4 << 20).to_string());
-        let started = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let log = fs::File::create(self.log(node)).expect("a log");
+        let started = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn();
         self.nodes[node - 1] = Some(started.expect("started"));
+    }
+
+    fn log(&self, node: usize) -> PathBuf {
+        self.dir.path().join(format!("n{node}.log"))
     }
 
     fn kill(&mut self, node: usize) {
@@ -96,6 +102,33 @@ impl Cluster {
             answer.lines().filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{'])));
         lines.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_counts_every_refused_client_and_logs_the_first() {
+    let cluster = Cluster::start().await;
+    let mut clients = Vec::new();
+    for _ in 0..NOT_SIGNED_IN_MAX + 3 {
+        clients.push(TcpStream::connect((LOOPBACK, cluster.ports[0].client)).await.expect("connected"));
+    }
+
+    // Each of these silent clients is refused at once, or dropped when its time for the handshake is over.
+    for mut client in clients {
+        tokio::time::timeout(PATIENCE, client.read_to_end(&mut Vec::new())).await.expect("closed").ok();
+    }
+    let begun = Instant::now();
+    while cluster.metric(1, "unibus_connections").await > 0.0 {
+        assert!(begun.elapsed() < PATIENCE, "connections are still counted");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+
+    let refused = cluster.metric(1, "unibus_port_refusals_total{limit=\"address-connections\"}").await;
+    let dropped = cluster.metric(1, "unibus_port_refusals_total{limit=\"sign-in-time\"}").await;
+    assert_eq!((refused, dropped), (3.0, NOT_SIGNED_IN_MAX as f64));
+    let log = fs::read_to_string(cluster.log(1)).expect("the log");
+    let lines: Vec<_> = log.lines().filter(|line| line.contains("address-connections")).collect();
+    assert_eq!(lines.len(), 1, "{log}");
+    assert!(lines[0].contains("WARN") && lines[0].contains("128 connections from 127.0.0.1"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

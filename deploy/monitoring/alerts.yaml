@@ -45,6 +45,15 @@ groups:
           summary: "{{ $labels.instance }} gives no metrics, so other alerts may be missing"
           runbook: runbooks/UnibusNotScraped.md
 
+      # Port scanners and stray packets reach the two limits that are left out, and no client is turned away by them.
+      - alert: UnibusRefusesConnections
+        expr: increase(unibus_port_refusals_total{limit!~"sign-in-time|datagrams"}[5m]) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses connections at its limit {{ $labels.limit }}"
+          runbook: runbooks/UnibusRefusesConnections.md
+
       - alert: UnibusCertificateExpires
         expr: unibus_certificate_expiry_seconds < 3 * 86400
         for: 1m

@@ -280,6 +280,25 @@ tests:
               summary: "The nodes run 2 versions: an upgrade was not finished"
               runbook: runbooks/UnibusVersionsDiffer.md
 
+  # A single refusal fires. Old refusals, a restart and port scanners do not.
+  - name: UnibusRefusesConnections
+    interval: 30s
+    input_series:
+      - { series: 'unibus_port_refusals_total{instance="a:1", job="unibus", limit="connections"}', values: '0x20 1x30' }
+      - { series: 'unibus_port_refusals_total{instance="b:1", job="unibus", limit="connections"}', values: '7x20 0x30' }
+      - { series: 'unibus_port_refusals_total{instance="a:1", job="unibus", limit="sign-in-time"}', values: '0+3x50' }
+      - { series: 'unibus_port_refusals_total{instance="a:1", job="unibus", limit="datagrams"}', values: '0+900x50' }
+    alert_rule_test:
+      - { alertname: UnibusRefusesConnections, eval_time: 10m, exp_alerts: [] }
+      - alertname: UnibusRefusesConnections
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: unibus, instance: "a:1", limit: connections }
+            exp_annotations:
+              summary: "a:1 refuses connections at its limit connections"
+              runbook: runbooks/UnibusRefusesConnections.md
+      - { alertname: UnibusRefusesConnections, eval_time: 17m, exp_alerts: [] }
+
   # One alert for each kind that lasts, however many nodes report it.
   - name: UnibusNeedsAttention
     interval: 1m

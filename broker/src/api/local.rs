@@ -9,7 +9,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::routing::get;
@@ -21,7 +20,7 @@ use tonic::transport::server::{Connected, Router};
 
 use super::LocalCaller;
 use crate::env::ProductionEnv;
-use crate::env::listen::SOCKET_NAME;
+use crate::env::listen::{SOCKET_NAME, pause_after_failed_accept};
 use crate::service::Service;
 
 /// Path of the HTTP endpoint that returns the node's name. `unibus-node probe` uses it to check that it has reached the
@@ -33,8 +32,6 @@ pub(crate) const FEATURE_LEVEL_PATH: &str = "/feature-level";
 
 /// Maximum number of accepted connections that wait to be served.
 const ACCEPT_QUEUE_MAX: usize = 16;
-/// Pause after a failed `accept`, for example when the process has run out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The listening Unix socket in a node's data directory, through which local commands reach the node. Its file is
 /// deleted on drop.
@@ -77,10 +74,7 @@ impl LocalSocket {
                     Ok((Ok(()), stream)) => drop(sender.send(Ok::<_, io::Error>(LocalStream(stream))).await),
                     Ok((Err(why), _)) => tracing::warn!(%why, "local caller refused"),
                     // Out of file descriptors: keep the socket open, as it is needed in emergencies.
-                    Err(error) => {
-                        tracing::warn!(%error, "accept a local caller");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
-                    }
+                    Err(error) => pause_after_failed_accept("the local socket", error).await,
                 }
             }
         });

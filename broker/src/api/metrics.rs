@@ -1,5 +1,5 @@
-//! Renders `/metrics` from a [`Sample`] of the node, which is collected anew for each scrape. There are few series, and
-//! their labels are fixed.
+//! Renders `/metrics` from a [`Sample`] of the node, which is collected anew for each scrape, and from the process's
+//! counts of refusals at its ports. There are few series, and their labels are fixed.
 
 use std::fmt;
 use std::sync::atomic::{AtomicI64, AtomicU64};
@@ -14,6 +14,7 @@ use unibus_proto::row::ShardState;
 use unibus_proto::v1::{Consumer, ListAttentionResponse, NodeStatus};
 use unibus_raft_store::durations::Durations;
 
+use crate::env::limits::refusal_totals;
 use crate::service::Counted;
 use crate::service::figures::{ConsumerFigures, Figures, RoomFigures};
 
@@ -94,6 +95,7 @@ pub fn render_with(sample: &Sample, list: &ListAttentionResponse) -> Result<Stri
     register_counter(&mut registry, "wal_rounds", "Writes of the log, each with one fsync", sample.wal_rounds_total);
     register_counter(&mut registry, "wal_bytes", "Bytes written to the log", sample.wal_bytes_total);
     register_client_counters(&mut registry, &sample.counted);
+    register_refusals(&mut registry);
     let certificates = Family::<Labels, IntegerGauge>::default();
     for (name, seconds) in &sample.certificates {
         certificates.get_or_create(&[("certificate", name.clone())]).set(*seconds);
@@ -166,6 +168,15 @@ fn register_client_counters(registry: &mut Registry, counted: &Counted) {
         rejected.get_or_create(&[("code", code.as_str().into())]).inc_by(*count);
     }
     registry.register("rejected", "Requests and messages that were refused", rejected);
+}
+
+/// Registers a series for every limit, even at zero, so that Prometheus sees the first refusal as an increase.
+fn register_refusals(registry: &mut Registry) {
+    let refusals = Family::<Labels, Counter>::default();
+    for (limit, total) in refusal_totals() {
+        refusals.get_or_create(&[("limit", limit.into())]).inc_by(total);
+    }
+    registry.register("port_refusals", "Connections and datagrams that a port refused or dropped at a limit", refusals);
 }
 
 fn register_groups(registry: &mut Registry, status: &NodeStatus) {
@@ -423,6 +434,7 @@ mod tests {
             "unibus_sign_ins_total{result=\"ok\"} 2",
             "unibus_sign_ins_total{result=\"failed\"} 0",
             "unibus_rejected_total{code=\"INVALID\"} 3",
+            "unibus_port_refusals_total{limit=\"user-connections\"} 0",
             "unibus_certificate_expiry_seconds{certificate=\"peer\"} 86400",
             "unibus_certificate_expiry_seconds{certificate=\"client\"} -1",
         ] {

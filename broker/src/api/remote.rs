@@ -24,6 +24,8 @@ use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use unibus_proto::signed::sha256;
 
+use crate::env::limits::Limit;
+use crate::env::listen;
 use crate::setup::config::AdminAccess;
 use crate::setup::tls::{self, ClientTls};
 
@@ -34,8 +36,6 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The shorter time limit of the oldest connection while [`CONNECTIONS_MAX`] are open. It keeps idle connections from
 /// failing the health probes of a healthy node.
 const CONNECTION_TIMEOUT_WHEN_FULL: Duration = Duration::from_millis(500);
-/// Pause after a failed `accept`, for example when the process has run out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The protection of the admin port: the credentials that callers must currently present, and the TLS certificate that
 /// the port shares with the client port.
@@ -66,8 +66,7 @@ pub(super) async fn serve(
             accepted = accepted => match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "accept a connection to the admin port");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    listen::pause_after_failed_accept("the admin port", error).await;
                     continue;
                 }
             },
@@ -91,9 +90,13 @@ async fn wait_for_free_slot(open: &mut VecDeque<(Instant, JoinHandle<()>)>) {
     open.retain(|(_, task)| !task.is_finished());
     if open.len() == CONNECTIONS_MAX
         && let Some((accepted_at, mut oldest)) = open.pop_front()
+        && tokio::time::timeout_at(accepted_at + CONNECTION_TIMEOUT_WHEN_FULL, &mut oldest).await.is_err()
     {
-        drop(tokio::time::timeout_at(accepted_at + CONNECTION_TIMEOUT_WHEN_FULL, &mut oldest).await);
         oldest.abort();
+        Limit::AdminConnections.record_refusal(format_args!(
+            "the admin port has reached its limit of {CONNECTIONS_MAX} connections and closes the oldest, which can \
+             fail a scrape or a probe; let the firewall pass only your monitoring"
+        ));
     }
 }
 
@@ -127,6 +130,7 @@ async fn require_bearer_token(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::limits::refusal_totals;
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_connection_soon_gives_way_to_a_new_one() {
@@ -137,5 +141,6 @@ mod tests {
         wait_for_free_slot(&mut open).await;
 
         assert_eq!((open.len(), begun.elapsed()), (CONNECTIONS_MAX - 1, CONNECTION_TIMEOUT_WHEN_FULL));
+        assert!(refusal_totals().contains(&("admin-connections", 1)), "{:?}", refusal_totals());
     }
 }

@@ -18,11 +18,12 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, Router, Server};
-use unibus_proto::limits::{CONNECTIONS_PER_USER_MAX, STREAMS_PER_CONNECTION_MAX};
+use unibus_proto::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_USER_MAX, STREAMS_PER_CONNECTION_MAX};
 
-use super::connection::{Connection, Connections, NOT_SIGNED_IN_MAX};
+use super::connection::{Connection, ConnectionLimit, Connections, NOT_SIGNED_IN_MAX};
 use super::gather::CoalescingStream;
 use super::yielding::YieldingReader;
+use crate::env::limits::Limit;
 use crate::env::{descriptors, listen};
 use crate::setup::tls::ClientTls;
 
@@ -46,8 +47,6 @@ const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(15);
 /// HTTP/2 flow-control window of one stream. It lets a publish stream carry 110 Mbit/s over a round trip of 300 ms.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Pause after a failed `accept`, for example when the process has run out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Time limits of a client connection.
 #[derive(Clone, Copy, Debug)]
@@ -112,7 +111,8 @@ impl ClientPort {
     }
 
     fn new_connection_table(per_user_max: usize) -> Arc<Connections> {
-        Arc::new(Connections::new(per_user_max).limited_to(descriptors::connections_max()))
+        let table = Connections::new(per_user_max).limited_to(descriptors::connections_max());
+        Arc::new(table.reporting_to(report_refusal))
     }
 
     /// The address on which the port listens.
@@ -150,8 +150,7 @@ impl ClientPort {
             let (tcp, address) = match self.listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "accept a client");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    listen::pause_after_failed_accept("the client port", error).await;
                     continue;
                 }
             };
@@ -175,6 +174,22 @@ impl ClientPort {
     }
 }
 
+/// Counts and logs a refusal by the table of connections, with its remedy.
+fn report_refusal(limit: ConnectionLimit, why: &str) {
+    let (limit, remedy) = match limit {
+        ConnectionLimit::Total if descriptors::connections_max() < CONNECTIONS_MAX => {
+            (Limit::Connections, "; raise the hard limit of open files (LimitNOFILE), and restart the node")
+        }
+        ConnectionLimit::Total => (Limit::Connections, "; `unibusctl top` shows whose they are"),
+        ConnectionLimit::Source => {
+            (Limit::AddressConnections, "; start that host's clients in smaller groups, or block it in the firewall")
+        }
+        // The client gets this text too, so it has its remedy already.
+        ConnectionLimit::User => (Limit::UserConnections, ""),
+    };
+    limit.record_refusal(format_args!("client refused: {why}{remedy}"));
+}
+
 async fn tls_handshake(acceptor: TlsAcceptor, tcp: TcpStream, address: SocketAddr) -> Option<TlsStream<TcpStream>> {
     drop(tcp.set_nodelay(true));
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
@@ -188,7 +203,9 @@ async fn tls_handshake(acceptor: TlsAcceptor, tcp: TcpStream, address: SocketAdd
             None
         }
         Err(_) => {
-            tracing::debug!(%address, "client refused: TLS handshake took longer than {HANDSHAKE_TIMEOUT:?}");
+            Limit::SignInTime.record_refusal(format_args!(
+                "client disconnected: the TLS handshake with {address} took longer than {HANDSHAKE_TIMEOUT:?}"
+            ));
             None
         }
     }
@@ -211,7 +228,7 @@ struct ClientStream {
     tls: CoalescingStream<TlsStream<TcpStream>>,
     connection: Connection,
     closes_at: Instant,
-    has_passed_sign_in: bool,
+    is_past_sign_in_deadline: bool,
     timer: Pin<Box<Sleep>>,
     yielding: YieldingReader,
 }
@@ -224,7 +241,7 @@ impl ClientStream {
             tls: CoalescingStream::new(tls),
             connection,
             closes_at: now + lifetimes.whole,
-            has_passed_sign_in: false,
+            is_past_sign_in_deadline: false,
             timer,
             yielding: YieldingReader::default(),
         }
@@ -234,10 +251,15 @@ impl ClientStream {
     /// so that a client that never reads is disconnected too.
     fn check_deadlines(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         while self.timer.as_mut().poll(cx).is_ready() {
-            if self.has_passed_sign_in || !self.connection.is_signed_in() {
+            if self.is_past_sign_in_deadline {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            self.has_passed_sign_in = true;
+            self.is_past_sign_in_deadline = true;
+            if !self.connection.is_signed_in() {
+                let source = self.connection.source();
+                Limit::SignInTime.record_refusal(format_args!("client disconnected: {source} did not sign in in time"));
+                return Err(io::ErrorKind::TimedOut.into());
+            }
             self.timer.as_mut().reset(self.closes_at);
         }
         Ok(())

@@ -4,9 +4,13 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::time::Duration;
 
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
+use unibus_proto::open_files;
+
+use super::limits::Limit;
 
 /// Name of the local socket in the data directory.
 pub const SOCKET_NAME: &str = "admin.sock";
@@ -14,6 +18,8 @@ pub const SOCKET_NAME: &str = "admin.sock";
 pub const SOCKET_PATH_MAX: usize = crate::os::SUN_PATH_BYTES - 1;
 /// Maximum number of connections that wait to be accepted. The kernel lowers it to its own limit.
 const LISTEN_BACKLOG: i32 = 1_024;
+/// Pause after a failed `accept`, which would otherwise fail again at once.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns advice for the operator about an error from binding a listening address.
 pub fn remedy(error: &io::Error) -> &'static str {
@@ -44,6 +50,20 @@ pub fn tcp(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())
+}
+
+/// Reports that `port`, such as "the admin port", could not accept a connection, and waits before the next attempt.
+pub(crate) async fn pause_after_failed_accept(port: &str, error: io::Error) {
+    if [Errno::MFILE, Errno::NFILE].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error())) {
+        Limit::OpenFiles.record_refusal(format_args!(
+            "accept a connection to {port}: {error}; this process may open {} files: raise its hard limit \
+             (LimitNOFILE) or that of the host (fs.file-max)",
+            open_files::limit()
+        ));
+    } else {
+        tracing::warn!(%error, "accept a connection to {port}");
+    }
+    tokio::time::sleep(ACCEPT_PAUSE).await;
 }
 
 fn bind_with_ipv4_fallback(address: SocketAddr, kind: Type) -> io::Result<Socket> {
@@ -78,6 +98,16 @@ mod tests {
     use std::net::TcpStream;
 
     use super::*;
+    use crate::env::limits::refusal_totals;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_lack_of_descriptors_counts_as_the_limit_of_open_files() {
+        for errno in [Errno::MFILE, Errno::CONNABORTED, Errno::NFILE] {
+            pause_after_failed_accept("the client port", errno.into()).await;
+        }
+
+        assert!(refusal_totals().contains(&("open-files", 2)), "{:?}", refusal_totals());
+    }
 
     #[test]
     fn all_addresses_are_those_of_both_families() {

@@ -4,6 +4,7 @@
 pub(crate) mod descriptors;
 mod direct;
 mod disk;
+pub(crate) mod limits;
 pub mod listen;
 mod offline;
 mod runtime;

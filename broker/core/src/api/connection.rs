@@ -45,10 +45,23 @@ pub fn source(address: IpAddr) -> IpAddr {
     }
 }
 
+/// A limit at which [`Connections`] refuses a client.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionLimit {
+    /// All connections of the port.
+    Total,
+    /// The connections from one source that have not signed in.
+    Source,
+    /// The connections of one user.
+    User,
+}
+
 /// Counts and limits the open client connections of one port.
 pub struct Connections {
     total_max: usize,
     per_user_max: usize,
+    report_refusal: fn(ConnectionLimit, &str),
     state: Mutex<ConnectionCounts>,
 }
 
@@ -86,7 +99,7 @@ struct ConnectionInner {
 impl Connections {
     /// Creates an empty table of connections, in which each user may have at most `per_user_max`.
     pub fn new(per_user_max: usize) -> Self {
-        Self { total_max: CONNECTIONS_MAX, per_user_max, state: Mutex::default() }
+        Self { total_max: CONNECTIONS_MAX, per_user_max, report_refusal: |_, _| {}, state: Mutex::default() }
     }
 
     /// Sets the maximum number of all connections, for a process that may open only few files.
@@ -96,20 +109,31 @@ impl Connections {
         Self { total_max, ..self }
     }
 
+    /// Sets the function that learns the limit and the reason of each refusal. It must not use this table.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reporting_to(self, report_refusal: fn(ConnectionLimit, &str)) -> Self {
+        Self { report_refusal, ..self }
+    }
+
     /// Counts a new connection from `address`. If a limit on connections is reached, returns the reason for refusing
     /// it.
     pub fn open(self: &Arc<Self>, address: IpAddr) -> Result<Connection, String> {
         let source = source(address);
         let mut state = self.state();
         if state.open >= self.total_max {
-            return Err(format!("{} connections are open", state.open));
+            let why = format!("{} connections are open, which is this node's limit", state.open);
+            (self.report_refusal)(ConnectionLimit::Total, &why);
+            return Err(why);
         }
         let waiting = state.not_signed_in_by_source.entry(source).or_default();
         if *waiting >= NOT_SIGNED_IN_MAX {
-            return Err(format!(
-                "{NOT_SIGNED_IN_MAX} connections from {source} have not signed in yet, which is the limit for \
-                     one source address"
-            ));
+            let why = format!(
+                "{NOT_SIGNED_IN_MAX} connections from {source} have not signed in yet, which is the limit for one \
+                 source address"
+            );
+            (self.report_refusal)(ConnectionLimit::Source, &why);
+            return Err(why);
         }
         *waiting += 1;
         state.open += 1;
@@ -191,6 +215,7 @@ impl Connection {
                 "user {user} has {count} {TOO_MANY_CONNECTIONS}; \
                  use another node, close some connections, or raise limits.user_connections in the node's configuration"
             );
+            (self.0.table.report_refusal)(ConnectionLimit::User, &message);
             return Err(Failure::new(ErrorCode::Draining, message).with_cause(Reason::TooManyConnections));
         }
         *count += 1;
@@ -340,6 +365,23 @@ mod tests {
         assert!(open(0).is_err_and(|why| why.contains("2000")));
         drop(held);
         open(0).expect("they were closed");
+    }
+
+    #[test]
+    fn each_refusal_is_reported_with_its_limit() {
+        static REPORTED: Mutex<Vec<ConnectionLimit>> = Mutex::new(Vec::new());
+        let table = Connections::new(1).limited_to(NOT_SIGNED_IN_MAX + 1);
+        let table = Arc::new(table.reporting_to(|limit, _| REPORTED.lock().push(limit)));
+        let open = |from: &str| table.open(address(from));
+        let held: Vec<_> = (0..NOT_SIGNED_IN_MAX).map(|_| open("10.0.0.1").expect("room")).collect();
+
+        assert!(open("10.0.0.1").is_err());
+        let last = open("10.0.0.2").expect("room for one more");
+        assert!(open("10.0.0.3").is_err());
+        held[0].used_by(&user("alice")).expect("her first");
+        last.used_by(&user("alice")).expect_err("her second");
+
+        assert_eq!(*REPORTED.lock(), [ConnectionLimit::Source, ConnectionLimit::Total, ConnectionLimit::User]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use unibus_proto::id::NodeId;
 use super::quic::CLOSE_CODE_REFUSED;
 
 /// Maximum number of connections from guests, which are nodes with a valid certificate that are not members.
-const GUESTS_MAX: usize = 16;
+pub(super) const GUESTS_MAX: usize = 16;
 /// Maximum number of concurrent streams on the connection of a node that is not a member.
 pub(super) const GUEST_STREAMS_MAX: u32 = 4;
 

@@ -25,7 +25,7 @@ use unibus_raft_store::distance::{ALLOWANCE_MAX, allowance};
 use unibus_raft_store::env::{Duplex, Lane, Net, NetError, PathStats};
 
 use super::driver::BatchingRuntime;
-use super::incoming::{IncomingConnections, REASON_LEFT_CLUSTER};
+use super::incoming::{GUESTS_MAX, IncomingConnections, REASON_LEFT_CLUSTER};
 use super::names::DnsCache;
 use super::paths::{PeerPaths, SAMPLE_INTERVAL};
 use super::refusals::RefusalLog;
@@ -36,6 +36,7 @@ use super::transport::{
     build_connection_configs, build_endpoint_config, build_transport_config, member_streams_max, member_window_bytes,
     open_peer_socket,
 };
+use crate::env::limits::Limit;
 use crate::setup::certs;
 use crate::setup::tls::Material;
 
@@ -248,7 +249,10 @@ async fn accept_streams(inner: &QuicNetState, connection: Connection, accepted: 
         }
     };
     if !inner.incoming.admit(peer, &connection, |peer| inner.is_member(peer)) {
-        tracing::warn!(%from, %peer, "peer refused: too many nodes that are not members are connected");
+        Limit::GuestConnections.record_refusal(format_args!(
+            "peer refused: node {peer} at {from} is not a member, and such nodes have reached their limit of \
+             {GUESTS_MAX} connections; stop the nodes that were removed from the cluster"
+        ));
         return connection.close(CLOSE_CODE_REFUSED, b"too many nodes that are not members");
     }
     inner.update_filter();

@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use unibus_proto::id::NodeId;
 
 use crate::api::connection::source;
+use crate::env::limits::Limit;
 
 /// Interval at which the rate limits on datagrams from addresses other than the peers' start afresh.
 const BUDGET_PERIOD: Duration = Duration::from_secs(1);
@@ -32,8 +33,6 @@ const DATAGRAM_BUDGET_PER_SOURCE: usize = 128 * HANDSHAKE_COST;
 /// Total cost of the datagrams that all addresses other than the peers' may send together per [`BUDGET_PERIOD`]. It
 /// also bounds the number of addresses that the rate limiter remembers.
 const DATAGRAM_BUDGET_TOTAL: usize = 8 * DATAGRAM_BUDGET_PER_SOURCE;
-/// Minimum time between two warnings about dropped datagrams.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The bit of a packet's first byte that is set during the handshake (RFC 9000, section 17.2).
 const LONG_HEADER_BIT: u8 = 0x80;
 
@@ -51,7 +50,6 @@ struct FilterState {
     period_ends: Option<Instant>,
     spent: BTreeMap<IpAddr, usize>,
     total_spent: usize,
-    warned_at: Option<Instant>,
 }
 
 impl DatagramFilter {
@@ -88,7 +86,12 @@ impl DatagramFilter {
             if !state.is_peer_address(meta.addr)
                 && !state.try_spend_budget(now, meta.addr.ip(), datagram_cost(bytes, meta.stride))
             {
-                state.warn_of_dropped_datagram(now, to_canonical_address(meta.addr));
+                Limit::Datagrams.record_refusal(format_args!(
+                    "the peer port is dropping excess datagrams from unknown addresses such as {}, which can delay a \
+                     node that joins or changes its address; if this warning repeats, let the firewall pass only the \
+                     other nodes",
+                    to_canonical_address(meta.addr)
+                ));
                 continue;
             }
             if kept < at {
@@ -124,18 +127,6 @@ impl FilterState {
         self.spent.insert(source, spent);
         self.total_spent += cost;
         true
-    }
-
-    /// Logs a dropped datagram, unless one was logged recently.
-    fn warn_of_dropped_datagram(&mut self, now: Instant, from: SocketAddr) {
-        if self.warned_at.is_none_or(|at| now >= at + WARNING_INTERVAL) {
-            self.warned_at = Some(now);
-            tracing::warn!(
-                %from,
-                "the peer port is dropping excess datagrams from unknown addresses, which can delay a node that joins \
-                 or changes its address; if this warning repeats, let the firewall pass only the other nodes"
-            );
-        }
     }
 }
 
@@ -211,6 +202,7 @@ impl AsyncUdpSocket for FilteredSocket {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::limits::refusal_totals;
 
     #[test]
     fn each_source_has_a_budget_and_all_share_a_larger_one() {
@@ -247,5 +239,6 @@ mod tests {
         assert_eq!(datagram_filter.keep_admitted(&mut buffers, &mut metas), 2);
         assert_eq!(&bytes[..2], b"bd");
         assert_eq!([metas[0].addr.port(), metas[1].addr.port()], [7401, 50000]);
+        assert!(refusal_totals().contains(&("datagrams", 2)), "{:?}", refusal_totals());
     }
 }
