@@ -1,7 +1,11 @@
-//! Parsers for input that people write: text files and lines ([`text`]), and network addresses ([`address`]).
+//! Parsers for input that people write: text files and lines (`text`), network addresses (`address`), and sizes and
+//! durations ([`units`]).
 //!
 //! The parsers accept files in the forms in which editors, mail programs and spreadsheets save them. If a value is
 //! ambiguous, the error quotes it and suggests unambiguous forms.
 
+#[cfg(feature = "files")]
 pub mod address;
+#[cfg(feature = "files")]
 pub mod text;
+pub mod units;

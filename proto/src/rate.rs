@@ -3,12 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::input::units;
 use crate::limits::RATE_COUNT_MAX;
 use crate::v1::Rate;
 
 const SECOND_MS: u64 = 1_000;
 const DAY_MS: u64 = 24 * 3_600_000;
-/// The units of a rate's period with their lengths in milliseconds, longest first.
+/// The units in which a rate's period is printed, with their lengths in milliseconds, longest first.
 const PERIOD_UNITS: [(&str, u64); 5] = [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", SECOND_MS), ("ms", 1)];
 
 impl Rate {
@@ -41,10 +42,10 @@ impl FromStr for Rate {
 
 fn parse_rate(text: &str) -> Option<Rate> {
     let (count, period) = text.split_once('/')?;
-    let (number, unit) = period.split_at(period.find(|c: char| !c.is_ascii_digit())?);
-    let number: u64 = if number.is_empty() { 1 } else { number.parse().ok()? };
-    let (_, unit_ms) = PERIOD_UNITS.into_iter().find(|(name, _)| *name == unit)?;
-    Some(Rate { count: count.parse().ok().filter(|count| *count > 0)?, period_ms: number.checked_mul(unit_ms)? })
+    let count = count.trim().parse::<u32>().ok().filter(|count| *count > 0)?;
+    let is_bare_unit = period.trim_start().starts_with(char::is_alphabetic);
+    let period = if is_bare_unit { units::duration(&format!("1{period}")) } else { units::duration(period) };
+    Some(Rate { count, period_ms: period.ok()?.as_millis() as u64 })
 }
 
 impl fmt::Display for Rate {
@@ -68,6 +69,13 @@ mod tests {
         assert_eq!("5/10s".parse(), Ok(Rate { count: 5, period_ms: 10_000 }));
         for text in ["none", "10/s", "600/m", "5/10s", "3/1500ms", "1000000/d"] {
             assert_eq!(text.parse::<Rate>().unwrap().to_string(), text);
+        }
+    }
+
+    #[test]
+    fn a_period_is_read_like_any_duration() {
+        for (text, period_ms) in [("5/min", 60_000), ("5 / hour", 3_600_000), ("5/1.5s", 1_500), ("5/1m30s", 90_000)] {
+            assert_eq!(text.parse(), Ok(Rate { count: 5, period_ms }), "{text}");
         }
     }
 

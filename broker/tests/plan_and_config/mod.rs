@@ -222,6 +222,28 @@ fn unknown_keys_are_errors_that_name_the_nearest() {
 }
 
 #[test]
+fn sizes_and_durations_may_have_units_in_the_file_and_in_overrides() {
+    let planned = planned();
+    let path = planned.out.join("n1/node.toml");
+    let text = fs::read_to_string(&path).expect("there")
+        + "\n[store]\ndisk_low_bytes = \"1.5 GiB\"\nwal_file_bytes = 1048576\nsnapshot_bytes_per_second = \"20MB/s\"\n";
+    let with = |key: &str, value: &str| {
+        config::parse::<NodeFile>(&text, &path, NODE_KEYS, &[(key.to_owned(), value.to_owned())])
+    };
+
+    let file = with("timing.heartbeat_ms", "0.5s").expect("valid");
+    assert_eq!(file.store.disk_low_bytes, Some(3 << 29));
+    assert_eq!(file.store.wal_file_bytes, Some(1 << 20));
+    assert_eq!(file.store.snapshot_bytes_per_second, Some(20_000_000));
+    assert_eq!(file.timing.and_then(|timing| timing.heartbeat_ms), Some(500));
+
+    for (value, reason) in [("1,5GiB", "decimal point"), ("2G", "2GB or 2GiB"), ("9000PiB", "at most")] {
+        let error = with("store.disk_reserve_bytes", value).expect_err(value).to_string();
+        assert!(error.contains("store.disk_reserve_bytes: found") && error.contains(reason), "{error}");
+    }
+}
+
+#[test]
 fn the_environment_rules_over_the_file_and_flags_over_both() {
     let planned = planned();
     let path = planned.out.join("n1/node.toml");

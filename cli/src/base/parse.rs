@@ -8,6 +8,7 @@ use std::time::Duration;
 use unibus_client::{Client, MessageRef, Profiles, RoomKey, Start};
 use unibus_proto::id::GroupId;
 use unibus_proto::input::text::word;
+use unibus_proto::input::units;
 use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateKind;
@@ -44,42 +45,9 @@ impl StartAt {
     }
 }
 
-/// Maximum duration that a user can enter. With a thousand years, every time computed from it is still a valid date.
-const DURATION_MAX: Duration = Duration::from_secs(1_000 * 365 * 24 * 3_600);
-
-/// Parses a duration such as `45s`, `200ms`, `10m`, `2h`, `7d` or `1m30s`.
-pub fn duration(found: &str) -> Result<Duration, String> {
-    let text = word(found);
-    let is_bare = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let unit = if is_bare { format!(", which may be {text}s or {text}m") } else { String::new() };
-    let invalid =
-        || format!("found {found:?}{unit}, expected a number with a unit, such as 200ms, 45s, 10m, 2h, 7d, 1m30s");
-    let mut total = Duration::ZERO;
-    let mut rest = &*text;
-    while !rest.is_empty() {
-        let (number, tail) = split_leading_chars(rest, |c| c.is_ascii_digit());
-        let (unit, tail) = split_leading_chars(tail, |c| c.is_ascii_alphabetic());
-        let number: u64 = number.parse().map_err(|_| invalid())?;
-        let unit_ms: u64 = match unit {
-            "ms" => 1,
-            "s" => 1000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            _ => return Err(invalid()),
-        };
-        let part = number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(invalid)?;
-        total = total.checked_add(part).ok_or_else(invalid)?;
-        rest = tail;
-    }
-    match total {
-        _ if text.is_empty() => Err(invalid()),
-        _ if total > DURATION_MAX => {
-            let days = DURATION_MAX.as_secs() / (24 * 3_600);
-            Err(format!("found {found:?}, expected at most {days}d, such as 200ms, 45s, 10m, 2h or 7d"))
-        }
-        _ => Ok(total),
-    }
+/// Parses a duration such as `200ms`, `1m30s` or `30 days`, which may have been pasted with quotes.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    units::duration(&word(text))
 }
 
 /// Parses a duration, and rejects zero.
@@ -203,6 +171,11 @@ pub fn retain_bytes(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Parses a maximum rate such as `100MiB` or `100 MiB/s` into bytes per second. `none` gives 0, which means no limit.
+pub fn bytes_per_second(text: &str) -> Result<u64, String> {
+    retain_bytes(text.strip_suffix("/s").unwrap_or(text))
+}
+
 /// Parses the value of `--retain`. Returns true for `work`, which deletes acknowledged messages, and false for `all`.
 pub fn retain_work(text: &str) -> Result<bool, String> {
     match text {
@@ -221,22 +194,10 @@ pub fn retain_messages(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses a size such as `1024`, `64KiB`, `1MiB` or `2GiB` into bytes.
+/// Parses a size such as `1024`, `1.5GiB` or `500MB` into bytes. It may have been pasted with quotes.
 pub fn size(text: &str) -> Result<usize, String> {
-    let (number, unit) = split_leading_chars(text, |c| c.is_ascii_digit());
-    let shift = match unit {
-        "" | "B" => 0,
-        "KiB" => 10,
-        "MiB" => 20,
-        "GiB" => 30,
-        "TiB" => 40,
-        _ => 64,
-    };
-    number
-        .parse::<usize>()
-        .ok()
-        .and_then(|number| number.checked_mul(1usize.checked_shl(shift)?))
-        .ok_or_else(|| format!("found {text:?}, expected a size in bytes, such as 1024, 64KiB or 1MiB"))
+    let bytes = units::size(&word(text))?;
+    usize::try_from(bytes).map_err(|_| format!("found {text:?}, expected at most {} bytes", usize::MAX))
 }
 
 /// Parses where to start reading a room: `earliest`, `latest`, or a message's sequence number or position.
@@ -291,10 +252,6 @@ pub fn profile_name(text: &str) -> Result<String, String> {
     Profiles::check_name(text).map(|()| text.into())
 }
 
-fn split_leading_chars(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()))
-}
-
 /// Parses the name of a variant of the enum `T`. The error lists the valid names.
 pub fn one_of<T: clap::ValueEnum>(text: &str) -> Result<T, String> {
     T::from_str(text, false).map_err(|_| {
@@ -312,6 +269,8 @@ pub fn list_of<T, E>(one: impl Fn(&str) -> Result<T, E>) -> impl Fn(&str) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::output::bytes;
+    use crate::base::time::{exact_duration, format_duration};
 
     #[test]
     fn durations() {
@@ -320,16 +279,40 @@ mod tests {
         {
             assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
-        for text in
-            ["", "10", "s", "-1s", "1.5s", "1 s", "10x", "1m30", "99999999999999999999s", "18446744073709551615d"]
-        {
+        for text in ["", "10", "s", "-1s", "1,5s", "10x", "1m30", "99999999999999999999s", "18446744073709551615d"] {
             let error = duration(text).unwrap_err();
             assert!(error.contains("such as 200ms"), "{text}: {error}");
         }
         assert!(positive_duration("0ms").is_err());
         assert!(duration("10").unwrap_err().contains("10s or 10m"));
         assert!(duration("213503982334d").unwrap_err().contains("at most 365000d"));
-        assert_eq!(duration("365000d"), Ok(DURATION_MAX));
+        assert_eq!(duration("“30 days” "), Ok(Duration::from_secs(30 * 86_400)));
+    }
+
+    #[test]
+    fn every_printed_size_is_read_back_within_its_rounding() {
+        for number in (0..39).flat_map(|power| [0, 1].map(|less| 3_u64.pow(power) - less)) {
+            let printed = bytes(number);
+            let read = size(&printed).unwrap() as u64;
+            assert!(read.abs_diff(number) <= number / 20, "{number} as {printed} is read as {read}");
+        }
+    }
+
+    #[test]
+    fn every_printed_duration_is_read_back_within_its_rounding() {
+        for microseconds in (0..34).map(|power| 3_u64.pow(power)) {
+            let value = Duration::from_micros(microseconds);
+            let printed = format_duration(value);
+            let read = duration(&printed).unwrap();
+            assert!(read.abs_diff(value) <= value / 24 + Duration::from_millis(1), "{printed} is read as {read:?}");
+
+            let ms = microseconds / 1_000;
+            let value = Duration::from_millis(ms);
+            assert_eq!(duration(&format!("{value:?}")), Ok(value));
+        }
+        for ms in [0, 1, 1_500, 59_000, 5_400_000, 7_200_000, 2_592_000_000] {
+            assert_eq!(duration(&exact_duration(ms)), Ok(Duration::from_millis(ms)));
+        }
     }
 
     #[test]
@@ -340,7 +323,9 @@ mod tests {
         assert_eq!(size("1024"), Ok(1024));
         assert_eq!(size("64KiB"), Ok(65_536));
         assert_eq!(size("1MiB"), Ok(1 << 20));
-        assert!(size("1kb").is_err() && size("").is_err() && size("99999999999999999999MiB").is_err());
+        assert_eq!((size("1.5GiB"), size("1 GiB"), size("500MB")), (Ok(3 << 29), Ok(1 << 30), Ok(500_000_000)));
+        assert_eq!((bytes_per_second("32MiB"), bytes_per_second("32.0 MiB/s")), (Ok(32 << 20), Ok(32 << 20)));
+        assert!(size("1k").is_err() && size("").is_err() && size("99999999999999999999MiB").is_err());
     }
 
     #[test]
@@ -358,6 +343,7 @@ mod tests {
         assert_eq!((retain_bytes("none"), retain_bytes("1GiB")), (Ok(0), Ok(1 << 30)));
         assert_eq!((retain_messages("none"), retain_messages("100000")), (Ok(0), Ok(100_000)));
         assert!(retain_age("0s").is_err() && retain_bytes("0").is_err() && retain_messages("0").is_err());
+        assert_eq!(retain_age("500us"), Ok(1), "0 would mean no limit");
         assert!(retain_messages("-1").unwrap_err().contains("above zero"));
     }
 

@@ -121,7 +121,7 @@ pub fn moment(found: &str) -> Result<Moment, String> {
     let moment = match (text.strip_prefix("yesterday"), text.strip_prefix("today")) {
         (Some(rest), _) => days_ago(1, rest),
         (_, Some(rest)) => days_ago(0, rest),
-        _ => (parse::duration(text).ok().map(Moment::Ago))
+        _ => (parse::duration(text.strip_suffix(" ago").unwrap_or(text)).ok().map(Moment::Ago))
             .or_else(|| text.parse().ok().map(Moment::At))
             .or_else(|| parse_time_of_day(text).map(|time| Moment::DaysAgo(0, time)))
             .or_else(|| parse_local_datetime(text).map(Moment::Local)),
@@ -252,6 +252,7 @@ mod tests {
     fn moments_are_understood_as_people_write_them() {
         for (text, expected) in [
             ("15m", "2026-12-23T07:57:00.000Z"),
+            ("15 min ago", "2026-12-23T07:57:00.000Z"),
             ("2026-12-23T14:00:00Z", "2026-12-23T14:00:00.000Z"),
             ("2026-11-20T10:00:00.123Z", "2026-11-20T10:00:00.123Z"),
             ("2026-12-23 14:00+02:00", "2026-12-23T12:00:00.000Z"),

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use unibus_proto::files::holds_secret;
-use unibus_proto::input::text;
+use unibus_proto::input::{text, units};
 
 use super::ConfigError;
 
@@ -155,7 +155,31 @@ pub fn parse<T: DeserializeOwned>(
     for (key, value) in overrides {
         apply_override(&mut table, key, value);
     }
+    convert_units(&mut table).map_err(wrong)?;
     table.try_into().map_err(|error: toml::de::Error| wrong(error.to_string()))
+}
+
+/// Replaces sizes and durations such as `"1.5 GiB"` and `"2s"` with numbers in the unit that their key names.
+fn convert_units(table: &mut toml::Table) -> Result<(), String> {
+    for (section, keys) in table.iter_mut() {
+        let Some(keys) = keys.as_table_mut() else { continue };
+        for (key, value) in keys.iter_mut() {
+            let Some(text) = value.as_str() else { continue };
+            let number = if key.ends_with("_ms") {
+                units::duration(text).map(|duration| duration.as_millis() as u64)
+            } else if key.ends_with("_bytes_per_second") {
+                units::size(text.strip_suffix("/s").unwrap_or(text))
+            } else if key.ends_with("_bytes") {
+                units::size(text)
+            } else {
+                continue;
+            };
+            let too_large = |_| format!("found {text:?}, expected at most {} bytes", i64::MAX);
+            let number = number.and_then(|number| i64::try_from(number).map_err(too_large));
+            *value = toml::Value::Integer(number.map_err(|problem| format!("{section}.{key}: {problem}"))?);
+        }
+    }
+    Ok(())
 }
 
 /// Parses TOML text into an untyped table. The error never quotes credentials.

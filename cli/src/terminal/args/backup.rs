@@ -70,7 +70,7 @@ pub struct BackupCreateArgs {
     ///
     /// Without --rate, the download is limited to 32 MiB per second while clients are publishing messages, so that the
     /// backup does not slow them down. An idle cluster is backed up at full speed.
-    #[arg(long, value_name = "SIZE", value_parser = parse::retain_bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse::bytes_per_second)]
     pub rate: Option<u64>,
     #[command(flatten)]
     pub keep: BackupRetentionArgs,

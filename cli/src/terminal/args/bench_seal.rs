@@ -1,6 +1,10 @@
 //! Arguments and help pages of `bench seal`.
 
 use super::BenchCompareArgs;
+use crate::base::parse;
+
+/// Maximum size of a message body in this benchmark, in bytes.
+const BODY_BYTES_MAX: usize = 500_000;
 
 /// Measures encrypted rooms: encryption, decryption, and sending a new key to many devices
 ///
@@ -31,10 +35,18 @@ pub struct BenchSealArgs {
     pub messages: u64,
 
     /// Size of each message body in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 1_024, value_parser = clap::value_parser!(u64).range(1..=500_000))]
+    #[arg(long, value_name = "BYTES", default_value_t = 1_024, value_parser = parse_sealed_body_size)]
     pub size: u64,
 
     #[command(flatten)]
     #[allow(missing_docs)]
     pub earlier: BenchCompareArgs,
+}
+
+fn parse_sealed_body_size(text: &str) -> Result<u64, String> {
+    // Released versions accept a plus sign here.
+    match parse::size(text.strip_prefix('+').unwrap_or(text))? {
+        size @ 1..=BODY_BYTES_MAX => Ok(size as u64),
+        size => Err(format!("found {size} bytes, expected 1 to {BODY_BYTES_MAX}")),
+    }
 }
