@@ -13,7 +13,7 @@ import unibus.sync
 from bucket import Bucket
 from dev_cluster import DevCluster
 from sources import PRIVATE, JetStream, Mqtt, Outbox, Source
-from stage import GUIDE, ROOT, SERVICE_HOME, TIMEOUT, cleanup
+from stage import GUIDE, ROOT, SERVICE_HOME, TIMEOUT, Process, cleanup, shell, until
 
 BURST = 60
 STARTED = time.monotonic()
@@ -56,6 +56,18 @@ def kill_server(source: Source) -> None:
     source.bridge.signal(signal.SIGCONT)
     assert source.bridge.child.wait(TIMEOUT) != 0, f"{source.name}: expected the bridge to fail without its server"
     source.await_server()
+
+
+def start_staging() -> str:
+    """Starts a second cluster with the same rooms, and returns the shell command that selects its admin."""
+    home = Path("staging").absolute()
+    home.mkdir()
+    select = f"export HOME={home} XDG_CONFIG_HOME={home}/config XDG_DATA_HOME={home}/data"
+    dev = Process("staging", f"{select}; cd; unibus-node dev --nodes 1 --shards 1")
+    until("the staging cluster is ready", lambda: "ready after" in dev.log.read_text())
+    for room in ("home.events", "home.commands", "nats.orders", "shop.events"):
+        shell(f"{select}; unibusctl room create {room}")
+    return select
 
 
 def drill() -> None:
@@ -108,6 +120,9 @@ def drill() -> None:
 
     each(lambda source: source.check_traps())
     compare("the traps of each source")
+    staging = start_staging()
+    each(lambda source: source.check_copy_of_deployment(staging))
+    compare("a staging cluster runs the bridges with the live settings")
     bucket.check()
     report("only the complete backup counts as verified")
 

@@ -38,6 +38,7 @@ class Source(ABC):
         self.acknowledged: list[bytes] = []
         self.arrived: list[bytes] = []
         self.origins: dict[bytes, object] = {}
+        self.command = command
         self.bridge = service(f"{self.name}-bridge", command)
         threading.Thread(target=self._read, args=[bus.room(subject)], daemon=True).start()
 
@@ -82,6 +83,16 @@ class Source(ABC):
     def compare(self) -> None:
         assert self.arrived == self.acknowledged, f"{self.name}: expected each payload once, in order"
 
+    def check_copy_of_deployment(self, staging: str) -> None:
+        """Runs this bridge in another cluster, with the same rooms and the live source. It must refuse to start."""
+        copy = self._start_copy(staging)
+        assert copy.child.wait(TIMEOUT) != 0 and "has no key" in copy.log.read_text(), copy.log.read_text()
+
+    def _start_copy(self, staging: str) -> Process:
+        # The first word names the service's credentials, in whose place the other cluster's admin runs the bridge.
+        program = self.command.split(maxsplit=1)[1]
+        return Process(f"{self.name}-staging", f"{staging}; {program}")
+
     def kill_server(self) -> None:
         self.server.kill()
 
@@ -125,6 +136,7 @@ class Mqtt(Source):
             printf '%s\n' 'topic home/#' 'user device' 'topic home/#' \
               'user bridge' 'topic read home/#' 'topic write home/lamp/set' >acl
         """)
+        settings = settings.replace("/var/lib/mosquitto", str(Path.cwd()))
         Path("mosquitto.conf").write_text(
             f"{settings}user root\nallow_anonymous true\npassword_file passwords\nacl_file acl\nset_tcp_nodelay true\n"
             f"listener {self.port} 127.0.0.1\ncertfile mqtt.crt\nkeyfile mqtt.key\n"
@@ -187,6 +199,7 @@ class Mqtt(Source):
         self.drain()
         assert self.arrived.count(b"retained") == 1
         assert self.arrived.count(b"same") == 2
+        assert self.bridge.log.read_text().count("had no session") == 1, "expected a warning at the first start only"
 
         self.command_room.put_file(io.BytesIO(bytes(2 << 20)), name="oversized")
         for body in [b"", b"\xff", b"[]", b'{"topic": "home/door/set"}\nOPEN', b'{"topic": "home/fan/set"}\nFAST']:
@@ -233,7 +246,38 @@ class JetStream(Source):
 
         self._call(write)
 
+    def check_copy_of_deployment(self, staging: str) -> None:
+        """The other cluster gets messages that the stopped live bridge has yet to copy, and so must the live room."""
+        self.bridge.kill()
+        self.send([b"while staging runs"])
+        copy = self._start_copy(staging)
+        last = f"{staging}; unibusctl sub nats.orders --from earliest --until-end --raw | tail -c 30 | tr -cd 'a-z '"
+        until("the staging room has the message", lambda: "while staging runs" in shell(last))
+        copy.kill()
+
+    def _check_upgrade(self) -> None:
+        """A room without a place continues where the durable consumer of an earlier version has stopped."""
+        setup, command, trial, _ = (
+            block.replace("nats.orders", "nats.old").replace("nats-bridge", "old-bridge").replace("ORDERS", "OLD")
+            for block in blocks("From NATS JetStream")
+        )
+
+        async def copy_first_as_before(streams: JetStreamContext) -> None:
+            await streams.add_stream(name="OLD", subjects=["old"])
+            for payload in (b"copied before", b"waiting"):
+                await streams.publish("old", payload)
+            [first] = await (await streams.pull_subscribe("old", durable="unibus-nats~old")).fetch(1)
+            await first.ack_sync()
+
+        self._call(copy_first_as_before)
+        shell(setup)
+        upgraded = service("old-bridge", command)
+        expect_output(trial, '{"subject": "old", "headers": {}}\nwaiting')
+        upgraded.kill()
+
     def check_traps(self) -> None:
+        self._check_upgrade()
+
         # A room whose subject differs only in punctuation gets the messages that the first bridge has acknowledged.
         setup, command, trial, output = (
             block.replace("nats.orders", "nats-orders").replace("nats-bridge", "second-bridge")
@@ -244,8 +288,9 @@ class JetStream(Source):
         expect_output(trial, output)
         second_bridge.kill()
 
-        # A new consumer delivers the whole stream again, and the room must recognise every message.
-        self._call(lambda streams: streams.delete_consumer("ORDERS", "unibus-nats~orders"))
+        # Without its place, the bridge copies the whole stream again, and the room must recognise every message.
+        self.bridge.kill()
+        shell("unibusctl kv delete nats.orders jetstream/ORDERS")
         self.send([b"after the replay"])
         self.drain()
         assert self.origins[b"after the replay"] == {"subject": self.SUBJECT, "headers": {"Status": "paid"}}

@@ -9,13 +9,13 @@ import os
 import sys
 import time
 
-from paho.mqtt.client import Client, MQTTMessage, MQTTv5
+from paho.mqtt.client import Client, ConnectFlags, MQTTMessage, MQTTv5
 from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
-from storing import store
+from storing import own_setting, store
 
 import unibus
 
@@ -45,7 +45,13 @@ class Broker:
         ) -> None:
             post(self.answers.put_nowait, code[0] if isinstance(code, list) else code)
 
-        def connect(_client: Client, _data: None, _flags: object, code: ReasonCode, limits: Properties | None) -> None:
+        def connect(_client: Client, _: None, flags: ConnectFlags, code: ReasonCode, limits: Properties | None) -> None:
+            if not code.is_failure and not flags.session_present:
+                print(
+                    f"warning: the MQTT broker had no session for {client_id}. Unless this is the bridge's first "
+                    "start, the messages since its last connection are lost; check the broker's persistence",
+                    file=sys.stderr,
+                )
             self.packet_bytes_max = getattr(limits, "MaximumPacketSize", sys.maxsize)
             post(self.answers.put_nowait, code)
 
@@ -124,7 +130,7 @@ async def main(topic_filter: str, event_room: str, command_room: str, *topics: s
     async with unibus.connect() as bus:
         events = await bus.room(event_room)
         commands = await bus.room(command_room)
-        broker = Broker(f"unibus-{event_room}")
+        broker = Broker(await own_setting(events, "MQTT_CLIENT_ID"))
 
         async def copy() -> None:
             await broker.subscribe(topic_filter)

@@ -4,14 +4,15 @@ import asyncio
 import sys
 
 import psycopg
-from storing import store
+from storing import own_setting, store
 
 import unibus
 
 
 async def main(subject: str) -> None:
-    async with unibus.connect() as bus, await psycopg.AsyncConnection.connect(autocommit=True) as database:
+    async with unibus.connect() as bus:
         room = await bus.room(subject)
+        database = await psycopg.AsyncConnection.connect(await own_setting(room, "OUTBOX_DATABASE"), autocommit=True)
         while True:
             rows = await database.execute("SELECT position, id, payload FROM outbox ORDER BY position LIMIT 100")
             async for position, id, payload in rows:
