@@ -2,14 +2,14 @@
 //!
 //! Truncations and purges are queued in order, and return without waiting for the disk. Entries are readable at once,
 //! and are acknowledged after their sync. Only saving a vote waits for the sync. openraft limits reads by entries and
-//! never by bytes, so this module enforces the byte limits.
+//! never by bytes, so this module limits the bytes of a request to a follower. A batch for `apply` is read whole,
+//! because openraft collects all of it before it applies the first entry.
 
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, StreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use prost::Message;
@@ -19,8 +19,8 @@ use crate::env::Env;
 use crate::types::{Entry, LogId, Payload, Proposal, TypeConfig, Vote};
 use crate::wal::{Form, GroupLog, LogEntry};
 
-/// Maximum payload bytes per read of the log. One read fills a request to a follower or a batch for `apply`.
-const READ_BYTES_MAX: u64 = 1 << 20;
+/// Maximum payload bytes of the entries that are read for one request to a follower.
+const REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 /// A group's Raft log, as openraft's log storage. Clones share the log.
 #[derive(Debug)]
@@ -45,20 +45,6 @@ impl<E: Env> LogStore<E> {
 
     async fn read(&self, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
         self.0.read(range, bytes_max).await?.into_iter().map(from_wal_entry).collect()
-    }
-
-    /// Reads the entries of `range` in steps of bounded size.
-    fn stream_entries(self, range: Range<u64>) -> BoxStream<'static, io::Result<Entry>> {
-        let steps = stream::try_unfold((self, range), |(log, range)| async move {
-            let entries = log.read(range.clone(), READ_BYTES_MAX).await?;
-            let next = entries.last().map(|last| last.log_id.index + 1);
-            Ok::<_, io::Error>(next.map(|next| (entries, (log, next..range.end))))
-        });
-        let each = steps.map(|step| match step {
-            Ok(entries) => stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()),
-            Err(error) => stream::iter(vec![Err(error)]),
-        });
-        each.flatten().boxed()
     }
 }
 
@@ -110,17 +96,12 @@ impl<E: Env> RaftLogReader<TypeConfig<E>> for LogStore<E> {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let entries = self.read(start..end, READ_BYTES_MAX).await?;
-        // openraft takes the first entry for the one at `start`, and an empty result for a heartbeat.
+        let entries = self.read(start..end, REQUEST_BYTES_MAX).await?;
+        // openraft purges no entry that a stream may still read, but takes the first one for the entry at `start`.
+        // If that entry is ever missing, no answer meets the trait's contract: an error would stop the group, and later
+        // entries would leave a hole in the follower's log. openraft logs an empty answer, and sends a heartbeat.
         let is_purged = entries.first().is_some_and(|first| first.log_id.index != start);
         Ok(if is_purged { Vec::new() } else { entries })
-    }
-
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl futures::Stream<Item = io::Result<Entry>> + OptionalSend
-    where
-        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
-    {
-        self.clone().stream_entries(to_half_open_range(range))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

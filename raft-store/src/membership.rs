@@ -54,15 +54,19 @@ pub enum MembershipStep {
 }
 
 /// The reason why a membership change failed.
+///
+/// No variant says that the membership is unchanged. openraft reports the refusal of the second log entry of
+/// [`MembershipStep::ChangeVoters`] like that of the first, so the joint membership may be committed. The caller reads
+/// the membership again before it plans the next step.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// This node does not lead the group. Nothing was changed.
+    /// This node does not lead the group, or has stopped leading it during the step.
     #[error("this node does not lead the group; the leader is {leader:?}")]
     NotLeader {
         /// The current leader, if this node knows it for certain.
         leader: Option<NodeId>,
     },
-    /// The membership has changed since the step was planned, or another change is in progress. The step had no effect.
+    /// The membership has changed since the step was planned, or another change is in progress.
     #[error("the membership has changed since this step was planned: {0}")]
     Changed(String),
     /// The answer was lost. The membership may or may not have changed.
