@@ -94,7 +94,7 @@ func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, opti
 	if err != nil {
 		return File{}, localError("find the size of the content", err)
 	}
-	ctx, end := r.bus.tracer.Start(ctx, Operation{Name: "send", Subject: r.Subject()})
+	ctx, end := r.startSend(ctx, publishOptionsOf(options))
 	var taken counter
 	file, err := r.putFile(ctx, name, io.TeeReader(content, &taken), size, options)
 	end(file.Sequence, err)

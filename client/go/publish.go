@@ -131,8 +131,8 @@ func (r *Room) Publish(ctx context.Context, body []byte, options ...PublishOptio
 // Enqueue publishes without waiting for the answer. Messages are stored in the order of the calls. It copies the body,
 // and waits only while 4,096 messages or 8 MiB are unanswered.
 func (r *Room) Enqueue(ctx context.Context, body []byte, options ...PublishOption) (*Pending, error) {
-	ctx, end := r.bus.tracer.Start(ctx, Operation{Name: "send", Subject: r.Subject()})
 	o := publishOptionsOf(options)
+	ctx, end := r.startSend(ctx, o)
 	r.trace(ctx, &o)
 	pending, err := r.submit(ctx, body, o, end)
 	if err != nil {

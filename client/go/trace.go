@@ -35,6 +35,8 @@ type Operation struct {
 	Consumer string
 	// Message is set for "process" and "serve". Its headers name the parent of the span.
 	Message *Message
+	// ID is set for the "send" of a message that has the option [ID].
+	ID string
 }
 
 // WithTracer records a span for each message, job and request, and passes the trace on in headers and to the nodes.
@@ -50,6 +52,11 @@ func (noTracer) Current(context.Context) (string, string) { return "", "" }
 
 func isTraceHeader(header *v1.Header) bool {
 	return header.Name == traceparentHeader || header.Name == tracestateHeader
+}
+
+// startSend begins the span of a message or a file.
+func (r *Room) startSend(ctx context.Context, o publishOptions) (context.Context, func(uint64, error)) {
+	return r.bus.tracer.Start(ctx, Operation{Name: "send", Subject: r.Subject(), ID: o.id.GetText()})
 }
 
 // trace gives a message the span of a context, in place of a forwarded one.

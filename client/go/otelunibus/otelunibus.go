@@ -10,7 +10,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strconv"
 
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
@@ -27,6 +26,9 @@ var kinds = map[string]trace.SpanKind{
 	"request": trace.SpanKindClient,
 	"serve":   trace.SpanKindServer,
 }
+
+// operationTypes maps the names of operations to their types in OpenTelemetry's conventions for messaging.
+var operationTypes = map[string]string{"send": "send", "process": "process", "request": "send", "serve": "process"}
 
 // Tracing records spans with the global provider.
 func Tracing() unibus.ConnectOption { return TracingWith(otel.GetTracerProvider()) }
@@ -56,6 +58,10 @@ func (t tracer) Start(ctx context.Context, operation unibus.Operation) (context.
 		attribute.String("messaging.system", "unibus"),
 		attribute.String("messaging.destination.name", operation.Subject),
 		attribute.String("messaging.operation.name", operation.Name),
+		attribute.String("messaging.operation.type", operationTypes[operation.Name]),
+	}
+	if operation.ID != "" {
+		attributes = append(attributes, attribute.String("messaging.message.id", operation.ID))
 	}
 	if operation.Consumer != "" {
 		attributes = append(attributes, attribute.String("messaging.consumer.group.name", operation.Consumer))
@@ -68,7 +74,7 @@ func (t tracer) Start(ctx context.Context, operation unibus.Operation) (context.
 	ctx, span := t.spans.Start(ctx, name, trace.WithSpanKind(kinds[operation.Name]), trace.WithAttributes(attributes...))
 	return ctx, func(sequence uint64, err error) {
 		if sequence > 0 {
-			span.SetAttributes(attribute.String("messaging.message.id", strconv.FormatUint(sequence, 10)))
+			span.SetAttributes(attribute.Int64("messaging.unibus.message.sequence", int64(sequence)))
 		}
 		if err != nil {
 			span.SetAttributes(attribute.String("error.type", errorType(err)))

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"go.opentelemetry.io/otel/attribute"
 	sdk "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 	"go.opentelemetry.io/otel/trace"
@@ -34,7 +35,8 @@ func TestOneTraceRunsThroughAJobAndARequest(t *testing.T) {
 	prices := must(bus.EnsureRoom(ctx, box.Subject("prices"), unibus.Ephemeral()))
 	go prices.Serve(ctx, func(context.Context, *unibus.Message) ([]byte, error) { return nil, errors.New("door-code") })
 
-	must(jobs.Publish(ctx, nil))
+	ack := must(jobs.Publish(ctx, nil))
+	repeatable := must(bus.EnsureRoom(ctx, box.Subject("orders")))
 	ask := func(ctx context.Context, _ *unibus.Message) error {
 		prices.Request(ctx, nil)
 		return nil
@@ -61,5 +63,22 @@ func TestOneTraceRunsThroughAJobAndARequest(t *testing.T) {
 	}
 	if !slices.Equal(found, expected) {
 		t.Errorf("found %q, expected %q", found, expected)
+	}
+
+	order := must(repeatable.Publish(ctx, nil, unibus.ID("order-17")))
+	found = nil
+	for _, span := range recorder.Started() {
+		attributes := attribute.NewSet(span.Attributes()...)
+		kind, _ := attributes.Value("messaging.operation.type")
+		id, _ := attributes.Value("messaging.message.id")
+		sequence, _ := attributes.Value("messaging.unibus.message.sequence")
+		found = append(found, fmt.Sprintf("%s/%s/%d", kind.AsString(), id.AsString(), sequence.AsInt64()))
+	}
+	expected = []string{
+		fmt.Sprint("send//", ack.Sequence), fmt.Sprint("process//", ack.Sequence), "send//0", "process//0",
+		fmt.Sprint("send/order-17/", order.Sequence),
+	}
+	if !slices.Equal(found, expected) {
+		t.Errorf("found the attributes %q, expected %q", found, expected)
 	}
 }

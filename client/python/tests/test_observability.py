@@ -49,6 +49,7 @@ async def test_both_apis_start_in_an_outage_and_report_it_and_its_end(caplog: py
 
     warnings = [record.message for record in caplog.records if (record.name, record.levelname) == ("unibus", "WARNING")]
     assert {down.message, up.message} <= set(warnings)
+    assert "OUTAGE" in [getattr(record, "warning", None) for record in caplog.records]
     assert "on_connection has failed" in caplog.text
 
 
@@ -75,11 +76,11 @@ def test_one_trace_leads_through_a_job_and_a_request_and_has_no_content(unibus_s
 
     with provider.get_tracer("test").start_as_current_span("checkout"):
         if how == "publish":
-            orders.publish("order")
+            orders.publish("order", id="order-17")
         elif how == "enqueue":
-            orders.enqueue("order").result()
+            orders.enqueue("order", id="order-17").result()
         else:
-            orders.put_file(io.BytesIO(b"order"), name="order")
+            orders.put_file(io.BytesIO(b"order"), name="order", id="order-17")
     with ThreadPoolExecutor(1) as pool:
         pool.submit(prices.serve, lambda request: {}[request.body], stop=stop)
         try:
@@ -94,6 +95,11 @@ def test_one_trace_leads_through_a_job_and_a_request_and_has_no_content(unibus_s
     assert [span.kind.name for span in chain[1:]] == ["PRODUCER", "CONSUMER", "CLIENT", "SERVER"]
     assert [span.attributes.get("error.type") for span in chain[1:]] == [None, *["ServiceError"] * 2, "KeyError"]
     assert spans["process"].attributes["messaging.consumer.group.name"] == "w"
+    assert [span.attributes["messaging.operation.type"] for span in chain[1:]] == ["send", "process"] * 2
+    assert [span.attributes.get("messaging.message.id") for span in chain[1:]] == ["order-17", None, None, None]
+    [stored] = [message.sequence for message in orders.messages(start="earliest", until_end=True)]
+    sequences = [span.attributes.get("messaging.unibus.message.sequence") for span in chain[1:]]
+    assert sequences == [None if how == "enqueue" else stored, stored, None, None]
     assert not any("secret" in span.to_json() for span in chain)
 
 

@@ -9,6 +9,8 @@ import { isFailure, type Message } from "./message.js";
 import type { Carrier, Operation, Tracing } from "./tracing.js";
 
 const KINDS = { send: SpanKind.PRODUCER, process: SpanKind.CONSUMER, request: SpanKind.CLIENT, serve: SpanKind.SERVER };
+const OPERATION_TYPES = { send: "send", process: "process", request: "send", serve: "process" };
+const SEQUENCE = "messaging.unibus.message.sequence";
 
 // All SDKs use W3C's format, whichever propagator the program has chosen. Baggage stays out: nodes can read headers.
 const TRACEPARENT = /^00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})$/;
@@ -16,13 +18,15 @@ const TRACEPARENT = /^00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})$/;
 /** Returns the value for the option `tracing` of `connect`. The default provider is the global one. */
 export function openTelemetry(provider: TracerProvider = trace.getTracerProvider()): Tracing {
   const tracer = provider.getTracer("unibus");
-  const span = <T>({ name, subject, consumer, message }: Operation, work: () => Promise<T>): Promise<T> => {
+  const span = <T>({ name, subject, consumer, id, message }: Operation, work: () => Promise<T>): Promise<T> => {
     const attributes = {
       "messaging.system": "unibus",
       "messaging.operation.name": name,
+      "messaging.operation.type": OPERATION_TYPES[name],
       "messaging.destination.name": subject,
       "messaging.consumer.group.name": consumer,
-      "messaging.message.id": message?.sequence ? String(message.sequence) : undefined,
+      "messaging.message.id": id,
+      [SEQUENCE]: message?.sequence || undefined,
     };
     const parent = message ? contextOf(message) : context.active();
     const options = { kind: KINDS[name], attributes };
@@ -56,7 +60,7 @@ async function record<T>(span: Span, name: Operation["name"], work: () => Promis
   try {
     const result = await work();
     if (name === "send") {
-      span.setAttribute("messaging.message.id", String((result as { sequence: number }).sequence));
+      span.setAttributes({ [SEQUENCE]: (result as { sequence: number }).sequence || undefined });
     } else if (isFailure(result)) {
       fail("ServiceError");
     }

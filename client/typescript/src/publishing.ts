@@ -79,7 +79,8 @@ export class Publisher {
       };
     }
     const plan = { step: this.step, request, body: bytes(body), happened: "unknown", signal, result: toAck } as const;
-    return this.#engine.tracing.span({ name: "send", subject: this.room }, () => new Call(this.#engine, plan).result);
+    const operation = { name: "send", subject: this.room, id } as const;
+    return this.#engine.tracing.span(operation, () => new Call(this.#engine, plan).result);
   }
 }
 

@@ -137,7 +137,7 @@ export class Room {
 
   /** Stores a file of any size. Readers see it only once it is complete. A failed call uses up a stream. */
   putFile(source: FileSource, options: PutFileOptions = {}): Promise<StoredFile> {
-    const operation = { name: "send", subject: this.subject } as const;
+    const operation = { name: "send", subject: this.subject, id: options?.id } as const;
     return this.#engine.tracing.span(operation, () => putFile(this.#engine, this.#to, source, options));
   }
 

@@ -11,6 +11,8 @@ export interface Operation {
   name: "send" | "request" | "process" | "serve";
   subject: string;
   consumer?: string | undefined;
+  /** The id with which a message or a file is sent. */
+  id?: string | undefined;
   /** The job or request of a handler, whose sender's span is the parent. */
   message?: { readonly sequence: number; readonly headers: Readonly<Record<string, string | undefined>> };
 }

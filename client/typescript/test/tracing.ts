@@ -19,7 +19,7 @@ check("a trace goes through a job and its request, and records only the types of
   const forward = ({ body, rawHeaders }: Job): unknown =>
     service.request(body, { headers: rawHeaders, timeout: TIMEOUT_MS });
 
-  await jobs.publish("door code");
+  const { sequence } = await jobs.publish("door code", { id: "order-17" });
   await jobs.consumer("w").run(forward, { untilEmpty: true });
 
   const spans = exporter.getFinishedSpans();
@@ -31,6 +31,13 @@ check("a trace goes through a job and its request, and records only the types of
     [`serve ${service.subject}`, SpanKind.SERVER, "request", "RangeError"],
     [`request ${service.subject}`, SpanKind.CLIENT, "process", "ServiceError"],
     [`process ${jobs.subject}`, SpanKind.CONSUMER, "send", undefined],
+  ]);
+  const keys = ["messaging.operation.type", "messaging.message.id", "messaging.unibus.message.sequence"];
+  assert.deepEqual(spans.map(({ attributes }) => keys.map((key) => attributes[key])), [
+    ["send", "order-17", sequence],
+    ["process", undefined, undefined],
+    ["send", undefined, undefined],
+    ["process", undefined, sequence],
   ]);
   assert.doesNotMatch(inspect(spans, { depth: 5 }), /door code/);
   for (const traceparent of ["nonsense", `00-${"0".repeat(32)}-${"1".repeat(16)}-01`]) {

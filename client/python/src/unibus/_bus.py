@@ -242,7 +242,7 @@ class Room:
         connection = self._connection
         if connection.tracing is None:
             return await connection.publish(self._subject, request, to_bytes(body))
-        with connection.span("send", self._subject):
+        with connection.span("send", self._subject, id=id):
             ack = await connection.publish(self._subject, connection.traced(request), to_bytes(body))
             connection.tracing._stored(ack.sequence)
             return ack
@@ -267,7 +267,7 @@ class Room:
         request = self._publish(id, headers, ttl, reply_to)
         if self._connection.tracing is None:
             return request
-        with self._connection.span("send", self._subject):
+        with self._connection.span("send", self._subject, id=id):
             return self._connection.traced(request)
 
     def _publish(self, id: str | None, headers: Headers | None, ttl: float | None, reply_to: Message | None) -> bytes:
@@ -369,14 +369,17 @@ class Room:
         The room stores each `id` once.
         """
         connection = self._connection
-        with connection.span("send", self.subject), _files.reading(source, name) as (content, stored_name):
+        with connection.span("send", self.subject, id=id), _files.reading(source, name) as (content, stored_name):
             request = encode(
                 "put_file", to=self._to, name=stored_name, size=content.size, id=id, headers=pairs(headers)
             )
             with closing(connection.items(connection.traced(request))) as upload:
                 while await upload.next():
                     upload.stream.write(to_bytes(await connection.blocking(content.read)))
-                return StoredFile(**upload.stream.result)
+                stored = StoredFile(**upload.stream.result)
+            if connection.tracing is not None:
+                connection.tracing._stored(stored.sequence)
+            return stored
 
     async def get_file(self, sequence: int, target: PathOrFile) -> File:
         """Fetches the file of a message. A path is created or replaced only once the content is verified.

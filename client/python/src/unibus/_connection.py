@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from ._engine import CLEANUP_TIMEOUT, Engine, Frame, Item, Stream, fields_of
-from ._errors import Error, Unseen, log, still_closing
+from ._errors import Error, Unseen, still_closing, warn
 from ._requests import encode, extend, milliseconds_or_zero
 from ._values import Ack, Message
 
@@ -160,9 +160,14 @@ class Connection(ABC):
             raise TypeError(f"{name} is of type {type(callback).__name__}; expected a function")
 
     def span(
-        self, operation: str, subject: str, message: Message | None = None, consumer: str | None = None
+        self,
+        operation: str,
+        subject: str,
+        message: Message | None = None,
+        consumer: str | None = None,
+        id: str | None = None,
     ) -> AbstractContextManager[None]:
-        return NO_SPAN if self.tracing is None else self.tracing._span(operation, subject, message, consumer)
+        return NO_SPAN if self.tracing is None else self.tracing._span(operation, subject, message, consumer, id)
 
     def traced(self, request: bytes) -> bytes:
         """Adds the current trace context to a request."""
@@ -224,7 +229,7 @@ class Resource(ABC):
         try:
             await self._leave(error, CLEANUP_TIMEOUT)
         except (Error, TimeoutError) as failure:
-            log.warning("%r was not closed cleanly: %s", self, failure)
+            warn("UNCLEAN_CLOSE", "%r was not closed cleanly: %s", self, failure)
 
 
 class Opening(Generic[ResourceT]):

@@ -22,6 +22,8 @@ _KINDS = {
     "request": trace.SpanKind.CLIENT,
     "serve": trace.SpanKind.SERVER,
 }
+_OPERATION_TYPES = {"send": "send", "process": "process", "request": "send", "serve": "process"}
+_SEQUENCE = "messaging.unibus.message.sequence"
 # The global propagator would add baggage, which the nodes could read even in an encrypted room.
 _PROPAGATOR = TraceContextTextMapPropagator()
 
@@ -45,14 +47,19 @@ class Tracing:
         return carrier
 
     @contextmanager
-    def _span(self, operation: str, subject: str, message: Message | None, consumer: str | None) -> Iterator[None]:
-        attributes = {
+    def _span(
+        self, operation: str, subject: str, message: Message | None, consumer: str | None, id: str | None
+    ) -> Iterator[None]:
+        attributes: dict[str, str | int] = {
             "messaging.system": "unibus",
             "messaging.destination.name": subject,
             "messaging.operation.name": operation,
+            "messaging.operation.type": _OPERATION_TYPES[operation],
         }
-        if message is not None:
-            attributes["messaging.message.id"] = str(message.sequence)
+        if id is not None:
+            attributes["messaging.message.id"] = id
+        if message is not None and message.sequence:
+            attributes[_SEQUENCE] = message.sequence
         if consumer is not None:
             attributes["messaging.consumer.group.name"] = consumer
 
@@ -72,4 +79,5 @@ class Tracing:
         span.set_status(trace.StatusCode.ERROR)
 
     def _stored(self, sequence: int) -> None:
-        trace.get_current_span().set_attribute("messaging.message.id", str(sequence))
+        if sequence:
+            trace.get_current_span().set_attribute(_SEQUENCE, sequence)
