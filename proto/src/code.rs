@@ -149,7 +149,7 @@ codes! {
     /// This node is not the leader of the Raft group, and refused the request before writing it to the log.
     NotLeader = "NOT_LEADER", Unavailable, Safe, None;
     /// The Raft group has no leader, because it lacks a quorum or an election is under way, or the nodes' clocks
-    /// differ so much that the write could expire early. Nothing was written to the log.
+    /// differ so much that the write could expire or fire early. Nothing was written to the log.
     NoLeader = "NO_LEADER", Unavailable, Safe, None;
     /// This node cannot serve the request: it is shutting down, it is cut off from the leader, its disk is full, or the
     /// user has too many connections to it. Use another node.

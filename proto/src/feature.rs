@@ -109,13 +109,20 @@ pub const SUCCESSION_LEVEL: u32 = 13;
 /// The feature level from which wipes on every node also remove the deleted values of keys, locks and schedules.
 pub const VALUE_WIPES_LEVEL: u32 = 13;
 
+/// The feature level from which messages expire by log time while it is ahead of the clocks, and durations begin at the
+/// latest clock while the time is uncertain.
+pub const DURATIONS_LEVEL: u32 = 14;
 /// The feature level from which a work queue deletes finished jobs wherever they lie, and keeps the jobs of a consumer
 /// whose user has lost access.
 pub const GAPS_LEVEL: u32 = 14;
 /// The feature level from which a running job keeps its original ack wait when its consumer's ack wait is lowered.
 pub const KEPT_ACK_WAITS_LEVEL: u32 = 14;
+/// The feature level from which messages, schedules and other state each have their own daily limit of keyrings.
+pub const KEYRING_QUOTAS_LEVEL: u32 = 14;
 /// The feature level from which a job's result names its delivery, and neither outages nor prefetching use up deliveries.
 pub const LEASES_LEVEL: u32 = 14;
+/// The feature level from which positions and watches notice that all disks were rolled back.
+pub const ROLLBACKS_LEVEL: u32 = 14;
 /// The feature level from which the nodes know which parts make a file.
 pub const UPLOADS_LEVEL: u32 = 14;
 

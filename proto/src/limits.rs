@@ -10,6 +10,8 @@ pub const SEAL_BYTES_MAX: usize = 4 << 10;
 pub const FILE_PART_BYTES: usize = 256 << 10;
 /// Time after the last part or renewal of an unfinished upload at which the nodes delete its parts.
 pub const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(120);
+/// The same time for an upload of `backup extract`, which can be continued after an interruption.
+pub const RESUMABLE_UPLOAD_IDLE_MAX: Duration = Duration::from_secs(2 * 24 * 3600);
 /// Size of the largest file that a handler gets as a job's body by default. It is also the largest webhook.
 pub const CONTENT_BYTES_DEFAULT: u64 = 25 << 20;
 /// Maximum total size of the names and values of a message's headers.
@@ -71,7 +73,7 @@ pub const DEVICES_PER_REQUEST_MAX: usize = 250;
 /// Maximum size of a letter from one device to another.
 pub const MAIL_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of new keyrings that a user's devices may store in one room in a day. A writing device needs a new
-/// keyring after each change of the room's members or their devices.
+/// keyring after each change of the room's members or their devices. Messages, schedules and keys each have this limit.
 pub const KEYRINGS_PER_DAY_MAX: u32 = 10_000;
 /// Maximum number of wraps (a keyring's secret, encrypted for one device) in one request.
 pub const WRAPS_PER_REQUEST_MAX: usize = 1_000;

@@ -227,7 +227,7 @@ fn fields_of_level_14() {
         &row::RoomRow { deleted_entries: 6, deleted_below: 9, swept_to: 300, unswept, ..Default::default() },
     );
 
-    let upload = Some(v1::Upload { id: 7, parts: 2 });
+    let upload = Some(v1::Upload { id: 7, parts: 2, resumable: false });
     check("outgoing-message-upload", &v1::OutgoingMessage { upload, ..Default::default() });
     check("row-room-files", &row::RoomRow { files: 1, uploading_entries: 2, uploading_bytes: 3, ..Default::default() });
     check("row-room-untracked-parts", &row::RoomRow { untracked_below: 9, ..Default::default() });

@@ -349,7 +349,9 @@ type SignInResponse struct {
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
 	// An encoded GetTopologyResponse, which saves the call GetTopology. Older nodes do not set it. It is encoded so that
 	// clients need not generate code for cluster.proto.
-	Topology      []byte `protobuf:"bytes,2,opt,name=topology,proto3" json:"topology,omitempty"`
+	Topology []byte `protobuf:"bytes,2,opt,name=topology,proto3" json:"topology,omitempty"`
+	// The cluster's feature level; 0 from nodes that know no level above 13.
+	FeatureLevel  uint32 `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -396,6 +398,13 @@ func (x *SignInResponse) GetTopology() []byte {
 		return x.Topology
 	}
 	return nil
+}
+
+func (x *SignInResponse) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
 }
 
 // Asks for the caller's identity.
@@ -544,10 +553,11 @@ const file_unibus_v1_auth_proto_rawDesc = "" +
 	"\x06claims\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\x06claims\x122\n" +
 	"\vdevice_list\x18\x02 \x01(\v2\x11.unibus.v1.SignedR\n" +
 	"deviceList\x12+\n" +
-	"\abundles\x18\x03 \x03(\v2\x11.unibus.v1.SignedR\abundles\"T\n" +
+	"\abundles\x18\x03 \x03(\v2\x11.unibus.v1.SignedR\abundles\"y\n" +
 	"\x0eSignInResponse\x12&\n" +
 	"\x05token\x18\x01 \x01(\v2\x10.unibus.v1.TokenR\x05token\x12\x1a\n" +
-	"\btopology\x18\x02 \x01(\fR\btopology\"\x0f\n" +
+	"\btopology\x18\x02 \x01(\fR\btopology\x12#\n" +
+	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\"\x0f\n" +
 	"\rWhoAmIRequest\"\x8d\x01\n" +
 	"\x0eWhoAmIResponse\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1b\n" +

@@ -290,10 +290,12 @@ func (x *OutgoingMessage) GetUpload() *Upload {
 // parts (OUT_OF_RANGE). It uses up its number then, and the upload has ended.
 type Upload struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A random number other than 0.
+	// A number other than 0 that no other upload to the room has, usually a random one.
 	Id uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Number of the blob's parts that precede this entry.
-	Parts         uint64 `protobuf:"varint,2,opt,name=parts,proto3" json:"parts,omitempty"`
+	Parts uint64 `protobuf:"varint,2,opt,name=parts,proto3" json:"parts,omitempty"`
+	// On the first part: the upload may be silent for 2 days, so that a named producer can continue it after a restart.
+	Resumable     bool `protobuf:"varint,3,opt,name=resumable,proto3" json:"resumable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -340,6 +342,13 @@ func (x *Upload) GetParts() uint64 {
 		return x.Parts
 	}
 	return 0
+}
+
+func (x *Upload) GetResumable() bool {
+	if x != nil {
+		return x.Resumable
+	}
+	return false
 }
 
 // A change of an upload that has no message yet. For any other upload, ACTION_ABANDON and ACTION_RENEW do nothing.
@@ -1939,7 +1948,9 @@ type Position struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The room (16 bytes).
 	RoomId []byte `protobuf:"bytes,1,opt,name=room_id,json=roomId,proto3" json:"room_id,omitempty"`
-	// The history in which the sequence was read.
+	// The history in which the sequence was read. From feature level 14 on, it may be *dated*, which also reveals a
+	// rollback of all disks: TAG * 2^42 + the entry's time_ms. TAG is 1 for the history 0, and otherwise
+	// 2 + history % 2,000,000. For the start of a page, the time may also be that of an earlier entry.
 	History uint64 `protobuf:"fixed64,2,opt,name=history,proto3" json:"history,omitempty"`
 	// The sequence.
 	Sequence      uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
@@ -2004,7 +2015,10 @@ type RoomPosition struct {
 	// The room (16 bytes).
 	RoomId []byte `protobuf:"bytes,1,opt,name=room_id,json=roomId,proto3" json:"room_id,omitempty"`
 	// The next sequence.
-	NextSequence  uint64 `protobuf:"varint,2,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
+	NextSequence uint64 `protobuf:"varint,2,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
+	// The time of the newest entry before that sequence that the subscriber knows of; 0 = unknown. In `resume`, it reveals
+	// a rollback of all disks, which Heartbeat.restore then reports as a cut. Older nodes ignore this field.
+	TimeMs        uint64 `protobuf:"varint,3,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2049,6 +2063,13 @@ func (x *RoomPosition) GetRoomId() []byte {
 func (x *RoomPosition) GetNextSequence() uint64 {
 	if x != nil {
 		return x.NextSequence
+	}
+	return 0
+}
+
+func (x *RoomPosition) GetTimeMs() uint64 {
+	if x != nil {
+		return x.TimeMs
 	}
 	return 0
 }
@@ -2268,7 +2289,8 @@ type SubscribeRequest struct {
 	// this field send one every 10 s.
 	HeartbeatMs uint32 `protobuf:"varint,5,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
 	// The history in which the positions of `resume` were read (see RestoreService): that of the last Heartbeat.restore,
-	// or 0 if an earlier stream began without one. Not set: the positions are taken as they are.
+	// or 0 if an earlier stream began without one. Not set: the positions are taken as they are. A dated history
+	// (see Position) also gives the time of the positions that have none.
 	History *uint64 `protobuf:"fixed64,6,opt,name=history,proto3,oneof" json:"history,omitempty"`
 	// With `until_end`, end each room after this many entries of any kind, even before its head; 0 = no limit. Without a
 	// limit, a reader of one page receives megabytes before it can cancel. Nodes that do not know this field ignore it.
@@ -2672,7 +2694,7 @@ func (x *CaughtUp) GetPositions() []*RoomPosition {
 type Heartbeat struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Set in the first item of a stream if the cluster's history differs from SubscribeRequest.history, or from 0 if that
-	// is not set.
+	// is not set. A rollback of all disks keeps the history, so it is set too if a position has a cut.
 	Restore       *Restore `protobuf:"bytes,1,opt,name=restore,proto3" json:"restore,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2994,7 +3016,9 @@ type PageExtent struct {
 	// Number of messages.
 	Messages uint64 `protobuf:"varint,4,opt,name=messages,proto3" json:"messages,omitempty"`
 	// The page has reached the head, or the floor if it is a backward page.
-	AtEnd         bool `protobuf:"varint,5,opt,name=at_end,json=atEnd,proto3" json:"at_end,omitempty"`
+	AtEnd bool `protobuf:"varint,5,opt,name=at_end,json=atEnd,proto3" json:"at_end,omitempty"`
+	// The time of the room's newest entry, if the page ends directly after it; otherwise 0.
+	HeadTimeMs    uint64 `protobuf:"varint,6,opt,name=head_time_ms,json=headTimeMs,proto3" json:"head_time_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3062,6 +3086,13 @@ func (x *PageExtent) GetAtEnd() bool {
 		return x.AtEnd
 	}
 	return false
+}
+
+func (x *PageExtent) GetHeadTimeMs() uint64 {
+	if x != nil {
+		return x.HeadTimeMs
+	}
+	return 0
 }
 
 // A range.
@@ -3151,10 +3182,11 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04part\x18\x03 \x01(\bR\x04part\x12$\n" +
 	"\x02id\x18\x04 \x01(\v2\x14.unibus.v1.MessageIdR\x02id\x12.\n" +
 	"\breply_to\x18\b \x01(\v2\x13.unibus.v1.PositionR\areplyTo\x12)\n" +
-	"\x06upload\x18\t \x01(\v2\x11.unibus.v1.UploadR\x06upload\".\n" +
+	"\x06upload\x18\t \x01(\v2\x11.unibus.v1.UploadR\x06upload\"L\n" +
 	"\x06Upload\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x14\n" +
-	"\x05parts\x18\x02 \x01(\x04R\x05parts\"\xcc\x01\n" +
+	"\x05parts\x18\x02 \x01(\x04R\x05parts\x12\x1c\n" +
+	"\tresumable\x18\x03 \x01(\bR\tresumable\"\xcc\x01\n" +
 	"\fUploadChange\x12)\n" +
 	"\x06upload\x18\x01 \x01(\v2\x11.unibus.v1.UploadR\x06upload\x126\n" +
 	"\x06action\x18\x02 \x01(\x0e2\x1e.unibus.v1.UploadChange.ActionR\x06action\"Y\n" +
@@ -3290,10 +3322,11 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\bPosition\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x18\n" +
 	"\ahistory\x18\x02 \x01(\x06R\ahistory\x12\x1a\n" +
-	"\bsequence\x18\x03 \x01(\x04R\bsequence\"L\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\"e\n" +
 	"\fRoomPosition\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12#\n" +
-	"\rnext_sequence\x18\x02 \x01(\x04R\fnextSequence\"\xac\x01\n" +
+	"\rnext_sequence\x18\x02 \x01(\x04R\fnextSequence\x12\x17\n" +
+	"\atime_ms\x18\x03 \x01(\x04R\x06timeMs\"\xac\x01\n" +
 	"\tStartFrom\x12+\n" +
 	"\x06latest\x18\x01 \x01(\v2\x11.unibus.v1.LatestH\x00R\x06latest\x121\n" +
 	"\bearliest\x18\x02 \x01(\v2\x13.unibus.v1.EarliestH\x00R\bearliest\x12\x1c\n" +
@@ -3352,14 +3385,16 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\fmessages_max\x18\x05 \x01(\x04R\vmessagesMax\x12\x1d\n" +
 	"\n" +
 	"count_only\x18\x06 \x01(\bR\tcountOnlyB\a\n" +
-	"\x05start\"\xb0\x01\n" +
+	"\x05start\"\xd2\x01\n" +
 	"\n" +
 	"PageExtent\x12#\n" +
 	"\x04room\x18\x01 \x01(\v2\x0f.unibus.v1.RoomR\x04room\x12%\n" +
 	"\x0efirst_sequence\x18\x02 \x01(\x04R\rfirstSequence\x12#\n" +
 	"\rnext_sequence\x18\x03 \x01(\x04R\fnextSequence\x12\x1a\n" +
 	"\bmessages\x18\x04 \x01(\x04R\bmessages\x12\x15\n" +
-	"\x06at_end\x18\x05 \x01(\bR\x05atEnd\"\x9e\x01\n" +
+	"\x06at_end\x18\x05 \x01(\bR\x05atEnd\x12 \n" +
+	"\fhead_time_ms\x18\x06 \x01(\x04R\n" +
+	"headTimeMs\"\x9e\x01\n" +
 	"\x12FetchRangeResponse\x123\n" +
 	"\n" +
 	"deliveries\x18\x01 \x03(\v2\x13.unibus.v1.DeliveryR\n" +

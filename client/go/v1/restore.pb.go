@@ -162,8 +162,10 @@ type FindCutRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The room.
 	Room *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
-	// The history in which the caller has read the room, from Room.history.
-	History       uint64 `protobuf:"fixed64,2,opt,name=history,proto3" json:"history,omitempty"`
+	// The history in which the caller has read the room, from Room.history or from a Position.
+	History uint64 `protobuf:"fixed64,2,opt,name=history,proto3" json:"history,omitempty"`
+	// With a dated history (see Position): the sequence of that position. Not set: a rollback of all disks goes unnoticed.
+	Sequence      *uint64 `protobuf:"varint,3,opt,name=sequence,proto3,oneof" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -208,6 +210,13 @@ func (x *FindCutRequest) GetRoom() *RoomRef {
 func (x *FindCutRequest) GetHistory() uint64 {
 	if x != nil {
 		return x.History
+	}
+	return 0
+}
+
+func (x *FindCutRequest) GetSequence() uint64 {
+	if x != nil && x.Sequence != nil {
+		return *x.Sequence
 	}
 	return 0
 }
@@ -785,10 +794,12 @@ const file_unibus_v1_restore_proto_rawDesc = "" +
 	"\rlost_until_ms\x18\x03 \x01(\x04R\vlostUntilMs\x12\x1e\n" +
 	"\n" +
 	"signatures\x18\x04 \x03(\fR\n" +
-	"signatures\"R\n" +
+	"signatures\"\x80\x01\n" +
 	"\x0eFindCutRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x18\n" +
-	"\ahistory\x18\x02 \x01(\x06R\ahistory\"\x87\x01\n" +
+	"\ahistory\x18\x02 \x01(\x06R\ahistory\x12\x1f\n" +
+	"\bsequence\x18\x03 \x01(\x04H\x00R\bsequence\x88\x01\x01B\v\n" +
+	"\t_sequence\"\x87\x01\n" +
 	"\x0fFindCutResponse\x12\x1f\n" +
 	"\bsequence\x18\x01 \x01(\x04H\x00R\bsequence\x88\x01\x01\x12\x18\n" +
 	"\ahistory\x18\x02 \x01(\x06R\ahistory\x12,\n" +
@@ -904,6 +915,7 @@ func file_unibus_v1_restore_proto_init() {
 	}
 	file_unibus_v1_consumer_proto_init()
 	file_unibus_v1_room_proto_init()
+	file_unibus_v1_restore_proto_msgTypes[1].OneofWrappers = []any{}
 	file_unibus_v1_restore_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

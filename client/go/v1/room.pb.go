@@ -1304,7 +1304,7 @@ type PurgeRoomRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The room.
 	Room *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
-	// The first entry that stays. From feature level 14 on, a file with parts before it stays or goes as a whole.
+	// The first entry that stays. From feature level 14 on, a file whose message stays keeps its earlier parts.
 	//
 	// Types that are valid to be assigned to Before:
 	//
@@ -1399,9 +1399,11 @@ func (*PurgeRoomRequest_TimeMs) isPurgeRoomRequest_Before() {}
 type PurgeRoomResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The room.
-	Room          *Room `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Room *Room `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
+	// Number of entries that are deleted so far. Older nodes do not set it; their floor rises by that number.
+	DeletedEntries *uint64 `protobuf:"varint,2,opt,name=deleted_entries,json=deletedEntries,proto3,oneof" json:"deleted_entries,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PurgeRoomResponse) Reset() {
@@ -1439,6 +1441,13 @@ func (x *PurgeRoomResponse) GetRoom() *Room {
 		return x.Room
 	}
 	return nil
+}
+
+func (x *PurgeRoomResponse) GetDeletedEntries() uint64 {
+	if x != nil && x.DeletedEntries != nil {
+		return *x.DeletedEntries
+	}
+	return 0
 }
 
 var File_unibus_v1_room_proto protoreflect.FileDescriptor
@@ -1547,9 +1556,11 @@ const file_unibus_v1_room_proto_rawDesc = "" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x1c\n" +
 	"\bsequence\x18\x02 \x01(\x04H\x00R\bsequence\x12\x19\n" +
 	"\atime_ms\x18\x03 \x01(\x04H\x00R\x06timeMsB\b\n" +
-	"\x06before\"8\n" +
+	"\x06before\"z\n" +
 	"\x11PurgeRoomResponse\x12#\n" +
-	"\x04room\x18\x01 \x01(\v2\x0f.unibus.v1.RoomR\x04room2\x94\x04\n" +
+	"\x04room\x18\x01 \x01(\v2\x0f.unibus.v1.RoomR\x04room\x12,\n" +
+	"\x0fdeleted_entries\x18\x02 \x01(\x04H\x00R\x0edeletedEntries\x88\x01\x01B\x12\n" +
+	"\x10_deleted_entries2\x94\x04\n" +
 	"\vRoomService\x12I\n" +
 	"\n" +
 	"CreateRoom\x12\x1c.unibus.v1.CreateRoomRequest\x1a\x1d.unibus.v1.CreateRoomResponse\x12@\n" +
@@ -1658,6 +1669,7 @@ func file_unibus_v1_room_proto_init() {
 		(*PurgeRoomRequest_Sequence)(nil),
 		(*PurgeRoomRequest_TimeMs)(nil),
 	}
+	file_unibus_v1_room_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

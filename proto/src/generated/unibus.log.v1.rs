@@ -1349,6 +1349,10 @@ pub struct StateWrite {
     /// For a schedule: the time that most clocks agree on, from which its first occurrence is found.
     #[prost(uint64, tag = "4")]
     pub agreed_ms: u64,
+    /// Time by which the latest clock may be ahead of log time, while no majority has agreed on the time. The entry's time
+    /// to live or delay begins that much later. Known from level 14 on.
+    #[prost(uint64, tag = "5")]
+    pub lag_ms: u64,
 }
 /// Renews a lock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

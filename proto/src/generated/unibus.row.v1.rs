@@ -350,6 +350,10 @@ pub struct RoomRow {
     /// this sequence are finished. 0 = there are none.
     #[prost(uint64, tag = "33")]
     pub untracked_below: u64,
+    /// A purge has yet to delete the entries in this range. The floor cannot pass them, because they lie behind the first
+    /// part of a file that stays.
+    #[prost(message, optional, tag = "34")]
+    pub unpurged: ::core::option::Option<super::super::v1::SequenceRange>,
 }
 /// Entries that a room has deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -452,6 +456,9 @@ pub struct FileRow {
     /// Log time of its next check; 0 = none.
     #[prost(uint64, tag = "10")]
     pub due_ms: u64,
+    /// True if its upload may be silent for longer, because its sender continues after a restart.
+    #[prost(bool, tag = "11")]
+    pub is_resumable: bool,
 }
 /// shard: the file that a message names. By room and sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -826,9 +833,15 @@ pub struct WriterRow {
     /// The day of the user's last new keyring, counted from the Unix epoch in log time.
     #[prost(uint64, tag = "2")]
     pub day: u64,
-    /// Number of the user's new keyrings on that day.
+    /// Number of the user's new keyrings on that day, apart from those of the next two fields.
     #[prost(uint32, tag = "3")]
     pub keyrings: u32,
+    /// Number of those for keys and locks. Counted from level 14 on.
+    #[prost(uint32, tag = "4")]
+    pub state_keyrings: u32,
+    /// Number of those for single schedules. Counted from level 14 on.
+    #[prost(uint32, tag = "5")]
+    pub schedule_keyrings: u32,
 }
 /// The keyring that a device stored last.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1124,6 +1137,14 @@ pub struct ShardState {
     /// Log time of the first entry after the last restore.
     #[prost(uint64, tag = "6")]
     pub started_ms: u64,
+}
+/// shard: revisions that were not given out because of an outage. A watcher who names one of them has read it before all
+/// disks were rolled back. By the revision after them.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SkippedRevisionsRow {
+    /// The last revision before them.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
 }
 /// The locks of a subject that are not granted, because their holders in removed rooms may still be running.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -590,6 +590,9 @@ pub struct SignInResponse {
     /// clients need not generate code for cluster.proto.
     #[prost(bytes = "bytes", tag = "2")]
     pub topology: ::prost::bytes::Bytes,
+    /// The cluster's feature level; 0 from nodes that know no level above 13.
+    #[prost(uint32, tag = "3")]
+    pub feature_level: u32,
 }
 /// Asks for the caller's identity.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1339,13 +1342,13 @@ pub struct PurgeRoomRequest {
     /// The room.
     #[prost(message, optional, tag = "1")]
     pub room: ::core::option::Option<RoomRef>,
-    /// The first entry that stays. From feature level 14 on, a file with parts before it stays or goes as a whole.
+    /// The first entry that stays. From feature level 14 on, a file whose message stays keeps its earlier parts.
     #[prost(oneof = "purge_room_request::Before", tags = "2, 3")]
     pub before: ::core::option::Option<purge_room_request::Before>,
 }
 /// Nested message and enum types in `PurgeRoomRequest`.
 pub mod purge_room_request {
-    /// The first entry that stays. From feature level 14 on, a file with parts before it stays or goes as a whole.
+    /// The first entry that stays. From feature level 14 on, a file whose message stays keeps its earlier parts.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Before {
         /// By sequence; one above the head deletes everything.
@@ -1362,6 +1365,9 @@ pub struct PurgeRoomResponse {
     /// The room.
     #[prost(message, optional, tag = "1")]
     pub room: ::core::option::Option<Room>,
+    /// Number of entries that are deleted so far. Older nodes do not set it; their floor rises by that number.
+    #[prost(uint64, optional, tag = "2")]
+    pub deleted_entries: ::core::option::Option<u64>,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
@@ -4814,12 +4820,15 @@ pub struct OutgoingMessage {
 /// parts (OUT_OF_RANGE). It uses up its number then, and the upload has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Upload {
-    /// A random number other than 0.
+    /// A number other than 0 that no other upload to the room has, usually a random one.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// Number of the blob's parts that precede this entry.
     #[prost(uint64, tag = "2")]
     pub parts: u64,
+    /// On the first part: the upload may be silent for 2 days, so that a named producer can continue it after a restart.
+    #[prost(bool, tag = "3")]
+    pub resumable: bool,
 }
 /// A change of an upload that has no message yet. For any other upload, ACTION_ABANDON and ACTION_RENEW do nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5289,7 +5298,9 @@ pub struct Position {
     /// The room (16 bytes).
     #[prost(bytes = "bytes", tag = "1")]
     pub room_id: ::prost::bytes::Bytes,
-    /// The history in which the sequence was read.
+    /// The history in which the sequence was read. From feature level 14 on, it may be *dated*, which also reveals a
+    /// rollback of all disks: TAG * 2^42 + the entry's time_ms. TAG is 1 for the history 0, and otherwise
+    /// 2 + history % 2,000,000. For the start of a page, the time may also be that of an earlier entry.
     #[prost(fixed64, tag = "2")]
     pub history: u64,
     /// The sequence.
@@ -5305,6 +5316,10 @@ pub struct RoomPosition {
     /// The next sequence.
     #[prost(uint64, tag = "2")]
     pub next_sequence: u64,
+    /// The time of the newest entry before that sequence that the subscriber knows of; 0 = unknown. In `resume`, it reveals
+    /// a rollback of all disks, which Heartbeat.restore then reports as a cut. Older nodes ignore this field.
+    #[prost(uint64, tag = "3")]
+    pub time_ms: u64,
 }
 /// The start in rooms that have no position of their own.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5363,7 +5378,8 @@ pub struct SubscribeRequest {
     #[prost(uint32, tag = "5")]
     pub heartbeat_ms: u32,
     /// The history in which the positions of `resume` were read (see RestoreService): that of the last Heartbeat.restore,
-    /// or 0 if an earlier stream began without one. Not set: the positions are taken as they are.
+    /// or 0 if an earlier stream began without one. Not set: the positions are taken as they are. A dated history
+    /// (see Position) also gives the time of the positions that have none.
     #[prost(fixed64, optional, tag = "6")]
     pub history: ::core::option::Option<u64>,
     /// With `until_end`, end each room after this many entries of any kind, even before its head; 0 = no limit. Without a
@@ -5430,7 +5446,7 @@ pub struct CaughtUp {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Heartbeat {
     /// Set in the first item of a stream if the cluster's history differs from SubscribeRequest.history, or from 0 if that
-    /// is not set.
+    /// is not set. A rollback of all disks keeps the history, so it is set too if a position has a cut.
     #[prost(message, optional, tag = "1")]
     pub restore: ::core::option::Option<Restore>,
 }
@@ -5520,6 +5536,9 @@ pub struct PageExtent {
     /// The page has reached the head, or the floor if it is a backward page.
     #[prost(bool, tag = "5")]
     pub at_end: bool,
+    /// The time of the room's newest entry, if the page ends directly after it; otherwise 0.
+    #[prost(uint64, tag = "6")]
+    pub head_time_ms: u64,
 }
 /// A range.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -9704,6 +9723,10 @@ pub struct PutKeyringRequest {
     /// True if another request follows with more wraps. No message may use the keyring before the last request.
     #[prost(bool, tag = "4")]
     pub has_more: bool,
+    /// The keyring is for the state of one schedule. From feature level 14 on, a user's daily limit holds separately for
+    /// the keyrings of schedules, those of other state, and those of messages.
+    #[prost(bool, tag = "5")]
+    pub is_for_schedule: bool,
 }
 /// The keyring is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13536,9 +13559,12 @@ pub struct FindCutRequest {
     /// The room.
     #[prost(message, optional, tag = "1")]
     pub room: ::core::option::Option<RoomRef>,
-    /// The history in which the caller has read the room, from Room.history.
+    /// The history in which the caller has read the room, from Room.history or from a Position.
     #[prost(fixed64, tag = "2")]
     pub history: u64,
+    /// With a dated history (see Position): the sequence of that position. Not set: a rollback of all disks goes unnoticed.
+    #[prost(uint64, optional, tag = "3")]
+    pub sequence: ::core::option::Option<u64>,
 }
 /// The cut of a room.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

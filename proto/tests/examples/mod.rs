@@ -339,7 +339,7 @@ pub fn commands() -> Vec<Command> {
             room_id: id(4),
             user: "alice".into(),
             change: Some(unibus_proto::v1::UploadChange {
-                upload: Some(unibus_proto::v1::Upload { id: 7, parts: 2 }),
+                upload: Some(unibus_proto::v1::Upload { id: 7, parts: 2, resumable: false }),
                 action: 1,
             }),
         }),
