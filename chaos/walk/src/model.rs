@@ -151,18 +151,11 @@ impl Room {
     }
 
     /// Records a purge, and returns the sequence that the floor must reach. A purge spares the parts of the files that it
-    /// keeps, unless a delayed message has fired between them.
+    /// keeps.
     pub fn purge(&mut self, before: u64) -> u64 {
         self.give_up_before(before);
         let kept = self.stored().split_off(&before).into_iter();
-        let firsts = kept.map(|(sequence, sent)| (self.first_entry_of(sequence, sent), sent.number));
-        let reaching_back: Vec<_> = firsts.filter(|(first, _)| *first < before).collect();
-        if self.messages.values().any(|sent| sent.is_delayed) {
-            for (_, number) in &reaching_back {
-                self.messages.entry(*number).and_modify(|sent| sent.is_given_up = true);
-            }
-        }
-        reaching_back.into_iter().map(|(first, _)| first).fold(before, u64::min)
+        kept.map(|(sequence, sent)| self.first_entry_of(sequence, sent)).fold(before, u64::min)
     }
 
     /// Allows the deletion of the messages before a sequence, and of those whose sequence is not known yet.

@@ -66,8 +66,8 @@ impl RoomKey {
     }
 }
 
-/// The point up to which a purge deletes a room's entries. It identifies the oldest entry that is kept. A file with
-/// earlier parts is kept whole, or deleted whole if other entries lie between its parts.
+/// The point up to which a purge deletes a room's entries. It identifies the oldest entry that is kept. A file whose
+/// message is kept also keeps its earlier parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PurgeBefore {
     /// Keeps the entries from this sequence on. To delete everything, pass the room's newest sequence plus one.
@@ -188,9 +188,8 @@ impl<P: Platform> Client<P> {
         self.create_room_with(subject, RoomSettings::new(policy)).await
     }
 
-    /// Creates a work queue: a room that deletes each message, oldest first, once every consumer has acknowledged it. A
-    /// message that is unfinished or was set aside also keeps all later ones, and a room without consumers keeps
-    /// everything. A work queue cannot store files.
+    /// Creates a work queue: a room that deletes each message once every consumer has acknowledged it. A room without
+    /// consumers keeps everything.
     #[doc(hidden)]
     pub async fn create_work_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
         self.create_room_with(subject, RoomSettings::new(policy).until_acked(true)).await
@@ -391,13 +390,21 @@ impl<P: Platform> Client<P> {
     ///
     /// An admin of the cluster may purge any room. The audit log records it unless the admin may manage that room.
     pub async fn purge_room(&self, room: impl Into<RoomKey>, before: PurgeBefore) -> Result<v1::Room, Error> {
+        Ok(self.purge_and_count(room.into(), before).await?.room.unwrap_or_default())
+    }
+
+    /// Like [`purge_room`](Self::purge_room), but returns the node's whole answer.
+    pub(crate) async fn purge_and_count(
+        &self,
+        room: RoomKey,
+        before: PurgeBefore,
+    ) -> Result<v1::PurgeRoomResponse, Error> {
         let before = match before {
             PurgeBefore::Sequence(sequence) => v1::purge_room_request::Before::Sequence(sequence.0),
             PurgeBefore::TimeMs(time_ms) => v1::purge_room_request::Before::TimeMs(time_ms),
         };
-        let request = v1::PurgeRoomRequest { room: Some(room.into().wire()), before: Some(before) };
-        let answer = self.core.purge(&self.core.target(Target::Any), request).await?;
-        Ok(answer.room.unwrap_or_default())
+        let request = v1::PurgeRoomRequest { room: Some(room.wire()), before: Some(before) };
+        self.core.purge(&self.core.target(Target::Any), request).await
     }
 
     /// Removes the caller from a room's members.

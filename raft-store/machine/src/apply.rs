@@ -32,10 +32,10 @@ use crate::meta::spare;
 use crate::meta::user;
 use crate::publish;
 use crate::room;
-use crate::room::closing;
 use crate::room::epoch;
 use crate::room::files;
 use crate::room::timeline;
+use crate::room::{closing, purge};
 use crate::rows::Rows;
 use crate::state;
 use crate::step::{CommandReply, Step};
@@ -178,8 +178,8 @@ pub(crate) fn dispatch_command<R: Rows>(
         Command::RoomForget(forget) => closing::forget_in_directory(step, &forget),
         Command::RoomFree(free) => room::abandoned::remove_room(step, &free),
         Command::ConsumerHandOver(command) => consumer::hand_over_consumer(step, &command),
-        Command::RoomPurge(purge) => closing::purge_room(step, &purge),
-        Command::RoomReclaim(reclaim) => closing::purge_as_cluster_admin(step, &reclaim),
+        Command::RoomPurge(command) => purge::purge_room(step, &command),
+        Command::RoomReclaim(reclaim) => purge::purge_as_cluster_admin(step, &reclaim),
         Command::KeyringPut(put) => keyring::put_keyring(step, put),
         Command::InviteeSet(set) => keyring::invitees::set_invitee(step, set),
         Command::WrapsAdd(add) => keyring::add_wraps(step, add),

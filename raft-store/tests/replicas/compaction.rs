@@ -336,14 +336,17 @@ async fn deleted_entries_between_kept_ones_leave_the_files_of_every_node() {
     for round in 0..ROUNDS {
         let mut group = ada.group(QUIET, "p", 2 * round + 1, &[&format!("<part> {}", "x".repeat(4_000)), "<kept>"]);
         group.messages[0].part = true;
-        group.messages[0].upload = Some(Upload { id: 1 + round % 2, parts: round / 2 });
+        group.messages[0].upload = Some(Upload { id: 1 + round % 2, parts: round / 2, resumable: false });
         lab.propose(SHARD, publish(vec![group])).await;
     }
     lab.agree(SHARD, seal(&lab).await).await;
     let mut expected = lab.timeline(1, room).await;
 
     for id in [1, 2] {
-        let change = Some(v1::UploadChange { upload: Some(Upload { id, parts: 0 }), action: Action::Abandon.into() });
+        let change = Some(v1::UploadChange {
+            upload: Some(Upload { id, ..Default::default() }),
+            action: Action::Abandon.into(),
+        });
         lab.propose(
             SHARD,
             Command::UploadChange(UploadChange { room_id: room.to_bytes(), user: "ada".into(), change }),

@@ -139,7 +139,7 @@ fn count_roster_events_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), f
 
 /// Finds by binary search the first number in `range` for which `is_before` is false, or else the end of the range.
 /// `is_before` must be false for all later numbers too.
-fn partition_point(mut range: Range<u64>, is_before: impl Fn(u64) -> bool) -> u64 {
+pub(crate) fn partition_point(mut range: Range<u64>, is_before: impl Fn(u64) -> bool) -> u64 {
     while !range.is_empty() {
         let middle = range.start.midpoint(range.end);
         range = if is_before(middle) { middle + 1..range.end } else { range.start..middle };

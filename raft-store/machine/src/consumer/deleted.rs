@@ -182,22 +182,28 @@ pub(crate) fn remove_from_all_consumers<R: Rows>(step: &mut Step<'_, R>, room_id
     });
 }
 
-/// Removes a job that was deleted above the floor from all consumers of its room, and counts it as missed for those that
-/// have not finished it.
-pub(crate) fn remove_missed_job<R: Rows>(
+/// Removes the `jobs` that were deleted above the floor from all consumers of their room, and counts them as missed for
+/// those that have not finished them.
+pub(crate) fn remove_missed_jobs<R: Rows>(
     step: &mut Step<'_, R>,
     (room_id, room): (RoomId, &mut RoomRow),
-    sequence: u64,
+    jobs: &[Range<u64>],
     is_purge: bool,
 ) {
+    let count_jobs_in = |range: Range<u64>| -> u64 {
+        let later = &jobs[jobs.partition_point(|run| run.end <= range.start)..];
+        let inside = later.iter().take_while(|run| run.start < range.end);
+        inside.map(|run| run.end.min(range.end) - run.start.max(range.start)).sum()
+    };
     for (id, row) in read_room_consumers(step.rows, room_id, usize::MAX) {
         let finished = first_needed_sequence(&row);
         let mut cursor = Cursor::for_step(row, step);
-        let job = sequence..sequence + 1;
-        let removed = remove_unleased_entries(step.rows, &id, &mut cursor, &[job], usize::MAX);
-        let is_leased = cursor.unacked.find(sequence).is_some();
-        if is_leased || !removed.is_empty() || sequence >= cursor.row.next_sequence {
-            cursor.row.missed += 1;
+        let removed = remove_unleased_entries(step.rows, &id, &mut cursor, jobs, usize::MAX);
+        let leased = cursor.unacked.runs().iter().map(sequences);
+        let undelivered = cursor.row.next_sequence..u64::MAX;
+        let missed: u64 = removed.into_iter().chain(leased).chain([undelivered]).map(count_jobs_in).sum();
+        if missed > 0 {
+            cursor.row.missed += missed;
             if !is_purge {
                 cursor.row.missed_ms = step.now();
             }

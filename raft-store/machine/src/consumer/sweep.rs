@@ -24,9 +24,6 @@ use crate::step::Step;
 const UNSWEPT_ALIGNMENT: u64 = 256;
 /// Maximum number of ranges to sweep again, which keeps the room's row small. Beyond it, the closest two are joined.
 const UNSWEPT_RANGES_MAX: usize = 32;
-/// Number of entries that one step of a sweep may look at for each row of its budget. Spans from before a room was a work
-/// queue can hold many thousands of entries each, so their number is no bound.
-const ENTRIES_PER_BUDGET_ROW: u64 = 128;
 
 /// Makes the next tick look at `range` of a work queue, because a consumer no longer needs some of its entries.
 pub(super) fn reconsider<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), range: Range<u64>) {
@@ -96,7 +93,7 @@ fn sweep_range<R: Rows>(
     if start >= range.end {
         return range.end;
     }
-    let range = start..range.end.min(start + ENTRIES_PER_BUDGET_ROW * budget.left() as u64);
+    let range = gaps::affordable_start(start..range.end, budget);
 
     let mut kept = KeptEntries { window: range.clone(), limit: budget.left(), ranges: Vec::new() };
     kept.add_sequences(backlog::roster_sequences_in(step.rows, (id, room), range, kept.limit));
@@ -119,9 +116,7 @@ fn sweep_range<R: Rows>(
     // The kept entries are charged last, because a long list of them would leave nothing for deleting.
     budget.spend(kept.ranges.len().max(1));
     if room.files > 0 {
-        let deleted: Vec<_> =
-            deletion.spans.iter().map(|span| span.first_sequence..spans::end_sequence(span)).collect();
-        files::drop_files_named_in(step, id, &deleted);
+        files::drop_files_named_in(step, id, &deletion.ranges());
     }
     deletion.reached.min(end)
 }

@@ -113,6 +113,7 @@ fn check_retention_is_met_or_due(room: &RoomRow, spans: &[SpanRow], now_ms: u64)
     ensure(is_due || room.floor >= room.purged_below, || {
         format!("floor {}, but entries below {} were to be deleted", room.floor, room.purged_below)
     })?;
+    ensure(is_due || room.unpurged.is_none(), || format!("{:?} was to be purged", room.unpurged))?;
     ensure(!closing::is_closed(room) || (spans.is_empty() && due_ms > 0) || is_due, || {
         format!("removed, but {kept} entries are kept, due at {due_ms}")
     })?;

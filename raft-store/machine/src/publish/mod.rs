@@ -268,9 +268,9 @@ impl<'a> GroupPublisher<'a> {
         let sequence = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
         let room = (self.ids.room, &mut self.room.row);
         match upload {
-            Some(Upload { id, .. }) if is_part => {
-                let bytes = self.appender.assign_last_to_upload(id);
-                files::add_part(step, room, (self.ids.user.as_str(), id), sequence.0, bytes);
+            Some(upload) if is_part => {
+                let bytes = self.appender.assign_last_to_upload(upload.id);
+                files::add_part(step, room, (self.ids.user.as_str(), upload), sequence.0, bytes);
             }
             Some(Upload { id, .. }) => files::complete_file(step.rows, room, id, sequence.0),
             None => {}
@@ -338,7 +338,8 @@ impl<'a> GroupPublisher<'a> {
         }
         let room = &self.room.row;
         if let Some(question) = message.reply_to.as_ref().filter(|_| step.group.feature_level >= REPLIES_LEVEL) {
-            let is_kept = recovery::is_position_valid(&step.group, room, self.appender.first_sequence(room), question);
+            let end = self.appender.first_sequence(room);
+            let is_kept = recovery::is_position_valid(step, (self.ids.room, room), end, question);
             require(is_kept && question.room_id[..] == self.ids.room.0, || reply_target_lost_error(message))?;
         }
         let sealed = check_message(step.rows, &step.group, (self.ids.room, room), self.ids.device, self.keys, message)?;

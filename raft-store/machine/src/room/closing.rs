@@ -1,4 +1,4 @@
-//! Removes and purges rooms. A signed event *closes* a room in its shard. From then on nobody can publish or read, and
+//! Removes rooms. A signed event *closes* a room in its shard. From then on nobody can publish or read, and
 //! the room's entries and consumers are deleted, in steps if there are many. The shard records that the directory must
 //! delete the room (`PendingRemoval`), which frees its subject; the leader of meta completes that step if it was
 //! interrupted.
@@ -13,7 +13,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::REMOVED_ROOM_LIFETIME;
-use unibus_proto::log::{RoomForget, RoomPurge, RoomReclaim};
+use unibus_proto::log::RoomForget;
 use unibus_proto::row::{ClusterRow, DirectoryRow, RoomRow};
 use unibus_proto::v1::Reject;
 
@@ -21,11 +21,10 @@ use crate::consumer;
 use crate::event::Event;
 use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_producers, range_of_room};
-use crate::meta::{audit, directory, user};
+use crate::meta::{audit, directory};
 use crate::mutants;
-use crate::room;
+use crate::room::access;
 use crate::room::retention::{self, DeletionBudget};
-use crate::room::{access, files};
 use crate::rows::{self, Rows};
 use crate::state;
 use crate::step::{CommandReply, Step, done};
@@ -54,6 +53,7 @@ pub(crate) fn mark_room_removed<R: Rows>(step: &mut Step<'_, R>, id: RoomId, roo
     }
     room.closed_ms = step.now().max(1);
     room.purged_below = room.next_sequence;
+    room.unpurged = None;
     let orphaned = state::orphans::find_held_locks(step, id, &room.subject).unwrap_or_default();
     rows::put(step.rows, &Key::PendingRemoval(id), &orphaned);
     step.events.push(Event::RoomClosed { room: id });
@@ -130,41 +130,6 @@ pub(crate) fn forget_in_directory<R: Rows>(
         rows::delete(step.rows, &Key::PendingRemoval(id));
     }
     Ok(done())
-}
-
-/// Deletes the oldest entries of a room, at once or in the next ticks if there are many.
-pub(crate) fn purge_room<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> Result<CommandReply, Reject> {
-    let id = RoomId::from_bytes(&purge.room_id).map_err(invalid)?;
-    let row = require_manageable(step.rows, id, &purge.user)?;
-    Ok(purge_before(step, id, row, purge.before_sequence))
-}
-
-/// Deletes a room's oldest entries on behalf of a cluster admin. The cluster's metadata group applies the command
-/// first, to check the admin and write the audit entry. Only then is it proposed to the room's shard, so no such purge
-/// goes unaudited.
-pub(crate) fn purge_as_cluster_admin<R: Rows>(
-    step: &mut Step<'_, R>,
-    reclaim: &RoomReclaim,
-) -> Result<CommandReply, Reject> {
-    let id = RoomId::from_bytes(&reclaim.room_id).map_err(invalid)?;
-    if step.group_id.is_meta() {
-        user::require_admin_actor(step.rows, &reclaim.actor)?;
-        let entry: DirectoryRow = rows::get(step.rows, &Key::Directory(id)).ok_or_else(|| room_not_found(id))?;
-        audit::append_entry(step, audit::describe_purge(reclaim, &entry.subject), &done());
-        return Ok(done());
-    }
-    let row: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
-    require(!is_closed(&row), || room_closed_error(&row))?;
-    Ok(purge_before(step, id, row, reclaim.before_sequence))
-}
-
-fn purge_before<R: Rows>(step: &mut Step<'_, R>, id: RoomId, mut row: RoomRow, sequence: u64) -> CommandReply {
-    let before = files::end_of_purge(step.rows, (id, &row), sequence.min(row.next_sequence));
-    if before > row.purged_below.max(row.floor) && !mutants::is(mutants::PURGE_IGNORED) {
-        row.purged_below = before;
-        room::save_with_retention(step, id, row);
-    }
-    done()
 }
 
 /// Reads a room's row. Fails if the room is missing or removed, or if `user` may not manage it.

@@ -1,16 +1,16 @@
 //! Tracks which parts make a file, from feature level 14 on.
 //!
-//! A file is *incomplete* until its message is stored. Its parts then count for the room's size, but push out nothing. A
-//! file is *dropped* when its message or one of its parts is deleted, or when its upload ends without a message. The next
-//! ticks delete its remaining parts, and its row goes with the last one. If retention deletes a part, the message goes at
-//! once.
+//! A file is *incomplete* until its message is stored. Its parts then count for the room's size, but push out nothing.
+//! A file is *dropped* when its message or one of its parts is deleted, or when its upload ends without a message. The
+//! next ticks delete its remaining parts, and its row goes with the last one. If retention deletes a part, the message
+//! goes at once.
 
 use std::ops::Range;
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::UPLOADS_LEVEL;
 use unibus_proto::id::RoomId;
-use unibus_proto::limits::UPLOAD_IDLE_MAX;
+use unibus_proto::limits::{RESUMABLE_UPLOAD_IDLE_MAX, UPLOAD_IDLE_MAX};
 use unibus_proto::log::UploadChange;
 use unibus_proto::reason::phrase::PARTS_LOST;
 use unibus_proto::row::{FileMessageRow, FileRow, RoomRow, SpanRow};
@@ -25,8 +25,6 @@ use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
-
-const UPLOAD_IDLE_MS_MAX: u64 = UPLOAD_IDLE_MAX.as_millis() as u64;
 
 /// An amount of a room's timeline, as retention measures it.
 #[derive(Clone, Copy, Default)]
@@ -54,6 +52,12 @@ fn is_uploading_for(file: &FileRow, user: &str) -> bool {
     file.user == user && !file.is_complete && !file.is_dropped
 }
 
+/// Returns the time for which a file's upload may be silent, in milliseconds.
+fn idle_ms_max(file: &FileRow) -> u64 {
+    let limit = if file.is_resumable { RESUMABLE_UPLOAD_IDLE_MAX } else { UPLOAD_IDLE_MAX };
+    limit.as_millis() as u64
+}
+
 /// Stores a file's row, with its next check at `due_ms`, or without one if that is 0.
 fn store_file<R: Rows>(rows: &mut R, room: RoomId, upload: u64, file: FileRow, due_ms: u64) {
     if file.due_ms != due_ms {
@@ -78,7 +82,10 @@ pub(crate) fn check_upload<R: Rows>(
 ) -> Result<(), Reject> {
     let file = read_file(rows, id, upload.id);
     let is_whole = match &file {
-        Some(file) => is_uploading_for(file, user) && file.parts == upload.parts,
+        // A large purge takes several ticks to reach the parts that it deletes.
+        Some(file) => {
+            is_uploading_for(file, user) && file.parts == upload.parts && file.first_sequence >= room.purged_below
+        }
         None => is_part && upload.parts == 0,
     };
     require(is_whole, parts_lost_error)?;
@@ -122,13 +129,13 @@ pub(crate) fn file_too_large_error() -> Reject {
 pub(crate) fn add_part<R: Rows>(
     step: &mut Step<'_, R>,
     (id, room): (RoomId, &mut RoomRow),
-    (user, upload): (&str, u64),
+    (user, upload): (&str, Upload),
     sequence: u64,
     bytes: u64,
 ) {
-    let mut file = read_file(step.rows, id, upload).unwrap_or_else(|| {
+    let mut file = read_file(step.rows, id, upload.id).unwrap_or_else(|| {
         room.files += 1;
-        FileRow { user: user.into(), first_sequence: sequence, ..FileRow::default() }
+        FileRow { user: user.into(), first_sequence: sequence, is_resumable: upload.resumable, ..FileRow::default() }
     });
     file.end_sequence = sequence + 1;
     file.parts += 1;
@@ -136,8 +143,8 @@ pub(crate) fn add_part<R: Rows>(
     file.used_ms = step.now();
     room.uploading_entries += 1;
     room.uploading_bytes += bytes;
-    let due_ms = if file.due_ms == 0 { step.now() + UPLOAD_IDLE_MS_MAX } else { file.due_ms };
-    store_file(step.rows, id, upload, file, due_ms);
+    let due_ms = if file.due_ms == 0 { step.now() + idle_ms_max(&file) } else { file.due_ms };
+    store_file(step.rows, id, upload.id, file, due_ms);
 }
 
 /// Lets the parts of a file count for retention. `message_sequence` is that of its message, or 0 if it gets none.
@@ -210,19 +217,28 @@ pub(crate) fn subtract_parts<R: Rows>(rows: &mut R, (id, room): (RoomId, &mut Ro
 
 /// Deletes the parts of a dropped file as far as `budget` allows. The file stays due while it has parts.
 pub(crate) fn delete_parts<R: Rows>(step: &mut Step<'_, R>, id: RoomId, upload: u64, budget: &mut DeletionBudget) {
-    let file = read_file(step.rows, id, upload).expect("a dropped file has its row");
     let mut room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a file has its room");
+    delete_parts_in(step, (id, &mut room), upload, budget);
+    rows::put(step.rows, &Key::Room(id), &room);
+}
+
+fn delete_parts_in<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    upload: u64,
+    budget: &mut DeletionBudget,
+) {
+    let file = read_file(step.rows, id, upload).expect("a dropped file has its row");
     let parts = file.first_sequence..file.end_sequence;
-    let deletion = gaps::delete_entries(step, (id, &mut room), &[parts], upload, budget);
+    let deletion = gaps::delete_entries(step, (id, room), &[parts], upload, budget);
     for parts in &deletion.spans {
-        subtract_parts(step.rows, (id, &mut room), parts);
+        subtract_parts(step.rows, (id, room), parts);
     }
     if let Some(file) = read_file(step.rows, id, upload) {
         rows::put(step.rows, &Key::File(id, upload), &FileRow { first_sequence: deletion.reached, ..file });
     }
     // The parts may have held up the floor of a work queue.
-    retention::schedule_queue_check(step, (id, &mut room));
-    rows::put(step.rows, &Key::Room(id), &room);
+    retention::schedule_queue_check(step, (id, room));
 }
 
 /// Drops the uploads that have been silent for too long, and deletes the parts of dropped files.
@@ -235,7 +251,7 @@ pub(crate) fn delete_due_files<R: Rows>(step: &mut Step<'_, R>) {
         let Some(Key::FileDue(_, id, upload)) = Key::parse(&key) else { unreachable!("{key:?} among the due files") };
         let file = read_file(step.rows, id, upload).expect("a deadline has its file");
         // No uploader can renew during an outage.
-        let idle_ms = file.used_ms.max(step.group.outage_ended_ms) + UPLOAD_IDLE_MS_MAX;
+        let idle_ms = file.used_ms.max(step.group.outage_ended_ms) + idle_ms_max(&file);
         if !file.is_dropped && idle_ms > now_ms {
             store_file(step.rows, id, upload, file, idle_ms);
         } else if budget.left() > 0 {
@@ -247,7 +263,7 @@ pub(crate) fn delete_due_files<R: Rows>(step: &mut Step<'_, R>) {
 }
 
 /// Lets a work queue keep its *untracked* parts until the jobs before `sequence` are finished.
-/// Older clients, `backup extract` and detached uploads store such parts, and any of those jobs may name them.
+/// Older clients and detached uploads store such parts, and any of those jobs may name them.
 pub(crate) fn protect_untracked_parts<R: Rows>(step: &Step<'_, R>, (id, room): (RoomId, &mut RoomRow), sequence: u64) {
     if !step.has_gaps_level() {
         return;
@@ -274,23 +290,33 @@ pub(crate) fn delete_message_of_cut_file<R: Rows>(
     // The floor is about to pass a purged message, and an expired one is no job any more.
     if sequence >= room.purged_below && !backlog::is_marked(step.rows, id, sequence) {
         let message = sequence..sequence + 1;
-        gaps::delete_entries(step, (id, room), &[message], 0, budget);
-        consumer::deleted::remove_missed_job(step, (id, room), sequence, is_purge);
+        let deleted = gaps::delete_entries(step, (id, room), &[message], 0, budget).ranges();
+        consumer::deleted::remove_missed_jobs(step, (id, room), &deleted, is_purge);
     }
 }
 
-/// Returns where a purge of the entries before `sequence` ends. It spares the parts of a file whose message it keeps,
-/// unless other entries lie between them.
-pub(crate) fn end_of_purge<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), sequence: u64) -> u64 {
-    if room.files == 0 {
-        return sequence;
+/// Returns the lowest sequence that the files with a message at or after `sequence` need, or else `sequence`.
+pub(crate) fn first_part_of_files_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), sequence: u64) -> u64 {
+    let [from, to] = [sequence, room.next_sequence].map(|sequence| Key::FileMessage(id, sequence).encode());
+    let messages = rows.scan(&from, &to, usize::MAX).into_iter();
+    let uploads = messages.map(|(key, value)| rows::decode::<FileMessageRow>(&key, value).upload);
+    let files = uploads.filter_map(|upload| read_file(rows, id, upload)).filter(|file| !file.is_dropped);
+    files.map(|file| file.first_sequence).fold(sequence, u64::min)
+}
+
+/// Drops a file and begins to delete its parts, unless it is whole and has a message at or after `sequence`.
+pub(crate) fn delete_unless_named_from<R: Rows>(
+    step: &mut Step<'_, R>,
+    (id, room): (RoomId, &mut RoomRow),
+    upload: u64,
+    sequence: u64,
+    budget: &mut DeletionBudget,
+) {
+    let goes = |file: &FileRow| file.is_dropped || file.message_sequence < sequence;
+    if let Some(file) = read_file(step.rows, id, upload).filter(goes) {
+        drop_file(step.rows, id, upload, file);
+        delete_parts_in(step, (id, room), upload, budget);
     }
-    let last = spans::read_spans(rows, (id, room), sequence.saturating_sub(1)..sequence, 1).pop();
-    let file = last.and_then(|span| read_file(rows, id, span.upload));
-    let is_spared = |file: &FileRow| {
-        !file.is_dropped && file.message_sequence >= sequence && file.first_sequence + file.parts == file.end_sequence
-    };
-    file.filter(is_spared).map_or(sequence, |file| file.first_sequence)
 }
 
 /// Returns how far a work queue may raise its floor, if all jobs before `finished` are done: not beyond the first part of

@@ -1,4 +1,5 @@
-//! Deletes entries above the floor of their room: finished jobs, and the parts of dropped files.
+//! Deletes entries above the floor of their room: finished jobs, the parts of dropped files, and purged entries
+//! behind a file that stays.
 //!
 //! Consecutive deleted entries become one deleted span, a *gap*, however many they are. A gap has no size, holds no
 //! segment, and consumers pass it in one step. Readers get a placeholder for each of its sequences, because a timeline is
@@ -16,12 +17,28 @@ use crate::backlog;
 use crate::rows::Rows;
 use crate::step::Step;
 
+/// Number of entries that one step may look at for each row of its budget. Spans that do not record sizes can hold many
+/// thousands of entries each, so their number is no bound.
+const ENTRIES_PER_BUDGET_ROW: u64 = 128;
+
 /// The result of one call of [`delete_entries`].
 pub(crate) struct Deletion {
     /// The entries that the call has deleted, in ascending order.
     pub(crate) spans: Vec<SpanRow>,
     /// The sequence up to which the budget has sufficed, or `u64::MAX` if it has for all ranges.
     pub(crate) reached: u64,
+}
+
+impl Deletion {
+    /// Lists the sequences of the deleted entries, in ascending order.
+    pub(crate) fn ranges(&self) -> Vec<Range<u64>> {
+        self.spans.iter().map(|span| span.first_sequence..end_sequence(span)).collect()
+    }
+}
+
+/// Returns as much of the start of `range` as one step may look at within `budget`.
+pub(crate) fn affordable_start(range: Range<u64>, budget: &DeletionBudget) -> Range<u64> {
+    range.start..range.end.min(range.start + ENTRIES_PER_BUDGET_ROW * budget.left() as u64)
 }
 
 /// Deletes the entries within the ascending `ranges` that belong to `upload`, or to no upload if that is 0. The ranges

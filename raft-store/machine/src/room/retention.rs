@@ -3,7 +3,7 @@
 //!
 //! Entries are counted in *spans*: consecutive entries of a room in one segment. A span is closed when its segment is
 //! complete, or when it reaches a sixteenth of what the room's policy keeps. A room therefore has a bounded number of
-//! spans, apart from those at segment boundaries, and there is never a row per message. The spans of a work queue are
+//! spans, apart from those at segment boundaries and outages, and there is never a row per message. The spans of a work queue are
 //! short and record the size of each entry, and the parts of a file have spans of their own, so that both can be deleted
 //! exactly (see `gaps.rs`).
 //!
@@ -31,7 +31,7 @@ use crate::event::{Event, StoredDelivery};
 use crate::key::{Key, ordinal, range_of_kind, range_of_spans};
 use crate::mutants;
 use crate::room::spans::{self, bytes_below, end_sequence, oldest_span};
-use crate::room::{closing, files};
+use crate::room::{closing, files, purge};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -187,7 +187,9 @@ pub(crate) fn add_to_spans<R: Rows>(
         let is_closed = |span: &mut SpanRow| {
             let is_other_kind = span.upload != upload || sizes.is_empty() == is_sized;
             // A span that contains the floor must not grow, because the mean size of its entries must not change.
+            // One that reached across an outage would hide a rollback of all disks (see `rollback.rs`).
             is_other_kind
+                || span.last_ms < step.group.outage_ended_ms
                 || span.first_sequence < room.floor
                 || is_sized && span.count >= SIZED_SPAN_ENTRIES_MAX
                 || is_span_full(span, &policy, segment, *at_ms)
@@ -252,7 +254,8 @@ pub(crate) fn enforce_retention<R: Rows>(
     budget: &mut DeletionBudget,
 ) {
     raise_floor(step, (id, room), budget);
-    schedule_pending_consumer_update(step, (id, room));
+    purge::delete_purged_entries(step, (id, room), budget);
+    schedule_pending_work(step, (id, room));
 }
 
 /// Like [`enforce_retention`], but removes the deleted jobs from the room's consumers now instead of in the next tick.
@@ -262,12 +265,13 @@ pub(crate) fn enforce_and_update_consumers<R: Rows>(
     budget: &mut DeletionBudget,
 ) {
     raise_floor(step, (id, room), budget);
+    purge::delete_purged_entries(step, (id, room), budget);
     consumer::deleted::apply_floor_to_consumers(step, (id, room), budget);
-    schedule_pending_consumer_update(step, (id, room));
+    schedule_pending_work(step, (id, room));
 }
 
-fn schedule_pending_consumer_update<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
-    if room.unsettled.is_some() {
+fn schedule_pending_work<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
+    if room.unsettled.is_some() || room.unpurged.is_some() {
         schedule_check(step, (id, room), step.expiry_clock_ms());
     }
 }

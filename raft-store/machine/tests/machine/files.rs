@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use unibus_machine::Limits;
-use unibus_proto::limits::{REMOVED_ROOM_LIFETIME, UPLOAD_IDLE_MAX};
+use unibus_proto::limits::{REMOVED_ROOM_LIFETIME, RESUMABLE_UPLOAD_IDLE_MAX, UPLOAD_IDLE_MAX};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{MessageErase, PublishGroup, RoomForget, RoomPurge, UploadChange};
 use unibus_proto::v1::publish_outcome::Outcome as Became;
@@ -33,8 +33,13 @@ fn small_room() -> Log {
 
 /// Sends an entry of an upload after `parts` earlier parts. Returns its sequence, or the code of its refusal.
 fn send(log: &mut Log, id: u64, parts: u64, is_part: bool) -> Result<u64, String> {
+    send_in(log, Upload { id, parts, resumable: false }, is_part)
+}
+
+fn send_in(log: &mut Log, upload: Upload, is_part: bool) -> Result<u64, String> {
+    let Upload { id, parts, .. } = upload;
     let body = if is_part { "x".repeat(1_000) } else { "file".into() };
-    let messages = vec![OutgoingMessage { part: is_part, upload: Some(Upload { id, parts }), ..message(&body) }];
+    let messages = vec![OutgoingMessage { part: is_part, upload: Some(upload), ..message(&body) }];
     let group = Person::new("alice").group(ROOM, &format!("upload {id}"), parts + 1, &[]);
     match log.publish(PublishGroup { messages, ..group }).remove(0).outcome.unwrap() {
         Became::Stored(stored) => Ok(stored.first_sequence),
@@ -55,8 +60,13 @@ fn store_file(log: &mut Log, id: u64, parts: u64) -> BTreeSet<u64> {
 }
 
 fn change(id: u64, parts: u64, action: Action) -> Command {
-    let change = Some(v1::UploadChange { upload: Some(Upload { id, parts }), action: action.into() });
+    let change = Some(v1::UploadChange { upload: Some(Upload { id, parts, resumable: false }), action: action.into() });
     Command::UploadChange(UploadChange { room_id: room_id(ROOM).to_bytes(), user: "alice".into(), change })
+}
+
+fn purge(log: &mut Log, before_sequence: u64) {
+    let room_id = room_id(ROOM).to_bytes();
+    log.answer(Command::RoomPurge(RoomPurge { room_id, user: "alice".into(), before_sequence }));
 }
 
 /// The stored entries after the room's roster events.
@@ -131,11 +141,7 @@ fn neither_a_complete_nor_a_detached_file_can_be_abandoned() {
 fn a_purge_of_one_part_ends_the_upload() {
     let mut log = small_room();
     send_parts(&mut log, 1, 3);
-    log.answer(Command::RoomPurge(RoomPurge {
-        room_id: room_id(ROOM).to_bytes(),
-        user: "alice".into(),
-        before_sequence: 3,
-    }));
+    purge(&mut log, 3);
 
     assert_eq!(send(&mut log, 1, 3, false), Err("OUT_OF_RANGE".into()));
     log.pass(0);
@@ -249,13 +255,69 @@ fn a_purge_spares_the_parts_of_the_file_that_it_keeps() {
     store_file(&mut log, 1, 1);
     let kept = store_file(&mut log, 2, 2);
 
-    let before_sequence = *kept.last().unwrap();
-    log.answer(Command::RoomPurge(RoomPurge {
-        room_id: room_id(ROOM).to_bytes(),
-        user: "alice".into(),
-        before_sequence,
-    }));
+    purge(&mut log, *kept.last().unwrap());
     log.pass(1_000);
 
     assert_eq!(entries(&log), kept);
+}
+
+#[test]
+fn a_purge_deletes_all_that_was_stored_during_the_upload_of_a_file_that_it_keeps() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(ROOM));
+    log.apply(put("alice", "work", ConsumerSettings::default()));
+    let mut kept = send_parts(&mut log, 1, 1);
+    log.publish(alice.group(ROOM, "p", 1, &["leased", "undelivered"]));
+    assert_eq!(lease(&mut log, "work", 1, 0).1.len(), 1);
+    store_file(&mut log, 2, 2);
+    send_parts(&mut log, 3, 1);
+    kept.insert(room(&log).next_sequence);
+    log.roster(&alice, ROOM, |event| {
+        event.set_op(RosterOp::Policy);
+        let retention = Some(RoomRetention { max_messages: 1_000, ..Default::default() });
+        event.policy = Some(RoomPolicy { retention, ..PLAIN });
+    });
+    kept.insert(send(&mut log, 1, 1, true).unwrap());
+    log.publish(alice.group(ROOM, "p", 3, &["last"]));
+    let message = send(&mut log, 1, 2, false).unwrap();
+    kept.insert(message);
+
+    purge(&mut log, message);
+
+    assert_eq!((stored(&log), room(&log).files), (kept, 1));
+    assert_eq!(send(&mut log, 3, 1, false), Err("OUT_OF_RANGE".into()));
+    log.pass(60_000);
+    assert_eq!((consumer(&log).missed, consumer(&log).undelivered), (4, 1));
+}
+
+#[test]
+fn a_large_purge_behind_a_kept_file_ends_in_later_ticks() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(ROOM));
+    let mut kept = BTreeSet::new();
+    for earlier in 0..600 {
+        kept.insert(send(&mut log, 1, earlier, true).unwrap());
+        log.publish(alice.group(ROOM, "p", earlier + 1, &["between"]));
+    }
+    let message = send(&mut log, 1, 600, false).unwrap();
+    kept.insert(message);
+
+    purge(&mut log, message);
+    assert!(room(&log).unpurged.is_some());
+    log.pass(1_000);
+
+    assert_eq!((stored(&log), room(&log).unpurged), (kept, None));
+}
+
+#[test]
+fn a_resumable_upload_may_be_silent_for_days() {
+    let mut log = small_room();
+    let part = send_in(&mut log, Upload { id: 1, parts: 0, resumable: true }, true).unwrap();
+
+    log.pass(RESUMABLE_UPLOAD_IDLE_MAX.as_millis() as u64 - 1);
+    assert_eq!(entries(&log), [part].into());
+    log.pass(1);
+    assert_eq!(entries(&log), BTreeSet::new());
 }

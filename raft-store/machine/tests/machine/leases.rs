@@ -1,4 +1,4 @@
-//! A result names its delivery, and neither an outage nor a neighbour's crash uses up a job's deliveries.
+//! P26: a result names its delivery, and neither an outage nor a neighbour's crash uses up a job's deliveries.
 
 use unibus_machine::Entry;
 use unibus_proto::log::proposal::Command;

@@ -86,7 +86,7 @@ impl<E: Env> Service<E> {
         // Large deletions take several ticks, and the wipe must begin after the last one. The client asks again.
         let shard = self.shards().group(permit.shard)?;
         let awaits_values = permit.row.closed_ms > 0 && shard.view(|machine| machine.has_values(permit.room));
-        if awaits_values || permit.row.floor < permit.row.purged_below {
+        if awaits_values || permit.row.floor < permit.row.purged_below || permit.row.unpurged.is_some() {
             return Ok(BeginWipeResponse { wipe: None });
         }
         let number = self.shards().begin_wipe(permit.shard).await?;

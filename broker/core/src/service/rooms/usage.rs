@@ -116,6 +116,11 @@ impl<E: Env> Service<E> {
             Some(admin) => self.operator_permit(admin, &RoomLookup::Id(permit.room)),
             None => self.local_permit(user, &RoomLookup::Id(permit.room), Action::Find),
         };
-        Ok(PurgeRoomResponse { room: after.map(|after| self.describe_room(&after)) })
+        let [gone_before, gone_after] =
+            [&permit, after.as_ref().unwrap_or(&permit)].map(|it| it.row.floor + it.row.deleted_entries);
+        Ok(PurgeRoomResponse {
+            room: after.map(|after| self.describe_room(&after)),
+            deleted_entries: Some(gone_after.saturating_sub(gone_before)),
+        })
     }
 }
