@@ -27,6 +27,12 @@ impl From<Message> for Outgoing {
     }
 }
 
+impl From<(Message, Option<v1::Upload>)> for Outgoing {
+    fn from((message, upload): (Message, Option<v1::Upload>)) -> Self {
+        Self { upload, ..message.into() }
+    }
+}
+
 impl From<(MessageId, Message)> for Outgoing {
     fn from((id, message): (MessageId, Message)) -> Self {
         Self { id: Some(id), ..message.into() }

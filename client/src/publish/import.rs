@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use unibus_proto::v1::Upload;
 
 use crate::bus::{Unibus, parse_subject};
 use crate::e2e::{AckFuture, RoomSealer};
@@ -70,6 +71,14 @@ impl<P: Platform> Importer<P> {
     /// # }
     /// ```
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
+        self.enqueue_with_uploads(messages.into_iter().map(|message| (message, None)).collect()).await
+    }
+
+    /// Like [`enqueue`](Self::enqueue). A message that comes with an upload completes it.
+    pub(crate) async fn enqueue_with_uploads(
+        &self,
+        messages: Vec<(Message, Option<Upload>)>,
+    ) -> Result<Vec<AckFuture>, Error> {
         self.publisher.enqueue_in_order(self.publisher.sealing.as_ref(), messages).await
     }
 
@@ -86,6 +95,11 @@ impl<P: Platform> Importer<P> {
     /// # }
     /// ```
     pub async fn enqueue_part(&self, part: Bytes) -> Result<AckFuture, Error> {
-        Ok(self.publisher.enqueue_part(part).await?.boxed())
+        self.enqueue_part_of(None, part).await
+    }
+
+    /// Like [`enqueue_part`](Self::enqueue_part), and tells the nodes to which upload the part belongs.
+    pub(crate) async fn enqueue_part_of(&self, upload: Option<Upload>, part: Bytes) -> Result<AckFuture, Error> {
+        Ok(self.publisher.enqueue_part_of(upload, part).await?.boxed())
     }
 }

@@ -352,9 +352,9 @@ impl Publisher {
     pub(crate) async fn enqueue_in_order(
         &self,
         sealing: Option<&SealingStage>,
-        messages: Vec<Message>,
+        messages: Vec<impl Into<Outgoing>>,
     ) -> Result<Vec<AckFuture>, Error> {
-        let messages = messages.into_iter().map(Outgoing::from).collect();
+        let messages = messages.into_iter().map(Into::into).collect();
         let answers = self.submit_with_sealing_stage(sealing, messages, &Series::default()).await?;
         if sealing.is_none() {
             return Ok(answers);

@@ -42,7 +42,7 @@ struct UploadState {
 
 impl UploadState {
     fn position(&self) -> v1::Upload {
-        v1::Upload { id: self.id, parts: self.parts.load(Ordering::Relaxed) }
+        v1::Upload { id: self.id, parts: self.parts.load(Ordering::Relaxed), resumable: false }
     }
 
     async fn change(&self, action: Action) -> Result<(), Error> {
