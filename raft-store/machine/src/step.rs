@@ -1,7 +1,8 @@
 //! The context in which the command handlers apply one log entry.
 
 use unibus_proto::feature::{
-    GAPS_LEVEL, JOBS_LEVEL, KEYRINGS_LEVEL, LEASES_LEVEL, UPLOADS_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL,
+    DURATIONS_LEVEL, GAPS_LEVEL, JOBS_LEVEL, KEYRINGS_LEVEL, LEASES_LEVEL, UPLOADS_LEVEL, WIPES_LEVEL,
+    WORK_QUEUES_LEVEL,
 };
 use unibus_proto::id::{ClusterId, GroupId};
 use unibus_proto::log;
@@ -84,6 +85,11 @@ impl<'a, R: Rows> Step<'a, R> {
         self.group.feature_level >= UPLOADS_LEVEL
     }
 
+    /// Returns whether all durations in this shard follow log time, whatever the clocks say.
+    pub(crate) fn has_durations_level(&self) -> bool {
+        self.group.feature_level >= DURATIONS_LEVEL
+    }
+
     /// Records that the shard may have been unable to commit since its previous entry. Consumers extend their leases by
     /// that time when they are next read.
     pub(crate) fn record_outage(&mut self) {
@@ -98,11 +104,16 @@ impl<'a, R: Rows> Step<'a, R> {
         self.group.feature_level >= WIPES_LEVEL
     }
 
-    /// Returns the time against which ages and expiries are measured, in milliseconds. This is normally log time. While
+    /// Returns the time against which the ages of stored data are measured, in milliseconds. This is normally log time. While
     /// log time may be ahead of the nodes' clocks, it is the time on which most clocks agree. Only ticks carry that
     /// time, so other log entries then get 0, and expire nothing.
     pub(crate) fn expiry_clock_ms(&self) -> u64 {
         if self.group.time_in_doubt { self.agreed_ms } else { self.now() }
+    }
+
+    /// Returns the time by which a message's time to live ends, in milliseconds.
+    pub(crate) fn ttl_clock_ms(&self) -> u64 {
+        if self.has_durations_level() { self.now() } else { self.expiry_clock_ms() }
     }
 
     /// Records whether a tick suspects that log time is ahead of the nodes' clocks (`in_doubt`). Also takes the tick's

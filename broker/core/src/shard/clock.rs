@@ -43,6 +43,8 @@ struct LogClockState {
     is_certain: bool,
     /// The group's log time (the timestamp for log entries) at the moment when it was last moved forward.
     log: Reading,
+    /// The timestamp of the last applied entry that this clock has seen.
+    applied_ms: u64,
 }
 
 impl LogClock {
@@ -80,26 +82,42 @@ impl LogClock {
         known.is_certain = true;
     }
 
-    /// Advances the clock for log timestamps to `log_ms`, such as the timestamp of an applied entry, unless the clock
-    /// is already later.
-    pub fn follow(&self, now: Duration, log_ms: u64) {
+    /// Advances the clock for log timestamps to `applied_ms`, the timestamp of the last applied entry.
+    ///
+    /// The clock goes back if a new entry is far behind it. A leader that has restarted continues from the last entry,
+    /// and all durations would jump to their end if a node that has counted on took over.
+    pub fn follow(&self, now: Duration, applied_ms: u64) {
         let mut known = self.lock_state();
-        if log_ms > extrapolate_slowed(known.log, now) {
-            known.log = Reading { ms: log_ms, at: now };
+        let own_ms = extrapolate_slowed(known.log, now);
+        let is_new = std::mem::replace(&mut known.applied_ms, applied_ms) != applied_ms;
+        if applied_ms > own_ms || is_new && doubt(own_ms, applied_ms) > 0 {
+            known.log = Reading { ms: applied_ms, at: now };
         }
     }
 
     /// Returns the timestamp for the next log entry, from the leader's wall clock `own_ms` and the time that most
     /// clocks agree on. Timestamps never decrease.
     pub fn stamp(&self, now: Duration, own_ms: u64, agreed_ms: u64) -> u64 {
-        self.follow(now, corrected(own_ms, agreed_ms));
-        extrapolate_slowed(self.lock_state().log, now)
+        let mut known = self.lock_state();
+        let ms = corrected(own_ms, agreed_ms);
+        if ms > extrapolate_slowed(known.log, now) {
+            known.log = Reading { ms, at: now };
+        }
+        extrapolate_slowed(known.log, now)
     }
 
     /// Estimates the group's log time, the timestamp for log entries, at `now` (time since boot), in Unix milliseconds.
     pub fn estimate(&self, now: Duration) -> u64 {
         let known = self.lock_state();
         extrapolate_slowed(known.log, now).max(known.agreed.map_or(0, |agreed| agreed.carried_to(now)))
+    }
+
+    /// Returns a log time that the group has certainly reached at `now`, within the tolerated skew. While log time is
+    /// ahead, only its leader knows how far it has advanced since the last applied entry, which has `applied_ms`.
+    pub fn reached(&self, now: Duration, applied_ms: u64) -> u64 {
+        let estimate_ms = self.estimate(now);
+        let agreed_ms = self.lock_state().agreed.map_or(0, |agreed| agreed.carried_to(now));
+        applied_ms.max(if doubt(estimate_ms, agreed_ms) > 0 { agreed_ms } else { estimate_ms })
     }
 
     fn lock_state(&self) -> MutexGuard<'_, LogClockState> {
@@ -248,6 +266,19 @@ mod tests {
         }
         assert!(doubt(NOON + HOUR, NOON) == HOUR && doubt(NOON + 1_500, NOON) == 0 && doubt(NOON, NOON + HOUR) == 0);
         assert_eq!(stamp(&clock, 9 * HOUR, [0, 0, 0]), 9 * HOUR);
+    }
+
+    #[test]
+    fn log_time_that_is_ahead_goes_back_to_that_of_a_restarted_leader() {
+        let clock = LogClock::default();
+        clock.agree(at(0), vec![Some(NOON); 3]);
+        clock.follow(at(0), NOON + HOUR);
+        clock.follow(at(80_000), NOON + HOUR);
+        assert_eq!(clock.estimate(at(80_000)), NOON + HOUR + 70_000);
+        assert_eq!(clock.reached(at(80_000), NOON + HOUR), NOON + HOUR);
+
+        clock.follow(at(80_000), NOON + HOUR + 1);
+        assert_eq!(stamp(&clock, 88_000, [0, 0, 0]), HOUR + 7_001);
     }
 
     #[test]

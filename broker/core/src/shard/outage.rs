@@ -1,7 +1,8 @@
 //! Tells a shard's log when the shard may have been unable to commit, so that this time uses up no lease of a job.
 //!
 //! A leader knows only its own time in office. It therefore counts as an outage all time between the last entry and the
-//! moment from which it has led without a break, with a majority that answers.
+//! moment from which it has led without a break, with a majority that answers. A jump of log time, as when
+//! the clocks are corrected, counts as a break too.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use unibus_proto::id::GroupId;
 use unibus_proto::log::Proposal;
 use unibus_raft_store::env::{Env, pause};
 
-use super::Shards;
+use super::{Shards, clock};
 
 /// Interval at which a leader without proposals checks that it can still commit.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,6 +33,16 @@ struct UnbrokenTime {
     since_ms: u64,
     /// The time since boot of the last check.
     checked_at: Duration,
+    /// The log time of the last check.
+    checked_ms: u64,
+}
+
+impl UnbrokenTime {
+    /// Returns whether neither the node has stood still nor log time has jumped since the last check.
+    fn lasts_until(&self, checked_at: Duration, now_ms: u64) -> bool {
+        let distance = checked_at.saturating_sub(self.checked_at);
+        distance <= CHECK_DISTANCE_MAX && clock::doubt(now_ms, self.checked_ms + distance.as_millis() as u64) == 0
+    }
 }
 
 impl Uptime {
@@ -39,10 +50,9 @@ impl Uptime {
     /// cannot commit now.
     fn record_check(&self, checked_at: Duration, now_ms: u64, can_commit: bool) -> u64 {
         let mut known = self.0.lock();
-        let unbroken =
-            known.filter(|known| can_commit && checked_at.saturating_sub(known.checked_at) <= CHECK_DISTANCE_MAX);
+        let unbroken = known.filter(|known| can_commit && known.lasts_until(checked_at, now_ms));
         let since_ms = unbroken.map_or(now_ms, |known| known.since_ms);
-        *known = can_commit.then_some(UnbrokenTime { since_ms, checked_at });
+        *known = can_commit.then_some(UnbrokenTime { since_ms, checked_at, checked_ms: now_ms });
         since_ms
     }
 }
@@ -94,5 +104,6 @@ mod tests {
         assert_eq!([check(1, true), check(2, true), check(4, true)], [1_000; 3]);
         assert_eq!([check(5, false), check(6, false), check(7, true), check(8, true)], [5_000, 6_000, 7_000, 7_000]);
         assert_eq!([check(40, true), check(41, true)], [40_000; 2]);
+        assert_eq!(uptime.record_check(Duration::from_secs(42), 600_000, true), 600_000, "log time has jumped");
     }
 }

@@ -125,7 +125,7 @@ impl<E: Env> Shards<E> {
             return Ok(BTreeSet::new());
         }
         let mut lifetimes = self.group(group)?.view(|machine| machine.due_lifetimes(log_ms, agreed_ms));
-        lifetimes.retain(|(_, lifetime_ms)| self.check_clocks_allow_lifetime(group, *lifetime_ms).is_err());
+        lifetimes.retain(|(_, lifetime_ms)| self.check_clocks_allow_duration(group, *lifetime_ms).is_err());
         Ok(lifetimes.into_iter().map(|(device, _)| device).collect())
     }
 

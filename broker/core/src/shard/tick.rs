@@ -6,7 +6,7 @@ use std::time::Duration;
 use prost::Message;
 use unibus_machine::{Machine, Rows};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{SEGMENT_CUTS_LEVEL, TIME_DOUBT_LEVEL};
+use unibus_proto::feature::{DURATIONS_LEVEL, SEGMENT_CUTS_LEVEL, TIME_DOUBT_LEVEL};
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{Proposal, SegmentSealed, Tick, WipeBegin, proposal::Command};
 use unibus_raft_store::env::{Clock, Env, pause, timeout};
@@ -58,14 +58,19 @@ impl<E: Env> Shards<E> {
     /// Proposes a `Tick` command that deletes a group's expired data, if any is due. Returns true if more may be due.
     ///
     /// Ages are measured by the clock of the log's timestamps. While that clock is ahead, the time on which most nodes'
-    /// clocks agree is used instead.
+    /// clocks agree is used instead. A time to live always follows the log's timestamps.
     async fn propose_expiry_tick(&self, group: GroupId) -> Result<bool, Failure> {
         let replica = self.group(group)?;
         let Some(agreed) = self.agreed_ms(group)? else { return Ok(false) };
         let (row, due) = replica.view(|machine| (machine.group_row(), machine.next_deadline()));
         let in_doubt = clock::doubt(row.at_ms, agreed) > 0;
-        let now = if in_doubt { agreed } else { self.stamp(group)? };
-        if due.is_none_or(|due| now < due) && in_doubt == row.time_in_doubt {
+        let log_ms = self.stamp(group)?;
+        let now = if in_doubt { agreed } else { log_ms };
+        let expiry_ms = replica.view(|machine| machine.next_message_expiry_ms());
+        if in_doubt && row.feature_level >= DURATIONS_LEVEL && expiry_ms.is_some_and(|due| due <= log_ms) {
+            // The tick will carry the agreed time, so another entry must advance log time.
+            self.propose_nothing(group).await?;
+        } else if due.is_none_or(|due| now < due) && in_doubt == row.time_in_doubt {
             return Ok(false);
         }
         if !in_doubt {

@@ -14,9 +14,9 @@ use crate::failure::Failure;
 /// Retry delay suggested to clients until the clocks of the other nodes are known. The nodes are asked ten times a
 /// second.
 const UNKNOWN_CLOCKS_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// While the nodes' clocks disagree, a write is accepted only if it can expire early by at most its lifetime divided by
+/// While the nodes' clocks disagree, a duration is accepted only if they differ by at most that duration divided by
 /// this number. A room that keeps messages for a week then stays writable with clocks that are an hour apart.
-const EARLY_EXPIRY_DIVISOR: u64 = 100;
+const DURATION_ERROR_DIVISOR: u64 = 100;
 
 impl<E: Env> Shards<E> {
     /// Returns the timestamp, in Unix milliseconds, for the next log entry of a group that this node leads. Fails with
@@ -43,6 +43,12 @@ impl<E: Env> Shards<E> {
     /// due times use this time instead of the node's own clock.
     pub fn log_time_now(&self, group: GroupId) -> u64 {
         self.slot(group).map_or(0, |slot| slot.clock.estimate(self.inner.env.clock().since_boot()))
+    }
+
+    /// Returns the log time by which this node decides whether a message has expired, in Unix milliseconds.
+    pub(crate) fn expiry_clock_ms(&self, group: GroupId) -> u64 {
+        let Ok(slot) = self.slot(group) else { return 0 };
+        slot.clock.reached(self.since_boot(), slot.group.view(|machine| machine.log_time()))
     }
 
     /// Returns the current time in Unix milliseconds: this node's wall clock, clamped to within the tolerated skew of
@@ -91,11 +97,12 @@ impl<E: Env> Shards<E> {
         self.slot(group).ok()?.clock.certain_agreed_ms(self.since_boot())
     }
 
-    /// Refuses a write that expires after `lifetime_ms` (0 = never) if the nodes' clocks disagree so much that it could
-    /// expire noticeably early.
-    pub(crate) fn check_clocks_allow_lifetime(&self, group: GroupId, lifetime_ms: u64) -> Result<(), Failure> {
-        if lifetime_ms == 0 || self.is_log_time_certain(group)? {
-            return Ok(());
+    /// Refuses a write that expires or fires after `duration_ms` (0 = never) if the nodes' clocks disagree by a
+    /// noticeable part of it. Otherwise returns the milliseconds to add, so that the duration begins at the latest of
+    /// the clocks and cannot end early.
+    pub(crate) fn check_clocks_allow_duration(&self, group: GroupId, duration_ms: u64) -> Result<u64, Failure> {
+        if duration_ms == 0 || self.is_log_time_certain(group)? {
+            return Ok(0);
         }
         let clocks = self.voter_clocks_ms(group, Peers::clock_of)?;
         if clock::ceiling(&clocks).is_none() {
@@ -110,13 +117,13 @@ impl<E: Env> Shards<E> {
         let earliest_ms = clocks.iter().flatten().copied().min().unwrap_or(0);
         let latest_ms = clocks.iter().flatten().copied().max().unwrap_or(0);
         let log_ms = self.group(group)?.view(|machine| machine.log_time());
-        let lag_ms = latest_ms.saturating_sub(earliest_ms.max(log_ms));
-        if lag_ms <= (lifetime_ms / EARLY_EXPIRY_DIVISOR).max(clock::DOUBT_MS) {
-            return Ok(());
+        let lag_ms = clock::doubt(latest_ms, earliest_ms.max(log_ms));
+        if lag_ms <= duration_ms / DURATION_ERROR_DIVISOR {
+            return Ok(lag_ms);
         }
         let message = format!(
             "group {group}: the clocks of the running nodes differ by {} s, and no majority has agreed on the time since \
-             they started, so this write could expire early; nothing was written; correct the wrong clock or start the \
+             they started, so this write could expire or fire early; nothing was written; correct the wrong clock or start the \
              missing node (see `unibusctl status`)",
             (latest_ms - earliest_ms) / 1_000
         );

@@ -9,6 +9,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::row::{ExpiringRow, ExpiringRun, RoomRow};
 
 use super::skips;
+use crate::apply::Machine;
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::rows::{self, Rows};
 use crate::step::Step;
@@ -79,7 +80,7 @@ fn replace_runs<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<Expiring
 /// room.
 pub(crate) fn skip_expired_messages<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap<RoomId, Vec<Range<u64>>> {
     let mut expired = BTreeMap::<_, Vec<_>>::new();
-    let now_ms = step.expiry_clock_ms();
+    let now_ms = step.ttl_clock_ms();
     let (from, _) = range_of_kind(ordinal::EXPIRING);
     let to = [&[ordinal::EXPIRING], &now_ms.saturating_add(1).to_be_bytes()[..]].concat();
     for (key, value) in step.rows.scan(&from, &to, PAGES_PER_TICK_MAX) {
@@ -95,4 +96,13 @@ pub(crate) fn skip_expired_messages<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap
         replace_runs(step.rows, id, page, runs);
     }
     expired
+}
+
+impl<R: Rows> Machine<R> {
+    /// Returns the log time at which the next message expires, or `None` if no message has a time to live.
+    pub fn next_message_expiry_ms(&self) -> Option<u64> {
+        let (from, to) = range_of_kind(ordinal::EXPIRING);
+        let (key, _) = self.rows.scan(&from, &to, 1).pop()?;
+        if let Key::Expiring(due_ms, ..) = Key::parse(&key)? { Some(due_ms) } else { None }
+    }
 }

@@ -81,7 +81,7 @@ pub(super) fn begin_next_wipe<R: Rows>(step: &mut Step<'_, R>) -> u64 {
     }
     let before = step.group.wipes.unwrap_or_default();
     let asked = before.asked + 1;
-    let expired_ms = before.expired_ms.max(step.expiry_clock_ms());
+    let expired_ms = before.expired_ms.max(step.ttl_clock_ms());
     step.group.wipes = Some(Wipes { asked, below_segment: step.group.segment, expired_ms, deleted_ms: 0, ..before });
 
     // A file in which something has expired reports its next expiry when it is rewritten.

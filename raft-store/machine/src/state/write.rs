@@ -39,6 +39,8 @@ struct AuthorizedWrite {
     user: Handle,
     device: DeviceId,
     agreed_ms: u64,
+    /// The log time at which the entry's time to live or delay begins.
+    start_ms: u64,
 }
 
 pub(crate) fn apply_state_write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Result<CommandReply, Reject> {
@@ -56,7 +58,8 @@ pub(crate) fn apply_state_write<R: Rows>(step: &mut Step<'_, R>, command: StateW
     let (room, access) = authorize_room(step, id, &user)?;
     writer.as_ref().map_or(Ok(()), |writer| writer.check_capacity(&state))?;
 
-    let answer = AuthorizedWrite { request, room, access, user, device, agreed_ms: command.agreed_ms }
+    let start_ms = step.now().saturating_add(if step.has_durations_level() { command.lag_ms } else { 0 });
+    let answer = AuthorizedWrite { request, room, access, user, device, agreed_ms: command.agreed_ms, start_ms }
         .apply_unless_duplicate(step, &mut state);
     if let Some(writer) = writer {
         writer.remember(step, &mut state, answer.clone());
@@ -172,10 +175,10 @@ impl AuthorizedWrite {
             self.check_space(step, state, old.as_ref(), &new)?;
             new.due_ms = match new.terms().map_or(0, |terms| terms.ttl_ms) {
                 _ if kind == StateKind::Schedule => {
-                    schedule::first_due_ms(old.as_ref(), &new, step.now(), self.agreed_ms)?
+                    schedule::first_due_ms(old.as_ref(), &new, self.start_ms, self.agreed_ms)?
                 }
                 0 => 0,
-                ttl_ms => step.now().saturating_add(ttl_ms),
+                ttl_ms => self.start_ms.saturating_add(ttl_ms),
             };
             if kind == StateKind::Schedule {
                 schedule::start_fired_record(step, state.id, old.as_ref(), &new, self.agreed_ms);

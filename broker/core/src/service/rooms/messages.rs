@@ -147,10 +147,11 @@ impl<E: Env> Service<E> {
             self.enable_reply_checks(permit.shard).await?;
         }
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);
+        let mut ttl_ms = request.ttl_ms;
         if !is_question {
             let retention = permit.row.policy.and_then(|policy| policy.retention).unwrap_or_default();
-            self.shards().check_clocks_allow_lifetime(permit.shard, retention.max_age_ms)?;
-            self.shards().check_clocks_allow_lifetime(permit.shard, request.ttl_ms)?;
+            self.shards().check_clocks_allow_duration(permit.shard, retention.max_age_ms)?;
+            ttl_ms = ttl_ms.saturating_add(self.shards().check_clocks_allow_duration(permit.shard, ttl_ms)?);
         }
         let group = PublishGroup {
             room_id: request.room_id,
@@ -162,7 +163,7 @@ impl<E: Env> Service<E> {
             messages: request.messages,
             producers_max: if request.first_number == 1 { self.producers_max() } else { 0 },
             kept_ms: self.producer_kept_ms(request.kept_ms),
-            ttl_ms: request.ttl_ms,
+            ttl_ms,
         };
         let queued = match self.room_size_limit(&permit.row).filter(|_| !is_question) {
             Some(limit) => self.publish_within_quota(limit, permit, group, spans)?.boxed().left_future(),
@@ -258,14 +259,6 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// Returns the current time for deciding whether a message of `shard` has expired, in Unix milliseconds. Returns 0
-    /// while the timestamps in the shard's log are ahead of most clocks, so that no message expires early.
-    pub(in crate::service) fn expiry_clock_ms(&self, shard: GroupId) -> u64 {
-        let Ok(replica) = self.shards().group(shard) else { return 0 };
-        let is_in_doubt = replica.view(|machine| machine.group_row().time_in_doubt);
-        if is_in_doubt { 0 } else { self.shards().log_time_now(shard) }
-    }
-
     /// Reads consecutive entries of a room, starting at the sequence `from`; the result is empty at the end of the
     /// timeline. An expired message is returned without its content, even if it has already been deleted.
     pub(in crate::service) async fn read_timeline(
@@ -279,7 +272,7 @@ impl<E: Env> Service<E> {
         let replica = self.shards().group(shard)?;
         match replica.read_timeline(room, Sequence(from), bytes_max, count_max).await {
             Ok(mut deliveries) => {
-                let now_ms = self.expiry_clock_ms(shard);
+                let now_ms = self.shards().expiry_clock_ms(shard);
                 for stored in &mut deliveries {
                     if (1..=now_ms).contains(&expires_ms(&stored.bytes)) {
                         stored.bytes = expired(&stored.bytes)

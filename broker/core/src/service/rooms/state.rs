@@ -10,10 +10,11 @@ use unibus_proto::limits::{LOCK_TTL_MIN, PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MA
 use unibus_proto::log::{LockRenew, StateWrite, proposal::Command, reply::Reply};
 use unibus_proto::row::ShardState;
 use unibus_proto::signed::stand_in_device;
+use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
     DeviceBundle, FindMissingWrapsRequest, FindMissingWrapsResponse, GetStateRequest, GetStateResponse,
     ListStateRequest, ListStateResponse, MissingWraps, RenewLockRequest, RenewLockResponse, StateEntry, StateKind,
-    UserStatus, WatchStateRequest, WatchStateResponse, WriteStateRequest, WriteStateResponse,
+    StateTerms, UserStatus, WatchStateRequest, WatchStateResponse, WriteStateRequest, WriteStateResponse,
 };
 use unibus_raft_store::env::{Env, timeout};
 use unibus_raft_store::{GroupMachine, mutants};
@@ -51,7 +52,7 @@ impl<E: Env> Service<E> {
         self.apply_rate_limit(user, std::slice::from_ref(&request)).await?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
         let terms = request.content.as_ref().and_then(|content| content.terms.as_ref());
-        self.shards().check_clocks_allow_lifetime(shard, terms.map_or(0, |terms| terms.ttl_ms))?;
+        let lag_ms = self.shards().check_clocks_allow_duration(shard, terms.map_or(0, duration_ms_of))?;
         if request.id.is_some() {
             let permit =
                 self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
@@ -60,8 +61,13 @@ impl<E: Env> Service<E> {
 
         let room = RoomId::from_bytes(&request.room_id)?;
         let agreed_ms = if request.kind() == StateKind::Schedule { self.now_ms() } else { 0 };
-        let write =
-            StateWrite { request: Some(request), user: user.to_string(), device_id: device.to_bytes(), agreed_ms };
+        let write = StateWrite {
+            request: Some(request),
+            user: user.to_string(),
+            device_id: device.to_bytes(),
+            agreed_ms,
+            lag_ms,
+        };
         let written = self.shards().propose(shard, Command::StateWrite(write)).await;
         let (_, Reply::State(answer)) = written.map_err(|failure| self.advise_if_no_admin(shard, room, failure))?
         else {
@@ -80,7 +86,7 @@ impl<E: Env> Service<E> {
         let lock = request.fence.as_ref().map_or("", |fence| &fence.lock);
         StateKind::Lock.check_name(lock).map_err(Failure::invalid)?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
-        self.shards().check_clocks_allow_lifetime(shard, LOCK_TTL_MIN.as_millis() as u64)?;
+        self.shards().check_clocks_allow_duration(shard, LOCK_TTL_MIN.as_millis() as u64)?;
         let renew = LockRenew { request: Some(request), user: user.to_string() };
         match self.shards().propose(shard, Command::LockRenew(renew)).await? {
             (_, Reply::Lock(answer)) => Ok(answer),
@@ -308,4 +314,12 @@ fn unexpected_reply_failure(command: &str) -> Failure {
         ErrorCode::Internal,
         format!("internal error: {command} got the reply of another command; please report this bug"),
     )
+}
+
+/// Returns the time to live of a key or lock, or the delay of a message, in milliseconds. Returns 0 if there is none.
+fn duration_ms_of(terms: &StateTerms) -> u64 {
+    match terms.timetable.as_ref().and_then(|timetable| timetable.times.as_ref()) {
+        Some(Times::AfterMs(delay_ms)) => *delay_ms,
+        _ => terms.ttl_ms,
+    }
 }
