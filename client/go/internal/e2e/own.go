@@ -29,6 +29,8 @@ type ownKeyring struct {
 	comparedMs uint64
 	// removals is the count that the room had before its readers were verified.
 	removals uint64
+	// isForSchedule is true if the keyring encrypts only one schedule, which has its own daily limit.
+	isForSchedule bool
 }
 
 // newOwnKeyring verifies the readers of a room, and derives this device's keyring for its messages or its state.
@@ -69,7 +71,7 @@ func (o *ownKeyring) storeForSchedule(ctx context.Context, name string, body []b
 		return nil, err
 	}
 
-	err = (&ownKeyring{keys: o.keys, audience: o.audience, ring: ring}).put(ctx)
+	err = (&ownKeyring{keys: o.keys, audience: o.audience, ring: ring, isForSchedule: true}).put(ctx)
 	if errors.Is(err, fault.QuotaExceeded) {
 		const remedy = "each schedule needs a keyring of its own, unless the room shares its history"
 		return nil, fault.Advise(fault.Of(err), remedy)
@@ -87,10 +89,11 @@ func (o *ownKeyring) put(ctx context.Context) error {
 	for {
 		count := min(len(rest), wrapsPerRequest)
 		_, err := v1.NewKeyringServiceClient(o.keys.conn).PutKeyring(ctx, &v1.PutKeyringRequest{
-			Keyring: o.ring.document,
-			Actor:   o.keys.proof,
-			Wraps:   o.keys.wraps(o.ring, rest[:count]),
-			HasMore: count < len(rest),
+			Keyring:       o.ring.document,
+			Actor:         o.keys.proof,
+			Wraps:         o.keys.wraps(o.ring, rest[:count]),
+			HasMore:       count < len(rest),
+			IsForSchedule: o.isForSchedule,
 		})
 		if rest = rest[count:]; err != nil || len(rest) == 0 {
 			return err

@@ -83,7 +83,7 @@ impl Scene {
             Signed::sign(CLUSTER, &Keyring { terms: Some(terms), check: vec![1; 32].into() }, &[&writer.device_key]);
         let id = signed.payload_hash();
         let wraps = vec![wrap(id, &self.bob, "good")];
-        (id, PutKeyringRequest { keyring: Some(signed), actor: Some(writer.proof()), wraps, has_more: false })
+        (id, PutKeyringRequest { keyring: Some(signed), actor: Some(writer.proof()), wraps, ..Default::default() })
     }
 
     /// Stores a keyring of Alice.

@@ -15,7 +15,7 @@ mod views;
 use bytes::Bytes;
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::STATE_LEVEL;
+use unibus_proto::feature::{KEYRING_QUOTAS_LEVEL, STATE_LEVEL};
 use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
 use unibus_proto::limits::{KEYRING_BYTES_MAX, KEYRINGS_PER_DAY_MAX, WRAP_BYTES_MAX, WRAPS_PER_REQUEST_MAX};
 use unibus_proto::log::WrapsAdd;
@@ -128,7 +128,7 @@ pub(crate) fn put_keyring<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringReques
     let mut row = match rows::get(step.rows, &place) {
         Some(row) => row,
         None => {
-            charge_new_keyring(&mut writer, step.now(), &keyring)?;
+            charge_new_keyring(step, &mut writer, &keyring, put.is_for_schedule)?;
             collect::schedule_keyring_check(step, keyring.room, keyring.id);
             KeyringRow { keyring: Some(signed), actor: Some(actor), ..KeyringRow::default() }
         }
@@ -194,15 +194,25 @@ fn authorize_room<R: Rows>(
     Ok((room, access))
 }
 
-/// Counts a new keyring against its user's quota.
-fn charge_new_keyring(writer: &mut WriterRow, now_ms: u64, keyring: &VerifiedKeyring) -> Result<(), Reject> {
-    let today = now_ms / DAY_MS;
-    if writer.day != today {
-        writer.day = today;
-        writer.keyrings = 0;
+/// Counts a new keyring against its user's quota. Each use has its own, so that delayed messages, which need many
+/// keyrings, cannot stop other writes.
+fn charge_new_keyring<R: Rows>(
+    step: &Step<'_, R>,
+    writer: &mut WriterRow,
+    keyring: &VerifiedKeyring,
+    is_for_schedule: bool,
+) -> Result<(), Reject> {
+    let day = step.now() / DAY_MS;
+    if writer.day != day {
+        *writer = WriterRow { day, newest: std::mem::take(&mut writer.newest), ..WriterRow::default() };
     }
-    writer.keyrings += 1;
-    require(writer.keyrings <= KEYRINGS_PER_DAY_MAX, || {
+    let count = match step.group.feature_level >= KEYRING_QUOTAS_LEVEL && keyring.terms.is_for_state {
+        true if is_for_schedule => &mut writer.schedule_keyrings,
+        true => &mut writer.state_keyrings,
+        false => &mut writer.keyrings,
+    };
+    *count += 1;
+    require(*count <= KEYRINGS_PER_DAY_MAX, || {
         let message = format!(
             "store a keyring: {} has reached the limit of {KEYRINGS_PER_DAY_MAX} new keyrings a day in room {}; publish \
              as another user, or wait until midnight UTC",
