@@ -9,8 +9,10 @@
 //! be invalid. A room's *cut* is the first sequence that it assigns afterwards. The room records the cut when it stores
 //! that entry, because retention may delete the entry before a client asks.
 
-use unibus_proto::feature::RESTORES_LEVEL;
+use unibus_proto::feature::{RESTORES_LEVEL, ROLLBACKS_LEVEL};
+use unibus_proto::id::RoomId;
 use unibus_proto::log::{FeatureLevel, Recovery, RestoreNoticePut};
+use unibus_proto::position::DatedHistory;
 use unibus_proto::row::{GroupRow, RestoreRow, RoomCut, RoomRow};
 use unibus_proto::v1::{Position, Reject, RestoreNotice};
 
@@ -21,6 +23,7 @@ use crate::meta::cluster;
 use crate::meta::grant;
 use crate::meta::node;
 use crate::mutants;
+use crate::room::rollback;
 use crate::rows::Rows;
 use crate::state;
 use crate::step::{CommandReply, Step, done};
@@ -118,6 +121,16 @@ pub(crate) fn was_restored_since(group: &GroupRow, history: Option<u64>) -> bool
     group.feature_level >= RESTORES_LEVEL && history.is_some_and(|history| history != current_history_id(group))
 }
 
+/// Returns the plain history that a client's `history` stands for. If it is dated and of an unknown restore, returns its
+/// time, which is no known history either.
+fn plain_history(group: &GroupRow, history: u64) -> u64 {
+    let known = || group.restores.iter().rev().map(|restore| restore.history).chain(0..=group.recoveries);
+    let Some(dated) = DatedHistory::from_number(history).filter(|_| known().all(|plain| plain != history)) else {
+        return history;
+    };
+    known().find(|plain| dated.is_of(*plain)).unwrap_or(dated.time_ms())
+}
+
 fn is_history_unknown(group: &GroupRow, history: u64) -> bool {
     // Before level 9, a room reported the number of restores as its history.
     let is_time = history > group.recoveries;
@@ -142,11 +155,24 @@ fn first_reused_sequence(group: &GroupRow, room: &RoomRow, end: u64, history: u6
     Some(room.cuts.iter().find(|cut| cut.restore_ms >= cut_ms).map_or(end, |cut| cut.sequence))
 }
 
-/// Returns whether `position` certainly still names the entry that the client read, although a restore can reuse
-/// sequences. `end` is the first sequence that has not been passed to [`record_first_entry_after_restore`] yet.
-pub(crate) fn is_position_valid(group: &GroupRow, room: &RoomRow, end: u64, position: &Position) -> bool {
-    !is_history_unknown(group, position.history)
-        && first_reused_sequence(group, room, end, position.history).is_none_or(|cut| position.sequence < cut)
+/// Returns whether `position` certainly still names the entry that the client read, although a restore or a rollback can
+/// reuse sequences. `end` is the first sequence that has not been passed to [`record_first_entry_after_restore`] yet.
+pub(crate) fn is_position_valid<R: Rows>(
+    step: &Step<'_, R>,
+    (id, room): (RoomId, &RoomRow),
+    end: u64,
+    position: &Position,
+) -> bool {
+    let group = &step.group;
+    let dated = DatedHistory::from_number(position.history).filter(|_| group.feature_level >= ROLLBACKS_LEVEL);
+    let history = if dated.is_some() { plain_history(group, position.history) } else { position.history };
+    let is_rolled_back = |dated: DatedHistory| {
+        let known_end = position.sequence.saturating_add(1);
+        known_end > end || rollback::first_lost_sequence(step.rows, (id, room), known_end, dated.time_ms()).is_some()
+    };
+    !is_history_unknown(group, history)
+        && first_reused_sequence(group, room, end, history).is_none_or(|cut| position.sequence < cut)
+        && !dated.is_some_and(is_rolled_back)
 }
 
 impl<R: Rows> Machine<R> {
@@ -167,14 +193,16 @@ impl<R: Rows> Machine<R> {
     /// restore. `history` is the id of the last restore that the client knows. Returns `None` if there was no restore
     /// since. Call it only on a shard.
     pub fn cut(&self, room: &RoomRow, history: u64) -> Option<u64> {
-        first_reused_sequence(&self.group_row(), room, room.next_sequence, history)
+        let group = self.group_row();
+        first_reused_sequence(&group, room, room.next_sequence, plain_history(&group, history))
     }
 
     /// Returns whether `history` is the id of a restore that this Raft group has no record of. That happens if the
     /// cluster was later restored again from an older backup. In that case, even the entries below the [first reused
     /// sequence](Self::cut) may differ from those that the client read.
     pub fn is_history_unknown(&self, history: u64) -> bool {
-        is_history_unknown(&self.group_row(), history)
+        let group = self.group_row();
+        is_history_unknown(&group, plain_history(&group, history))
     }
 
     /// Returns the signed notices that confirm the cluster's restores to clients, oldest first. Call it only on the

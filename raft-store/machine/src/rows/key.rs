@@ -71,6 +71,7 @@
 //! | 74 | StateDue: clock, time, room id, kind, name | empty: a deadline of state; see `state/due.rs` | shard |
 //! | 75 | LockPauses: subject | `LockPausesRow`: the locks that were held in its removed rooms | shard |
 //! | 76 | Fired: room id, name | `FiredRow`: the occurrences that a repeating schedule has fired | shard |
+//! | 77 | SkippedRevisions: their end | `SkippedRevisionsRow`: the revisions that an outage has left out | shard |
 //! | 128 | Root | `ClusterRoot`; none until there is one | meta |
 //! | 129 | Certificates: fingerprints of key and root | `CertificatesRow` | meta |
 //!
@@ -229,6 +230,8 @@ pub enum Key<'a> {
     LockPauses(&'a str),
     /// The times at which a repeating schedule has already fired, by room and name.
     Fired(RoomId, &'a str),
+    /// A range of revisions that the shard has not given out because of an outage, by the revision after it.
+    SkippedRevisions(u64),
     /// The cluster's root of trust.
     Root,
     /// The certificates of a user key under one root of trust. The fields are the fingerprints of the key and the root.
@@ -306,6 +309,7 @@ pub mod ordinal {
     pub const STATE_DUE: u8 = 74;
     pub const LOCK_PAUSES: u8 = 75;
     pub const FIRED: u8 = 76;
+    pub const SKIPPED_REVISIONS: u8 = 77;
     pub const ROOT: u8 = 128;
     pub const CERTIFICATES: u8 = 129;
 }
@@ -383,6 +387,7 @@ impl<'a> Key<'a> {
             Self::StateWriter(..) => ordinal::STATE_WRITER,
             Self::StateDue(..) => ordinal::STATE_DUE,
             Self::LockPauses(_) => ordinal::LOCK_PAUSES,
+            Self::SkippedRevisions(_) => ordinal::SKIPPED_REVISIONS,
             Self::Fired(..) => ordinal::FIRED,
         }
     }
@@ -439,7 +444,7 @@ impl<'a> Key<'a> {
             Self::BackedUpKey(name, version, session) => {
                 [head, name.as_bytes(), &[0], &number(version), &session].concat()
             }
-            Self::Segment(at) | Self::Audit(at) => [head, &number(at)].concat(),
+            Self::Segment(at) | Self::Audit(at) | Self::SkippedRevisions(at) => [head, &number(at)].concat(),
             Self::Answers(room, producer, page) => [head, &room.0, &producer.0, &number(page)].concat(),
             Self::RetentionDue(at, room) | Self::IdsDue(at, room) => [head, &number(at), &room.0].concat(),
             Self::MessageId(room, hash) => [head, &room.0, &hash].concat(),
@@ -564,6 +569,7 @@ impl<'a> Key<'a> {
                 Self::StateDue(rest.byte()?, rest.number()?, RoomId(rest.array()?), rest.byte()?, rest.name()?)
             }
             ordinal::LOCK_PAUSES => Self::LockPauses(rest.name()?),
+            ordinal::SKIPPED_REVISIONS => Self::SkippedRevisions(rest.number()?),
             ordinal::FIRED => Self::Fired(RoomId(rest.array()?), rest.name()?),
             _ => return None,
         };

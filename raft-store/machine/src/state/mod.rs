@@ -22,7 +22,7 @@ use prost::Message;
 use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::log::Recovery;
-use unibus_proto::row::{GroupRow, RoomStateRow, StateSize};
+use unibus_proto::row::{GroupRow, RoomStateRow, SkippedRevisionsRow, StateSize};
 use unibus_proto::v1::{Reject, StateEntry, StateKind};
 
 pub(crate) use check::check_invariants;
@@ -35,7 +35,7 @@ use crate::deletion::wipe;
 use crate::e2e::keyring;
 use crate::event::Event;
 use crate::fields::{invalid, require};
-use crate::key::{Key, ordinal, range_of_room};
+use crate::key::{Key, ordinal, range_of_kind, range_of_room};
 use crate::mutants;
 use crate::room::retention::DeletionBudget;
 use crate::rows::{self, Rows};
@@ -60,6 +60,25 @@ fn revision_at_last_restore(group: &GroupRow) -> u64 {
 /// Returns the shard's current revision. All its changes so far have this revision or a lower one.
 fn current_revision(group: &GroupRow) -> u64 {
     group.state.map_or(0, |state| state.revision).max(revision_at_last_restore(group))
+}
+
+/// Before the first change after an outage, records which revisions the outage has left out. If all disks were rolled back
+/// during it, the lost changes had those revisions.
+fn record_skipped_revisions<R: Rows>(step: &mut Step<'_, R>) {
+    let after = current_revision(&step.group);
+    // A watcher may begin just before the first new revision.
+    let end = revision_at(step.group.outage_ended_ms).saturating_sub(1);
+    if after.saturating_add(1) < end {
+        rows::put(step.rows, &Key::SkippedRevisions(end), &SkippedRevisionsRow { after });
+    }
+}
+
+/// Returns whether an outage has left `revision` out.
+fn is_skipped_revision<R: Rows>(rows: &R, revision: u64) -> bool {
+    let from = Key::SkippedRevisions(revision.saturating_add(1)).encode();
+    let (_, to) = range_of_kind(ordinal::SKIPPED_REVISIONS);
+    let next = rows.scan(&from, &to, 1).pop();
+    next.is_some_and(|(key, value)| rows::decode::<SkippedRevisionsRow>(&key, value).after < revision)
 }
 
 /// After a restore, raises the shard's revision above any revision that the restore may have lost.
@@ -179,6 +198,7 @@ impl RoomState {
     /// Replaces `old` with `new`, records the change for watchers, and returns its revision. If `new` has no content,
     /// the entry is removed.
     fn record_change<R: Rows>(&mut self, step: &mut Step<'_, R>, old: Option<&StateEntry>, mut new: StateEntry) -> u64 {
+        record_skipped_revisions(step);
         let revision = current_revision(&step.group).saturating_add(1).max(revision_at(step.now()));
         step.group.state.get_or_insert_default().revision = revision;
         new.revision = revision;

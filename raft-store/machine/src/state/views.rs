@@ -9,7 +9,10 @@ use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::row::ChangesRow;
 use unibus_proto::v1::{GetStateResponse, ListStateResponse, StateEntry, StateKind, WatchStateResponse};
 
-use super::{RoomState, current_revision, entry_key, history, is_expired, revision_at, revision_at_last_restore};
+use super::{
+    RoomState, current_revision, entry_key, history, is_expired, is_skipped_revision, revision_at,
+    revision_at_last_restore,
+};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
@@ -67,7 +70,9 @@ impl<R: Rows> Machine<R> {
         let mut answer =
             WatchStateResponse { position: current_revision(&group).max(created), ..WatchStateResponse::default() };
         // A position from before the room's creation is that of an earlier room with the same subject.
-        if after < floor || after > answer.position || (1..created).contains(&after) {
+        let is_of_earlier_room = (1..created).contains(&after);
+        let is_lost = after > answer.position || after != created && is_skipped_revision(&self.rows, after);
+        if after < floor || is_of_earlier_room || is_lost {
             return WatchStateResponse { is_reset: true, ..answer };
         }
 

@@ -245,6 +245,7 @@ impl<E: Env> Service<E> {
         Ok(SignInResponse {
             token: Some(Token { claims: Some(claims) }),
             topology: self.topology().encode_to_vec().into(),
+            feature_level: self.shards().feature_level(),
         })
     }
 

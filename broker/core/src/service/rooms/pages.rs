@@ -11,6 +11,7 @@ use unibus_proto::v1::{Delivery, FetchRangeResponse, PageExtent, PageRequest, Po
 use unibus_raft_store::env::Env;
 
 use super::messages::decode;
+use super::restores::{earlier_cut, time_in};
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
@@ -149,10 +150,9 @@ impl<E: Env> Service<E> {
             );
             return Err(Failure::new(ErrorCode::RoomClosed, message));
         }
-        let Some(cut) = self
-            .safe_resume_sequence_after_restore(permit, position.history, 0)?
-            .filter(|cut| *cut < position.sequence)
-        else {
+        let restored = self.safe_resume_sequence_after_restore(permit, position.history, 0)?;
+        let rolled_back = self.cut_of_rollback(permit, position.sequence, time_in(position.history))?;
+        let Some(cut) = earlier_cut(restored, rolled_back).filter(|cut| *cut < position.sequence) else {
             return Ok(position.sequence);
         };
         let message = format!(
@@ -202,6 +202,7 @@ impl<E: Env> Service<E> {
             next_sequence: start.max(reached_sequence),
             messages,
             at_end: reached_sequence == end,
+            head_time_ms: self.head_time_ms(permit.shard, permit.room, start.max(reached_sequence)),
         };
         FetchRangeResponse { deliveries, floor, head, page: Some(page) }
     }

@@ -4,8 +4,9 @@
 use unibus_machine::mutants;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::JOBS_LEVEL;
-use unibus_proto::id::{ConsumerName, GroupId, Handle};
+use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::log::{ConsumerRestore, RestoreNoticePut, proposal::Command};
+use unibus_proto::position::DatedHistory;
 use unibus_proto::v1::{
     FindCutRequest, FindCutResponse, ListRestoresResponse, PutRestoreNoticeRequest, PutRestoreNoticeResponse,
     RestoreConsumerRequest, RestoreConsumerResponse,
@@ -20,6 +21,16 @@ use crate::service::{Caller, Failure, Outcome, Service};
 const SIGNATURES_MAX: usize = 2;
 /// Size of the longest ECDSA signature with P-256 in ASN.1.
 const SIGNATURE_BYTES_MAX: usize = 72;
+
+/// Returns the time that the history of a position carries, or 0 if it is not dated.
+pub(super) fn time_in(history: u64) -> u64 {
+    DatedHistory::from_number(history).map_or(0, DatedHistory::time_ms)
+}
+
+/// Combines the cuts of a restore and of a rollback.
+pub(super) fn earlier_cut(restored: Option<u64>, rolled_back: Option<u64>) -> Option<u64> {
+    restored.into_iter().chain(rolled_back).min()
+}
 
 impl<E: Env> Service<E> {
     /// Carries out one step of recreating a consumer with its saved state; the request names the step. The caller must
@@ -83,6 +94,18 @@ impl<E: Env> Service<E> {
         Ok(cut.map(|cut| cut.min(restored_from.max(permit.row.floor).max(1))))
     }
 
+    /// Returns the sequence from which a reader must read a room again because all disks were rolled back; `None` if it
+    /// has lost nothing. The reader knows the entries before `end`, and the newest of them was stored at `time_ms`.
+    pub(super) fn cut_of_rollback(&self, permit: &Permit, end: u64, time_ms: u64) -> Outcome<Option<u64>> {
+        let cut = self.shards().group(permit.shard)?.view(|machine| machine.cut_of_rollback(permit.room, end, time_ms));
+        Ok(cut.filter(|_| !mutants::is(mutants::CUT_IGNORED)))
+    }
+
+    /// Returns the time of a room's newest entry if that is the one before `end`, and otherwise 0.
+    pub(super) fn head_time_ms(&self, shard: GroupId, room: RoomId, end: u64) -> u64 {
+        self.shards().group(shard).map_or(0, |replica| replica.view(|machine| machine.head_time_ms(room, end)))
+    }
+
     fn is_history_unknown(&self, permit: &Permit, history: u64) -> Outcome<bool> {
         Ok(self.shards().group(permit.shard)?.view(|machine| machine.is_history_unknown(history)))
     }
@@ -91,7 +114,9 @@ impl<E: Env> Service<E> {
     /// the room.
     pub async fn find_cut(&self, caller: &Caller, request: FindCutRequest) -> Outcome<FindCutResponse> {
         let permit = self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
-        let sequence = self.first_sequence_changed_by_restore(&permit, request.history)?;
+        let restored = self.first_sequence_changed_by_restore(&permit, request.history)?;
+        let end = request.sequence.map_or(0, |sequence| sequence.saturating_add(1));
+        let sequence = earlier_cut(restored, self.cut_of_rollback(&permit, end, time_in(request.history))?);
         let is_history_unknown = self.is_history_unknown(&permit, request.history)?;
         Ok(FindCutResponse { sequence, history: self.history_id_of(permit.shard)?, is_history_unknown })
     }

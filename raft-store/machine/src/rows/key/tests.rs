@@ -74,6 +74,7 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::StateDue(0, 5, ROOM, 1, "db/host"), 74),
         (Key::LockPauses("a.b"), 75),
         (Key::Fired(ROOM, "beat"), 76),
+        (Key::SkippedRevisions(7), 77),
         (Key::Root, 128),
         (Key::Certificates([1; 32], [2; 32]), 129),
     ]

@@ -10,6 +10,7 @@ use unibus_raft_store::env::Env;
 use super::ROOMS_PER_SUBSCRIPTION_MAX;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::rooms::messages::check_sequence_in_range;
+use crate::service::rooms::restores::{earlier_cut, time_in};
 use crate::service::{Failure, Outcome, Service};
 
 /// Returns the sequence at which a request resumes each room. Fails if the request names too many rooms.
@@ -40,9 +41,26 @@ impl<E: Env> Service<E> {
         Ok(lowest)
     }
 
-    /// Moves the positions in `resume` that were read before a restore back to the first sequence that the restore may
-    /// have changed. Returns the notice of the restore for the subscriber; `None` if the subscriber already knows the
-    /// last restore.
+    /// Returns the rooms whose position in a request this node's replicas do not know, each with its cut. After a
+    /// barrier, that means that all disks were rolled back.
+    fn cuts_of_rollback(&self, user: &Handle, request: &SubscribeRequest) -> Outcome<BTreeMap<RoomId, u64>> {
+        let mut cuts = BTreeMap::new();
+        for position in &request.resume {
+            let room = RoomId::from_bytes(&position.room_id)?;
+            let time_ms = if position.time_ms > 0 { position.time_ms } else { request.history.map_or(0, time_in) };
+            if time_ms > 0
+                && let Some(permit) = self.local_permit(user, &RoomLookup::Id(room), Action::Read)
+                && let Some(cut) = self.cut_of_rollback(&permit, position.next_sequence, time_ms)?
+            {
+                cuts.insert(room, cut);
+            }
+        }
+        Ok(cuts)
+    }
+
+    /// Moves the positions in `resume` that were read before a restore or a rollback back to the first sequence that it
+    /// may have changed. Returns the notice for the subscriber; `None` if the subscriber already knows the last restore,
+    /// and has lost nothing.
     pub(super) async fn rewind_positions_after_restore(
         &self,
         user: &Handle,
@@ -50,15 +68,18 @@ impl<E: Env> Service<E> {
         resume: &mut BTreeMap<RoomId, u64>,
     ) -> Outcome<Option<Restore>> {
         let history = self.history_id_of(GroupId::META)?;
-        if history == request.history.unwrap_or(0) {
+        let Some(read_in) = request.history else {
+            return Ok((history != 0).then(|| Restore { history, ..Restore::default() }));
+        };
+        if history == read_in && self.cuts_of_rollback(user, request)?.is_empty() {
             return Ok(None);
         }
-        let Some(read_in) = request.history else { return Ok(Some(Restore { history, ..Restore::default() })) };
 
-        // A node that has joined since the restore may not have applied it yet.
+        // A node that has joined since the restore may not have applied it yet, and one that lags lacks entries too.
         self.shards().barriers(self.shards().ids()).await?;
         let mut restore = Restore { history: self.history_id_of(GroupId::META)?, ..Restore::default() };
-        if restore.history == read_in {
+        let rolled_back = self.cuts_of_rollback(user, request)?;
+        if restore.history == read_in && rolled_back.is_empty() {
             return Ok(None);
         }
         let lost_from = self.first_sequences_after_unknown_restores(request)?;
@@ -68,9 +89,10 @@ impl<E: Env> Service<E> {
                 continue;
             };
             let restored_from = lost_from.get(&room).copied().unwrap_or(next);
-            let cut =
-                self.safe_resume_sequence_after_restore(&permit, read_in, restored_from)?.filter(|cut| *cut < next);
-            restore.cuts.extend(cut.map(|next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence }));
+            let restored = self.safe_resume_sequence_after_restore(&permit, read_in, restored_from)?;
+            let cut = earlier_cut(restored, rolled_back.get(&room).copied()).filter(|cut| *cut < next);
+            let position = |next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence, time_ms: 0 };
+            restore.cuts.extend(cut.map(position));
             resume.insert(room, cut.unwrap_or(next));
         }
         Ok(Some(restore))

@@ -157,7 +157,8 @@ impl<E: Env> Subscription<E> {
         let Some(followed) = self.rooms.get_mut(&entries.room) else { return };
         followed.known_end = followed.known_end.max(entries.end());
         // The segments show a message whose time to live is over without its content.
-        let is_expired = entries.expires_ms > 0 && entries.expires_ms <= self.service.expiry_clock_ms(followed.shard);
+        let is_expired =
+            entries.expires_ms > 0 && entries.expires_ms <= self.service.shards().expiry_clock_ms(followed.shard);
         let is_gap = entries.first > followed.next || is_expired;
         match followed.mode {
             // The segments have the missing entries. A joining room reads them next anyway.
@@ -382,6 +383,7 @@ impl<E: Env> Subscription<E> {
         let position = |(room, followed): (&RoomId, &super::FollowedRoom<E>)| RoomPosition {
             room_id: room.to_bytes(),
             next_sequence: followed.next,
+            time_ms: self.service.head_time_ms(followed.shard, *room, followed.next),
         };
         let caught_up = CaughtUp { positions: positions.map(position).collect() };
         self.pending_responses.push_back(to_subscribe_response(subscribe_response::Item::CaughtUp(caught_up)));
