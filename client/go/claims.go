@@ -1,10 +1,11 @@
 package unibus
 
 import (
-	"log/slog"
 	"slices"
 	"strings"
 	"sync"
+
+	"unibus/internal/fault"
 )
 
 // A job that had to wait for an earlier handler of the same job or key is delivered again after this time.
@@ -53,7 +54,8 @@ func (c *claims) claim(m *Message, keyHeader string) (release func()) {
 		}
 	}
 	if !hasWarned {
-		slog.Warn("unibus: a job waits, because an earlier handler of the same job or key still runs in this worker",
+		fault.Warn("JOB_BLOCKED",
+			"a job waits, because an earlier handler of the same job or key still runs in this worker",
 			"message", m.String(), "remedy", "make the handler return when its context ends")
 	}
 	return nil

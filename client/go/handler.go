@@ -124,15 +124,15 @@ func (b *Bus) handle(
 		if dead, ok := errors.AsType[deadLetter](err); ok {
 			result = outcome{reason: cmp.Or(string(dead), "the handler gave up"), isDead: true}
 		} else if retry, ok := errors.AsType[retryIn](err); ok {
-			slog.Warn("unibus: a handler asks for a retry", "message", m.String(), "error", err)
+			fault.Warn("HANDLER_FAILED", "a handler asks for a retry", "message", m.String(), "error", err)
 			result = outcome{reason: cmp.Or(retry.reason, "the handler asked for a retry")}
 			result.delayMs = uint64(max(retry.delay.Milliseconds(), 1))
 		} else if _, ok := err.(unreadFile); ok {
-			slog.Warn("unibus: a job fails, because its handler has not read its file", "error", err)
+			fault.Warn("HANDLER_FAILED", "a job fails, because its handler has not read its file", "error", err)
 			result = outcome{reason: unreadFileReason}
 		} else if err != nil {
 			// The text of the error may quote the message, so only its type leaves this machine.
-			slog.Warn("unibus: a handler failed", "message", m.String(), "error", err)
+			fault.Warn("HANDLER_FAILED", "a handler failed", "message", m.String(), "error", err)
 			result = outcome{reason: typeOf(err)}
 		} else {
 			result = outcome{answer: answer, headers: dropProtocolHeaders(m.replyHeaders)}
@@ -148,7 +148,7 @@ func (b *Bus) handle(
 		end(sequence, context.Cause(ctx))
 		// The loss of a job has a warning of its own.
 		if cause := context.Cause(ctx); !errors.Is(cause, fault.OutOfOrder) {
-			slog.Warn("unibus: a handler was abandoned", "message", m.String(), "cause", cause)
+			fault.Warn("HANDLER_FAILED", "a handler was abandoned", "message", m.String(), "cause", cause)
 		}
 		return outcome{reason: fmt.Sprintf("the handler did not finish within %v", timeout)}
 	}

@@ -216,7 +216,7 @@ func (b *Bus) announceEvent(state ConnectionState, event ConnectionEvent) {
 		slog.Info("unibus: " + event.String())
 	} else {
 		// The end of an outage is a warning too, so that a log which shows its beginning also shows its end.
-		slog.Warn("unibus: " + event.String())
+		fault.Warn("OUTAGE", event.String())
 	}
 	if b.onConnection != nil {
 		b.onConnection(event)
@@ -226,7 +226,7 @@ func (b *Bus) announceEvent(state ConnectionState, event ConnectionEvent) {
 // noteWaiting logs a call that keeps failing although no outage is reported, such as one to a shard without a leader.
 func (b *Bus) noteWaiting(caller string, attributes ...any) {
 	if b.verdict.Load().state != StateDisconnected && b.waitWarnings.allows() {
-		slog.Warn("unibus: "+caller+" is waiting for the cluster", attributes...)
+		fault.Warn("OUTAGE", caller+" is waiting for the cluster", attributes...)
 	}
 }
 

@@ -97,7 +97,7 @@ func TestALostJobCancelsItsHandlerAndRunsAgainOnlyAfterIt(t *testing.T) {
 
 	same(t, "runs", runs.String(), "+1-1+2-2")
 	same(t, "backlog", ok(consumer.Backlog(s.ctx)), Backlog{})
-	same(t, "warnings of the loss", logged.count("a job is lost"), 1)
+	same(t, "warnings of the loss", logged.count("a job is lost warning=JOB_LOST"), 1)
 	same(t, "failed jobs", s.room.bus.counters.jobsFailed.Load(), 0)
 }
 
@@ -143,7 +143,7 @@ func TestAKeyWaitsForAHandlerThatOutlivesItsTimeout(t *testing.T) {
 	}, HandlerTimeout(500*time.Millisecond), UntilEmpty()))
 
 	same(t, "runs", runs.String(), "+old1-old+new1-new")
-	same(t, "warnings", logged.count("a job waits"), 1)
+	same(t, "warnings", logged.count("warning=JOB_BLOCKED"), 1)
 }
 
 func TestUntilEmptyFailsOnAPausedConsumer(t *testing.T) {
@@ -190,6 +190,7 @@ func TestUntilEmptyWaitsForJobsBehindTheLimitOfUnacknowledgedOnes(t *testing.T) 
 
 	same(t, "runs", runs.String(), "++")
 	same(t, "warnings", logged.count("only 1 jobs at a time"), 1)
+	same(t, "codes", logged.count("warning=WORKER_CAPPED"), 1)
 	fails(t, s.room.Consumer("w", UnackedMax(1025)).Ensure(s.ctx), ErrInvalid, "1 to 1,024")
 }
 

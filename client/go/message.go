@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"log/slog"
 	"slices"
 	"strconv"
 	"time"
@@ -73,7 +72,7 @@ func (m *Message) Body() ([]byte, error) {
 		m.missing.hasReadBody.Store(true)
 	}
 	if m.blob != nil && !m.isLoaded && m.bus.bodyWarnings.allows() {
-		slog.Warn("unibus: the message is a file, so its Body is empty", "message", m.String(),
+		fault.Warn("BODY_UNCHECKED", "the message is a file, so its Body is empty", "message", m.String(),
 			"remedy", "call Message.Content, or check Message.File first")
 	}
 	return m.body, m.loadErr

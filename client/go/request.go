@@ -5,7 +5,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"strings"
 	"sync"
@@ -116,7 +115,7 @@ func (r *Room) listen(
 			case m.unreadable == nil:
 				hear(kind, id, m)
 			case warnings.allows():
-				slog.Warn("unibus: a request or its answer cannot be read", "error", m.unreadable)
+				fault.Warn("MESSAGE_UNREADABLE", "a request or its answer cannot be read", "error", m.unreadable)
 			}
 		}
 	}()

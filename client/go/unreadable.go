@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"time"
 
@@ -87,7 +86,7 @@ func (w *worker) refusalOfRoom(m *Message, err error) *Error {
 func (l lease) park(ctx context.Context, refusal *Error, jobs []*v1.Delivery) {
 	batch := l.fetched.Batch
 	id := string(batch.RoomId)
-	slog.Warn("unibus: a room is parked for 30 s, and its jobs wait", "room", batch.Subject, "error", refusal)
+	fault.Warn("ROOM_REFUSED", "a room is parked for 30 s, and its jobs wait", "room", batch.Subject, "error", refusal)
 	l.parked[id] = parking{batch.Subject, time.Now().Add(deferralMs * time.Millisecond)}
 	l.deferred = &deferral{place{id, jobs[0].Sequence}, refusal}
 	l.reader.Forget(id)
@@ -101,7 +100,7 @@ func (l lease) settleUnreadable(ctx context.Context, jobs []*Message) error {
 	var keyless []*Message
 	for _, m := range jobs {
 		if err := m.unreadable; err.Code == fault.Corrupt {
-			slog.Warn("unibus: a job has failed verification, and becomes a dead letter", "error", err)
+			fault.Warn("JOB_UNVERIFIED", "a job has failed verification, and becomes a dead letter", "error", err)
 			reason := e2e.Refusal(err.Refusal).Reason()
 			l.settle(ctx, v1.Settlement_OUTCOME_TERM, 0, reason, &v1.Delivery{Sequence: m.Sequence})
 			continue
@@ -123,7 +122,7 @@ func (l lease) settleUnreadable(ctx context.Context, jobs []*Message) error {
 		keyless = slices.DeleteFunc(keyless, func(m *Message) bool { return covers(aside, m.Sequence) })
 	}
 	for _, m := range keyless {
-		slog.Warn("unibus: a job cannot be read, and is deferred", "error", m.unreadable)
+		fault.Warn("MESSAGE_UNREADABLE", "a job cannot be read, and is deferred", "error", m.unreadable)
 		l.deferred = &deferral{place{m.room, m.Sequence}, m.unreadable}
 	}
 	return nil
@@ -138,7 +137,7 @@ func (l lease) noteSetAside(aside *v1.SequenceRange) {
 	if l.deferred != nil && l.deferred.room == string(batch.RoomId) && covers(aside, l.deferred.sequence) {
 		l.deferred = nil
 	}
-	slog.Warn("unibus: messages from outside this user's membership cannot be read, and are set aside",
+	fault.Warn("JOBS_SET_ASIDE", "messages from outside this user's membership cannot be read, and are set aside",
 		"room", batch.Subject, "first", aside.Start, "last", aside.End-1,
 		"remedy", "if they are jobs, a member of that time can work on them or publish them again")
 }
@@ -157,7 +156,8 @@ func (w *worker) noteMissed(ctx context.Context, room string, answer *v1.FetchRe
 		found, _ := w.bus.lookUp(ctx, names.ByID(room))
 		subject = cmp.Or(found.GetSubject(), w.filter)
 	}
-	slog.Warn(fmt.Sprintf("unibus: retention has deleted unfinished jobs; %d were missed in all", answer.Missed),
+	fault.Warn("JOBS_MISSED",
+		fmt.Sprintf("retention has deleted unfinished jobs; %d were missed in all", answer.Missed),
 		"room", subject, "consumer", w.name,
 		"remedy", "run more workers, raise the room's limits with `unibusctl room update`, or replace them with a quota")
 }

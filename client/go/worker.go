@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -172,9 +171,10 @@ func (p *pool) warnIfCapped(ctx context.Context, room *v1.RoomRef) {
 	for _, state := range listed.GetConsumers() {
 		limit := int(state.GetSettings().GetUnackedMax())
 		if state.User == owner && state.Name == name && 0 < limit && limit < p.parallel {
-			const problem = "unibus: the consumer gives all its workers together only %d jobs at a time, " +
+			const problem = "the consumer gives all its workers together only %d jobs at a time, " +
 				"so some handlers stay idle"
-			slog.Warn(fmt.Sprintf(problem, limit), "room", state.Subject, "consumer", p.name, "parallel", p.parallel,
+			fault.Warn("WORKER_CAPPED", fmt.Sprintf(problem, limit),
+				"room", state.Subject, "consumer", p.name, "parallel", p.parallel,
 				"remedy", "raise the consumer's limit with the option UnackedMax")
 		}
 	}
@@ -419,7 +419,7 @@ func (l lease) settle(
 ) (lost []*v1.Delivery) {
 	lost, err := l.report(ctx, result, delayMs, reason, jobs...)
 	if err != nil && ctx.Err() == nil && l.bus.jobWarnings.allows() {
-		slog.Warn("unibus: the state of a job was not recorded, so it may be delivered again", "error", err)
+		fault.Warn("JOB_LOST", "the state of a job was not recorded, so it may be delivered again", "error", err)
 	}
 	return lost
 }
@@ -472,6 +472,6 @@ func (l lease) noteLoss(job *v1.Delivery) error {
 	err := fault.Because(fault.New(fault.OutOfOrder, problem, job.Sequence, subject), context.Canceled)
 	remedy := fmt.Sprintf("for its state, run: unibusctl explain %s %d", subject, job.Sequence)
 	err = fault.Advise(fault.ForbidRetry(err), remedy)
-	slog.Warn("unibus: a job is lost", "consumer", l.name, "error", err)
+	fault.Warn("JOB_LOST", "a job is lost", "consumer", l.name, "error", err)
 	return err
 }

@@ -4,12 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use unibus_proto::v1::Room;
+use bytes::Bytes;
+use unibus_proto::id::RoomId;
+use unibus_proto::v1::{Room, Upload};
+use unibus_proto::warning::Warning;
 
+use crate::e2e::AckFuture;
 pub use crate::error::doubt::allows_unknown_outcome;
 use crate::transport::retries;
+use crate::transport::warnings::Warnings;
 pub use crate::work::claims::Claim;
-use crate::{Client, Error, ErrorCode, Job, JobError, Message, Platform, Reply, Unibus, Worker, WorkerEnd};
+use crate::{
+    Client, Error, ErrorCode, Importer, Job, JobError, Message, Platform, PurgeBefore, Reply, Unibus, Worker, WorkerEnd,
+};
 
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
 pub fn after_partial_effect(error: Error) -> Error {
@@ -19,6 +26,11 @@ pub fn after_partial_effect(error: Error) -> Error {
 /// Returns the error code of a call's last failed attempt, even if the call as a whole reports `OUTCOME_UNKNOWN`.
 pub fn last_code(error: &Error) -> ErrorCode {
     error.last_code()
+}
+
+/// Calls `listener` for each later warning of `client` that no result or event carries. It must not call the client.
+pub fn on_warning<P: Platform>(client: &Client<P>, listener: impl Fn(Warning) + Send + 'static) {
+    client.core.shared::<Warnings>().listen(listener);
 }
 
 /// Like [`Unibus::request`], but sends nothing to a room for which `check` returns an error.
@@ -60,4 +72,31 @@ where
 pub fn until_none_is_ready<P: Platform>(mut worker: Worker<P>) -> Worker<P> {
     worker.leaves_undelivered = true;
     worker.until_empty()
+}
+
+/// Like [`Client::purge_room`], and also returns the number of deleted entries, unless the node is too old to tell.
+pub async fn purge_and_count<P: Platform>(
+    client: &Client<P>,
+    room: RoomId,
+    before: PurgeBefore,
+) -> Result<(Room, Option<u64>), Error> {
+    let answer = client.purge_and_count(room.into(), before).await?;
+    Ok((answer.room.unwrap_or_default(), answer.deleted_entries))
+}
+
+/// Like [`Importer::enqueue`], where a message can complete an upload.
+pub async fn import_messages<P: Platform>(
+    importer: &Importer<P>,
+    messages: Vec<(Message, Option<Upload>)>,
+) -> Result<Vec<AckFuture>, Error> {
+    importer.enqueue_with_uploads(messages).await
+}
+
+/// Like [`Importer::enqueue_part`], where the part can belong to an upload.
+pub async fn import_part<P: Platform>(
+    importer: &Importer<P>,
+    upload: Option<Upload>,
+    part: Bytes,
+) -> Result<AckFuture, Error> {
+    importer.enqueue_part_of(upload, part).await
 }

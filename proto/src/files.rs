@@ -23,7 +23,7 @@ use crate::id::Handle;
 use crate::input::text;
 use crate::signed::sha256;
 pub use credentials::{CredentialBundle, holds_secret};
-pub use exposure::{Exposure, check_secret, is_own_group, warn_if_exposed};
+pub use exposure::{Exposure, check_secret, is_own_group, on_exposure, warn_if_exposed};
 pub use identity::Identity;
 pub use invitation::InvitationToken;
 pub use predecessor::predecessors_key;

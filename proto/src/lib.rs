@@ -5,7 +5,7 @@
 //! - [`id`], [`principal`], [`subject`], [`position`]: domain types that cannot hold an invalid value;
 //! - [`audit`]: the chain of the audit log;
 //! - `backup`: backup folders; `stored`: the layouts of the files in them; `file_hash`: the hashes of those files;
-//! - `input`: text and addresses as people write them;
+//! - [`input`]: text, addresses, sizes and durations as people write them;
 //! - [`limits`]: the limits of the system; [`feature`]: the feature levels;
 //! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its gRPC status, retry rule and outcome; [`reason`]: the causes
 //!   of errors;
@@ -16,7 +16,8 @@
 //! - [`signed`]: signed documents;
 //! - [`message_signature`]: the signatures of messages in signed rooms;
 //! - [`state`]: the signatures of keys, locks and schedules; [`timetable`]: the times at which schedules fire;
-//! - [`version`]: the version of this build.
+//! - [`version`]: the version of this build;
+//! - [`warning`]: the warnings of `unibusctl` and the SDKs, with their codes.
 
 pub mod audit;
 #[cfg(feature = "backup")]
@@ -29,7 +30,6 @@ pub mod file_hash;
 #[cfg(feature = "files")]
 pub mod files;
 pub mod id;
-#[cfg(feature = "files")]
 pub mod input;
 pub mod limits;
 pub mod message_signature;
@@ -56,6 +56,7 @@ pub mod stored;
 pub mod subject;
 pub mod timetable;
 pub mod version;
+pub mod warning;
 mod wire;
 
 #[doc(hidden)]

@@ -80,6 +80,7 @@ def test_a_batch_warns_if_its_result_comes_too_late(plain: Room, caplog: pytest.
         ctl("consumer", "reset", plain.subject, "w", "--to", "earliest", "--yes")
 
     assert "was taken from this worker" in caplog.text
+    assert "JOB_LOST" in [getattr(record, "warning", None) for record in caplog.records]
     assert consumer.backlog().undelivered == 1
 
 
@@ -188,6 +189,7 @@ def test_a_cancelled_or_dropped_batch_counts_its_deliveries(plain: Room, caplog:
     wait_until(lambda: consumer.backlog().dead)
     assert [dead.reason for dead in consumer.dead_letters()] == ["the batch ended without a result for the job"]
     assert "dropped with 1 unsettled jobs" in caplog.text
+    assert "BATCH_UNSETTLED" in [getattr(record, "warning", None) for record in caplog.records]
 
 
 def test_a_file_above_the_limit_fails_its_job_and_its_dead_letter_has_the_content(room: Room) -> None:
@@ -254,6 +256,7 @@ def test_the_body_of_a_file_is_its_content_or_warns_unless_the_program_has_check
     with pytest.warns(unibus.UncheckedBodyWarning, match="get_file") as warned:
         assert message.body == b""
     assert warned[0].filename == __file__
+    assert getattr(warned[0].message, "warning", None) == "BODY_UNCHECKED"
     assert (message.file.size, message.body) == (7, b"")
 
     jobs = []

@@ -8,6 +8,7 @@ use prost::Message as _;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
+use unibus_proto::warning::WarningCode;
 
 use super::messages::ahead::ParallelDecryption;
 use super::{Opened, Refusal, Sealer};
@@ -182,7 +183,8 @@ impl<P: Platform> Opener<P> {
             ErrorCode::Forbidden if error.has(Reason::NotCertified) => Refusal::Misbound,
             _ => return Err(error),
         };
-        tracing::warn!(%error, "the messages of a room cannot be decrypted");
+        let code = WarningCode::RoomRefused.as_str();
+        tracing::warn!(warning = code, %error, "the messages of a room cannot be decrypted");
         self.room_error = Some(error);
         Ok(refusal)
     }

@@ -12,6 +12,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use unibus_proto::v1::{Fence, RenewLockRequest, StateKind, WriteOutcome, WriteStateResponse};
+use unibus_proto::warning::WarningCode;
 
 use super::watch::WATCH_WAIT;
 use super::write::unexpected_outcome_error;
@@ -101,7 +102,8 @@ impl<P: Platform> Acquire<P> {
             _ if left.is_zero() => return Err(refusal),
             StateError::LocksPaused { remaining } => platform.sleep(remaining.min(left)).await,
             StateError::Failed(error) => {
-                tracing::warn!(lock = self.name, %error, "a request for a lock waits for the cluster");
+                let code = WarningCode::Outage.as_str();
+                tracing::warn!(warning = code, lock = self.name, %error, "a request for a lock waits for the cluster");
                 platform.sleep(CLOCK_CHECK_INTERVAL_MAX.min(left)).await;
             }
             _ => {}

@@ -42,6 +42,7 @@ use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::subject::Subject;
 pub use unibus_proto::v1::{Fence, StateKind};
 use unibus_proto::v1::{GetStateRequest, StateEntry};
+use unibus_proto::warning::WarningCode;
 
 pub use browse::{EntryPage, History};
 pub use entry::Entry;
@@ -139,7 +140,10 @@ impl<P: Platform> RoomState<P> {
         let state = Self { inner: Arc::new(inner) };
         state.refresh_rollback_protection().await?;
         if let Err(error) = Box::pin(state.share()).await {
-            tracing::warn!(%subject, %error, "new members could not be given the keys of the room's state");
+            state.core().warn(WarningCode::KeysNotShared.with(format!(
+                "new members could not be given the keys of the state of {subject}: {error}; a member who reads its \
+                 values can run: unibusctl kv share {subject}"
+            )));
         }
         Ok(state)
     }
@@ -316,13 +320,14 @@ impl<P: Platform> RoomState<P> {
         }
     }
 
-    /// Saves which values this device has seen, as protection against rollbacks. A failure is only logged, because it
-    /// affects only later programs.
+    /// Saves which values this device has seen, as protection against rollbacks. A failure is only a warning, because
+    /// it affects only later programs.
     async fn save_rollback_protection(&self) {
         if let Some(seals) = &self.inner.seals
             && let Err(error) = self.inner.bases.save(seals.sealer()).await
         {
-            tracing::warn!(%error, "the key store could not record which values were seen");
+            let message = format!("the key store could not record which values were seen: {error}");
+            self.core().warn(WarningCode::NotSaved.with(message));
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use unibus_proto::limits::ROOM_STATE_ENTRIES_MAX;
 use unibus_proto::v1::{ListStateRequest, StateEntry, StateKind, WatchStateRequest, WatchStateResponse};
+use unibus_proto::warning::WarningCode;
 
 use super::{Entry, RoomState, StateError};
 use crate::e2e::{Refusal, ValueRank};
@@ -129,7 +130,9 @@ impl<P: Platform> Watch<P> {
                 Ok(Some(change)) => return Ok(change),
                 Ok(None) => {}
                 Err(error) if error.is_transient() && self.has_begun => {
-                    tracing::warn!(room = %self.state.subject(), %error, "a watch waits for the cluster");
+                    let code = WarningCode::Outage.as_str();
+                    let room = self.state.subject();
+                    tracing::warn!(warning = code, %room, %error, "a watch waits for the cluster");
                     self.state.core().platform.sleep(OUTAGE_PAUSE).await;
                 }
                 Err(error) => return Err(error.into()),

@@ -13,6 +13,7 @@ use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId, GroupId};
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::{ActorProof, GetTopologyRequest, GetTopologyResponse};
+use unibus_proto::warning::Warning;
 
 use crate::transport::config::ClientConfig;
 use crate::transport::event::EventBroadcaster;
@@ -26,6 +27,7 @@ use crate::transport::signin::{Authorization, TokenCache};
 use crate::transport::singletons::Singletons;
 use crate::transport::trace;
 use crate::transport::vitals::ClientHealth;
+use crate::transport::warnings::Warnings;
 use crate::{ClientEvent, Error, ErrorCode};
 
 /// A read is also sent to another node if no byte of the answer arrives within this time. A read takes a node one or
@@ -129,6 +131,11 @@ impl<P: Platform> Core<P> {
     /// Returns the value of type `T` that all handles of the client share, and creates it on first use.
     pub fn shared<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         self.shared.get()
+    }
+
+    /// Raises a warning that no result or event carries to the caller.
+    pub fn warn(&self, warning: Warning) {
+        self.shared::<Warnings>().raise(&warning);
     }
 
     pub fn nodes(&self) -> MutexGuard<'_, NodeDirectory> {

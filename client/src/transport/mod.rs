@@ -18,3 +18,4 @@ mod task_group;
 pub(crate) mod tokio_platform;
 pub(crate) mod trace;
 pub(crate) mod vitals;
+pub(crate) mod warnings;

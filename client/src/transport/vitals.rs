@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use unibus_proto::warning::WarningCode;
 
 use crate::Error;
 use crate::transport::event::EventBroadcaster;
@@ -140,7 +141,7 @@ impl ClientHealth {
     pub fn report(&self, event: ConnectionEvent) {
         self.outages.add(usize::from(event.kind == ConnectionChange::Disconnected));
         if event.is_warning() {
-            tracing::warn!("{event}");
+            tracing::warn!(warning = WarningCode::Outage.as_str(), "{event}");
         } else {
             tracing::info!("{event}");
         }

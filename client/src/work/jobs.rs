@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use unibus_proto::position::Sequence;
+use unibus_proto::warning::WarningCode;
 
 use super::lease::{self, Lease};
 use super::source::{Delivery, FETCH_WAIT, JobSource};
@@ -193,7 +194,11 @@ impl<P: Platform> Jobs<P> {
             Delivery::Job(job, lease) => Some(LeasedJob { job, lease }),
             Delivery::Deferred(message, refusal) => {
                 let Received { subject, sequence, .. } = &message;
-                tracing::warn!(%subject, %sequence, %refusal, "a job cannot be decrypted and is deferred");
+                let code = WarningCode::MessageUnreadable.as_str();
+                tracing::warn!(
+                    warning = code, %subject, %sequence, %refusal,
+                    "a job cannot be decrypted and is deferred"
+                );
                 let mut deferred = self.deferred.lock();
                 if deferred.len() == DEFERRED_MESSAGES_MAX {
                     deferred.pop_front();

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use unibus_proto::position::Sequence;
+use unibus_proto::warning::{Warning, WarningCode};
 
 use crate::e2e::Refusal;
 use crate::{Error, ErrorCode, Received};
@@ -71,6 +72,22 @@ pub enum Notice {
         /// The consumer's limit of unacknowledged jobs, for all its workers together.
         unacked_max: u32,
     },
+}
+
+impl Notice {
+    /// Returns the notice's text with its stable code.
+    pub fn warning(&self) -> Warning {
+        let code = match self {
+            Self::SetAside { .. } => WarningCode::JobsSetAside,
+            Self::Unverified { .. } => WarningCode::JobUnverified,
+            Self::Parked { .. } => WarningCode::RoomRefused,
+            Self::Missed { .. } => WarningCode::JobsMissed,
+            Self::Lost { .. } => WarningCode::JobLost,
+            Self::Blocked { .. } => WarningCode::JobBlocked,
+            Self::Capped { .. } => WarningCode::WorkerCapped,
+        };
+        code.with(self.to_string())
+    }
 }
 
 impl fmt::Display for Notice {

@@ -150,7 +150,7 @@ impl<P: Platform> JobSource<P> {
     }
 
     pub(super) fn queue_notice(&self, notice: Notice) {
-        tracing::warn!(consumer = %self.name, "{notice}");
+        tracing::warn!(warning = notice.warning().code.as_str(), consumer = %self.name, "{notice}");
         let mut notices = self.notices.lock();
         if notices.len() == NOTICES_MAX {
             notices.pop_front();

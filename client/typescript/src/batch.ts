@@ -1,7 +1,7 @@
 import { type Abortable, callable, known, text, wrong } from "./arguments.js";
 import { admit, Call, nothing } from "./call.js";
 import type { Engine } from "./engine.js";
-import { cancelled, type Failure, invalid } from "./errors.js";
+import { cancelled, invalid, type Warning } from "./errors.js";
 import { type Notice, refuseGenerator, retryDelay, shortReason, verdictOfJob } from "./handlers.js";
 import { Job, type Respond } from "./message.js";
 import { abortable } from "./signals.js";
@@ -34,7 +34,7 @@ export async function fetchBatch(
     if ("task" in notice) {
       tasks.set(new Job(notice, body, respond, controller), notice.task);
     } else if ("warning" in notice) {
-      engine.log("warn", notice.warning.message);
+      engine.warn(notice.warning.warning, notice.warning.message);
     } else if ("ready" in notice) {
       complete();
     }
@@ -170,9 +170,9 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
     // The signal ends only the wait. A cancelled call could leave leases renewed for jobs that nobody can settle.
     admit(this.#engine, step, signal);
     const request = { op: "settle_jobs", tasks, ...verdict };
-    const result = ({ warnings }: { warnings: Failure[] }): void => {
+    const result = ({ warnings }: { warnings: Warning[] }): void => {
       for (const warning of warnings) {
-        this.#engine.log("warn", warning.message);
+        this.#engine.warn(warning.warning, warning.message);
       }
     };
     const call = new Call(this.#engine, { step, request, happened: "unknown", result });

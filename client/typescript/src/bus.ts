@@ -296,7 +296,7 @@ export class Bus implements AsyncDisposable {
       `close: ${jobs.length} of the running jobs and requests did not finish within ${timeout} ms, such as ` +
       `${jobs[0].subject} #${jobs[0].sequence}; these jobs are delivered again, and may run twice`;
     const remedy = "give `close` a longer `timeout`, or abort the worker's `signal` and await `run` first";
-    this.#engine.log("warn", `${message}; ${remedy}`);
+    this.#engine.warn("UNCLEAN_CLOSE", `${message}; ${remedy}`);
     return new UnibusError({ code: "OUTCOME_UNKNOWN", message, retry: "never", happened: "unknown", remedy });
   }
 

@@ -66,10 +66,14 @@ export function toStats({ jobs_done, jobs_failed, ...others }: DescribedStats): 
   return { ...others, jobsDone: jobs_done, jobsFailed: jobs_failed };
 }
 
-/** @internal Logs the events of a connection and passes them on, without keeping the program running. */
+/** @internal Logs a connection's warnings and events, and passes the events on, without keeping the program running. */
 export function followEvents(engine: Engine, listener: (event: ConnectionEvent) => unknown): void {
   const report = async ({ kind, down_ms, error, level, message }: DescribedEvent): Promise<void> => {
-    engine.log(level === "info" ? "info" : "warn", message);
+    if (level === "info") {
+      engine.log("info", message);
+    } else {
+      engine.warn("OUTAGE", message);
+    }
     try {
       await listener({ kind, down: down_ms, error: error ? new UnibusError(error) : undefined, message });
     } catch (failure) {
@@ -80,7 +84,13 @@ export function followEvents(engine: Engine, listener: (event: ConnectionEvent) 
     step: "follow the connection",
     request: { op: "events" },
     happened: "none",
-    item: ({ event }: { event: DescribedEvent }) => void report(event),
+    item: (item: { event: DescribedEvent } | { warning: string; message: string }) => {
+      if ("event" in item) {
+        void report(item.event);
+      } else {
+        engine.warn(item.warning, item.message);
+      }
+    },
     result: nothing,
   });
   call.hold(false);

@@ -65,8 +65,18 @@ export class Engine {
     this.#keepAlive = setInterval(() => undefined, TIMER_MAX_MS).unref();
   }
 
+  /** Logs a warning, which begins with its stable code in square brackets. */
+  warn(code: string, message: string): void {
+    this.#write("warn", `[${code}] ${message}`);
+  }
+
+  /** Logs a line that is not a warning. */
+  log(level: "info" | "error", message: string): void {
+    this.#write(level, message);
+  }
+
   /** Writes to the program's logger, or else to standard error. */
-  log(level: keyof Logger, message: string): void {
+  #write(level: keyof Logger, message: string): void {
     if (this.#logger === undefined) {
       // `console.info` would write to standard output, which belongs to the program.
       console[level === "error" ? "error" : "warn"](`unibus: ${message}`);

@@ -13,7 +13,11 @@ export interface Failure {
   remedy?: string | null | undefined;
   refusal?: string | null | undefined;
   revision?: number | undefined;
+  warning?: string | undefined;
 }
+
+/** @internal A warning of a worker or service, as the library reports it. */
+export type Warning = Failure & { warning: string };
 
 /** The error of a call. A cancelled call has the code `CANCELLED` and the name `AbortError`. */
 export class UnibusError extends Error {
@@ -27,6 +31,8 @@ export class UnibusError extends Error {
   readonly refusal: string | undefined;
   /** For `CONDITION_FAILED`: the entry's current revision, or 0 if it is absent. */
   readonly revision?: number | undefined;
+  /** For a warning that `onError` gets: its stable code, such as `JOB_LOST`. Errors have none. */
+  readonly warning?: string | undefined;
 
   constructor(failure: Failure, options?: { cause?: unknown }) {
     super(failure.message, options);
@@ -37,6 +43,7 @@ export class UnibusError extends Error {
     this.remedy = failure.remedy ?? undefined;
     this.refusal = failure.refusal ?? undefined;
     this.revision = failure.revision;
+    this.warning = failure.warning;
   }
 }
 

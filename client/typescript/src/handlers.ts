@@ -7,7 +7,7 @@ import { isGeneratorObject } from "node:util/types";
 import { callable, integer, milliseconds, typeName, wrong } from "./arguments.js";
 import { admit, Call, nothing } from "./call.js";
 import type { Engine, Worker } from "./engine.js";
-import { DeadLetter, type Failure, UnibusError } from "./errors.js";
+import { DeadLetter, UnibusError, type Warning } from "./errors.js";
 import { type Delivery, Job, type Respond } from "./message.js";
 import { watch } from "./signals.js";
 
@@ -76,7 +76,7 @@ interface Task extends Delivery {
 }
 
 /** @internal */
-export type Notice = Task | { ready: true } | { abandoned: number } | { warning: Failure };
+export type Notice = Task | { ready: true } | { abandoned: number } | { warning: Warning };
 
 interface Verdict {
   outcome: "dead" | "failed";

@@ -181,7 +181,8 @@ export class Message {
     queueMicrotask(() => {
       if (this.#unchecked !== undefined && !warned.has(flag)) {
         warned.add(flag);
-        process.emitWarning(warning.message, { type: "UnibusWarning", detail: warning.stack?.replace(/^.*\n/, "") });
+        const detail = warning.stack?.replace(/^.*\n/, "");
+        process.emitWarning(warning.message, { type: "UnibusWarning", code: "BODY_UNCHECKED", detail });
       }
     });
   }

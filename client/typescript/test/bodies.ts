@@ -26,6 +26,6 @@ check("the body of a file warns unless it is checked or loaded", async () => {
 
   const [, output] = await run("file-body", room.subject);
 
-  assert.match(output, /^note content\na.txt 0\n0\n.*UnibusWarning: .*room\.getFile/);
+  assert.match(output, /^note content\na.txt 0\n0\n.*\[BODY_UNCHECKED\] UnibusWarning: .*room\.getFile/);
   assert.equal(await text(room.streamFile(sequence)), "content");
 });

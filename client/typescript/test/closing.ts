@@ -123,6 +123,7 @@ check("close logs the job that it abandons, and throws if it is strict", async (
 
     await (strict ? assert.rejects(closing, { code: "OUTCOME_UNKNOWN", message: /may run twice/ }) : closing);
     await run;
-    assert.match(lines.join("\n"), new RegExp(`warn unibus: close: 1 .* ${room.subject} #${sequence};.*timeout`));
+    assert.match(lines.join("\n"), new RegExp(`close: 1 .* ${room.subject} #${sequence};.*timeout`));
+    assert.match(lines.join("\n"), /^warn unibus: \[UNCLEAN_CLOSE\] close: /m);
   }
 });

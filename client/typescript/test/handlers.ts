@@ -116,12 +116,15 @@ check("a handler whose job is lost is aborted", async () => {
       events.push("aborted");
     }
   };
-  const onError = (error: unknown): void => void logged.push((error as Error).message);
+  const onError = (error: unknown): void => {
+    const { warning = "error", message } = error as Error & { warning?: string };
+    logged.push(`${warning}: ${message}`);
+  };
 
   await room.consumer("w", { ackWait: 4000 }).run(handle, { untilEmpty: true, onError });
 
   assert.deepEqual(events, ["begun", "aborted", "begun"]);
-  assert.match(logged.join("\n"), /was taken from this worker/);
+  assert.match(logged.join("\n"), /^JOB_LOST: .*was taken from this worker/m);
 });
 
 check("a huge reason is cut", async () => {

@@ -68,7 +68,8 @@ check("a lazy worker starts during an outage, which is reported with its end", a
   await until(() => kinds.includes("reconnected"));
 
   assert.deepEqual([done, kinds[0], (await bus.health({ timeout: 60_000 })).ok], [["kept"], "disconnected", true]);
-  assert.match(lines.join("\n"), /^warn unibus: the cluster is unavailable[^]*a broken listener[^]*available again/);
+  const logged = lines.join("\n");
+  assert.match(logged, /^warn unibus: \[OUTAGE\] the cluster is unavailable[^]*a broken listener[^]*available again/);
   assert.equal((await bus.stats()).jobsDone, 1);
 });
 

@@ -7,18 +7,23 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::{fmt, fs};
 
 use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
 use rustix::process::{getegid, geteuid, getgroups};
 
 use super::FileError;
+use crate::warning::{Warning, WarningCode};
 
 pub(super) const GROUP_BITS: u32 = 0o070;
 pub(super) const OTHERS_READ: u32 = 0o004;
 const OTHERS_BITS: u32 = 0o007;
 const WRITE_BITS: u32 = 0o222;
 const ROOT_UID: u32 = 0;
+
+/// The function that takes the warnings in place of standard error.
+static REPORTER: OnceLock<fn(Warning)> = OnceLock::new();
 
 /// A secret file whose permissions let more users access it than necessary. `Display` prints the problem and its
 /// remedy.
@@ -83,12 +88,20 @@ impl Exposure {
         }
     }
 
-    /// Prints the warning on standard error, once per file and process.
+    /// Returns the warning about this file.
+    pub fn warning(&self) -> Warning {
+        WarningCode::SecretExposed.with(self.to_string())
+    }
+
+    /// Reports the warning, once per file and process.
     #[allow(clippy::disallowed_types, reason = "this crate does not depend on parking_lot")]
     fn warn(&self) {
         static WARNED: std::sync::Mutex<BTreeSet<PathBuf>> = std::sync::Mutex::new(BTreeSet::new());
         if WARNED.lock().is_ok_and(|mut warned| warned.insert(self.path.clone())) {
-            writeln!(io::stderr(), "warning: {self}").ok();
+            match REPORTER.get() {
+                Some(report) => report(self.warning()),
+                None => drop(writeln!(io::stderr(), "{}", self.warning())),
+            }
         }
     }
 }
@@ -98,6 +111,13 @@ impl fmt::Display for Exposure {
         let path = self.path.display();
         write!(f, "{path}: mode {:o} lets other users access this secret; {}", self.mode, self.remedy())
     }
+}
+
+/// Passes this process's warnings about secret files to `report`, instead of printing them on standard error. Only the
+/// first call counts.
+#[doc(hidden)]
+pub fn on_exposure(report: fn(Warning)) {
+    REPORTER.get_or_init(|| report);
 }
 
 /// Checks the permissions of a secret file. Fails if the file is [refused](Exposure::is_refused). A lesser exposure

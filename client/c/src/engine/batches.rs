@@ -13,6 +13,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use unibus_client::proto::id::RoomId;
 use unibus_client::proto::limits::{BATCH_MESSAGES_MAX, DELAY_MS_MAX};
+use unibus_client::proto::warning::WarningCode;
 use unibus_client::{Error, Job, JobOutcome, Jobs, LeasedJob};
 
 use super::consumers::ConsumerSpec;
@@ -237,7 +238,7 @@ async fn fetch_from_consumer(
 
     let fetched = source.fetch(fetch.count, fetch.wait.remaining()).await;
     for (message, refusal) in source.take_deferred() {
-        queue_warning(&host.replies, &Error::unreadable(&message, refusal));
+        queue_warning(&host.replies, WarningCode::MessageUnreadable, &Error::unreadable(&message, refusal));
     }
     for notice in source.take_notices() {
         queue_notice_warning(&host.replies, notice);

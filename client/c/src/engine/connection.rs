@@ -9,10 +9,15 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-use unibus_client::{ConnectionEvent, Credentials, Environment, Error, ErrorCode, Unibus};
+use unibus_client::proto::warning::Warning;
+use unibus_client::{ConnectionEvent, Credentials, Environment, Error, ErrorCode, Unibus, internal};
 
 use super::reply::{Frame, Replies, describe_error};
 use super::{Context, Shared, closed_error, invalid_error, locked};
+
+/// Maximum number of warnings that wait for the `events` call. Further ones are dropped, which bounds the memory of a
+/// host that never makes that call.
+const QUEUED_WARNINGS_MAX: usize = 1_024;
 
 /// The arguments of the `connect` call: where the credentials come from, and whether to sign in at once.
 #[derive(Deserialize)]
@@ -27,11 +32,12 @@ pub struct Connect {
     lazy: Option<bool>,
 }
 
-/// The state of the `events` call, which reports changes of the connection to the host program: the events that are not
-/// delivered yet, and the running call.
+/// The state of the `events` call, which reports warnings and changes of the connection to the host program: those that
+/// are not delivered yet, and the running call.
 #[derive(Default)]
 pub struct Events {
     queue: Option<mpsc::Receiver<ConnectionEvent>>,
+    warnings: Option<mpsc::Receiver<Warning>>,
     host: Option<Replies>,
 }
 
@@ -63,6 +69,8 @@ pub async fn connect(shared: &Shared, fields: Connect) -> Result<Value, Error> {
         Some(timeout_ms) => config.patience(Duration::from_millis(timeout_ms)),
         None => config,
     });
+    let (sender, warnings) = mpsc::channel(QUEUED_WARNINGS_MAX);
+    internal::on_warning(&client, move |warning| drop(sender.try_send(warning)));
     let is_lazy = lazy.unwrap_or(false);
     let bus = if is_lazy { credentials.bus(client) } else { credentials.sign_in(client).await? };
 
@@ -72,6 +80,7 @@ pub async fn connect(shared: &Shared, fields: Connect) -> Result<Value, Error> {
         .map_err(|_| invalid_error("connect: this engine is connected already; start another one"))?;
     shared.is_lazy.store(is_lazy, Ordering::Relaxed);
     locked(&shared.events).queue = Some(bus.connection_events());
+    locked(&shared.events).warnings = Some(warnings);
     Ok(json!({ "user": bus.identity().handle.as_str() }))
 }
 
@@ -79,7 +88,7 @@ pub async fn connect(shared: &Shared, fields: Connect) -> Result<Value, Error> {
 /// connection state is current.
 pub async fn wait_until_connected(shared: &Shared) -> Result<(), Error> {
     let connected = shared.bus()?.wait_connected().await;
-    if let Events { queue: Some(queue), host: Some(host) } = &mut *locked(&shared.events) {
+    if let Events { queue: Some(queue), host: Some(host), .. } = &mut *locked(&shared.events) {
         while let Ok(event) = queue.try_recv() {
             host.push_item(event_frame(&event));
         }
@@ -92,11 +101,16 @@ pub async fn wait_connected_if_lazy(shared: &Shared) -> Result<(), Error> {
     if shared.is_lazy.load(Ordering::Relaxed) { wait_until_connected(shared).await } else { Ok(()) }
 }
 
-/// Runs the `events` call: sends connection events to the host until the call is cancelled.
+/// Runs the `events` call: sends warnings and connection events to the host until the call is cancelled.
 pub async fn forward_events(Context { shared, replies, .. }: Context) -> Result<Frame, Error> {
     locked(&shared.events).host = Some(replies.clone());
     let forward = poll_fn(|context| {
         let mut events = locked(&shared.events);
+        if let Some(warnings) = &mut events.warnings {
+            while let Poll::Ready(Some(Warning { code, message, .. })) = warnings.poll_recv(context) {
+                replies.push_item(Frame::of(&json!({ "warning": code.as_str(), "message": message })));
+            }
+        }
         let Some(queue) = &mut events.queue else { return Poll::Ready(Err(closed_error())) };
         while let Some(event) = ready!(queue.poll_recv(context)) {
             replies.push_item(event_frame(&event));

@@ -13,6 +13,7 @@ use unibus_client::headers::FAILED;
 use unibus_client::internal::{self, Claim};
 use unibus_client::proto::id::RoomId;
 use unibus_client::proto::limits::{CONTENT_BYTES_DEFAULT, DELAY_MS_MAX};
+use unibus_client::proto::warning::{Warning, WarningCode};
 use unibus_client::{Error, ErrorCode, Job, JobError, Message, Notice, Position, Received, Unibus, WorkerEvent};
 
 use super::destination::Destination;
@@ -192,7 +193,7 @@ impl TaskSender {
                     "settle task {task}: delay_ms is {delay_ms}, expected at most {DELAY_MS_MAX}; \
                      the job is retried after the consumer's delay"
                 );
-                queue_warning(&replies, &invalid_error(message));
+                queue_warning(&replies, WarningCode::RetryDelayIgnored, &invalid_error(message));
                 Err(JobError::retry(reason))
             }
         }
@@ -217,8 +218,8 @@ async fn block_if_closing(closing: watch::Receiver<bool>) {
 }
 
 /// Queues `error` as a warning for the host program's log.
-pub fn queue_warning(replies: &Replies, error: &Error) {
-    replies.push_item(Frame::of(&json!({ "warning": describe_error(error) })));
+pub fn queue_warning(replies: &Replies, code: WarningCode, error: &Error) {
+    replies.push_item(Frame::of(&json!({ "warning": describe_warning(code.with(&error.message), error) })));
 }
 
 /// Queues a worker's notice as a warning for the host program's log.
@@ -228,10 +229,16 @@ pub fn queue_notice_warning(replies: &Replies, notice: Notice) {
 
 /// Describes a worker's notice as JSON, in the format of an error.
 pub fn describe_notice(notice: Notice) -> Value {
-    let message = notice.to_string();
-    let mut warning = describe_error(&notice.into());
-    warning["message"] = message.into();
-    warning
+    let warning = notice.warning();
+    describe_warning(warning, &notice.into())
+}
+
+/// Describes `error` as JSON with the message of `warning`, and with its code in the field `warning`.
+fn describe_warning(warning: Warning, error: &Error) -> Value {
+    let mut described = describe_error(error);
+    described["warning"] = warning.code.as_str().into();
+    described["message"] = warning.message.into();
+    described
 }
 
 /// Runs the `work` call: a worker that passes each job to a handler in the host program. The worker ends after it is
@@ -269,7 +276,7 @@ pub async fn run_worker(
     let counter = recorded.clone();
     let worker = worker.on_event(move |event| match event {
         WorkerEvent::Deferred { message, refusal, .. } => {
-            queue_warning(&replies, &Error::unreadable(&message, refusal))
+            queue_warning(&replies, WarningCode::MessageUnreadable, &Error::unreadable(&message, refusal))
         }
         WorkerEvent::Notice(notice) => {
             counter.fetch_add(matches!(notice, Notice::Lost { .. }).into(), Ordering::Relaxed);
@@ -324,7 +331,8 @@ pub async fn run_service(
 
     let closing = shared.is_draining.subscribe();
     let host = TaskSender::new(shared, replies.clone(), Some(0));
-    let service = service.on_unreadable(move |_, error| queue_warning(&replies, &error));
+    let service =
+        service.on_unreadable(move |_, error| queue_warning(&replies, WarningCode::MessageUnreadable, &error));
     let answer = |request: unibus_client::Request| {
         let settled = tokio::time::timeout(timeout, host.clone().run_task_in_host(request.message, 1, None, None));
         async move {

@@ -33,7 +33,7 @@ func readSecret(path string) (string, error) {
 func warnIfExposed(path string) {
 	if file := exposure(path); file != nil {
 		if _, isKnown := warned.LoadOrStore(path, true); !isKnown {
-			fmt.Fprintln(os.Stderr, "warning:", file)
+			fmt.Fprintln(os.Stderr, "warning: [SECRET_EXPOSED]", file)
 		}
 	}
 }

@@ -8,7 +8,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"log/slog"
 	"maps"
 	"slices"
 
@@ -384,7 +383,8 @@ func (k *Keys) meet(ctx context.Context, d *devices, pin loadedPin, change *v1.K
 		err := fault.Of(deviceLie(d.user, "their key differs from the one that was compared on this device"))
 		return fault.Advise(err, verifyRemedy(d.user))
 	case isNewKey:
-		slog.Warn("unibus: encrypting for a key that has replaced the compared one", "remedy", verifyRemedy(d.user))
+		fault.Warn("USER_KEY_CHANGED", "encrypting for a key that has replaced the compared one",
+			"remedy", verifyRemedy(d.user))
 	}
 
 	if met.Fingerprint == d.fingerprint || met.Fingerprint != (hash{}) && !isReplaced {

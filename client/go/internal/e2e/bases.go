@@ -3,13 +3,13 @@ package e2e
 import (
 	"encoding/hex"
 	"fmt"
-	"log/slog"
 	"maps"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
+	"unibus/internal/fault"
 	v1 "unibus/v1"
 )
 
@@ -156,7 +156,7 @@ func (b *Bases) flush() {
 		}
 	})
 	if err != nil {
-		slog.Warn("unibus: the key store could not record which values were seen", "error", err)
+		fault.Warn("NOT_SAVED", "the key store could not record which values were seen", "error", err)
 	}
 }
 

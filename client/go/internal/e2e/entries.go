@@ -6,7 +6,6 @@ import (
 	"crypto/cipher"
 	"crypto/ed25519"
 	"errors"
-	"log/slog"
 	"slices"
 
 	"golang.org/x/crypto/chacha20poly1305"
@@ -287,7 +286,7 @@ func (e *Entries) ShareOrWarn(ctx context.Context) {
 		return
 	}
 	if _, err := e.keys.ShareState(ctx, e.room); err != nil && ctx.Err() == nil {
-		slog.Warn("unibus: new members could not be given the keys of a room's state", "error", err)
+		fault.Warn("KEYS_NOT_SHARED", "new members could not be given the keys of a room's state", "error", err)
 	}
 }
 

@@ -8,7 +8,6 @@ import (
 	"crypto/x509"
 	"encoding/hex"
 	"fmt"
-	"log/slog"
 	"maps"
 	"math"
 	"path/filepath"
@@ -192,7 +191,8 @@ func (k *Keys) refresh(ctx context.Context, room string, seen *v1.RosterEntry) (
 		}
 
 		if len(pin.Anchors) > 0 && pin.Anchors.pin().History < r.history {
-			slog.Warn("unibus: the cluster was restored since this device last used the room", "room", r.subject)
+			fault.Warn("HISTORY_CUT", "the cluster was restored since this device last used the room",
+				"room", r.subject)
 		}
 		maps.Copy(r.ended, pin.Ended)
 		pin = roomPin{r.events[0].hash, pin.Anchors.learn(r.anchor, 0, r.history), r.lineage(), r.ended}

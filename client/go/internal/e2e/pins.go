@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"io/fs"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"sync"
@@ -107,7 +106,7 @@ func (p *pins) lock() (*os.File, error) {
 		file, err = os.OpenFile(filepath.Join(p.dir, lockName), os.O_CREATE|os.O_RDWR, 0o600)
 	}
 	if err != nil {
-		slog.Warn("unibus: pins stay in memory, because their directory is not writable", "error", err)
+		fault.Warn("NOT_SAVED", "pins stay in memory, because their directory is not writable", "error", err)
 		return nil, nil
 	}
 

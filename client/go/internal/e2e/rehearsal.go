@@ -5,12 +5,13 @@ package e2e
 import (
 	"crypto/x509"
 	"fmt"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
+
+	"unibus/internal/fault"
 )
 
 // pinFolders returns the subfolder for the pins of the cluster with these authorities, and then those of the clusters
@@ -65,7 +66,7 @@ func (p *pins) useDirs(dirs []string) {
 	}
 	// Another program may have made the copy first.
 	if err := copyPins(dirs[at], p.dir); err != nil && !exists(p.dir) {
-		slog.Warn("unibus: the pins of a restored cluster stay in memory", "error", err)
+		fault.Warn("NOT_SAVED", "the pins of a restored cluster stay in memory", "error", err)
 		p.dir = dirs[at]
 		p.isReadOnly = true
 	}

@@ -13,7 +13,7 @@ from typing import final, overload
 from . import _requests
 from ._connection import Connection, Items, Opening, Reader, Resource
 from ._engine import Fields, Item
-from ._errors import DeadLetter, Error, RetryIn, log
+from ._errors import DeadLetter, Error, RetryIn, warn
 from ._handlers import log_warning, outcome_of, run_handlers
 from ._requests import encode, milliseconds, milliseconds_or_zero
 from ._values import Job, Message, job_of, note_content_error, time_of
@@ -228,7 +228,8 @@ class JobSequence(Sequence[Job]):
 
 def _warn_of_unsettled(tasks: dict[Job, int]) -> None:
     if tasks:
-        log.warning("a batch was dropped with %d unsettled jobs; use it in a `with` block, or call `ack`", len(tasks))
+        text = "a batch was dropped with %d unsettled jobs; use it in a `with` block, or call `ack`"
+        warn("BATCH_UNSETTLED", text, len(tasks))
 
 
 @final
@@ -306,7 +307,8 @@ class Batch(JobSequence, Resource):
             await self.release(unreached)
         # `zip` may stop at the last job without ending the loop, so that alone does not show a `break`.
         if current in self._open and (settles_singly or unreached):
-            log.warning(
+            warn(
+                "BATCH_UNSETTLED",
                 "a loop over a batch was left at %r, and the end of the block acknowledges the open jobs (%d); "
                 "call `release` if they are not done, or else `ack`",
                 current,

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from . import _errors, _library
-from ._errors import Error, log
+from ._errors import Error, warn
 
 DONE = 0
 FAILED = 1
@@ -112,7 +112,7 @@ class Engine:
         return call
 
     def listen(self, on_event: Callable[[Fields], None]) -> None:
-        """Has `dispatch` pass on the events of the connection."""
+        """Has `dispatch` pass on the events of the connection, and the warnings of the library."""
         self._on_event = on_event
         self.send(EVENTS_CALL, b'{"op":"events"}')
 
@@ -146,7 +146,7 @@ class Engine:
             if receiver is not None:
                 receiver.receive(kind, frames[start:middle], frames[middle:end])
             elif call == EVENTS_CALL and kind == ITEM and self._on_event is not None:
-                self._on_event(fields_of(kind, frames[start:middle])["event"])
+                self._on_event(fields_of(kind, frames[start:middle]))
         return True
 
     def dispatch_cooperatively(self) -> None:
@@ -181,7 +181,8 @@ class Engine:
         """Logs the publishes that the program leaves behind."""
         count = sum(receiver.weight > 0 for receiver in self._calls.copy().values())
         if count and not self.is_inherited():
-            log.warning("unanswered messages: %d. They may or may not be stored; close the bus to wait for them", count)
+            text = "unanswered messages: %d. They may or may not be stored; close the bus to wait for them"
+            warn("UNCLEAN_CLOSE", text, count)
 
 
 @atexit.register

@@ -10,6 +10,11 @@ log = logging.getLogger("unibus")
 DELAY_MAX = 7 * 24 * 3600
 
 
+def warn(code: str, text: str, *arguments: object) -> None:
+    """Logs a warning whose record has its stable code in the attribute `warning`."""
+    log.warning(text, *arguments, extra={"warning": code}, stacklevel=2)
+
+
 class Error(Exception):
     """An error of a node or of the client."""
 
@@ -83,6 +88,9 @@ class ServiceError(Exception):
 
 class UncheckedBodyWarning(RuntimeWarning):
     """The program has read the body of a file or of a failed reply without checking `file` or `failed` first."""
+
+    warning = "BODY_UNCHECKED"
+    """The stable code of the warning."""
 
 
 class DeadLetter(Exception):

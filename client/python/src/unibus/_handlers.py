@@ -12,7 +12,7 @@ from typing import Any
 
 from ._connection import Connection, Event, Handler, Task
 from ._engine import Fields, Item, Stream
-from ._errors import DeadLetter, Error, RetryIn, log
+from ._errors import DeadLetter, Error, RetryIn, log, warn
 from ._requests import encode, pairs, to_bytes
 from ._values import Message, Response, job_of
 
@@ -24,7 +24,8 @@ REASON_CHARS_MAX = 1000
 
 def log_warning(fields: Fields) -> None:
     """Logs a warning of the library, such as one of a job that is unreadable or lost."""
-    log.warning("%s", Error(**fields))
+    code = fields.pop("warning")
+    warn(code, "%s", Error(**fields))
 
 
 def verdict_of(error: BaseException) -> DeadLetter | RetryIn | None:
@@ -98,12 +99,12 @@ class Delivery:
         outcome = outcome_of(error, self._is_job)
         reason = outcome["reason"]
         if outcome["outcome"] == "dead":
-            log.warning("%r is given up as a dead letter: %s", self.message, reason)
+            warn("HANDLER_FAILED", "%r is given up as a dead letter: %s", self.message, reason)
         elif "delay_ms" in outcome:
             seconds = outcome["delay_ms"] / 1000
-            log.warning("the handler of %r asks for a retry in %g s: %s", self.message, seconds, reason)
+            warn("HANDLER_FAILED", "the handler of %r asks for a retry in %g s: %s", self.message, seconds, reason)
         else:
-            log.error("the handler of %r has failed", self.message, exc_info=error)
+            log.error("the handler of %r has failed", self.message, exc_info=error, extra={"warning": "HANDLER_FAILED"})
         self._stream.send(encode("settle", task=self.id, **outcome))
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from ._connection import Answer, Connection, Event, Handler, Items, Pool, T, Task, Work
 from ._engine import CLEANUP_TIMEOUT, MESSAGE_WEIGHT, WINDOW, Frame, Item
-from ._errors import Error, log
+from ._errors import Error, warn
 from ._values import Ack, ack_of
 
 
@@ -233,7 +233,8 @@ class TaskPool(Pool):
     def abandon(self, task: int) -> None:
         if task in self._running:
             late = self._cancel(task)
-            log.warning("the handler of %s has exceeded its timeout or lost its job, and is cancelled", late.get_name())
+            text = "the handler of %s has exceeded its timeout or lost its job, and is cancelled"
+            warn("HANDLER_FAILED", text, late.get_name())
 
     def _cancel(self, id: int) -> asyncio.Task[None]:
         task, running = self._running.pop(id)

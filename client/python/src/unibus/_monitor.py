@@ -1,14 +1,13 @@
 """The state of a connection: its events, its health and its counters."""
 
 import inspect
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
 from ._connection import Work
 from ._engine import Fields
-from ._errors import Error, log
+from ._errors import Error, log, warn
 
 ConnectionState = Literal["connecting", "connected", "disconnected"]
 
@@ -60,7 +59,7 @@ def error_of(fields: Fields) -> Error | None:
 
 
 class Monitor:
-    """Keeps the state of a connection, and passes its events to the log and to the program."""
+    """Keeps the state of a connection, passes its events to the program, and logs them and the library's warnings."""
 
     def __init__(
         self,
@@ -72,14 +71,24 @@ class Monitor:
         self._callback = callback
         self._in_background = in_background
 
-    def receive(self, fields: Fields) -> None:
+    def receive(self, item: Fields) -> None:
+        # The callback and the log's handlers may use the bus, and so must not hold up the reading of its results.
+        if "warning" in item:
+            self._in_background(self._warn(item["warning"], item["message"]))
+            return
+        fields = item["event"]
         event = ConnectionEvent(fields["kind"], fields["down_ms"] / 1000, error_of(fields), fields["message"])
         self.state = "connected" if event.kind in ("connected", "reconnected") else "disconnected"
-        # The callback and the log's handlers may use the bus, and so must not hold up the reading of its results.
-        self._in_background(self._report(event, logging.INFO if fields["level"] == "info" else logging.WARNING))
+        self._in_background(self._report(event, is_warning=fields["level"] != "info"))
 
-    async def _report(self, event: ConnectionEvent, level: int) -> None:
-        log.log(level, "%s", event.message)
+    async def _warn(self, code: str, message: str) -> None:
+        warn(code, "%s", message)
+
+    async def _report(self, event: ConnectionEvent, is_warning: bool) -> None:
+        if is_warning:
+            warn("OUTAGE", "%s", event.message)
+        else:
+            log.info("%s", event.message)
         try:
             if self._callback is not None and inspect.isawaitable(returned := self._callback(event)):
                 await returned

@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from ._connection import Answer, Connection, Event, Handler, Items, Pool, T, Task, Work
 from ._engine import DONE, MESSAGE_WEIGHT, WINDOW, Engine, Frame, Item, fields_of
-from ._errors import Error, log
+from ._errors import Error, log, warn
 from ._values import Ack, ack_of
 
 # Stopping an engine ends the wait at once, so this only has to be long.
@@ -282,7 +282,7 @@ class ThreadPool(Pool):
     def abandon(self, task: int) -> None:
         if late := self._running.get(task):
             text = "the handler of %r has exceeded its timeout or lost its job, and its result will be ignored"
-            log.warning(text, late.message)
+            warn("HANDLER_FAILED", text, late.message)
 
     async def close(self) -> None:
         for _ in range(self._threads):

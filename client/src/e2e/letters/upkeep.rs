@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{PublishKeysRequest, PublishKeysResponse};
+use unibus_proto::warning::WarningCode;
 
 use super::olm::{KeySummary, OlmAccount};
 use super::sessions;
@@ -234,6 +235,11 @@ impl<P: Platform> Sealer<P> {
         for place in records.names(OutboundSession::RECORD_PREFIX)? {
             records.remove(&place);
         }
+        self.client.core.warn(WarningCode::KeyStoreReset.with(
+            "this device's keys for encrypted rooms were lost, were restored from a copy, or are also in use \
+             elsewhere; the device has created new keys. To read earlier messages of forward-secret rooms, it may \
+             need: unibusctl key backup restore",
+        ));
         self.client.core.events.emit(ClientEvent::KeysSetBack);
         Ok(())
     }

@@ -9,6 +9,7 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::User;
+use unibus_proto::warning::WarningCode;
 
 use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use super::file::pins_remedy;
@@ -221,7 +222,10 @@ impl<P: Platform> Sealer<P> {
             Ok(uncompared)
         });
         for user in uncompared.await? {
-            tracing::warn!(%user, "encrypting for a key that has replaced the compared one; see `unibusctl device verify`");
+            self.client.core.warn(WarningCode::UserKeyChanged.with(format!(
+                "{user} has another key than the one that was compared on this device, and reads with it in rooms \
+                 whose admins have added it\nask {user} for their device id, and run: unibusctl device verify ID {user}"
+            )));
             self.shared.uncompared_key_events.emit(user);
         }
         Ok(())

@@ -17,6 +17,7 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ReadRosterResponse;
+use unibus_proto::warning::WarningCode;
 
 use super::file::PinnedRoom;
 use super::pins::room_pin_record_name;
@@ -196,7 +197,7 @@ impl<P: Platform> Sealer<P> {
         // The room may have been removed, and the news is no reason to fail the call that has found it.
         let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
         let cut = HistoryCut { room_id, subject: roster.subject().into(), sequence, excluded: roster.excluded() };
-        tracing::warn!("{cut}");
+        self.client.core.warn(WarningCode::HistoryCut.with(cut.to_string()));
         self.client.cut_events().emit(cut);
     }
 

@@ -10,6 +10,7 @@ mod spool;
 mod upload;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use chacha20poly1305::aead::{Aead, KeyInit};
@@ -20,11 +21,13 @@ use ring::digest;
 use unibus_proto::feature::UPLOADS_LEVEL;
 use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
+use unibus_proto::warning::WarningCode;
 
 use crate::message::ack::Receipt;
 use crate::message::forwarding::BLOB_TYPE_HEADER;
 use crate::rpc::rooms::RoomKey;
 use crate::transport::platform::{Platform, random};
+use crate::transport::warnings::Warnings;
 use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
 use download::Download;
 use spool::Spool;
@@ -94,6 +97,7 @@ pub struct BlobWriter {
     quota_bytes: Option<u64>,
     /// Holds the encrypted parts back while the blob may still turn out too large for the room.
     spool: Option<Spool>,
+    warnings: Arc<Warnings>,
     /// `None` if the nodes take the parts for ordinary entries.
     pub(super) upload: Option<TrackedUpload>,
 }
@@ -134,6 +138,7 @@ impl<P: Platform> Client<P> {
             policy,
             quota_bytes,
             spool,
+            warnings: self.core.shared(),
             upload,
         })
     }
@@ -207,7 +212,10 @@ impl BlobWriter {
         if let Some(spool) = self.spool.as_mut().filter(|_| !is_last) {
             match spool.push(&sealed) {
                 Ok(()) => return Ok(()),
-                Err(error) => tracing::warn!(%error, "no temporary file, so a file is sent before its size is known"),
+                Err(error) => self.warnings.raise(&WarningCode::NotSaved.with(format!(
+                    "cannot write a temporary file, so a file is sent before its size is known: {error}; set TMPDIR to \
+                     a writable folder with free space"
+                ))),
             }
         }
 
