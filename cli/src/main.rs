@@ -42,7 +42,8 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
-    let out = Output::new(cli.global.json);
+    let out = Output { strict: cli.global.strict, ..Output::new(cli.global.json) };
+    out.install();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -30,3 +30,4 @@ mod succession;
 mod times;
 mod trust;
 mod verdicts;
+mod warnings;

@@ -326,7 +326,10 @@ fn a_field_without_effect_draws_a_warning() {
         (&format!("[users.bob]\n{key}revoked = true\nrole = 'admin'"), "user bob: `role`"),
     ] {
         let said = apply(&node, text, "");
-        assert!(said.code == Some(0) && said.err.contains(&format!("warning: {field} has no effect")), "{said:?}");
+        assert!(
+            said.code == Some(0) && said.err.contains(&format!("[SETTING_IGNORED] {field} has no effect")),
+            "{said:?}"
+        );
     }
     assert_eq!(node.ok("export"), before);
 }

@@ -75,3 +75,17 @@ fn a_file_in_a_work_queue_is_printed_by_a_subscriber_and_a_worker() {
     assert_eq!(dev.ok("unibusctl sub filed --from earliest --until-end --lines"), "content\nmessage\n");
     assert_eq!(dev.ok("unibusctl consume filed w --until-empty --lines"), "content\nmessage\n");
 }
+
+#[test]
+fn the_failure_of_a_queued_file_that_is_too_large_for_a_line_names_raw() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create filed --retain work --plaintext; unibusctl consumer put filed w --deliveries-max 1");
+    dev.ok("head -c 26214401 /dev/zero >job && unibusctl blob put filed job");
+
+    let said = dev.fails("unibusctl consume filed w --until-empty --json", &[3]);
+
+    assert!(said.contains("25.0 MiB") && said.contains("--raw") && !said.contains("in pieces"), "{said}");
+    dev.ok(
+        "unibusctl consumer dead retry filed w && unibusctl consume filed w --until-empty --raw >copy && cmp job copy",
+    );
+}

@@ -94,6 +94,9 @@ fn files_of_keys_are_imported_and_exported() {
     assert_eq!(changes, "~ plain/HOST\n+ plain/NEW\n");
     assert_eq!(dev.ok("unibusctl kv list app"), before);
     dev.ok(". ./out.env && test ! -e ran");
+    let expanded = said(&dev, "unibusctl kv export app --prefix plain/");
+    assert!(expanded.contains("python-dotenv expands") && expanded.contains("values of \"CODE\";"), "{expanded}");
+    assert_eq!(said(&dev, "unibusctl kv export app --prefix plain/ --format json"), "");
     dev.ok("unibusctl kv put app odd/a-b $(printf %064d 0); unibusctl kv put app odd/abc ''");
     assert!(said(&dev, "unibusctl kv export app --prefix odd/ >odd.env").contains("do not source"));
     assert_eq!(dev.ok("unibusctl kv import app odd.env --prefix odd/"), "");
@@ -260,6 +263,63 @@ fn a_finished_command_is_not_reported_as_stopped() {
         "#,
     );
     assert!(printed.contains("exit code 42") && printed.contains("remaining processes were killed"), "{printed}");
+}
+
+#[test]
+fn a_waiting_lock_survives_reload_signals_and_names_the_signal_that_ends_it() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create app");
+    let printed = script(
+        &dev,
+        r#"
+        unibusctl lock app/l -- sh -c 'echo leading; exec sleep 600' >leader &
+        leader=$!; await leading leader
+
+        unibusctl lock app/l -- echo started 2>ended &
+        await waiting ended; kill $!; wait $! || echo "exit $?"
+        grep -o 'SIGTERM has ended the wait' ended
+
+        unibusctl lock app/l -- echo 'took over' 2>standby &
+        await waiting standby
+        for signal in HUP USR1 USR2; do kill -$signal $!; done
+        kill $leader; wait $!
+        "#,
+    );
+    assert_eq!(printed, "exit 130\nSIGTERM has ended the wait\ntook over\n");
+}
+
+#[test]
+fn a_replier_waits_only_for_its_command_and_limits_its_time() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create rpc --ephemeral --plaintext");
+    // The background process writes more than a pipe holds, after its command has answered.
+    dev.file(
+        "answer",
+        r#"case $(cat) in
+            start) (until [ -e go ]; do sleep 0.05; done; head -c 200000 /dev/zero && echo alive >late; sleep 600) & ;;
+            hang) sleep 600 ;;
+        esac
+        echo accepted"#,
+    );
+    let printed = script(
+        &dev,
+        r#"
+        for options in '' --stream; do
+            rm -f go late
+            unibusctl reply rpc --count 2 $options -- sh answer 2>log &
+            unibusctl request rpc start
+            touch go; await alive late
+            unibusctl request rpc next
+            wait $!
+        done
+
+        unibusctl reply rpc --count 1 --job-timeout 200ms -- sh answer 2>log &
+        unibusctl request rpc hang >failure 2>&1 || echo "exit $?"
+        grep -om1 'timed out' failure; await HANDLER_FAILED log; grep -o HANDLER_FAILED log
+        "#,
+    );
+    let lines: Vec<_> = printed.lines().filter(|line| !line.is_empty()).collect();
+    assert_eq!(lines, ["accepted", "accepted", "accepted", "accepted", "exit 1", "timed out", "HANDLER_FAILED"]);
 }
 
 #[test]

@@ -96,7 +96,7 @@ fn zones_come_from_the_machine_or_else_the_program_and_apply_follows_them() {
     assert_eq!(node.ok("export | u apply -"), "~ schedule \"tokyo\" of room jobs\n");
     assert!(node.ok("schedule list jobs tokyo").contains("-07-01T00:00"));
     assert_eq!(node.ok("export | u apply -"), "");
-    assert!(remarks(&node, &put_old).contains("warning: this machine's rules"));
+    assert!(remarks(&node, &put_old).contains("warning: [ZONE_RULES_DIFFER] this machine's rules"));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::console::http::Console;
 use crate::dev::{self, Dev, Home};
 use crate::node::Node;
 
@@ -47,7 +48,7 @@ fn a_compared_key_is_replaced_only_by_comparing_again() {
         refused(&node, &add, "device verify DEVICE bob");
 
         let said = node.shell(&format!("u --profile {profile} pub lounge hello"));
-        assert!(said.code == Some(0) && said.err.contains("warning: bob has another key"), "{said:?}");
+        assert!(said.code == Some(0) && said.err.contains("[USER_KEY_CHANGED] bob has another key"), "{said:?}");
         refused(&node, &add, "device verify DEVICE bob");
 
         verify_bob(&node, profile);
@@ -290,6 +291,8 @@ fn export_and_apply_take_no_members_from_a_room_that_the_device_refuses() {
     node.ok("--profile eve room create ops && u --profile eve room member add ops alice --role admin");
 
     assert_eq!(printed(&node, "u export", 0)["rooms"]["ops"]["members"], Value::Null);
+    let download = Console::start(&node, &[]).get("organization/export").text();
+    assert!(download.contains("# warning: [LEFT_OUT] left out the"), "{download}");
     refused(&node, "apply - --dry-run <<<'rooms.ops.members.eve = \"admin\"'", "members of room ops");
 }
 

@@ -1,4 +1,4 @@
-//! Utilities that every layer uses: the error type, parsing, output, times and access to the operating system.
+//! Utilities that every layer uses: errors, warnings, parsing, output, times and access to the operating system.
 
 pub mod again;
 pub mod exit;
@@ -11,3 +11,4 @@ pub mod redact;
 pub mod stop;
 pub mod summary;
 pub mod time;
+pub mod warning;

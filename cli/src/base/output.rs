@@ -1,13 +1,16 @@
 //! Prints data to standard output and messages to standard error. Tables are aligned only on a terminal.
 
 use std::io::{self, IsTerminal, Write};
+use std::sync::OnceLock;
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
+use unibus_proto::warning::Topic;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::redact::without_own_credentials;
-use crate::base::summary::Summary;
+use crate::base::summary::{Remark, Summary};
+use crate::base::warning::{self, Warning, WarningCode};
 
 /// Widths in characters at which cells are wrapped when a table is too wide. The first is tried before any column is
 /// dropped, and the second is the last resort.
@@ -22,11 +25,16 @@ pub type Column<'a> = (&'a str, u8);
 /// The columns of a table that shows a single object, with one field and its value in each row.
 pub const FIELD_VALUE_COLUMNS: [Column<'_>; 2] = [("field", 0), ("value", 0)];
 
+/// The output that the command line has chosen.
+static OF_PROCESS: OnceLock<Output> = OnceLock::new();
+
 /// Prints the results and messages of a command, as text or as JSON.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
     /// True if the user passed `--json`.
     pub json: bool,
+    /// True if the user passed `--strict`.
+    pub strict: bool,
     /// True if standard output is a terminal.
     pub out_tty: bool,
     /// True if standard error is a terminal.
@@ -36,7 +44,19 @@ pub struct Output {
 impl Output {
     /// Creates the output for this process, and detects which of its streams are terminals.
     pub fn new(json: bool) -> Self {
-        Self { json, out_tty: io::stdout().is_terminal(), err_tty: io::stderr().is_terminal() }
+        Self { json, strict: false, out_tty: io::stdout().is_terminal(), err_tty: io::stderr().is_terminal() }
+    }
+
+    /// Makes this the output that [`of_process`](Self::of_process) returns, and that prints the warnings about exposed
+    /// secret files.
+    pub fn install(self) {
+        OF_PROCESS.get_or_init(|| self);
+        unibus_proto::files::on_exposure(|warning| Self::of_process().warn(warning));
+    }
+
+    /// Returns the output that the command line has chosen, for code that no command passes it to.
+    pub fn of_process() -> Self {
+        OF_PROCESS.get().copied().unwrap_or_else(|| Self::new(false))
     }
 
     /// Prints `text` as one line on standard output.
@@ -73,8 +93,12 @@ impl Output {
         if !self.json {
             summary.lines.iter().try_for_each(|line| self.line(line))?;
         }
-        for remark in summary.remarks.iter().filter(|remark| !(remark.is_hint && self.json)) {
-            self.notify(&remark.text);
+        for remark in &summary.remarks {
+            match remark {
+                Remark::Hint(text) => self.hint(text),
+                Remark::Note(text) => self.notify(text),
+                Remark::Warning(warning) => self.warn(warning.clone()),
+            }
         }
         Ok(())
     }
@@ -103,16 +127,27 @@ impl Output {
         }
     }
 
-    /// Warns on standard error that a room has lost its newest entries because the cluster was restored. `cut` is the
-    /// text of the warning.
-    pub fn warn_of_cut(&self, cut: &impl std::fmt::Display) {
-        if self.json {
-            self.notify(
-                serde_json::json!({ "schema": "unibus.cli.v1.history_cut", "message": cut.to_string() }).to_string(),
-            );
-        } else {
-            self.notify(format!("warning: {cut}"));
-        }
+    /// Prints a warning on standard error, under `--json` as one line of JSON. A warning about the input must have
+    /// passed [`warning::refuse_if_strict`].
+    pub fn warn(&self, warning: Warning) {
+        // Released scripts know a cut by its schema.
+        let thing = if warning.code == WarningCode::HistoryCut { "history_cut" } else { "warning" };
+        self.warn_with_details(warning, with_schema(thing, json!({})));
+    }
+
+    /// Like [`warn`](Self::warn), for a warning whose line of JSON has the schema and the further fields in `details`.
+    pub fn warn_with_details(&self, warning: Warning, details: Value) {
+        debug_assert!(!self.strict || warning.code.topic() != Topic::Input, "--strict has let this pass: {warning}");
+        let text = if self.json { warning::describe(&warning, details).to_string() } else { warning.to_string() };
+        self.notify(without_own_credentials(text));
+    }
+
+    /// Prints warnings, or fails if `--strict` refuses one of them. Call it before anything changes.
+    pub fn warn_or_refuse(&self, warnings: impl IntoIterator<Item = Warning>) -> Result<()> {
+        let warnings = Vec::from_iter(warnings);
+        warning::refuse_if_strict(self.strict, &warnings)?;
+        warnings.into_iter().for_each(|warning| self.warn(warning));
+        Ok(())
     }
 
     /// Prints a failure on standard error, unless it is silent. Credentials in its text are redacted.
@@ -309,8 +344,6 @@ pub fn preview(body: &[u8], width: Option<usize>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -1,6 +1,8 @@
 //! The human-readable result of an operation, which both the terminal and the console show.
 
-use unibus_client::Comparison;
+use std::fmt;
+
+use crate::base::warning::Warning;
 
 /// The human-readable result of an operation: lines of data, remarks, and an exit code.
 #[derive(Clone, Default)]
@@ -16,13 +18,24 @@ pub struct Summary {
     pub plan: Option<String>,
 }
 
-/// A note or warning that accompanies a result. The terminal prints it on standard error.
-#[derive(Clone)]
-pub struct Remark {
-    /// The text of the remark.
-    pub text: String,
-    /// True if the remark is only for people, and is omitted under `--json`.
-    pub is_hint: bool,
+/// A message that accompanies a result. The terminal prints it on standard error.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Remark {
+    /// A text only for people, which is omitted under `--json`.
+    Hint(String),
+    /// A text that is printed even under `--json`.
+    Note(String),
+    /// A warning, which every mode shows.
+    Warning(Warning),
+}
+
+impl fmt::Display for Remark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Hint(text) | Self::Note(text) => f.write_str(text),
+            Self::Warning(warning) => write!(f, "{warning}"),
+        }
+    }
 }
 
 impl Summary {
@@ -33,24 +46,19 @@ impl Summary {
 
     /// Adds a remark that is omitted under `--json`.
     pub fn hint(mut self, text: impl Into<String>) -> Self {
-        self.remarks.push(Remark { text: text.into(), is_hint: true });
+        self.remarks.push(Remark::Hint(text.into()));
         self
     }
 
     /// Adds a remark that is printed even under `--json`.
     pub fn notify(mut self, text: impl Into<String>) -> Self {
-        self.remarks.push(Remark { text: text.into(), is_hint: false });
+        self.remarks.push(Remark::Note(text.into()));
         self
     }
 
-    /// Adds a warning that the message described by `what` was dropped because its id had been used before. No warning
-    /// is added if `content` shows that both messages are equal.
-    pub fn warn_of_duplicate(self, what: &str, content: Comparison) -> Self {
-        let (finding, remedy) = match content {
-            Comparison::Same => return self,
-            Comparison::Different => ("different content", "publish it with another --id"),
-            _ => ("content that this device cannot compare", "if it differs, publish it with another --id"),
-        };
-        self.hint(format!("warning: {what} was dropped, because its id was already used for {finding}; {remedy}"))
+    /// Adds a warning.
+    pub fn warn(mut self, warning: Warning) -> Self {
+        self.remarks.push(Remark::Warning(warning));
+        self
     }
 }

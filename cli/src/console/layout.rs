@@ -194,7 +194,7 @@ pub fn render_dry_run(outcome: &Outcome) -> Markup {
 fn render_outcome(outcome: &Outcome, tone_of_success: Tone, success: &str) -> Markup {
     let Outcome { line, messages, result, .. } = outcome;
     let summary = result.as_ref().cloned().unwrap_or_default();
-    let remarks = messages.iter().chain(summary.remarks.iter().map(|remark| &remark.text));
+    let remarks = messages.iter().cloned().chain(summary.remarks.iter().map(ToString::to_string));
     let (tone, verdict) = match result.as_ref().map(|summary| summary.exit) {
         Ok(0) => (tone_of_success, success.to_owned()),
         Ok(code) => (Tone::Warning, format!("Ended with exit code {code}")),
@@ -207,7 +207,7 @@ fn render_outcome(outcome: &Outcome, tone_of_success: Tone, success: &str) -> Ma
                 (ui::notice(tone, html! {
                     p { strong { (verdict) } " " (ui::command(line)) }
                     @if !summary.lines.is_empty() { pre { (ui::lines(&summary.lines.join("\n"))) } }
-                    @for message in remarks { p.said { (ui::lines(message)) } }
+                    @for message in remarks { p.said { (ui::lines(&message)) } }
                 }))
             }
         }

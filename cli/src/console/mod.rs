@@ -31,6 +31,7 @@ use tokio::net::TcpListener;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::stop::ShutdownSignal;
+use crate::base::warning::Warning;
 use crate::http::{self, HttpServer};
 use crate::session::waits::OutageReporter;
 use crate::session::{Global, Session, bus};
@@ -105,7 +106,7 @@ impl HttpServer for Console {
         Router::new().fallback(refusal)
     }
 
-    fn warn(&self, text: &str) {
-        self.guard.out.notify(text);
+    fn warn(&self, warning: Warning) {
+        self.guard.out.warn(warning);
     }
 }

@@ -24,6 +24,7 @@ use super::hook::Hook;
 use super::secret::Secret;
 use crate::base::exit::{Failure, Result};
 use crate::base::parse;
+use crate::base::warning::Warning;
 use crate::operations::state::rights::Right;
 
 /// The address on which the gate listens by default.
@@ -212,14 +213,14 @@ impl Config {
 
     /// Returns a warning for each secret or key file that is in use although other users can access it. `path` is the
     /// path of the configuration file.
-    pub fn warnings(&self, path: &Path) -> BTreeSet<String> {
+    pub fn warnings(&self, path: &Path) -> BTreeSet<Warning> {
         let dir = path.parent().unwrap_or(Path::new(""));
         let of_hooks = self.hook.iter().map(|hook| &hook.secret_file);
         let of_forwards = self.forward.iter().filter_map(|forward| forward.secret_file.as_ref());
         let secrets = of_hooks.chain(of_forwards).filter_map(|file| Exposure::of(&dir.join(file)));
         let accepted = secrets.filter(|exposure| !exposure.is_refused());
         let key = self.tls.as_ref().and_then(|tls| Exposure::of(&tls.key));
-        accepted.chain(key).map(|exposure| format!("warning: {exposure}")).collect()
+        accepted.chain(key).map(|exposure| exposure.warning()).collect()
     }
 
     /// Parses and validates the configuration text `written`. `path` is used for error messages and relative paths, and

@@ -37,6 +37,7 @@ use super::receiver::{Receiver, Refusal};
 use super::secret::{Secret, standard_webhooks_signed_bytes};
 use crate::base::exit::{Failure, Result};
 use crate::base::time::{format_duration, now_ms};
+use crate::base::warning::WarningCode;
 use crate::session::During;
 
 /// Number of messages that an outgoing webhook fetches in advance, in addition to the one that it posts next.
@@ -367,6 +368,10 @@ impl Forwarder {
         self.gate.log(format!("forward {:?}: {text}", self.forward.name));
     }
 
+    fn warn(&self, code: WarningCode, text: impl fmt::Display) {
+        self.gate.log_warning(code.with(format!("forward {:?}: {text}", self.forward.name)));
+    }
+
     fn set_paused_metric(&self, is_paused: bool) {
         self.gate.metrics.note_paused(&self.forward.name, is_paused);
     }
@@ -403,7 +408,10 @@ impl Forwarder {
         match &result {
             Ok(()) => progress.saved_position = Some(position),
             Err(_) if progress.cannot_save => {}
-            Err(why) => self.log(format!("cannot save its position in {why}; it goes on, with its consumer alone")),
+            Err(why) => self.warn(
+                WarningCode::NotSaved,
+                format!("cannot save its position in {why}; it goes on, with its consumer alone"),
+            ),
         }
         progress.cannot_save = result.is_err();
     }
@@ -421,7 +429,7 @@ impl Forwarder {
 
             self.set_paused_metric(true);
             if !is_logged || begun.elapsed() >= ERROR_LOG_RESET_TIME {
-                self.log(format!("waiting: {} [{}]", failure.message, failure.code));
+                self.warn(WarningCode::Outage, format!("waiting: {} [{}]", failure.message, failure.code));
             }
             is_logged = true;
             drop(tokio::time::timeout(CLUSTER_RETRY_PAUSE, self.wait_for_stop()).await);
@@ -512,7 +520,7 @@ impl Forwarder {
         let time_ms = if consumer.oldest_ms > 0 { consumer.oldest_ms } else { now_ms() };
         let earlier = self.position.lock().replace(Position { room, history: current.history, sequence, time_ms });
         if known.is_none() && earlier.is_none() && current.history != 0 && consumer.acked_to > current.floor + 1 {
-            self.log(format!(
+            self.warn(WarningCode::HistoryCut, format!(
                 "it has no consumer in this restored cluster, so it begins at {subject}/{sequence}; to post earlier \
                  messages, run: unibusctl consumer reset {subject} {name} --to SEQUENCE"
             ));
@@ -553,11 +561,14 @@ impl Forwarder {
             WorkerEvent::Deferred { message, refusal, .. } if message.sequence > progress.last_logged_undecryptable => {
                 progress.last_logged_undecryptable = message.sequence;
                 let place = format!("{}/{}", message.subject, message.sequence);
-                self.log(format!("{place} cannot be decrypted ({refusal}); it is posted when the gate can read it"));
+                self.warn(
+                    WarningCode::MessageUnreadable,
+                    format!("{place} cannot be decrypted ({refusal}); it is posted when the gate can read it"),
+                );
             }
             WorkerEvent::Notice(notice) if notice.to_string() != progress.last_logged_notice => {
                 progress.last_logged_notice = notice.to_string();
-                self.log(notice);
+                self.warn(notice.warning().code, notice);
             }
             _ => {}
         }
@@ -578,7 +589,7 @@ impl Forwarder {
         if let Some(hook) = &self.forward.origin
             && let Err(why) = forge::require_verified_delivery(hook, &message, self.gate.bus.identity().handle.as_str())
         {
-            self.log(format!("{room}/{sequence} is a dead letter, because {why}"));
+            self.warn(WarningCode::JobUnverified, format!("{room}/{sequence} is a dead letter, because {why}"));
             return Err(JobError::dead_letter(why));
         }
 
@@ -597,28 +608,37 @@ impl Forwarder {
                 }
                 Err(Refusal::Rejected { status, why }) => {
                     self.record_receiver_answer("rejected", part);
-                    self.log(format!(
-                        "the receiver rejects {room}/{sequence} with {why}, so it is a dead letter; to post it \
-                         again, run: unibusctl consumer dead retry {room} gate-{name}"
-                    ));
+                    self.warn(
+                        WarningCode::HandlerFailed,
+                        format!(
+                            "the receiver rejects {room}/{sequence} with {why}, so it is a dead letter; to post it \
+                             again, run: unibusctl consumer dead retry {room} gate-{name}"
+                        ),
+                    );
                     // Nodes read this reason, so it has nothing of the answer's text.
                     return Err(JobError::dead_letter(format!("the receiver answered {status}")));
                 }
                 Err(Refusal::Gone { why }) => {
                     self.record_failed_post();
                     self.progress.lock().is_gone = true;
-                    self.log(format!(
-                        "the receiver answers {why}, so the forward has stopped at {room}/{sequence}; change its \
-                         `url`, or restart the gate"
-                    ));
+                    self.warn(
+                        WarningCode::HandlerFailed,
+                        format!(
+                            "the receiver answers {why}, so the forward has stopped at {room}/{sequence}; change its \
+                             `url`, or restart the gate"
+                        ),
+                    );
                     return Err(JobError::shutdown());
                 }
                 Err(Refusal::Unavailable { why, pause }) => {
                     let pause = pause.max(backoff_delay(self.record_failed_post()));
-                    self.log(format!(
-                        "{room}/{sequence} was not delivered: {why}; next attempt in {}",
-                        format_duration(pause)
-                    ));
+                    self.warn(
+                        WarningCode::HandlerFailed,
+                        format!(
+                            "{room}/{sequence} was not delivered: {why}; next attempt in {}",
+                            format_duration(pause)
+                        ),
+                    );
                     let is_stopping = tokio::time::timeout(pause, self.wait_for_stop()).await.is_ok();
                     if is_stopping || begun.elapsed() >= REFETCH_AFTER {
                         return Err(JobError::shutdown());

@@ -48,6 +48,7 @@ use unibus_proto::files::data_dir;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::stop::ShutdownSignal;
+use crate::base::warning::{Warning, WarningCode};
 use crate::operations::open_rooms::keys::IdempotencyKeys;
 use crate::operations::open_rooms::room::Rooms;
 use crate::session::Global;
@@ -63,6 +64,8 @@ use watch::SnapshotLimits;
 /// Time that outgoing webhooks get to finish when the gate shuts down. It is above the 15 s that a post may take, and
 /// below the 20 s after which the systemd unit kills the gate.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(18);
+/// The schema of the lines of the log under `--json`.
+const LOG_SCHEMA: &str = "unibus.gate.v1.log";
 
 /// The state of a running gate, which all requests share.
 pub struct Gate {
@@ -93,10 +96,15 @@ impl Gate {
     fn log(&self, text: impl AsRef<str>) {
         let text = text.as_ref();
         if self.out.json {
-            self.out.notify(json!({ "schema": "unibus.gate.v1.log", "message": text }).to_string());
+            self.out.notify(json!({ "schema": LOG_SCHEMA, "message": text }).to_string());
         } else {
             self.out.notify(text);
         }
+    }
+
+    /// Writes a warning to the gate's log.
+    fn log_warning(&self, warning: Warning) {
+        self.out.warn_with_details(warning, json!({ "schema": LOG_SCHEMA }));
     }
 }
 
@@ -157,11 +165,11 @@ fn open_idempotency_keys(bus: &Unibus, out: Output) -> Option<IdempotencyKeys> {
     match IdempotencyKeys::open(&path) {
         Ok(keys) => Some(keys),
         Err(error) => {
-            out.notify(format!(
+            out.warn(WarningCode::NotSaved.with(format!(
                 "cannot open {}, the file in which the gate records idempotency keys: {error}\n  the gate runs \
                  without that file, but a room that gets more than 250,000 keys a day then forgets them sooner",
                 path.display()
-            ));
+            )));
             None
         }
     }

@@ -13,6 +13,7 @@ use unibus_proto::code::{ErrorCode, Retry};
 use super::condition::{ABSENT_REVISION, etag};
 use crate::base::exit::{Exit, Failure};
 use crate::base::output::with_schema;
+use crate::base::warning::is_refusal;
 use crate::operations::state::{StateFailure, failure};
 
 /// The value of `Retry-After` if the cluster does not suggest a delay.
@@ -121,6 +122,7 @@ impl From<Failure> for Problem {
         let code = failure.code.parse().unwrap_or(ErrorCode::Internal);
         let is_safe = failure.retry == "safe";
         let status = match http_status_for(code) {
+            _ if is_refusal(&failure) => StatusCode::BAD_REQUEST,
             // An earlier attempt had no answer, so this refusal does not mean that nothing happened.
             _ if failure.retry == "same_id" && code != ErrorCode::Internal => StatusCode::GATEWAY_TIMEOUT,
             // Not 429, which HTTP clients repeat.
@@ -154,7 +156,7 @@ impl From<StateFailure> for Problem {
     fn from(refused: StateFailure) -> Self {
         match refused {
             StateFailure::State { error, .. } => Self::from(*error),
-            StateFailure::Other(failure) if failure.exit == Exit::Usage => {
+            StateFailure::Other(failure) if failure.exit == Exit::Usage && !is_refusal(&failure) => {
                 Self::from(Failure { code: ErrorCode::Invalid.as_str().into(), ..*failure })
             }
             StateFailure::Other(failure) => Self::from(*failure),

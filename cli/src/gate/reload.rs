@@ -13,6 +13,7 @@ use super::forward::Forwarders;
 use super::{Gate, server};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::count;
+use crate::base::warning::WarningCode;
 
 /// Interval at which the configuration files are read again to detect changes. Checking only their modification times
 /// would miss a new owner, mode or link target.
@@ -29,7 +30,7 @@ pub async fn keep_reloading_config(
     forwarders: &mut Forwarders,
 ) {
     let started = first.config.clone();
-    started.warnings(&path).into_iter().for_each(|warning| gate.log(warning));
+    started.warnings(&path).into_iter().for_each(|warning| gate.log_warning(warning));
     let mut applied = Ok(first);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -83,12 +84,12 @@ fn apply_config(gate: &Gate, path: &Path, LoadedConfig { config, failures }: &Lo
         count(config.hook.len() as u64, "hook"),
         count(config.forward.len() as u64, "forward")
     ));
-    for text in errors.into_iter().chain(config.warnings(path)) {
-        gate.log(text);
-    }
+    errors.into_iter().for_each(|text| gate.log(text));
+    config.warnings(path).into_iter().for_each(|warning| gate.log_warning(warning));
     let fixed = |config: &Config| (config.listen, config.patience, config.connections_max, config.tls.is_some());
     if fixed(config) != fixed(started) {
-        gate.log("restart the gate to apply `listen`, `patience`, `connections_max`, or an added or removed [tls]");
+        let message = "restart the gate to apply `listen`, `patience`, `connections_max`, or an added or removed [tls]";
+        gate.log_warning(WarningCode::KeptExisting.with(message));
     }
 }
 

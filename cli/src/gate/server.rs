@@ -12,6 +12,7 @@ use super::config::Tls;
 use super::{Gate, routes};
 use crate::base::exit::{Failure, Result};
 use crate::base::stop::ShutdownSignal;
+use crate::base::warning::Warning;
 use crate::http::{ConnectionEvent, HttpServer};
 
 /// Builds a TLS acceptor from the certificate and key in the gate's configuration.
@@ -41,8 +42,8 @@ impl HttpServer for Gate {
         routes::router_when_full(self)
     }
 
-    fn warn(&self, text: &str) {
-        self.log(text);
+    fn warn(&self, warning: Warning) {
+        self.log_warning(warning);
     }
 
     fn tls(&self) -> Option<TlsAcceptor> {

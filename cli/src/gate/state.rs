@@ -21,6 +21,7 @@ use super::routes::{HandlerResult, json_response_with_schema};
 use super::{Gate, publish, watch};
 use crate::base::parse;
 use crate::base::time::rfc3339;
+use crate::base::warning::{self, Warning, WarningCode};
 use crate::operations::state::rights::Right;
 use crate::operations::state::times::{FieldNames, Timing, parse_timestamp};
 use crate::operations::state::{self, StateFailure, StateSource, keys, locks, parse_fence, schedules};
@@ -95,20 +96,28 @@ impl EntryRequest {
         Ok(())
     }
 
-    /// Adds a warning to `answer` if the request has a `Content-Encoding`, because readers get the encoded bytes
-    /// without that header.
-    fn warn_of_encoding(&self, mut answer: Value) -> Value {
+    /// Returns a warning if the request has a `Content-Encoding`, because readers get the encoded bytes without that
+    /// header.
+    fn encoding_warning(&self) -> Option<Warning> {
         let is_plain = |coding: &HeaderValue| coding.is_empty() || coding.as_bytes().eq_ignore_ascii_case(b"identity");
-        if !self.headers.get_all(header::CONTENT_ENCODING).iter().all(is_plain) {
-            let mut warnings = answer["warnings"].as_array().cloned().unwrap_or_default();
-            warnings.push("Content-Encoding is ignored: readers get the encoded bytes, without that header".into());
-            answer["warnings"] = warnings.into();
+        let is_encoded = !self.headers.get_all(header::CONTENT_ENCODING).iter().all(is_plain);
+        let message = "Content-Encoding is ignored: readers get the encoded bytes, without that header";
+        is_encoded.then(|| WarningCode::SettingIgnored.with(message))
+    }
+
+    /// Adds the warning about the request's body, if there is one, to `answer`.
+    fn with_encoding_warning(&self, mut answer: Value) -> Value {
+        if let Some(found) = self.encoding_warning() {
+            warning::attach(&mut answer, "warnings", &[found]);
         }
         answer
     }
 
+    /// Reads the request's body. Under `--strict`, it refuses one that would cause a warning.
     async fn read_body(&self, body: Body) -> Result<BufferedBody, Problem> {
-        self.gate.memory.read(&self.headers, body, STATE_VALUE_BYTES_MAX).await
+        let body = self.gate.memory.read(&self.headers, body, STATE_VALUE_BYTES_MAX).await?;
+        warning::refuse_if_strict(self.gate.out.strict, self.encoding_warning().as_slice())?;
+        Ok(body)
     }
 
     /// Runs `write` under the request's `If-Match` and `If-None-Match` conditions, and returns the HTTP status with the
@@ -152,7 +161,7 @@ impl EntryRequest {
     /// Returns the response to a successful put, with the new revision in its body and in its `ETag`.
     fn put_response(&self, thing: &str, status: StatusCode, revision: u64, mut value: Value) -> Response {
         value["revision"] = revision.into();
-        (status, [(header::ETAG, etag(revision))], self.json_response(thing, self.warn_of_encoding(value)))
+        (status, [(header::ETAG, etag(revision))], self.json_response(thing, self.with_encoding_warning(value)))
             .into_response()
     }
 
@@ -275,7 +284,13 @@ pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryReque
         accepts_past: true,
         ..schedules::PutSchedule::new(&call.name, rule, body.bytes.clone())
     };
-    let put = |conditions| schedules::put(call.state_source(), schedules::PutSchedule { conditions, ..input.clone() });
+    let put = |conditions| {
+        schedules::put(
+            call.state_source(),
+            schedules::PutSchedule { conditions, ..input.clone() },
+            call.gate.out.strict,
+        )
+    };
     let (status, scheduled) = call.write_if_preconditions_hold(fence, put).await?;
     let value = match scheduled.written.duplicate {
         Some(content) => json!({ "duplicate": true, "content": content.as_str() }),
@@ -315,7 +330,7 @@ pub async fn acquire_lock(EntryRequestParts(call, mut options, body): EntryReque
     };
     // The token may have been withdrawn during the wait. The lock is then dropped, which releases it.
     call.authorize(Right::Locks)?;
-    Ok(call.json_response("lock", call.warn_of_encoding(json!({ FENCING_TOKEN_OPTION: lock.detach().token }))))
+    Ok(call.json_response("lock", call.with_encoding_warning(json!({ FENCING_TOKEN_OPTION: lock.detach().token }))))
 }
 
 /// Renews a held lock, which restarts its time to live.

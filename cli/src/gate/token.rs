@@ -91,7 +91,7 @@ mod tests {
     fn commands_that_run_at_once_keep_each_others_tokens() {
         let dir = tempfile::tempdir().unwrap();
         let path = &dir.path().join("gate.toml");
-        let out = Output { json: true, out_tty: false, err_tty: false };
+        let out = Output { json: true, strict: false, out_tty: false, err_tty: false };
         std::thread::scope(|scope| {
             for name in ["a", "b", "c", "d", "e", "f"] {
                 scope.spawn(move || {
@@ -106,7 +106,7 @@ mod tests {
     fn tokens_are_added_and_only_their_hash_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("gate.toml");
-        let out = Output { json: true, out_tty: false, err_tty: false };
+        let out = Output { json: true, strict: false, out_tty: false, err_tty: false };
         let all = ["ops.>".parse().unwrap()];
         add_token(&path, "ci", &all, &[], &StateRights::default(), out).unwrap();
         add_token(&path, "board", &[], &all, &StateRights::default(), out).unwrap();

@@ -133,7 +133,7 @@ pub async fn fetch_jobs(
 
     let mut notices = Vec::new();
     for notice in jobs.take_notices() {
-        gate.log(format!("consumer {name}: {notice}"));
+        gate.log_warning(notice.warning().code.with(format!("consumer {name}: {notice}")));
         notices.push(describe_notice(&notice));
     }
     notices.extend(jobs.take_deferred().iter().map(|(message, refusal)| describe_deferred(message, *refusal)));

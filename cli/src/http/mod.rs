@@ -22,6 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use unibus_proto::open_files;
 
 use crate::base::stop::ShutdownSignal;
+use crate::base::warning::{Warning, WarningCode};
 
 /// Timeout for the TLS handshake, and for receiving the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,7 +56,7 @@ pub trait HttpServer: Send + Sync + 'static {
     fn router_when_full(self: Arc<Self>) -> Router;
 
     /// Tells the operator about a problem.
-    fn warn(&self, text: &str);
+    fn warn(&self, warning: Warning);
 
     /// Returns the TLS acceptor with the current certificate, or `None` if the server does not use TLS.
     fn tls(&self) -> Option<TlsAcceptor> {
@@ -125,12 +126,12 @@ fn fit_connections_to_file_limit(site: &impl HttpServer) -> usize {
     let wanted = site.connections_max();
     let allowed = open_files::connections_max(wanted, RESERVED_DESCRIPTORS);
     if allowed < wanted {
-        site.warn(&format!(
+        site.warn(WarningCode::FileLimitLow.with(format!(
             "the limit of {} open files allows only {allowed} of {wanted} connections; raise the hard limit to {} \
              (`ulimit -Hn`, or LimitNOFILE under systemd), and start again",
             open_files::limit(),
             (wanted as u64).saturating_add(RESERVED_DESCRIPTORS)
-        ));
+        )));
     }
     allowed
 }

@@ -71,7 +71,7 @@ pub struct Options {
 pub async fn serve(options: &Options, global: &Global, out: Output) -> Result<()> {
     let (client, _waits) = OutageReporter::open(global, out)?;
     let bus = bus(client)?;
-    let tools = Arc::new(Tools::new(bus.clone(), options, global.timeout));
+    let tools = Arc::new(Tools::new(bus.clone(), options, global));
     let stop = ShutdownSignal::listen();
 
     // Without rmcp's handshake, so that a script can call a tool with its first line. `initialize` is still answered.

@@ -13,6 +13,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, DeviceKind, Room, RoomRole};
 
 use crate::base::exit::{Failure, Result};
+use crate::base::warning::{Warning, WarningCode};
 use crate::operations::agents::join_queues;
 use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER, is_shared_with};
 use crate::session::During;
@@ -39,9 +40,9 @@ struct ConsumerCache {
     /// them.
     grant_only_rooms: BTreeSet<Bytes>,
     /// The error for each room from which the agent should take tasks but cannot.
-    problems: BTreeMap<Subject, String>,
+    problems: BTreeMap<Subject, Warning>,
     /// A warning for the model. It is shown once, the next time that the problems with the agent's rooms are reported.
-    warning: Option<String>,
+    warning: Option<Warning>,
 }
 
 /// Jobs that were fetched from one room. Dropping the batch releases the remaining jobs, and their deliveries do not
@@ -101,7 +102,9 @@ impl TaskSources {
             known.jobs.insert(inbox.clone(), jobs);
             if self.bus.identity().kind == DeviceKind::Agent {
                 let joined = Box::pin(join_queues(self.bus.client(), inbox, self.follows_rooms)).await;
-                known.warning = joined.err().map(|error| format!("register with work queues: {}", error.message));
+                known.warning = joined
+                    .err()
+                    .map(|error| WarningCode::StepFailed.with(format!("register with work queues: {}", error.message)));
             }
         }
         if self.follows_rooms && known.rooms_listed_at.is_none_or(|listed| listed.elapsed() >= ROOM_LIST_LIFETIME) {
@@ -113,13 +116,17 @@ impl TaskSources {
 
     /// Describes each room from which the agent cannot take tasks, and each task that was unreadable or deleted since
     /// the last call.
-    pub async fn problems(&self) -> Vec<String> {
+    pub async fn problems(&self) -> Vec<Warning> {
         let mut known = self.consumers.lock().await;
         let warning = known.warning.take();
-        let notices = known.jobs.values().flat_map(Jobs::take_notices).map(|notice| notice.to_string());
+        let notices = known.jobs.values().flat_map(Jobs::take_notices).map(|notice| notice.warning());
         let deferred = known.jobs.values().flat_map(Jobs::take_deferred).map(|(task, refusal)| {
             let id = format!("{}/{}", task.subject, task.sequence);
-            format!("task {id} from {} cannot be decrypted ({}), and is tried again later", task.user, refusal.as_str())
+            WarningCode::MessageUnreadable.with(format!(
+                "task {id} from {} cannot be decrypted ({}), and is tried again later",
+                task.user,
+                refusal.as_str()
+            ))
         });
         known
             .problems
@@ -281,6 +288,6 @@ fn inbox_consumer_name() -> ConsumerName {
     INBOX_CONSUMER.parse().expect("a name")
 }
 
-fn describe_problem(room: &Subject, error: &Error) -> String {
-    format!("take tasks from {room}: {}", error.message)
+fn describe_problem(room: &Subject, error: &Error) -> Warning {
+    WarningCode::StepFailed.with(format!("take tasks from {room}: {}", error.message))
 }

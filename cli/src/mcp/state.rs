@@ -134,6 +134,8 @@ pub struct StateTools<'a> {
     pub rooms: &'a Rooms,
     /// The rooms whose keys, locks and schedules the model may use.
     pub rights: &'a StateRights,
+    /// True if input that would cause a warning is refused.
+    pub is_strict: bool,
 }
 
 impl StateTools<'_> {
@@ -268,7 +270,8 @@ impl StateTools<'_> {
             zone: non_empty(zone),
         };
         let rule = timing.compile(&TIMING_FIELD_NAMES).map_err(|failure| invalid_arguments_error(failure.message))?;
-        let scheduled = schedules::put(self.state_source(&room), schedules::PutSchedule::new(name, rule, text)).await;
+        let put = schedules::PutSchedule::new(name, rule, text);
+        let scheduled = schedules::put(self.state_source(&room), put, self.is_strict).await;
         output_without_untrusted_text(scheduled.map_err(failure_for_model)?.with_times(json!({})))
     }
 

@@ -26,11 +26,12 @@ use super::task_id::TaskId;
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::MessagePlace;
 use crate::base::random::random_hex_id;
+use crate::base::warning;
 use crate::operations::StateRights;
 use crate::operations::envelope::{AgentRoom, Envelope, OUTCOME_FAILED, OUTCOME_HEADER, OUTCOME_LATER, TASK_HEADER};
 use crate::operations::open_rooms::room::Rooms;
 use crate::operations::stored;
-use crate::session::During;
+use crate::session::{During, Global};
 
 /// Default time for which `ask` waits for an answer, in seconds. MCP hosts abandon a call after a minute.
 const ASK_WAIT_SECONDS: u64 = 45;
@@ -47,6 +48,7 @@ pub struct Tools {
     inbox: Inbox,
     folder: TransferFolder,
     timeout: Duration,
+    is_strict: bool,
     /// The rooms whose keys, locks and schedules the model may use.
     pub rights: StateRights,
 }
@@ -135,14 +137,15 @@ impl ToolOutput {
 
 impl Tools {
     /// Creates the tools for the user of the bus.
-    pub fn new(bus: Unibus, options: &Options, timeout: Duration) -> Self {
+    pub fn new(bus: Unibus, options: &Options, global: &Global) -> Self {
         Self {
-            rooms: Rooms::new(bus.clone(), timeout),
+            rooms: Rooms::new(bus.clone(), global.timeout),
             reader: bus.reader(),
             inbox: Inbox::new(bus.clone(), options.inbox_only),
             folder: TransferFolder::new(options.files.clone()),
             bus,
-            timeout,
+            timeout: global.timeout,
+            is_strict: global.strict,
             rights: options.state.clone(),
         }
     }
@@ -174,7 +177,10 @@ impl Tools {
                 "history" => self.read_history(parse_arguments(name, given)?).await?,
                 "files" => self.transfer_files(parse_arguments(name, given)?).await?,
                 "rooms" => self.list_rooms(parse_arguments(name, given)?).await?,
-                _ => return StateTools { rooms: &self.rooms, rights: &self.rights }.call(name, given).await,
+                _ => {
+                    let tools = StateTools { rooms: &self.rooms, rights: &self.rights, is_strict: self.is_strict };
+                    return tools.call(name, given).await;
+                }
             }))
         };
         match called.await {
@@ -285,7 +291,7 @@ impl Tools {
         }
         let problems = self.inbox.sources().problems().await;
         if !problems.is_empty() {
-            value["problems"] = problems.into();
+            warning::attach(&mut value, "problems", &problems);
         }
         Ok(ToolOutput { value, is_untrusted })
     }

@@ -6,13 +6,17 @@ use unibus_client::{Client, Credentials};
 
 use crate::base::again::CommandLine;
 use crate::base::exit::Result;
+use crate::base::warning::{Warning, refuse_if_strict};
 use crate::session::profile::SelectedProfile;
 use crate::session::{Global, Session};
 
 /// How an operation shows messages to its user and asks for confirmation. The terminal and the console implement it.
 pub trait Dialog: Send + Sync {
-    /// Shows progress or a warning.
+    /// Shows progress or a note.
     fn notify(&self, text: &str);
+
+    /// Shows a warning.
+    fn warn(&self, warning: Warning);
 
     /// Shows `consequence`, and asks the user to confirm it by typing `name`. Fails if they do not. If nobody can be
     /// asked, as in a script, it fails only if `is_loss` says that data would be lost.
@@ -43,7 +47,7 @@ impl Context {
         Self { client, credentials, chosen, global, dialog }
     }
 
-    /// Shows progress or a warning.
+    /// Shows progress or a note.
     pub fn notify(&self, text: impl AsRef<str>) {
         self.dialog.notify(text.as_ref());
     }
@@ -53,6 +57,19 @@ impl Context {
         if !self.global.json {
             self.notify(text);
         }
+    }
+
+    /// Shows a warning. For one about the input, use [`warn_or_refuse`](Self::warn_or_refuse).
+    pub fn warn(&self, warning: Warning) {
+        self.dialog.warn(warning);
+    }
+
+    /// Shows warnings, or fails if `--strict` refuses one of them. Call it before anything changes.
+    pub fn warn_or_refuse(&self, warnings: impl IntoIterator<Item = Warning>) -> Result<()> {
+        let warnings = Vec::from_iter(warnings);
+        refuse_if_strict(self.global.strict, &warnings)?;
+        warnings.into_iter().for_each(|warning| self.warn(warning));
+        Ok(())
     }
 
     /// Asks the user to confirm a destructive action by typing `name`. A script without a terminal is not asked, and

@@ -7,6 +7,7 @@ use unibus_proto::subject::Subject;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::bytes;
 use crate::base::parse::{MessagePlace, is_plain_file_name};
+use crate::base::warning;
 use crate::operations::Summary;
 use crate::session::During;
 
@@ -80,9 +81,10 @@ impl StoredFile {
         let Self { place, name, size, duplicate } = self;
         let summary = Summary::line(place.to_string());
         match *duplicate {
-            Some(content) => summary
-                .hint(format!("stored: nothing new, known already as {place}"))
-                .warn_of_duplicate("the file", content),
+            Some(content) => {
+                let summary = summary.hint(format!("stored: nothing new, known already as {place}"));
+                warning::of_duplicate("the file", content).into_iter().fold(summary, Summary::warn)
+            }
             None => summary.hint(format!(
                 "stored the file {name} ({}), fsynced on a majority of the nodes\nnext: unibusctl blob get {place}",
                 bytes(*size)

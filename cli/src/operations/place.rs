@@ -5,6 +5,7 @@ use unibus_client::MessageRef;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::time::{self, Disambiguation, Moment};
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::session::During;
 
@@ -44,7 +45,7 @@ pub async fn time_ms(cx: &Context, option: &str, moment: Moment) -> Result<u64> 
     let now_ms = cx.client.node_time_ms().await.during(option)?;
     let (ms, note) =
         moment.resolve(now_ms, Disambiguation::First).map_err(|error| Failure::usage(format!("{option}: {error}")))?;
-    note.into_iter().for_each(|note| cx.hint(format!("{option}: {note}")));
+    cx.warn_or_refuse(note.map(|note| WarningCode::TimeAmbiguous.with(format!("{option}: {note}"))))?;
     Ok(ms)
 }
 

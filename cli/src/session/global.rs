@@ -31,9 +31,19 @@ pub struct Global {
     /// Each object has a `schema` field. Field names are snake_case, times are RFC 3339 in UTC, bodies are base64, and
     /// ids and hashes are strings. An error is printed on standard error as one JSON object whose fields include `code`
     /// (the error code), `retry` (whether you may retry), `happened` (whether the command took effect) and `remedy`
-    /// (what to do next).
+    /// (what to do next). A warning is printed there as one JSON object with its code in `warning`, and its text in
+    /// `message`.
     #[arg(long, global = true)]
     pub json: bool,
+
+    /// Refuse input that would cause a warning, before anything changes
+    ///
+    /// An example is an empty value from a pipe that has failed. The exit code is 2, and the error has the code of the
+    /// warning. Warnings that are not about the input remain warnings. With `gate`, `mcp` and `console`, the option
+    /// applies to every request.
+    #[arg(long, global = true, env = "UNIBUS_STRICT", hide_env_values = true)]
+    #[arg(value_parser = clap::builder::FalseyValueParser::new())]
+    pub strict: bool,
 
     /// Time limit for each request to the cluster, including retries. A data transfer may take longer as long as it
     /// keeps making progress

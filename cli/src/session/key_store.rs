@@ -13,6 +13,7 @@ use unibus_proto::subject::Subject;
 
 use crate::base::exit::Failure;
 use crate::base::output::Output;
+use crate::base::warning::WarningCode;
 
 /// Warns if the program runs as root in another user's home directory, as under `sudo -E`. That user could not open the
 /// files that root creates there.
@@ -22,9 +23,10 @@ pub fn warn_of_foreign_home(out: Output) {
     let Some(owner) = dir.ancestors().map(owner_of).find(|owner| *owner != 0) else { return };
     // Root also creates the missing folders above its own.
     let top = dir.ancestors().take_while(|path| owner_of(path) == 0).last().unwrap_or(&dir).display();
-    out.notify(format!(
-        "warning: root keeps keys in the home of user {owner}; afterwards run: chown -R {owner} '{top}'"
-    ));
+    out.warn(
+        WarningCode::ForeignHome
+            .with(format!("root keeps keys in the home of user {owner}; afterwards run: chown -R {owner} '{top}'")),
+    );
 }
 
 /// Converts an error of the key store to a failure with a remedy for its cause. Returns `None` for other errors.
@@ -87,12 +89,11 @@ pub async fn try_continue_without_store(client: &Client, subject: &Subject, erro
     if error.key_store_file().is_none() || client.room(subject).await?.policy.is_some_and(|policy| policy.encrypt) {
         return Err(error);
     }
-    let is_json = std::env::args_os().any(|argument| argument == "--json");
-    Output::new(is_json).hint(format!(
+    Output::of_process().warn(WarningCode::NotSaved.with(format!(
         "{}; continuing without the key store, because room {subject} is plaintext and needs no keys; however, this \
          device cannot check whether the room used to be encrypted",
         error.message
-    ));
+    )));
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use unibus_client::e2e::Sealer;
 use unibus_client::{
     Client, ClientEvent, Credentials, CredentialsError, Environment, Error, PublisherBuilder, Reason, RoomPublisher,
-    Situation, TokioPlatform, Unibus,
+    Situation, TokioPlatform, Unibus, internal,
 };
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::input::{address, text::word};
@@ -100,36 +100,20 @@ impl Session {
         Ok(Self { client, credentials, chosen: chosen.as_ref() })
     }
 
-    /// Creates a session, and starts tasks that report long retries and trust warnings on standard error.
+    /// Creates a session, which reports long retries and the SDK's warnings on standard error.
     pub fn open(global: &Global, out: Output) -> Result<Self> {
         let session = Self::prepare(global)?;
         let events = session.client.events();
         tokio::spawn(report_events(session.client.clone(), events, out, global.verbose));
-        warn_of_trust(&session.client, out);
-        key_store::warn_of_foreign_home(out);
+        report_warnings(&session.client, out);
         Ok(session)
     }
 }
 
-/// Starts tasks that print two kinds of warning: when this device first uses an encrypted room after a restore of the
-/// cluster, and when a user's key differs from the key that was verified on this device.
-pub fn warn_of_trust(client: &Client, out: Output) {
-    let mut cuts = client.history_cuts();
-    tokio::spawn(async move {
-        while let Some(cut) = cuts.recv().await {
-            out.warn_of_cut(&cut);
-        }
-    });
-
-    let Ok(mut users) = sealer(client.clone()).map(|sealer| sealer.uncompared_keys()) else { return };
-    tokio::spawn(async move {
-        while let Some(user) = users.recv().await {
-            out.notify(format!(
-                "warning: {user} has another key than the one that was compared on this device, and reads with it in rooms \
-                 whose admins have added it\nask {user} for their device id, and run: unibusctl device verify ID {user}"
-            ));
-        }
-    });
+/// Prints the warnings that the SDK raises for `client` from now on, and those about the place of the key store.
+pub fn report_warnings(client: &Client, out: Output) {
+    internal::on_warning(client, move |warning| out.warn(warning));
+    key_store::warn_of_foreign_home(out);
 }
 
 /// Returns this process's credentials, which a [`Session`] must have loaded before.
@@ -202,8 +186,7 @@ impl From<CredentialsError> for Failure {
     }
 }
 
-/// Prints client events: why a call keeps retrying, a reset of the device's keys, and, under `--verbose`, failovers,
-/// sign-ins and resends.
+/// Prints client events: why a call keeps retrying and, under `--verbose`, failovers, sign-ins and resends.
 async fn report_events(client: Client, mut events: mpsc::Receiver<ClientEvent>, out: Output, verbose: bool) {
     let mut waiting = WaitReportThrottle::default();
     while let Some(event) = events.recv().await {
@@ -211,11 +194,6 @@ async fn report_events(client: Client, mut events: mpsc::Receiver<ClientEvent>, 
             ClientEvent::Retrying { why, .. } if waiting.should_report(why.code, Instant::now()) => {
                 out.hint(format!("waiting: {} [{}]", why.message, why.code));
             }
-            ClientEvent::KeysSetBack => out.hint(
-                "this device's keys for encrypted rooms were lost, were restored from a copy, or are also in use \
-                 elsewhere; the device has created new keys. To read earlier messages of forward-secret rooms, it \
-                 may need: unibusctl key backup restore",
-            ),
             ClientEvent::FailedOver { from, to, why } if verbose => {
                 out.hint(describe_failover(&client, &from, &to, &why));
             }

@@ -12,6 +12,7 @@ use zeroize::Zeroizing;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
+use crate::base::warning::WarningCode;
 
 /// The environment variable that names a file whose first line is the passphrase.
 pub const FILE_VARIABLE: &str = "UNIBUS_PASSPHRASE_FILE";
@@ -24,8 +25,7 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 /// `None` if neither is available.
 pub fn read_existing(identity: &Path) -> Option<Zeroizing<String>> {
     Environment::of_process().prompt(ask).passphrase(identity).unwrap_or_else(|error| {
-        let is_json = std::env::args_os().any(|argument| argument == "--json");
-        Output::new(is_json).hint(error.message());
+        Output::of_process().warn(WarningCode::StepFailed.with(error.message()));
         None
     })
 }
@@ -51,7 +51,8 @@ pub fn read_new(identity: &Path, out: Output) -> Result<Zeroizing<String>> {
             .ok_or_else(|| Failure::usage(format!("{step}: no passphrase on standard input")))?;
         // The writer may keep the pipe open, so only input that has arrived counts.
         if line.len() < LINE_BYTES_MAX && !input.buffer().trim_ascii().is_empty() {
-            out.hint("warning: the passphrase is only the first line of standard input; the other lines are ignored");
+            let message = "the passphrase is only the first line of standard input; the other lines are ignored";
+            out.warn_or_refuse([WarningCode::StdinIgnored.with(message)]).map_err(|failure| failure.during(&step))?;
         }
         line
     };

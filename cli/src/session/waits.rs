@@ -10,9 +10,9 @@ use unibus_client::{Client, ClientEvent, Error};
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
+use crate::base::warning::WarningCode;
 use crate::session::Global;
-use crate::session::key_store;
-use crate::session::{Session, describe_failover, warn_of_trust};
+use crate::session::{Session, describe_failover, report_warnings};
 
 /// Time for which the client must have been retrying before the user is told about the wait.
 const OUTAGE_REPORT_DELAY: Duration = Duration::from_millis(500);
@@ -42,15 +42,14 @@ impl OutageReporter {
         let client = Session::prepare(global)?.client;
         let waits = Self { out, wait: Arc::default() };
         tokio::spawn(waits.clone().report_client_events(client.clone(), client.events(), global.verbose));
-        warn_of_trust(&client, out);
-        key_store::warn_of_foreign_home(out);
+        report_warnings(&client, out);
         Ok((client, waits))
     }
 
     /// Records that the cluster has answered. If the outage was reported, its end is reported too.
     pub fn end_outage(&self) {
         if self.lock_outage().take().is_some_and(|wait| wait.is_reported) {
-            self.out.hint("the cluster is answering again: going on");
+            self.out.warn(WarningCode::Outage.with("the cluster is answering again: going on"));
         }
     }
 
@@ -82,7 +81,7 @@ impl OutageReporter {
             let Some(event) = event else { return };
             if let ClientEvent::Retrying { why, .. } = &event {
                 if let Some(text) = record_failure(&mut self.lock_outage(), why, Instant::now()) {
-                    self.out.hint(text);
+                    self.out.warn(WarningCode::Outage.with(text));
                 }
             } else if let Some(text) = describe_event(&client, event, verbose) {
                 self.out.hint(text);
@@ -106,12 +105,6 @@ fn record_failure(wait: &mut Option<Outage>, why: &Error, now: Instant) -> Optio
 /// Returns the message to print for a client event other than a retry, or `None` if the event is not shown.
 fn describe_event(client: &Client, event: ClientEvent, verbose: bool) -> Option<String> {
     match event {
-        ClientEvent::KeysSetBack => Some(
-            "this device's keys for encrypted rooms were lost, were restored from a copy, or are also in use \
-             elsewhere; the device has created new keys. To read earlier messages of forward-secret rooms, it may \
-             need: unibusctl key backup restore"
-                .into(),
-        ),
         ClientEvent::FailedOver { from, to, why } if verbose => Some(describe_failover(client, &from, &to, &why)),
         ClientEvent::SignedIn { node } if verbose => Some(format!("signed in at {}", client.node_label(&node))),
         ClientEvent::Resent { count: sent } if verbose => Some(format!("sent {} again", count(sent as u64, "message"))),

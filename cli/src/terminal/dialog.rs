@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::base::again::CommandLine;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
+use crate::base::warning::Warning;
 use crate::operations::{Context, Dialog};
 use crate::session::{Global, Session};
 
@@ -24,6 +25,10 @@ pub fn context(global: &Global, out: Output) -> Result<Context> {
 impl Dialog for TerminalDialog {
     fn notify(&self, text: &str) {
         self.out.notify(text);
+    }
+
+    fn warn(&self, warning: Warning) {
+        self.out.warn(warning);
     }
 
     fn confirm(&self, consequence: &str, name: &str, is_loss: bool) -> Result<()> {

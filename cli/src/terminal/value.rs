@@ -14,6 +14,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::input::{SizeLimit, assigned_name, has_stray_newline, without_line_endings};
 use crate::base::os;
 use crate::base::output::Output;
+use crate::base::warning::{Warning, WarningCode};
 use crate::terminal::args::{InputArgs, KvPutArgs, PubArgs, RequestArgs, SchedulePutArgs};
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -88,7 +89,8 @@ impl<'a> From<&'a str> for ValueInput<'a> {
     }
 }
 
-/// Reads a value, and warns of probable mistakes. Fails if the value is missing or exceeds its limit.
+/// Reads a value, and warns of probable mistakes. Fails if the value is missing or exceeds its limit, and under
+/// `--strict` instead of a warning.
 pub async fn read<'a>(given: impl Into<ValueInput<'a>>, out: Output) -> Result<Vec<u8>> {
     let given: ValueInput<'a> = given.into();
     let noun = given.limit.noun;
@@ -114,9 +116,8 @@ pub async fn read<'a>(given: impl Into<ValueInput<'a>>, out: Output) -> Result<V
         let remedy = format!("give the {noun} as the last argument or on standard input; for an empty one, write ''");
         return Err(Failure::usage(format!("found no {noun}{cause}")).remedy(remedy));
     }
-    for warning in [given.source_warning(&value), given.content_warning(&value), given.key_warning()].iter().flatten() {
-        out.hint(format!("warning: {warning}"));
-    }
+    let warnings = [given.source_warning(&value), given.content_warning(&value), given.key_warning()];
+    out.warn_or_refuse(warnings.into_iter().flatten())?;
     Ok(value)
 }
 
@@ -133,43 +134,52 @@ impl ValueInput<'_> {
         Ok(value)
     }
 
-    fn source_warning(&self, value: &[u8]) -> Option<String> {
+    fn source_warning(&self, value: &[u8]) -> Option<Warning> {
         let noun = self.limit.noun;
-        match self.source {
-            Source::Stdin if value.is_empty() => Some(format!("the {noun} is empty, because standard input was empty")),
-            Source::File(path) if value.is_empty() => Some(format!("the {noun} from {} is empty", path.display())),
-            Source::Empty if is_stdin_redirected() => Some(format!(
+        Some(match self.source {
+            Source::Stdin if value.is_empty() => {
+                WarningCode::EmptyValue.with(format!("the {noun} is empty, because standard input was empty"))
+            }
+            Source::File(path) if value.is_empty() => {
+                WarningCode::EmptyValue.with(format!("the {noun} from {} is empty", path.display()))
+            }
+            Source::Empty if is_stdin_redirected() => WarningCode::StdinIgnored.with(format!(
                 "standard input is ignored, and the {noun} is empty; give `-` as the {noun} to read it, or '' for an \
                  empty one"
             )),
-            Source::Argument(_) if has_unread_input() => {
-                Some(format!("standard input is ignored, because the {noun} is given as an argument"))
-            }
+            Source::Argument(_) if has_unread_input() => WarningCode::StdinIgnored
+                .with(format!("standard input is ignored, because the {noun} is given as an argument")),
             // A file such as /dev/stdin is standard input.
             Source::File(path) if !path.starts_with("/dev") && has_unread_input() => {
-                Some("standard input is ignored, because --file is given".into())
+                WarningCode::StdinIgnored.with("standard input is ignored, because --file is given")
             }
-            _ => None,
-        }
+            _ => return None,
+        })
     }
 
-    fn content_warning(&self, value: &[u8]) -> Option<String> {
+    fn content_warning(&self, value: &[u8]) -> Option<Warning> {
+        let noun = self.limit.noun;
         let found = match value {
             _ if self.reading.no_trim => return None,
-            [0xff, 0xfe, _, 0, ..] => return Some(format!("the {} is UTF-16, and is not converted", self.limit.noun)),
+            [0xff, 0xfe, _, 0, ..] => {
+                let message =
+                    format!("the {noun} is UTF-16, and is not converted; --no-trim keeps it without a warning");
+                return Some(WarningCode::Utf16Value.with(message));
+            }
             _ if has_stray_newline(value) => "ends with a newline",
             _ if value.starts_with(BYTE_ORDER_MARK) => "begins with a byte-order mark",
             _ => return None,
         };
-        Some(format!("the {} {found}; --trim removes it, and --no-trim keeps it without a warning", self.limit.noun))
+        let message = format!("the {noun} {found}; --trim removes it, and --no-trim keeps it without a warning");
+        Some(WarningCode::UntrimmedValue.with(message))
     }
 
-    fn key_warning(&self) -> Option<String> {
+    fn key_warning(&self) -> Option<Warning> {
         let name = assigned_name(self.key?)?;
-        Some(format!(
+        Some(WarningCode::AssignmentAsKey.with(format!(
             "the key that begins with {name:?} looks like NAME=VALUE, and keys are never encrypted; give the key and \
              the value as two arguments, or use `unibusctl kv import`"
-        ))
+        )))
     }
 }
 

@@ -158,6 +158,16 @@ fn mistakes_in_forms_are_named_at_once() {
     let console = Console::start(&node, &[]);
     let html = console.act(KEYS, "key-create", &[("key", "A=B"), ("value", "x\r\n")]);
     assert!(html.contains("looks like NAME=VALUE") && html.contains("ends with a newline"), "{html}");
+    assert!(html.contains("[ASSIGNMENT_AS_KEY]") && html.contains("[UNTRIMMED_VALUE]"), "{html}");
+
+    let schedules = "rooms/shop/schedules";
+    let monday = [("name", "monday"), ("cron", "0 9 */1 * MON")];
+    let strict = Console::start(&node, &["--strict"]);
+    let html = strict.submit(&strict.form(KEYS, "key-create"), &[("key", "C=D"), ("value", "x")]).expect(422);
+    assert!(html.contains("ASSIGNMENT_AS_KEY") && !node.ok("kv list shop").contains("C=D"), "{html}");
+    let html = strict.submit(&strict.form(schedules, "schedule-put"), &monday).expect(422);
+    assert!(html.contains("CRON_AMBIGUOUS") && node.ok("schedule list shop").is_empty(), "{html}");
+    assert!(console.act(schedules, "schedule-put", &monday).contains("[CRON_AMBIGUOUS]"));
 
     for (action, field, words) in [
         ("schedule-put", ("every", ""), "found no time"),

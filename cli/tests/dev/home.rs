@@ -132,5 +132,6 @@ pub fn environment<'a>(command: &'a mut Command, home: &Path) -> &'a mut Command
         .env("XDG_DATA_HOME", home.join("data"))
         .env("TZ", "UTC")
         .env_remove("UNIBUS_PROFILE")
+        .env_remove("UNIBUS_STRICT")
         .current_dir(home)
 }

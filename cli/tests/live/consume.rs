@@ -31,7 +31,7 @@ fn after_its_last_try_a_message_is_set_aside_and_the_way_back_is_said() {
     let said = node.shell("u consume jobs.fail w --until-empty -- sh -c 'exit 3'");
     assert_eq!(said.code, Some(3), "{}", said.err);
     let line = said.err.lines().find(|line| line.contains("1st of 1: set aside")).expect("it is told");
-    assert!(line.starts_with("sequence 1 failed (exit 3)"), "{line}");
+    assert!(line.starts_with("warning: [HANDLER_FAILED] sequence 1 failed (exit 3)"), "{line}");
     assert!(said.err.contains("unfinished messages: 1 message set aside"), "{}", said.err);
     let (_, advice) = line.split_once("to retry it: unibusctl ").expect("a command");
     node.ok(advice);

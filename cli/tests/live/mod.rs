@@ -10,7 +10,7 @@ mod interrupted;
 mod keyrings;
 mod lines;
 mod pages;
-mod positions;
+pub mod positions;
 mod programs;
 mod rooms;
 mod slow_line;

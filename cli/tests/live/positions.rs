@@ -16,7 +16,7 @@ fn last_position(dev: &Dev, room: &str) -> String {
 }
 
 /// Replaces the cluster with one from a backup. `dev` numbers its profiles, from 2 on.
-fn restore(dev: Dev, backup: &str, number: u32) -> Dev {
+pub fn restore(dev: Dev, backup: &str, number: u32) -> Dev {
     let folder = format!("again{number}");
     let home = dev.stop();
     home.list_hosts(1, SHARDS);

@@ -6,6 +6,7 @@ mod configuration;
 mod errors;
 mod limits;
 mod metrics;
+mod warnings;
 
 use std::fs;
 use std::path::Path;

@@ -8,6 +8,7 @@ use tokio::runtime::Handle;
 use super::{Action, Values};
 use crate::base::again::CommandLine;
 use crate::base::exit::{Failure, Happened, Result};
+use crate::base::warning::Warning;
 use crate::console::command::Command;
 use crate::console::page::Page;
 use crate::operations::{Context, Dialog, Summary};
@@ -55,6 +56,10 @@ impl Dialog for BrowserDialog {
         self.messages.lock().push(text.into());
     }
 
+    fn warn(&self, warning: Warning) {
+        self.notify(&warning.to_string());
+    }
+
     fn confirm(&self, consequence: &str, name: &str, _is_loss: bool) -> Result<()> {
         if self.typed_name.as_deref().is_some_and(|typed_name| typed_name.trim() == name) {
             return Ok(());
@@ -77,10 +82,11 @@ fn build_browser_context(page: &Page, command: &Command, typed_name: Option<Stri
 }
 
 impl Page {
-    /// Returns the context (client, credentials and options) in which a page can run a read-only CLI operation. The
-    /// operation's progress messages and warnings are discarded.
-    pub fn context(&self) -> Context {
-        build_browser_context(self, &Command::default(), None).0
+    /// Returns the context (client, credentials and options) in which a page can run a read-only CLI operation, and a
+    /// function that returns the operation's notes and warnings once it has ended.
+    pub fn context(&self) -> (Context, impl FnOnce() -> Vec<String> + Send + use<>) {
+        let (cx, browser) = build_browser_context(self, &Command::default(), None);
+        (cx, move || browser.messages.lock().clone())
     }
 }
 

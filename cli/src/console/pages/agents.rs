@@ -64,7 +64,7 @@ const ASK_AGENT: Action = Action {
             let summary = answer.summary();
             if answer.outcome.is_err() {
                 cx.notify(&answer.text);
-                summary.remarks.iter().for_each(|remark| cx.notify(&remark.text));
+                summary.remarks.iter().for_each(|remark| cx.notify(remark.to_string()));
             }
             answer.outcome.map(|()| summary)
         })

@@ -122,8 +122,15 @@ async fn download_export(page: Page) -> Response {
 }
 
 async fn export_toml(page: &Page) -> Result<String> {
-    let cx = page.context();
+    let (cx, messages) = page.context();
     // An operation's future is not necessarily `Send`, so it runs on a thread of its own.
     let export = move || Handle::current().block_on(Box::pin(org::export(&cx, ExportOptions::default())))?.to_toml();
-    tokio::task::spawn_blocking(export).await.unwrap_or_else(|_| Err(Failure::local("the export has crashed")))
+    let exported = tokio::task::spawn_blocking(export).await;
+    let text = exported.unwrap_or_else(|_| Err(Failure::local("the export has crashed")))?;
+
+    // A download has no page that could show the warnings, so they become comments.
+    let messages = messages();
+    let lines = messages.iter().flat_map(|message| message.lines());
+    let comments = lines.map(|line| format!("# {}", line.replace(char::is_control, " ")));
+    Ok(comments.chain([text]).collect::<Vec<_>>().join("\n"))
 }

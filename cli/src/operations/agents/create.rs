@@ -12,6 +12,7 @@ use super::{join_queues, rooms};
 use crate::base::exit::{Failure, Result};
 use crate::base::random::fill;
 use crate::base::time::now_ms;
+use crate::base::warning::WarningCode;
 use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER};
 use crate::operations::people::{root, trust, user};
 use crate::operations::{Context, Summary};
@@ -74,7 +75,10 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     let made = agent.change_consumer(&inbox, &consumer, ConsumerSettings::default(), Some(Start::Earliest), false);
     made.await.during(&step)?;
     if let Err(error) = Box::pin(join_queues(&agent, &inbox, true)).await {
-        cx.notify(format!("warning: work queues keep no jobs for {name} until the agent runs: {}", error.message));
+        cx.warn(
+            WarningCode::StepFailed
+                .with(format!("work queues keep no jobs for {name} until the agent runs: {}", error.message)),
+        );
     }
     let profile = Profile::new(absolute(&path)?, find_or_write_ca_file(cx, &path)?, cx.credentials.nodes().into());
     // A profile that is in use because it is the only one would no longer be.

@@ -10,6 +10,7 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Right, Room, RoomMember, RoomPolicy, RoomRole, User, UserRole, UserStatus};
 
 use crate::base::exit::{Failure, Result};
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::envelope::AgentRoom;
 use crate::operations::rooms::role_name;
@@ -221,12 +222,16 @@ async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &
         for reader in readers.iter().filter(|reader| members.iter().all(|member| member.user != **reader)) {
             match add_room_member(bus, &subject, reader, RoomRole::Reader, step).await {
                 // Nodes refuse the earlier key of a user who has a new one. The agent works without that reader.
-                Err(failure) if failure.code == ErrorCode::Invalid.as_str() && reader != agent.as_str() => cx.hint(format!(
-                    "warning: {reader} cannot read {subject}, because this device has not verified that user's new key; \
+                Err(failure) if failure.code == ErrorCode::Invalid.as_str() && reader != agent.as_str() => {
+                    cx.warn(WarningCode::UserKeyChanged.with(format!(
+                        "{reader} cannot read {subject}, because this device has not verified that user's new key; \
                      run `unibusctl device verify DEVICE {reader}`, and then this command again"
-                )),
+                    )))
+                }
                 Err(failure) if failure.code == ErrorCode::Forbidden.as_str() && reader != agent.as_str() => {
-                    cx.notify(format!("warning: {reader} cannot read {subject}: {}", failure.message));
+                    cx.warn(
+                        WarningCode::StepFailed.with(format!("{reader} cannot read {subject}: {}", failure.message)),
+                    );
                 }
                 added => added?,
             }
@@ -242,10 +247,10 @@ fn warn_of_new_keys(cx: &Context, subject: &Subject, members: &[RoomMember], use
     for member in members.iter().filter(|it| keys.get(&it.user).is_some_and(|key| it.key_fingerprint != key[..])) {
         let user = &member.user;
         let role = role_name(member.role());
-        cx.notify(format!(
-            "warning: {user} has a new key, and cannot read {subject}. Run `unibusctl device verify DEVICE {user}`, and \
+        cx.warn(WarningCode::UserKeyChanged.with(format!(
+            "{user} has a new key, and cannot read {subject}. Run `unibusctl device verify DEVICE {user}`, and \
              then:\n  unibusctl room member remove {subject} {user}\n  unibusctl room member add {subject} {user} --role {role}"
-        ));
+        )));
     }
 }
 

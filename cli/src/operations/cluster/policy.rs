@@ -6,6 +6,7 @@ use unibus_proto::v1::{ClusterPolicy, PlaintextRoom};
 
 use crate::base::exit::Result;
 use crate::base::output::count;
+use crate::base::warning::WarningCode;
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
@@ -31,7 +32,7 @@ impl AppliedPolicy {
     pub fn summary(&self) -> Summary {
         let mut summary = Summary::line(describe_policy(&self.policy));
         if !self.violating_rooms.is_empty() {
-            summary = summary.notify(format!("warning: {}", describe_violations(&self.violating_rooms)));
+            summary = summary.warn(WarningCode::PolicyViolated.with(describe_violations(&self.violating_rooms)));
         }
         summary.hint("next: unibusctl check posture")
     }

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::base::exit::Result;
 use crate::base::output::count;
+use crate::base::warning::WarningCode;
 use crate::operations::place::{self, Place};
 use crate::operations::{Context, Summary};
 use crate::session::During;
@@ -144,16 +145,17 @@ impl RemovedConsumer {
         let ConsumerSelection { rooms, name, .. } = &self.selection;
         let mut summary = Summary::line(format!("{name}\t{}", if self.existed { "removed" } else { "not found" }));
         for filter in &self.narrower {
-            summary = summary.notify(format!(
-                "warning: consumer {name} of {filter} was removed too, because {rooms} covers that filter"
-            ));
+            summary = summary.warn(
+                WarningCode::FiltersOverlap
+                    .with(format!("consumer {name} of {filter} was removed too, because {rooms} covers that filter")),
+            );
         }
         if self.kept > 0 {
-            summary = summary.notify(format!(
-                "warning: consumer {name} stays in {}, which another of your filters still selects; to remove it \
+            summary = summary.warn(WarningCode::FiltersOverlap.with(format!(
+                "consumer {name} stays in {}, which another of your filters still selects; to remove it \
                  there, name that filter or each room\nnext: unibusctl consumer list '{rooms}'",
                 count(self.kept, "room")
-            ));
+            )));
         }
         if !self.existed {
             summary = summary.hint(format!(

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::StartAt;
+use crate::base::warning::{Warning, WarningCode};
 use crate::operations::Context;
 use crate::session::During;
 
@@ -82,7 +83,7 @@ pub async fn put(
 ) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
     input.check()?;
-    warn_of_suspicious_key(cx, input.key.as_deref().unwrap_or_default());
+    cx.warn_or_refuse(input.key.as_deref().and_then(key_header_warning))?;
     if let Some(rate) = input.rate.filter(|rate| rate.count > 0) {
         client.check_consumer_rate(name, rate).await?;
     }
@@ -117,7 +118,7 @@ pub async fn put(
         }
     }
     if subjects.is_empty() {
-        cx.notify(format!("warning: no room that you may read matches {rooms} yet"));
+        cx.warn(WarningCode::NoMatchingRoom.with(format!("no room that you may read matches {rooms} yet")));
     }
     if let Some(rate) = input.rate.filter(|rate| rate.count > 0) {
         cx.hint(format!("the rate of {rate} holds for each room separately"));
@@ -185,13 +186,12 @@ fn report_changed_consumer(
     Ok(())
 }
 
-/// Warns if `--key`, which takes the name of a header, was given something like `NAME:VALUE`. This is not an error,
-/// because a header's name may contain a colon.
-fn warn_of_suspicious_key(cx: &Context, key: &str) {
-    if let Some((header, _)) = key.split_once(':') {
-        cx.notify(format!(
-            "warning: --key takes only the name of a header, so messages are kept in order only if they have a header named \
-             {key:?}. To order them by the value of {header:?}, remove the consumer and create it with --key {header}"
-        ));
-    }
+/// Returns a warning if `--key`, which takes the name of a header, was given something like `NAME:VALUE`. This is not
+/// an error, because a header's name may contain a colon.
+fn key_header_warning(key: &str) -> Option<Warning> {
+    let (header, _) = key.split_once(':')?;
+    Some(WarningCode::HeaderWithValue.with(format!(
+        "--key takes only the name of a header, so messages are kept in order only if they have a header named \
+         {key:?}. To order them by the value of {header:?}, remove the consumer and create it with --key {header}"
+    )))
 }

@@ -10,6 +10,7 @@ use unibus_client::e2e::Refusal;
 use unibus_client::{Notice, Position, Received};
 
 use crate::base::time::rfc3339;
+use crate::base::warning::{self, WarningCode};
 
 /// A message that is rendered as a server-sent event only once, so that all HTTP readers can share the bytes.
 #[derive(Debug)]
@@ -91,7 +92,7 @@ pub fn describe(message: &Received, refusal: Option<Refusal>) -> Value {
 
 /// Renders a worker's notice as JSON. A notice reports, for example, that jobs were unreadable or deleted.
 pub fn describe_notice(notice: &Notice) -> Value {
-    let mut value = match notice {
+    let details = match notice {
         Notice::SetAside { subject, sequences, .. } => {
             json!({ "kind": "set_aside", "subject": &**subject, "from": sequences.start, "before": sequences.end })
         }
@@ -109,16 +110,15 @@ pub fn describe_notice(notice: &Notice) -> Value {
         }
         _ => json!({ "kind": "other" }),
     };
-    value["message"] = notice.to_string().into();
-    value
+    warning::describe(&notice.warning(), details)
 }
 
 /// Renders a notice as JSON for a job that cannot be decrypted yet, and is tried again later.
 pub fn describe_deferred(message: &Received, refusal: Refusal) -> Value {
     let Received { subject, sequence, .. } = message;
-    let mut value = describe_unreadable_message("deferred", message, refusal);
-    value["message"] = format!("{subject}/{sequence} cannot be decrypted ({refusal}), and is tried again later").into();
-    value
+    let text = format!("{subject}/{sequence} cannot be decrypted ({refusal}), and is tried again later");
+    let details = describe_unreadable_message("deferred", message, refusal);
+    warning::describe(&WarningCode::MessageUnreadable.with(text), details)
 }
 
 fn describe_unreadable_message(kind: &str, message: &Received, refusal: Refusal) -> Value {

@@ -21,6 +21,8 @@ use unibus_proto::input::text;
 
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::count;
+use crate::base::summary::Remark;
+use crate::base::warning::WarningCode;
 use crate::operations::people::root::former_root_warning;
 use crate::operations::{Context, Summary};
 use file::Org;
@@ -134,14 +136,14 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
 
     for user in &reinstate {
         if let Some(warning) = former_root_warning(client, user).await {
-            cx.notify(warning);
+            cx.warn(warning);
         }
     }
     let ignored = ignored::list_ignored_fields(&written, &wanted, &present, client.root());
     let me = client.identity().handle.as_str();
     let contradictions = root::keep_root_user(client, &present, &mut wanted).await?;
     let mut plan = Plan::of(&present, &wanted, &input.remove, &reinstate, me);
-    plan.notes.extend(ignored.iter().map(|field| format!("warning: {field}")));
+    plan.notes.extend(ignored.into_iter().map(|text| Remark::Warning(WarningCode::SettingIgnored.with(text))));
     plan.unresolved.extend(contradictions);
     root::block_root_removals(client, &mut plan).await?;
     let id = origins.id_of(&plan.changes, &present, client.cluster_id());
@@ -152,6 +154,10 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
         );
         return Err(Failure::named("CONDITION_FAILED", message).remedy("make a new dry run, and look at its changes"));
     }
+    cx.warn_or_refuse(plan.notes.iter().filter_map(|note| match note {
+        Remark::Warning(warning) => Some(warning.clone()),
+        _ => None,
+    }))?;
     let mut rehearsal = match input.dry_run {
         true => {
             let policy = client.status(None).await?.policy.unwrap_or_default();
@@ -199,12 +205,13 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// Summarises the result for the user. It omits the individual changes, which `on_change` has already reported.
+    /// Summarises the result for the user. It omits the individual changes and the warnings, which were already
+    /// reported.
     pub fn summary(&self) -> Summary {
         let Plan { unresolved, kept, missing_tables, notes, .. } = &self.plan;
         let exit = if unresolved.is_empty() { Exit::Done } else { Exit::Partly }.number();
         let mut summary = Summary { exit, plan: Some(self.id.clone()), ..Summary::default() };
-        summary = notes.iter().fold(summary, Summary::notify);
+        summary.remarks.extend(notes.iter().filter(|note| !matches!(note, Remark::Warning(_))).cloned());
         for why in unresolved {
             summary = summary.hint(format!("cannot: {why}"));
         }

@@ -10,6 +10,7 @@ use super::check;
 use super::file::{Consumer, GrantedRight, Grants, MemberRole, Org, Role, Room, Table, User, entries, get};
 use super::filters::{self, ScopedConsumer};
 use super::schedules::Schedule;
+use crate::base::summary::Remark;
 use crate::operations::rooms::describe_retention;
 
 /// Things that `apply` removes only when told.
@@ -77,8 +78,8 @@ pub struct Plan {
     /// The TOML tables that are missing from the file altogether. Their objects stay in the cluster even though
     /// `--remove` names their kind.
     pub missing_tables: Vec<String>,
-    /// Notes on the meaning of changes, and warnings of settings that have no effect.
-    pub notes: Vec<String>,
+    /// Notes on the meaning of changes, and warnings about the file.
+    pub notes: Vec<Remark>,
 }
 
 impl Plan {
@@ -566,7 +567,7 @@ mod tests {
             ("[grants.\"@root\"]\n\">\" = [\"create\"]".into(), "grants"),
             ("[grants.bob]\n\">\" = [\"read\"]".into(), "read"),
             ("[rooms.\"ops..log\"]".into(), "rooms"),
-            ("[rooms.ops]\nretain_age = \"7 days\"".into(), "7 days"),
+            ("[rooms.ops]\nretain_age = \"7 months\"".into(), "7 months"),
             ("[rooms.ops]\nencrypted = false\nforward_secret = true".into(), "has no keys"),
             ("[rooms.ops]\nencrypted = false\nshare_history = true".into(), "remove `share_history`"),
             (format!("users.bob = {{ key = \"{}\" }}", "00".repeat(32)), "no usable Ed25519"),

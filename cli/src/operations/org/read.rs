@@ -14,6 +14,7 @@ use super::filters;
 use super::plan_id::ObjectIdentities;
 use super::schedules::{self, Schedule};
 use crate::base::exit::{Exit, Failure, Result};
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::{During, sealer};
@@ -132,7 +133,7 @@ async fn read_room(
     let lists_members = wanted.and_then(|it| get(&it.rooms, &room.subject)).is_some_and(|it| it.members.is_some());
     let found = match read_verified_room(client, &subject).await {
         Err(failure) if !lists_members && !matches!(failure.exit, Exit::Unavailable | Exit::Unknown) => {
-            cx.notify(format!("warning: left out the {}", failure.message));
+            cx.warn(WarningCode::LeftOut.with(format!("left out the {}", failure.message)));
             unread
         }
         found => found?,
@@ -167,7 +168,10 @@ async fn read_schedules(cx: &Context, room: &v1::Room, is_listed: bool) -> Resul
     let client = &cx.client;
     match Box::pin(schedules::read_repeating_schedules(client, room)).await {
         Err(failure) if !is_listed && !matches!(failure.exit, Exit::Unavailable | Exit::Unknown) => {
-            cx.notify(format!("warning: left out the schedules of room {}: {}", room.subject, failure.message));
+            cx.warn(
+                WarningCode::LeftOut
+                    .with(format!("left out the schedules of room {}: {}", room.subject, failure.message)),
+            );
             Ok(None)
         }
         found => found.map(Some),

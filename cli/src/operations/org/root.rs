@@ -7,6 +7,7 @@ use unibus_proto::subject::Subject;
 use super::file::{MemberRole, Org, Role, entries, get};
 use super::plan::{Change, Plan};
 use crate::base::exit::Result;
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::people::root::warn_if_missing;
 use crate::operations::state::abbreviated_names;
@@ -78,7 +79,9 @@ pub async fn add_missing_spare_admins(cx: &Context, present: &Org, wanted: &Org)
         match client.complete_room(&subject).await {
             Ok(true) => cx.notify(format!("note: finished the creation of room {subject} by adding {spare}")),
             Ok(false) => {}
-            Err(error) => cx.notify(format!("warning: room {subject} may lack the spare admin: {}", error.message)),
+            Err(error) => cx.warn(
+                WarningCode::StepFailed.with(format!("room {subject} may lack the spare admin: {}", error.message)),
+            ),
         }
     }
     Ok(())
@@ -95,6 +98,9 @@ pub async fn warn_of_uncertified(cx: &Context) {
     let users = client.list_uncertified().await.unwrap_or_default();
     if !users.is_empty() {
         let names = abbreviated_names(users.iter().map(|it| &it.user), "unibusctl status");
-        cx.notify(format!("warning: only the nodes vouch for the key or rights of {names}; run: unibusctl trust init"));
+        cx.warn(
+            WarningCode::UserUncertified
+                .with(format!("only the nodes vouch for the key or rights of {names}; run: unibusctl trust init")),
+        );
     }
 }

@@ -16,7 +16,9 @@ use unibus_proto::v1::{self, Header, StateContent, StateTerms, WriteStateRequest
 
 use super::file::{Org, age, is_false, is_zero};
 use crate::base::exit::{Failure, Result};
+use crate::base::summary::Remark;
 use crate::base::time::now_ms;
+use crate::base::warning::WarningCode;
 use crate::operations::state::schedules::{ZONE_RULES_REPLACED, has_other_zone_rules};
 use crate::operations::state::state_of;
 use crate::operations::state::times::{ZONE_DEFAULT, describe_times, describe_upcoming};
@@ -132,13 +134,15 @@ impl Schedule {
 
     /// Returns the notes and warnings about applying this schedule over `known`, its present state. `what` names the
     /// schedule in those messages.
-    pub fn notes(&self, known: Option<&Self>, what: &str) -> Vec<String> {
-        let warning = |text: &str| format!("warning: {what}: {text}");
+    pub fn notes(&self, known: Option<&Self>, what: &str) -> Vec<Remark> {
+        let warning = |code: WarningCode, text: &str| Remark::Warning(code.with(format!("{what}: {text}")));
         if self.suspended {
-            return Vec::from_iter(self.explain_skip_if_suspended(known).map(warning));
+            let why = self.explain_skip_if_suspended(known);
+            return Vec::from_iter(why.map(|why| warning(WarningCode::SettingIgnored, why)));
         }
         if let Some(known) = known.filter(|known| self.has_same_times_as(known)) {
-            return Vec::from_iter(known.has_other_zone_rules.then(|| warning(ZONE_RULES_REPLACED)));
+            let replaced = || warning(WarningCode::ZoneRulesDiffer, ZONE_RULES_REPLACED);
+            return Vec::from_iter(known.has_other_zone_rules.then(replaced));
         }
 
         let (Ok(when), Ok(_)) = (self.compile_timing(), self.change_from(known)) else { return Vec::new() };
@@ -147,8 +151,8 @@ impl Schedule {
             times = format!("{times} instead of {}", describe_times(&before));
         }
         let upcoming = describe_upcoming(&when, when.timetable().next_after(now_ms()));
-        let mut notes = vec![format!("note: {what}: {times}; upcoming: {upcoming}")];
-        notes.extend(when.warnings().iter().map(|text| warning(text)));
+        let mut notes = vec![Remark::Note(format!("note: {what}: {times}; upcoming: {upcoming}"))];
+        notes.extend(when.warnings().iter().map(|text| warning(WarningCode::CronAmbiguous, text)));
         notes
     }
 

@@ -12,6 +12,7 @@ use unibus_proto::subject::Subject;
 
 use super::trust;
 use crate::base::exit::{Failure, Result};
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::session::During;
 
@@ -144,12 +145,15 @@ pub async fn warn_of_refusals(cx: &Context, bundle: &CredentialBundle, rooms: &[
     let Ok(bus) = bus_of(&cx.client, bundle) else { return };
     for subject in rooms {
         match bus.keys().resolve(subject).await {
-            Err(error) if error.code == ErrorCode::Corrupt => cx.notify(format!(
-                "warning: the service will refuse room {subject}, which contradicts the trust file in its bundle. If the room \
+            Err(error) if error.code == ErrorCode::Corrupt => cx.warn(WarningCode::RoomRefused.with(format!(
+                "the service will refuse room {subject}, which contradicts the trust file in its bundle. If the room \
                  was created again on purpose, run: unibusctl service refresh --forget-pins FILE"
-            )),
+            ))),
             Err(error) if error.code == ErrorCode::Forbidden && bundle.identity.root().is_some() => {
-                cx.notify(format!("warning: {} will refuse room {subject}: {}", bundle.identity.handle, error.message));
+                cx.warn(
+                    WarningCode::RoomRefused
+                        .with(format!("{} will refuse room {subject}: {}", bundle.identity.handle, error.message)),
+                );
             }
             _ => {}
         }

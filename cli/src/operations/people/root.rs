@@ -10,6 +10,7 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::UserRole;
 
 use crate::base::exit::{Failure, Result};
+use crate::base::warning::{Warning, WarningCode};
 use crate::operations::Context;
 
 /// The advice on how to add the cluster's root of trust to a user's credentials. It does not quote the root's
@@ -25,14 +26,14 @@ pub async fn warn_if_missing(cx: &Context) {
     match client.root() {
         Some(own) if reported.fingerprint[..] == own.0 => {}
         Some(_) => {
-            cx.notify(format!(
-                "warning: the cluster reports another root than your credentials; {ADOPT_ROOT_ADVICE} --replace"
-            ));
+            cx.warn(WarningCode::RootMismatch.with(format!(
+                "the cluster reports another root than your credentials; {ADOPT_ROOT_ADVICE} --replace"
+            )));
         }
-        None => cx.notify(format!(
-            "warning: the cluster has a root, but your credentials lack it, so your commands neither check nor sign \
+        None => cx.warn(WarningCode::RootMismatch.with(format!(
+            "the cluster has a root, but your credentials lack it, so your commands neither check nor sign \
              certificates, and add no spare admin; {ADOPT_ROOT_ADVICE}"
-        )),
+        ))),
     }
 }
 
@@ -57,14 +58,14 @@ pub async fn withdrawal_note(client: &Client, user: &Handle, filter: Option<&Sub
 }
 
 /// Returns a warning if `user` has the key of a former root of trust. Errors give `None`, because this is only advice.
-pub async fn former_root_warning(client: &Client, user: &Handle) -> Option<String> {
+pub async fn former_root_warning(client: &Client, user: &Handle) -> Option<Warning> {
     let found = client.user(user).await.ok()?;
     let is_former = client.is_former_root(sha256(&found.user_key)).await.unwrap_or(false);
     is_former.then(|| {
-        format!(
-            "warning: {user} is a replaced root, whose bundle may be lost or leaked. While it has access, whoever has that \
+        WarningCode::FormerRoot.with(format!(
+            "{user} is a replaced root, whose bundle may be lost or leaked. While it has access, whoever has that \
              bundle can use its role and read its rooms; to end that, run: unibusctl user revoke {user}"
-        )
+        ))
     })
 }
 

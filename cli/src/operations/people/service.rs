@@ -16,6 +16,7 @@ use super::{Membership, bundle, root, trust, user};
 use crate::base::exit::{Failure, Happened, Result};
 use crate::base::random::fill;
 use crate::base::time::now_ms;
+use crate::base::warning::WarningCode;
 use crate::operations::rooms::{member, role_name};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
@@ -61,10 +62,10 @@ impl CreatedService<'_> {
         for (Membership { subject, role: wanted }, role) in rooms.iter().zip(&self.roles) {
             summary = summary.hint(format!("its role in {subject} is {}", role_name(*role)));
             if role != wanted {
-                summary = summary.notify(format!(
-                    "warning: an existing role is not changed; run: unibusctl room member role {subject} {name} {}",
+                summary = summary.warn(WarningCode::KeptExisting.with(format!(
+                    "an existing role is not changed; run: unibusctl room member role {subject} {name} {}",
                     role_name(*wanted)
-                ));
+                )));
             }
         }
         if let Some(keeper) = keeper {
@@ -91,14 +92,17 @@ impl CreatedService<'_> {
         Box::pin(bundle::warn_of_refusals(cx, &self.bundle, &rooms)).await;
         root::warn_if_missing(cx).await;
         if cx.client.node_addresses().iter().any(|address| !self.bundle.nodes.contains(address)) {
-            cx.notify("warning: the bundle lacks the current address of a node; run: unibusctl service refresh FILE");
+            cx.warn(
+                WarningCode::LeftOut
+                    .with("the bundle lacks the current address of a node; run: unibusctl service refresh FILE"),
+            );
         }
         for subject in &self.forward_secret {
-            cx.notify(format!(
-                "warning: room {subject} is forward-secret, so the credentials alone are not enough to use it. Set \
+            cx.warn(WarningCode::ForwardSecretRoom.with(format!(
+                "room {subject} is forward-secret, so the credentials alone are not enough to use it. Set \
                  UNIBUS_KEY_STORE to a directory that outlives the service, or run: unibusctl room update {subject} \
                  --keyrings"
-            ));
+            )));
         }
     }
 }

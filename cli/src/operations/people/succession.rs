@@ -11,6 +11,7 @@ use super::user::record;
 use super::{root, with_confirmation_status};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{count, preview};
+use crate::base::warning::WarningCode;
 use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::operations::rooms::role_name;
 use crate::operations::{Context, Summary};
@@ -84,14 +85,14 @@ impl ReinstatedUser {
 pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
     let client = &cx.client;
     if let Some(warning) = root::former_root_warning(client, user).await {
-        cx.notify(warning);
+        cx.warn(warning);
     }
     let answer = client.reinstate_user(user).await.during(format!("reinstate user {user}"))?;
     let keys = sealer(client.clone())?.share_with_returned(user).await.unwrap_or_else(|error| {
-        cx.notify(format!(
-            "warning: {user} was not given the missed keys; run the command again. The cause was: {}",
+        cx.warn(WarningCode::KeysNotShared.with(format!(
+            "{user} was not given the missed keys; run the command again. The cause was: {}",
             error.message
-        ));
+        )));
         Default::default()
     });
 
@@ -121,12 +122,15 @@ pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
 pub async fn warn_of_earlier_key(cx: &Context) {
     let client = &cx.client;
     let user = &client.identity().handle;
-    if cx.global.json || !client.user(user).await.is_ok_and(|user| user.key_change.is_some()) {
+    if !client.user(user).await.is_ok_and(|user| user.key_change.is_some()) {
         return;
     }
     for room in list(client, user).await.unwrap_or_default().iter().filter(|room| room.has_earlier_key) {
         let remedy = ask_admins_advice(room, user, &format!("unibusctl user readmit {user} --key {user}.pub"));
-        cx.hint(format!("warning: {}: your role belongs to your earlier key; {remedy}", room.subject));
+        cx.warn(
+            WarningCode::UserKeyChanged
+                .with(format!("{}: your role belongs to your earlier key; {remedy}", room.subject)),
+        );
     }
 }
 
@@ -147,9 +151,9 @@ pub async fn try_list(cx: &Context, user: &Handle) -> Option<Vec<Dependency>> {
         Ok(Err(failure)) => failure.message,
         Err(_) => format!("list the rooms of {user}: no answer"),
     };
-    cx.hint(format!(
-        "warning: {why}\nto list the rooms, schedules and consumers later: unibusctl user revoke {user} --dry-run"
-    ));
+    cx.warn(WarningCode::StepFailed.with(format!(
+        "{why}\nto list the rooms, schedules and consumers later: unibusctl user revoke {user} --dry-run"
+    )));
     None
 }
 
@@ -210,10 +214,10 @@ pub fn handover_summary(done: &Handover) -> Summary {
     let summary = Summary { lines: rooms.chain(consumers).chain(schedules).collect(), ..Summary::default() };
 
     done.lacking_keys.iter().fold(summary, |summary, room| {
-        summary.hint(format!(
-            "warning: {room}: this device could not pass on the keys of some earlier messages. Unless the room is \
+        summary.warn(WarningCode::KeysNotShared.with(format!(
+            "{room}: this device could not pass on the keys of some earlier messages. Unless the room is \
              forward-secret, an admin who reads them can repeat the command"
-        ))
+        )))
     })
 }
 

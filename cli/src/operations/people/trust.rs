@@ -9,6 +9,7 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Failure, Result};
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::session::{During, sealer};
 
@@ -85,11 +86,11 @@ pub fn write_beside(cx: &Context, identity: &Path, trust: Result<Trust>) -> Opti
     let file = path.display().to_string();
     match written {
         Ok(()) => return Some(file),
-        Err(failure) => cx.hint(format!(
-            "warning: the trust file {file} was not written: {}; to write it, move any existing file away, sign in \
+        Err(failure) => cx.warn(WarningCode::NotSaved.with(format!(
+            "the trust file {file} was not written: {}; to write it, move any existing file away, sign in \
              as that user and run: unibusctl trust export --out {file}",
             failure.message
-        )),
+        ))),
     }
     None
 }

@@ -9,6 +9,7 @@ use unibus_proto::v1::{KeyChange, User, UserRole, UserStatus};
 use super::{root, with_confirmation_status};
 use crate::base::exit::Result;
 use crate::base::output::hex;
+use crate::base::warning::{Warning, WarningCode};
 use crate::operations::{Context, Summary};
 use crate::session::{During, sealer};
 
@@ -36,7 +37,7 @@ pub struct RoleChanged {
     pub user: User,
     /// The nodes that have not confirmed the change.
     pub missing: Vec<String>,
-    former_root_warning: Option<String>,
+    former_root_warning: Option<Warning>,
     withdrawal_note: Option<String>,
 }
 
@@ -46,7 +47,7 @@ impl RoleChanged {
         let user = &self.user;
         let summary =
             Summary::line(record(user)).hint(format!("{} is {} of the cluster", user.handle, role_name(user.role())));
-        let summary = self.former_root_warning.iter().fold(summary, Summary::notify);
+        let summary = self.former_root_warning.iter().cloned().fold(summary, Summary::warn);
         let summary = self.withdrawal_note.iter().fold(summary, Summary::hint);
         with_confirmation_status(summary, &self.missing, "unibusctl user list")
     }
@@ -76,10 +77,10 @@ pub fn record(user: &User) -> String {
 pub async fn pin_key(cx: &Context, card: &PublicCard) -> Result<()> {
     if let Err(error) = sealer(cx.client.clone())?.pin_key(card).await {
         let user = &card.handle;
-        cx.notify(format!(
-            "warning: the key of {user} was not pinned: {}\nonce that is repaired, run: unibusctl device verify ID {user}",
+        cx.warn(WarningCode::NotSaved.with(format!(
+            "the key of {user} was not pinned: {}\nonce that is repaired, run: unibusctl device verify ID {user}",
             error.message
-        ));
+        )));
     }
     Ok(())
 }

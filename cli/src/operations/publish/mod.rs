@@ -28,6 +28,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::input::SizeLimit;
 use crate::base::output::bytes;
 use crate::base::stop::interrupted;
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::session::{During, publisher};
 
@@ -223,10 +224,10 @@ impl PublishRun {
     pub async fn check_earlier(&self, count: u64, body: Vec<u8>) -> Option<InputEnd> {
         let compared = self.publisher.check_earlier(count, &self.build_message(body)).await;
         if compared == Ok(false) && self.publisher.room().policy.is_some_and(|policy| policy.encrypt) {
-            self.cx.hint(format!(
-                "warning: cannot check that the input is the same as in the earlier run, whose message {count} is \
+            self.cx.warn(WarningCode::DuplicateUnchecked.with(format!(
+                "cannot check that the input is the same as in the earlier run, whose message {count} is \
                  deleted or unreadable; the input is skipped up to that message, so use a new producer name if it differs"
-            ));
+            )));
         }
         let error = compared.err()?;
         self.tally.lock().known = 0;

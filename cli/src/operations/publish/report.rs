@@ -11,6 +11,7 @@ use crate::base::again::CommandLine;
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::{bytes, count, thousands};
 use crate::base::time::format_duration;
+use crate::base::warning;
 use crate::operations::Summary;
 
 /// The counters and statistics of one `unibusctl pub` command.
@@ -62,7 +63,7 @@ impl LineCount {
             0 => format!("line {first}"),
             more => format!("line {first} (like {} more)", thousands(more)),
         };
-        summary.warn_of_duplicate(&what, content)
+        warning::of_duplicate(&what, content).into_iter().fold(summary, Summary::warn)
     }
 }
 

@@ -12,6 +12,7 @@ use unibus_proto::v1::{Consumer, RoomRole, StateKind};
 use super::role_name;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::count;
+use crate::base::warning::WarningCode;
 use crate::operations::state::{abbreviated_names, state_of};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
@@ -91,11 +92,11 @@ pub async fn remove(cx: &Context, member: Member) -> Result<ChangedMember> {
     let period = if keeps_jobs { "until the consumer is removed" } else { "for only one more hour" };
     let done = client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"))?;
     for name in unfinished.unwrap_or_default() {
-        cx.notify(format!(
-            "warning: consumer {name} of {user} has unfinished jobs, which the work queue keeps {period}\nto take them \
+        cx.warn(WarningCode::JobsLeft.with(format!(
+            "consumer {name} of {user} has unfinished jobs, which the work queue keeps {period}\nto take them \
              over: unibusctl consumer put {subject} {name}, and then: unibusctl consumer remove {subject} {name} \
              --owner {user}"
-        ));
+        )));
     }
     // Users who have removed themselves can no longer list the keys.
     if *user != client.identity().handle {
@@ -156,14 +157,17 @@ async fn warn_of_known_values(cx: &Context, subject: &Subject, user: &Handle) {
     let keys = match list_state_entries(&cx.client, subject, StateKind::Key).await {
         Ok(keys) if keys.is_empty() => return,
         Ok(keys) => keys,
-        Err(failure) => return cx.notify(format!("warning: {}; {user} may know their values", failure.message)),
+        Err(failure) => {
+            return cx
+                .warn(WarningCode::SecretsKnown.with(format!("{}; {user} may know their values", failure.message)));
+        }
     };
-    cx.notify(format!(
-        "warning: {user} may know the values of {}: {}\nchange those that are secrets, and then run: unibusctl kv \
+    cx.warn(WarningCode::SecretsKnown.with(format!(
+        "{user} may know the values of {}: {}\nchange those that are secrets, and then run: unibusctl kv \
          reseal {subject}",
         count(keys.len() as u64, "key"),
         abbreviated_names(keys.iter().map(|key| &key.name), &format!("unibusctl kv list {subject}"))
-    ));
+    )));
 }
 
 /// Warns about the member's schedules that are still suspended after a change of membership.
@@ -171,13 +175,13 @@ async fn warn_of_suspended_schedules(cx: &Context, subject: &Subject, user: &Han
     let mut schedules = list_state_entries(&cx.client, subject, StateKind::Schedule).await.unwrap_or_default();
     schedules.retain(|schedule| schedule.user == user.as_str() && schedule.suspended().is_some());
     if !schedules.is_empty() {
-        cx.notify(format!(
-            "warning: these schedules of {user} are suspended: {}\nany member can run: unibusctl schedule resume {subject} NAME",
+        cx.warn(WarningCode::SchedulesSuspended.with(format!(
+            "these schedules of {user} are suspended: {}\nany member can run: unibusctl schedule resume {subject} NAME",
             abbreviated_names(
                 schedules.iter().map(|schedule| &schedule.name),
                 &format!("unibusctl schedule list {subject}")
             )
-        ));
+        )));
     }
 }
 
@@ -185,19 +189,23 @@ async fn warn_of_suspended_schedules(cx: &Context, subject: &Subject, user: &Han
 async fn warn_of_stopped_schedules(cx: &Context, subject: &Subject, user: &Handle) {
     let mut schedules = match list_state_entries(&cx.client, subject, StateKind::Schedule).await {
         Ok(schedules) => schedules,
-        Err(failure) => return cx.notify(format!("warning: {}; those of {user} may stop firing", failure.message)),
+        Err(failure) => {
+            return cx.warn(
+                WarningCode::SchedulesSuspended.with(format!("{}; those of {user} may stop firing", failure.message)),
+            );
+        }
     };
     schedules.retain(|schedule| schedule.user == user.as_str());
     if schedules.is_empty() {
         return;
     }
     let list = format!("unibusctl schedule list {subject} --bodies");
-    cx.notify(format!(
-        "warning: {user} has put {}, which cannot fire unless {user} may publish in the room: {}\nto keep a schedule, run \
+    cx.warn(WarningCode::SchedulesSuspended.with(format!(
+        "{user} has put {}, which cannot fire unless {user} may publish in the room: {}\nto keep a schedule, run \
          `unibusctl schedule resume {subject} NAME`; to see them, run: {list}",
         count(schedules.len() as u64, "schedule"),
         abbreviated_names(schedules.iter().map(|schedule| &schedule.name), &list)
-    ));
+    )));
 }
 
 /// Lists a room's schedules or keys, depending on `kind`. Keys are listed only if the room is encrypted.

@@ -8,6 +8,7 @@ use unibus_proto::v1::{Room, RoomPolicy, RoomRetention};
 
 use super::{describe_retention, only_admin_advice};
 use crate::base::exit::{Failure, Result};
+use crate::base::warning::WarningCode;
 use crate::operations::people::root;
 use crate::operations::{Context, Summary};
 use crate::session::During;
@@ -108,10 +109,10 @@ impl CreatedRoom {
             summary = summary.hint(only_admin_advice(&format!("{subject:?}")));
         }
         if policy.encrypt && self.requested.keyrings.is_none() && !self.room.keyrings {
-            summary = summary.hint(format!(
-                "note: the room is forward-secret, because not every node supports keyrings yet, so each reader needs \
+            summary = summary.warn(WarningCode::ForwardSecretRoom.with(format!(
+                "the room is forward-secret, because not every node supports keyrings yet, so each reader needs \
                  a key store on disk; once all nodes are upgraded, run: unibusctl room update {subject} --keyrings"
-            ));
+            )));
         }
         let next = match (policy.encrypt, policy.persist) {
             (true, _) => {
@@ -230,12 +231,12 @@ impl UpdatedRoom {
 fn warn_of_lost_jobs(mut summary: Summary, room: &Room) -> Summary {
     let retention = room.policy.and_then(|policy| policy.retention).unwrap_or_default();
     if room.until_acked && (retention.max_bytes > 0 || retention.max_messages > 0) {
-        summary = summary.hint(format!(
-            "warning: at its limit, this work queue deletes its oldest jobs even if they are unfinished. To make \
+        summary = summary.warn(WarningCode::QueueDropsJobs.with(format!(
+            "at its limit, this work queue deletes its oldest jobs even if they are unfinished. To make \
              publishers wait instead, run `unibusctl room update {0} --retain-bytes none --retain-messages none`, and \
              have a cluster admin run `unibusctl policy quota {0} --room-bytes SIZE`",
             room.subject
-        ));
+        )));
     }
     summary
 }

@@ -14,6 +14,7 @@ use super::times::{ResolvedTiming, TimingRule, ZONE_DEFAULT, describe_times, des
 use super::{Conditions, IMPOSSIBLE_REVISION, StateFailure, StateSource, escape_for_display, list, state_of};
 use crate::base::exit::Failure;
 use crate::base::time::{now_ms, rfc3339};
+use crate::base::warning::{self, Warning, WarningCode};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
 
@@ -65,7 +66,7 @@ pub struct Scheduled {
     /// The nodes' acknowledgement of the write, with its revision and the next due time.
     pub written: Written,
     when: When,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
 }
 
 impl Scheduled {
@@ -75,13 +76,13 @@ impl Scheduled {
         let mut summary = Summary::line(self.name.clone());
         if let Some(content) = self.written.duplicate {
             summary = summary.hint(format!("scheduled: nothing new, known already; the first was put for {next}"));
-            return summary.warn_of_duplicate("the message", content);
+            return warning::of_duplicate("the message", content).into_iter().fold(summary, Summary::warn);
         }
         summary = summary.hint(format!("scheduled: {}; due at {next}", describe_times(&self.when)));
         if self.when.timetable().repeats() {
             summary = summary.hint(format!("upcoming: {}", describe_upcoming(&self.when, self.written.due_ms)));
         }
-        self.warnings.iter().fold(summary, |summary, warning| summary.hint(format!("warning: {warning}")))
+        self.warnings.iter().cloned().fold(summary, Summary::warn)
     }
 
     /// Adds the schedule's upcoming times and its warnings to the JSON response `answer`. If the request was a
@@ -90,19 +91,21 @@ impl Scheduled {
         answer["next"] = self.written.due_ms.map(rfc3339).into();
         if self.written.duplicate.is_none() {
             answer["upcoming"] = upcoming_times_ms(&self.when, self.written.due_ms).map(rfc3339).collect();
-            answer["warnings"] = self.warnings.clone().into();
+            warning::attach(&mut answer, "warnings", &self.warnings);
         }
         answer
     }
 }
 
 /// Creates a schedule, which makes the cluster publish a message later, once or repeatedly. It replaces any schedule
-/// with the same name.
-pub async fn put(source: StateSource<'_>, input: PutSchedule) -> Result<Scheduled, StateFailure> {
+/// with the same name. With `is_strict`, times that would cause a warning are refused.
+pub async fn put(source: StateSource<'_>, input: PutSchedule, is_strict: bool) -> Result<Scheduled, StateFailure> {
     let PutSchedule { name, rule, body, headers, id, mut conditions, accepts_past } = input;
     let ResolvedTiming { when, mut warnings, mut past } = Box::pin(rule.resolve(source.client())).await?;
-    if accepts_past && past.take().is_some() {
-        warnings.push("the time is in the past, so the message is published at once".into());
+    warning::refuse_if_strict(is_strict, &warnings)?;
+    if accepts_past && past.is_some() {
+        warnings.push(WarningCode::TimePassed.with("the time is in the past, so the message is published at once"));
+        past = warning::refuse_if_strict(is_strict, &warnings).err();
     }
     match (&past, &id) {
         (Some(refusal), None) => return Err(refusal.clone().into()),
@@ -123,7 +126,7 @@ pub async fn put(source: StateSource<'_>, input: PutSchedule) -> Result<Schedule
         (Err(refused), Some(refusal)) if refused.conflicting_revision().is_some() => return Err(refusal.into()),
         (called, _) => called?,
     };
-    warnings.extend(has_other_rules.then(|| ZONE_RULES_REPLACED.to_owned()));
+    warnings.extend(has_other_rules.then(|| WarningCode::ZoneRulesDiffer.with(ZONE_RULES_REPLACED)));
     Ok(Scheduled { name, written, when, warnings })
 }
 

@@ -12,6 +12,7 @@ use unibus_proto::v1::timetable::Times;
 use super::escape_for_display;
 use crate::base::exit::Failure;
 use crate::base::time::{self, Disambiguation, Moment, exact_duration, now_ms, rfc3339};
+use crate::base::warning::{Warning, WarningCode};
 
 /// The zone of a cron expression for which none is given.
 pub const ZONE_DEFAULT: &str = "UTC";
@@ -85,7 +86,7 @@ impl Timing {
 pub(super) struct ResolvedTiming {
     pub when: When,
     /// Warnings that the resolved times may differ from what the caller meant.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
     /// The error to report if the schedule's time is in the past.
     pub past: Option<Failure>,
 }
@@ -95,7 +96,10 @@ impl TimingRule {
     /// whether that time has passed.
     pub(super) async fn resolve(self, client: &Client) -> Result<ResolvedTiming, Failure> {
         let (moment, field) = match self {
-            Self::Compiled(when) => return Ok(ResolvedTiming { warnings: when.warnings(), when, past: None }),
+            Self::Compiled(when) => {
+                let warnings = when.warnings().into_iter().map(|text| WarningCode::CronAmbiguous.with(text)).collect();
+                return Ok(ResolvedTiming { when, warnings, past: None });
+            }
             Self::At(moment, field) => (moment, field),
         };
         let nodes_ms = client.node_time_ms().await?;
@@ -112,7 +116,7 @@ impl TimingRule {
                 _ => "for a time on another day, write it like 'YYYY-MM-DD 09:00'",
             })
         });
-        let warnings = Vec::from_iter(note.map(|note| format!("{field}: {note}")));
+        let warnings = Vec::from_iter(note.map(|note| WarningCode::TimeAmbiguous.with(format!("{field}: {note}"))));
         Ok(ResolvedTiming { when: When::at(time_ms.max(1)), warnings, past })
     }
 }

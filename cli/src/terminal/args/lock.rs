@@ -18,7 +18,8 @@ use crate::operations::state::locks::{LOCKS_ROOM, LockPlace, parse_place};
 ///
 /// The lock is renewed while COMMAND runs. If the renewal fails, COMMAND and its child processes get SIGTERM, and then
 /// SIGKILL two seconds before the lock can expire. They are also killed if unibusctl is killed or stays suspended.
-/// Signals are forwarded to COMMAND.
+/// Signals are forwarded to COMMAND. While unibusctl still waits for the lock, it ignores the reload signals SIGHUP,
+/// SIGUSR1 and SIGUSR2; SIGTERM, SIGINT, SIGQUIT and a closed terminal end the wait with exit code 130.
 ///
 /// The exit code is that of COMMAND, or 5 if the lock was not acquired in time, or 6 if the lock was lost.
 #[derive(Debug, clap::Args)]

@@ -43,8 +43,9 @@ pub struct RequestArgs {
 ///
 /// The command runs for one request at a time. It gets the request on standard input. As with `consume`, it also gets
 /// the environment variables UNIBUS_SUBJECT, UNIBUS_USER and UNIBUS_HEADERS, and one variable UNIBUS_HEADER_NAME per
-/// header. Its standard output is sent as the reply. If its exit code is not 0, the requester is told that the request
-/// failed. When the replier ends, even through `kill -9`, the command and its child processes are killed.
+/// header. What it has written to standard output when it exits is sent as the reply; later output of its background
+/// processes is discarded. If its exit code is not 0, the requester is told that the request failed. When the replier
+/// ends, even through `kill -9`, the command and its child processes are killed.
 ///
 /// You can run any number of repliers, on any machines. Each request is handled once, by one replier.
 #[derive(Debug, clap::Args)]
@@ -65,8 +66,16 @@ pub struct ReplyArgs {
     /// Stream the output to the requester while the command is still running
     #[arg(long)]
     pub stream: bool,
-    /// Time between SIGTERM and SIGKILL for any child processes of commands that are still running when the replier
-    /// exits. With 0s, only SIGKILL is sent
+    /// Time limit for each command, such as 10m; by default there is none
+    ///
+    /// A command that runs longer is stopped, together with its child processes; --grace sets how. The requester is
+    /// told that the request failed.
+    #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
+    pub job_timeout: Option<Duration>,
+    /// Time between SIGTERM and SIGKILL when the replier stops a process; with 0s, only SIGKILL is sent
+    ///
+    /// This applies to a command that exceeds --job-timeout, and to any child processes of commands that are still
+    /// running when the replier exits.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse::duration)]
     pub grace: Duration,
     /// Exit after this many requests

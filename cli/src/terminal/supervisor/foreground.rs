@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
 use std::task::Poll;
 use std::time::Duration;
@@ -18,10 +18,13 @@ use crate::base::exit::{Failure, Result};
 use crate::base::os;
 use crate::base::output::Output;
 use crate::base::time::format_duration;
+use crate::base::warning::WarningCode;
 
-/// The signals that are passed on to the command.
-const FORWARDED_SIGNALS: [Signal; 6] =
-    [Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP, Signal::USR1, Signal::USR2];
+/// The signals that ask a command to end, with their names. They are passed on to the command.
+const STOP_SIGNALS: [(Signal, &str); 3] =
+    [(Signal::TERM, "SIGTERM"), (Signal::INT, "SIGINT"), (Signal::QUIT, "SIGQUIT")];
+/// The signals that tell a service to reload or to reopen its logs. They are passed on too.
+const RELOAD_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
 
 /// Listens for the signals that are forwarded to the user's command.
 pub struct ForwardedSignals {
@@ -33,13 +36,33 @@ pub struct ForwardedSignals {
 impl ForwardedSignals {
     /// Installs the handlers. A signal that this process was started to ignore, as by `nohup`, stays ignored.
     pub fn listen() -> Self {
-        let wanted = FORWARDED_SIGNALS.into_iter().filter(|signal| !os::ignores_signal(signal.as_raw()));
-        let handlers = wanted.filter_map(|it| Some((it, unix::signal(SignalKind::from_raw(it.as_raw())).ok()?)));
-        Self { handlers: handlers.collect(), is_stop_requested: false, has_hangup: false }
+        let signals = STOP_SIGNALS.into_iter().map(|(signal, _)| signal).chain(RELOAD_SIGNALS);
+        Self { handlers: install_handlers(signals), is_stop_requested: false, has_hangup: false }
+    }
+
+    /// Keeps reload signals from ending this process before it listens. A command that starts later needs no reload.
+    pub fn ignore_reloads() {
+        // A handler stays installed after its listener is dropped.
+        drop(install_handlers(RELOAD_SIGNALS));
+    }
+
+    /// Waits for the next signal that asks this process to end, and returns its name. SIGHUP does so only if the
+    /// terminal has closed. Other reload signals are discarded, so call this only while no command runs. Cancel safe.
+    pub async fn next_stop(&mut self) -> &'static str {
+        let had_terminal = io::stderr().is_terminal();
+        loop {
+            let signal = self.next().await;
+            if let Some(name) = stop_signal_name(signal) {
+                return name;
+            }
+            if signal == Signal::HUP && had_terminal && !io::stderr().is_terminal() {
+                return "SIGHUP";
+            }
+        }
     }
 
     /// Returns the next signal. Cancel safe.
-    pub async fn next(&mut self) -> Signal {
+    async fn next(&mut self) -> Signal {
         let signal = poll_fn(|context| {
             let mut handlers = self.handlers.iter_mut();
             let arrived =
@@ -47,7 +70,7 @@ impl ForwardedSignals {
             arrived.map_or(Poll::Pending, Poll::Ready)
         })
         .await;
-        self.is_stop_requested |= [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal);
+        self.is_stop_requested |= stop_signal_name(signal).is_some();
         self.has_hangup |= signal == Signal::HUP;
         signal
     }
@@ -67,6 +90,15 @@ impl ForwardedSignals {
     pub fn is_stop_requested(&self) -> bool {
         self.is_stop_requested
     }
+}
+
+fn install_handlers(signals: impl IntoIterator<Item = Signal>) -> Vec<(Signal, unix::Signal)> {
+    let wanted = signals.into_iter().filter(|signal| !os::ignores_signal(signal.as_raw()));
+    wanted.filter_map(|it| Some((it, unix::signal(SignalKind::from_raw(it.as_raw())).ok()?))).collect()
+}
+
+fn stop_signal_name(signal: Signal) -> Option<&'static str> {
+    STOP_SIGNALS.into_iter().find(|(stop, _)| *stop == signal).map(|(_, name)| name)
 }
 
 /// A running command. Dropping it kills the command and everything that the command has started.
@@ -123,10 +155,10 @@ impl ForegroundCommand {
     /// Tells the user if the grace period was too short.
     pub fn warn_if_killed(&self, out: Output) {
         if self.was_killed() {
-            out.hint(format!(
-                "warning: killed processes of the command that had not ended {} after SIGTERM; --grace sets that time",
+            out.warn(WarningCode::CommandKilled.with(format!(
+                "killed processes of the command that had not ended {} after SIGTERM; --grace sets that time",
                 format_duration(self.grace)
-            ));
+            )));
         }
     }
 

@@ -8,7 +8,8 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::io::AsyncWriteExt;
+use rustix::io::ioctl_fionread;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -17,6 +18,9 @@ use unibus_client::{Error, FileReader};
 use super::channel::{Streams, WatchdogCommand};
 use super::environment::Environment;
 use super::{CommandEnd, Process, StartError, Variables, watchdog_command};
+
+/// Number of bytes read from a pipe at a time, which is a pipe's usual capacity.
+const READ_CHUNK_BYTES: usize = 64 << 10;
 
 /// The data that a handler program receives on standard input.
 pub enum Input {
@@ -48,6 +52,27 @@ pub struct Outputs {
 pub fn output_pipe() -> io::Result<(pipe::Receiver, OwnedFd)> {
     let (reader, writer) = io::pipe()?;
     Ok((pipe::Receiver::from_owned_fd(reader.into())?, writer.into()))
+}
+
+/// Appends the next piece of a program's output to `output`, and returns whether more can follow. Once `ended` says
+/// that the program has ended, the last piece is what the pipe still holds. The pipe's end is not waited for, because a
+/// background process may keep it open. Cancel safe.
+pub async fn read_output(pipe: &mut pipe::Receiver, output: &mut Vec<u8>, ended: impl Future) -> io::Result<bool> {
+    output.reserve(READ_CHUNK_BYTES);
+    tokio::select! {
+        biased;
+        _ = ended => {}
+        read = pipe.read_buf(output) => return Ok(read? > 0),
+    }
+
+    let mut rest = vec![0_u8; ioctl_fionread(&*pipe)? as usize];
+    let mut filled: usize = 0;
+    // These bytes are in the pipe, so no read waits.
+    while filled < rest.len() {
+        filled += rustix::io::read(&*pipe, &mut rest[filled..])?;
+    }
+    output.extend_from_slice(&rest);
+    Ok(false)
 }
 
 /// The external command that `consume` or `reply` runs for each message.

@@ -5,14 +5,12 @@ use std::io::{self, Seek, Write};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use rustix::io::ioctl_fionread;
 use tempfile::SpooledTempFile;
-use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, oneshot};
 use tokio::task::block_in_place;
 
-use super::handler::{Outputs, output_pipe};
+use super::handler::{Outputs, output_pipe, read_output};
 
 /// Maximum number of bytes of a program's standard output that are buffered in memory, which equals the largest
 /// message. More goes to an unnamed temporary file.
@@ -20,8 +18,6 @@ const MEMORY_BYTES_MAX: usize = 1 << 20;
 /// A line of standard error that grows beyond this many bytes is passed on in parts, which bounds the memory for output
 /// without line ends.
 const LINE_BYTES_MAX: usize = 1 << 20;
-/// Number of bytes read from a pipe at a time, which is a pipe's usual capacity.
-const READ_CHUNK_BYTES: usize = 64 << 10;
 
 /// Captures the output of programs that run in parallel, so that it is printed without interleaving. It creates one
 /// [`Relay`] per program, and tracks whether any output is still unprinted.
@@ -98,22 +94,12 @@ async fn relay_stream(
 /// closed or, after reading what the pipe still holds, when `ended` completes.
 async fn copy_output_until(pipe: &mut pipe::Receiver, held: &mut OutputBuffer, ended: impl Future) -> io::Result<()> {
     let mut ended = std::pin::pin!(ended);
-    let mut piece = vec![0; READ_CHUNK_BYTES];
-    loop {
-        tokio::select! {
-            biased;
-            _ = &mut ended => {
-                // A background process may keep the pipe open, so its end is not waited for.
-                piece.resize(ioctl_fionread(&*pipe)? as usize, 0);
-                pipe.read_exact(&mut piece).await?;
-                block_in_place(|| held.push(&piece))?;
-                break;
-            }
-            read = pipe.read(&mut piece) => match read? {
-                0 => break,
-                length => block_in_place(|| held.push(&piece[..length]))?,
-            },
-        }
+    let mut piece = Vec::new();
+    let mut has_more = true;
+    while has_more {
+        piece.clear();
+        has_more = read_output(pipe, &mut piece, &mut ended).await?;
+        block_in_place(|| held.push(&piece))?;
     }
     block_in_place(|| held.print())
 }

@@ -14,6 +14,7 @@ use crate::base::input::{assigned_name, has_stray_newline};
 use crate::base::output::bytes;
 use crate::base::parse;
 use crate::base::time::exact_duration;
+use crate::base::warning::WarningCode;
 use crate::console::action::{Action, Effect, Field, Form, Question, Values};
 use crate::console::page::{Page, View, link};
 use crate::console::route;
@@ -76,12 +77,15 @@ pub async fn put_key(cx: &Context, values: &Values, revision: u64) -> Result<Sum
         ttl: values.optional("ttl", parse::positive_duration)?,
         conditions: Conditions { if_revision: Some(revision), fence: None },
     };
+    let mut warnings = Vec::new();
     if assigned_name(&put.name).is_some() {
-        cx.hint("warning: the key looks like NAME=VALUE, and keys are never encrypted; the value has its own field");
+        let message = "the key looks like NAME=VALUE, and keys are never encrypted; the value has its own field";
+        warnings.push(WarningCode::AssignmentAsKey.with(message));
     }
     if has_stray_newline(&put.value) {
-        cx.hint("warning: the value ends with a newline, which is stored with it");
+        warnings.push(WarningCode::UntrimmedValue.with("the value ends with a newline, which is stored with it"));
     }
+    cx.warn_or_refuse(warnings)?;
     Ok(keys::put(StateSource::Direct(&cx.client, &subject), put).await?.summary())
 }
 

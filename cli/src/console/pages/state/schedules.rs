@@ -94,7 +94,7 @@ async fn put_schedule(cx: &Context, values: &Values) -> Result<Summary> {
     let headers = values.repeated("header", parse::header)?;
     let put =
         PutSchedule { headers, ..PutSchedule::new(name, timing.compile(&CLI_FIELD_NAMES)?, values.input("body")) };
-    Ok(schedules::put(StateSource::Direct(&cx.client, &subject), put).await?.summary())
+    Ok(schedules::put(StateSource::Direct(&cx.client, &subject), put, cx.global.strict).await?.summary())
 }
 
 async fn resume_schedule(cx: &Context, values: &Values) -> Result<Summary> {

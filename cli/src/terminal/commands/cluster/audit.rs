@@ -12,6 +12,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Column, Output, hex};
 use crate::base::stop::interrupted;
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::cluster::audit;
 use crate::session::{During, Session};
 use crate::terminal::args::{AuditCommand, Global};
@@ -65,7 +66,9 @@ async fn follow_audit_log(client: &Client, count: u32, out: Output) -> Result<()
             page => page.during("follow the audit log")?.entries,
         };
         let Some(new) = entries.strip_prefix(last.as_slice()) else {
-            out.notify("warning: the log has lost the last printed entry, as after a restore; continuing with its newest entries");
+            out.warn(WarningCode::HistoryCut.with(
+                "the log has lost the last printed entry, as after a restore; continuing with its newest entries",
+            ));
             last = print_newest_entries(client, count, out).await?;
             continue;
         };

@@ -17,6 +17,7 @@ use super::signer;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Output, hex};
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::cluster::node::is_member;
 use crate::operations::cluster::status::days_left;
 use crate::session::profile::ProfileStore;
@@ -224,10 +225,10 @@ async fn renew_node_certificates(
     let keys = NodeApplication { peer_request, client_request, ..NodeApplication::default() };
     let signed = signer::sign_node_keys(&args.plan, &["--renew", name], &keys).await?;
     if !send(signed.files).await.during(&step)?.has_new_keys && !args.keep_keys {
-        out.notify(format!(
-            "warning: {name} has not replaced all its keys, because a node runs an earlier version of unibus; upgrade \
+        out.warn(WarningCode::StepFailed.with(format!(
+            "{name} has not replaced all its keys, because a node runs an earlier version of unibus; upgrade \
              all nodes, and run this command again"
-        ));
+        )));
     }
     let begun = Instant::now();
     loop {

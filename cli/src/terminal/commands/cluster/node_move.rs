@@ -14,6 +14,7 @@ use unibus_proto::v1::{NodeApplication, NodeInfo, RenewCertificatesResponse};
 use super::signer::{self, PlannedNode};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
+use crate::base::warning::WarningCode;
 use crate::operations::cluster::status::is_ready;
 use crate::session::During;
 use crate::terminal::args::{Global, NodeMoveArgs};
@@ -131,7 +132,10 @@ pub async fn run(
         if let Some(mut known) = credentials.profile_nodes().filter(|_| global.node.is_empty()) {
             client.topology().await.during(&step)?;
             if let Err(error) = known.follow(&client) {
-                out.notify(format!("warning: cannot save the address {} for your profile: {error}", node.client));
+                out.warn(
+                    WarningCode::NotSaved
+                        .with(format!("cannot save the address {} for your profile: {error}", node.client)),
+                );
             }
         }
         Ok(())

@@ -41,8 +41,8 @@ pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<
     }
     for planned in inventory.iter().flat_map(|inventory| &inventory.nodes) {
         if registered.iter().any(|node| node.name == planned.name && node.spares.is_empty()) {
-            out.notify(format!(
-                "warning: {} has no unused spare; {}",
+            out.hint(format!(
+                "{} has no unused spare; {}",
                 planned.name,
                 more_spares_remedy(args, planned.spares.len())
             ));

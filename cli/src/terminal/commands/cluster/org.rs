@@ -62,7 +62,7 @@ fn apply_result_json(Applied { done, plan, id, .. }: &Applied, dry_run: bool) ->
         "dry_run": dry_run,
         "plan": id,
         "changes": done,
-        "notes": plan.notes,
+        "notes": plan.notes.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "cannot": plan.unresolved,
         "kept": kept.collect::<Vec<_>>(),
         "missing_tables": plan.missing_tables,

@@ -16,6 +16,7 @@ use super::signer;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::time::{Disambiguation, now_ms, rfc3339};
+use crate::base::warning::WarningCode;
 use crate::session::{During, Session};
 use crate::terminal::args::{CertSignRestoreArgs, Global};
 
@@ -29,7 +30,7 @@ pub async fn sign_restore_notice(args: &CertSignRestoreArgs, global: &Global, ou
     let lost_until_ms = now_ms();
     let since = args.since.resolve(lost_until_ms, Disambiguation::First);
     let (lost_from_ms, note) = since.map_err(|error| Failure::usage(format!("--since: {error}")))?;
-    note.into_iter().for_each(|note| out.hint(format!("--since: {note}")));
+    out.warn_or_refuse(note.map(|note| WarningCode::TimeAmbiguous.with(format!("--since: {note}"))))?;
 
     let client = Session::open(global, out)?.client;
     let Some(history) = client.last_restore_ms().await.during(STEP)? else {

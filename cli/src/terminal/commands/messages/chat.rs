@@ -14,6 +14,7 @@ use crate::base::output::{Output, bytes, preview};
 use crate::base::parse::MessagePlace;
 use crate::base::stop::interrupted;
 use crate::base::time::in_local_zone;
+use crate::base::warning::WarningCode;
 use crate::operations::envelope::Envelope;
 use crate::operations::open_rooms::entry::describe;
 use crate::operations::stored;
@@ -103,7 +104,7 @@ async fn print_live_messages(
             }
             Ok(_) => {}
             // A restore has cut the room's history, and the subscription goes on after the cut.
-            Err(error) if error.cut().is_some() => screen.out.hint(format!("warning: {}", error.message)),
+            Err(error) if error.cut().is_some() => screen.out.warn(WarningCode::HistoryCut.with(error.message)),
             Err(error) => return Err(error).during("read the room"),
         }
     }

@@ -26,10 +26,11 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use self::retry_file::RetryFile;
 use super::sink::{MessageForm, Sink};
 use crate::base::exit::{Failure, Result};
-use crate::base::output::{Output, count, ordinal, with_schema};
+use crate::base::output::{self, Output, count, ordinal, with_schema};
 use crate::base::parse::is_plain_file_name;
 use crate::base::stop::ShutdownSignal;
 use crate::base::time::format_duration;
+use crate::base::warning::WarningCode;
 use crate::operations::consumers::{check_rooms, find, of_owner, owner_flag, rooms_with};
 use crate::operations::open_rooms::entry::describe_notice;
 use crate::session::bus;
@@ -279,7 +280,20 @@ impl ConsumeRun {
         if message.blob().is_none() || !self.bus.client().room(message.room_id).await?.until_acked {
             return Ok(None);
         }
-        Box::pin(self.bus.content(message, CONTENT_BYTES_DEFAULT)).await.map(Some)
+        match Box::pin(self.bus.content(message, CONTENT_BYTES_DEFAULT)).await {
+            // The SDK's remedy, a download in pieces, is meant for programs.
+            Err(error) if error.code == ErrorCode::QuotaExceeded => {
+                let why = format!(
+                    "load the file {}/{}: it exceeds the limit of {} for a line of output; run `consume` with --raw \
+                     or with a command, which take files of any size",
+                    message.subject,
+                    message.sequence,
+                    output::bytes(CONTENT_BYTES_DEFAULT)
+                );
+                Err(Error::new(error.code, why))
+            }
+            content => content.map(Some),
+        }
     }
 
     /// Opens a reader for the uploaded file that `message` refers to, or returns `None` for an ordinary message. A
@@ -349,7 +363,10 @@ impl ConsumeRun {
             return Err(self.abort_on_closed_output());
         }
         let delay = retry_file.delay().unwrap_or_else(|why| {
-            self.out.hint(format!("warning: UNIBUS_RETRY_FILE: {why}; the consumer's own retry delay applies"));
+            self.out.warn(
+                WarningCode::RetryDelayIgnored
+                    .with(format!("UNIBUS_RETRY_FILE: {why}; the consumer's own retry delay applies")),
+            );
             None
         });
         Err(match delay {
@@ -397,10 +414,7 @@ impl ConsumeRun {
         if let Notice::Unverified { .. } = notice {
             self.tally.lock().dead += 1;
         }
-        match self.out.json {
-            true => self.out.notify(with_schema("worker_notice", describe_notice(notice)).to_string()),
-            false => self.out.notify(format!("warning: {notice}")),
-        }
+        self.out.warn_with_details(notice.warning(), with_schema("worker_notice", describe_notice(notice)));
     }
 
     fn report_deferred(&self, message: &Received, refusal: Refusal) {
@@ -408,8 +422,8 @@ impl ConsumeRun {
         if !self.tally.lock().undecryptable.insert((message.room_id, *sequence)) {
             return;
         }
-        // If there is a command, standard output belongs to it. With `--json` the line is still printed, because hints
-        // are not.
+        // If there is a command, standard output belongs to it. With `--json` the line is still printed, for the
+        // scripts that read it.
         let has_line = self.handler.is_none() || self.out.json;
         let is_ending = self.stop.is_requested() || self.aborted.initialized();
         // Deferred messages are reported between handlers, so only a lost job can still be writing.
@@ -424,28 +438,25 @@ impl ConsumeRun {
                 self.abort_on_output_error(error);
             }
         }
-        self.out.hint(format!(
+        self.out.warn(WarningCode::MessageUnreadable.with(format!(
             "the message with sequence {sequence} cannot be decrypted yet [{}], so it stays unacknowledged; for the \
              reason, run: unibusctl explain {subject} {sequence}",
             refusal.as_str()
-        ));
+        )));
     }
 
     fn report_failed(&self, failed: &FailedJob) {
         self.tally.lock().record_failure(failed);
         let FailedJob { subject, sequence, reason, deliveries, deliveries_max, is_dead, .. } = failed;
-        if self.out.json {
-            let value = json!({
-                "subject": &**subject,
-                "sequence": sequence.0,
-                "reason": reason,
-                "deliveries": deliveries,
-                "deliveries_max": deliveries_max,
-                "dead": is_dead,
-                "retry_in_ms": failed.delay.map(|delay| delay.as_millis() as u64),
-            });
-            return self.out.notify(with_schema("message_failed", value).to_string());
-        }
+        let details = json!({
+            "subject": &**subject,
+            "sequence": sequence.0,
+            "reason": reason,
+            "deliveries": deliveries,
+            "deliveries_max": deliveries_max,
+            "dead": is_dead,
+            "retry_in_ms": failed.delay.map(|delay| delay.as_millis() as u64),
+        });
         let name = &self.name;
         let owner = owner_flag(self.bus.client());
         let became = match is_dead {
@@ -464,7 +475,8 @@ impl ConsumeRun {
                 .map_or_else(|| "comes again".into(), |delay| format!("comes again in {}", format_duration(delay))),
         };
         let delivery = ordinal(*deliveries);
-        self.out.hint(format!("sequence {sequence} failed ({reason}), {delivery} of {deliveries_max}: {became}"));
+        let message = format!("sequence {sequence} failed ({reason}), {delivery} of {deliveries_max}: {became}");
+        self.out.warn_with_details(WarningCode::HandlerFailed.with(message), with_schema("message_failed", details));
     }
 
     /// Fails if the consumer has unfinished messages in one of `rooms`, such as messages that wait for a retry or that

@@ -8,6 +8,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::parse::StartAt;
 use crate::base::time::{Disambiguation, Moment, rfc3339};
+use crate::base::warning::WarningCode;
 use crate::terminal::args::SubArgs;
 
 /// Maximum time by which the timestamps of messages are expected to lag behind a node's clock. `--until` waits this
@@ -39,7 +40,7 @@ impl MessageRange {
         let resolve = |option: &str, moment: Moment, twice| {
             let (ms, note) =
                 moment.resolve(now_ms, twice).map_err(|error| Failure::usage(format!("{option}: {error}")))?;
-            note.into_iter().for_each(|note| out.hint(format!("{option}: {note}")));
+            out.warn_or_refuse(note.map(|note| WarningCode::TimeAmbiguous.with(format!("{option}: {note}"))))?;
             Ok::<_, Failure>(ms)
         };
         if let Some(since) = args.since {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::AsyncReadExt;
+use tokio::sync::SetOnce;
 use tokio::time::{Instant, timeout_at};
 use unibus_client::Request;
 use unibus_proto::limits::BODY_BYTES_MAX;
@@ -11,11 +11,12 @@ use unibus_proto::limits::BODY_BYTES_MAX;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
 use crate::base::stop::ShutdownSignal;
+use crate::base::warning::WarningCode;
 use crate::session::waits::OutageReporter;
 use crate::session::{During, Global, bus};
 use crate::terminal::args::ReplyArgs;
 use crate::terminal::supervisor::environment::Environment;
-use crate::terminal::supervisor::handler::{Handler, Input, Outputs, output_pipe};
+use crate::terminal::supervisor::handler::{Handler, Input, Outputs, output_pipe, read_output};
 
 /// With `--stream`, the program's output is collected for this long before it is sent as one part of the reply.
 const STREAM_PART_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,20 +29,24 @@ pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
     // Direct requests would only save the search for a replier, which costs less than starting a command.
     let service = service.direct(false).on_unreadable(move |request, error| {
         let why = error.refusal().map_or(error.message, |refusal| refusal.to_string());
-        out.notify(format!("warning: a request of {} stays unanswered, as it cannot be read: {why}", request.user));
+        out.warn(
+            WarningCode::MessageUnreadable
+                .with(format!("a request of {} stays unanswered, as it cannot be read: {why}", request.user)),
+        );
     });
     out.hint(format!("answering in {}; press Ctrl-C to stop", args.subject));
 
     let stop = ShutdownSignal::listen();
     let handler = Arc::new(Handler::new(&args.command, args.grace).expect("clap requires a command"));
     let streams = args.stream;
+    let time_limit = args.job_timeout.unwrap_or(Duration::MAX);
     let handle = |request| {
         waits.end_outage();
         let handler = handler.clone();
         async move {
-            run_handler_for_request(&handler, streams, &request)
+            run_handler_for_request(&handler, streams, time_limit, &request)
                 .await
-                .inspect_err(|why| out.hint(format!("failed: {why}")))
+                .inspect_err(|why| out.warn(WarningCode::HandlerFailed.with(format!("a request has failed: {why}"))))
         }
     };
     // A request that was taken is finished even after Ctrl-C, because no other replier has it.
@@ -58,29 +63,37 @@ pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
 async fn run_handler_for_request(
     handler: &Handler,
     streams: bool,
+    time_limit: Duration,
     asked: &Request,
 ) -> std::result::Result<Vec<u8>, String> {
     let name = handler.name();
     let (mut output, stdout) = output_pipe().map_err(|error| format!("run {name:?}: {error}"))?;
     let outputs = Outputs { stdout: Some(stdout), stderr: None };
     let run = handler.start(&Environment::of(&asked.message), outputs).await.map_err(|error| error.describe(name))?;
+    let ended = SetOnce::new();
+    let running = async {
+        let status = run.finish(Input::Body(asked.message.body.clone()), time_limit).await;
+        ended.set(()).ok();
+        status
+    };
+
     let mut written = Vec::new();
     let reading = async {
         loop {
             let shown = written.len();
-            let mut is_open = output.read_buf(&mut written).await? > 0;
+            let mut has_more = read_output(&mut output, &mut written, ended.wait()).await?;
             let until = Instant::now() + STREAM_PART_INTERVAL;
-            while is_open
-                && streams
-                && let Ok(read) = timeout_at(until, output.read_buf(&mut written)).await
-            {
-                is_open = read? > 0;
+            while has_more && streams && written.len() <= BODY_BYTES_MAX {
+                let Ok(read) = timeout_at(until, read_output(&mut output, &mut written, ended.wait())).await else {
+                    break;
+                };
+                has_more = read?;
             }
             if written.len() > BODY_BYTES_MAX {
                 let why = format!("the command's output exceeds the message limit of {BODY_BYTES_MAX} bytes");
                 return Err(std::io::Error::other(why));
             }
-            if !is_open {
+            if !has_more {
                 return Ok(());
             }
             if streams {
@@ -89,9 +102,10 @@ async fn run_handler_for_request(
             }
         }
     };
-    let input = Input::Body(asked.message.body.clone());
     let reading = async { reading.await.map_err(|error| error.to_string()) };
-    let ended = tokio::try_join!(run.finish(input, Duration::MAX), reading);
-    let (status, ()) = ended.map_err(|error| format!("{name:?}: {error}"))?;
+    let (status, ()) = tokio::try_join!(running, reading).map_err(|error| format!("{name:?}: {error}"))?;
+
+    // A background process must neither block nor die when it writes to the pipe.
+    tokio::spawn(async move { drop(tokio::io::copy(&mut output, &mut tokio::io::sink()).await) });
     if status.success() { Ok(written) } else { Err(format!("{name:?} ended with {status}")) }
 }

@@ -17,6 +17,7 @@ use unibus_proto::v1::{Blob, RosterEvent, RosterOp};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, count, preview, with_schema};
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::rooms::role_name;
 use crate::operations::state::times::fired_early;
 use crate::session::During;
@@ -161,7 +162,10 @@ impl Sink {
             let piece = match piece {
                 Err(error) if last_byte.is_none() && !error.is_transient() => {
                     self.unreadable_files.record_skipped(message);
-                    self.out.hint(format!("warning: {step}: {}; it is left out of the output", error.message));
+                    self.out.warn(
+                        WarningCode::MessageUnreadable
+                            .with(format!("{step}: {}; it is left out of the output", error.message)),
+                    );
                     return Ok(());
                 }
                 piece => piece.during(&step)?,
@@ -252,13 +256,13 @@ impl Sink {
     /// summary, because a live subscription may never end.
     pub fn warn_of_first_undecryptable(&self, message: &Received, refusal: Refusal) {
         if self.is_raw() && self.undecryptable.count == 0 {
-            self.out.hint(format!(
-                "warning: the message with sequence {} in room {} cannot be decrypted [{}] and is left out of the \
+            self.out.warn(WarningCode::MessageUnreadable.with(format!(
+                "the message with sequence {} in room {} cannot be decrypted [{}] and is left out of the \
                  output; further such messages are left out too, and counted when the command ends",
                 sequence_text(message),
                 message.subject,
                 refusal.as_str()
-            ));
+            )));
         }
     }
 

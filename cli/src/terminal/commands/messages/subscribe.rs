@@ -16,6 +16,7 @@ use crate::base::output::{Output, count};
 use crate::base::parse::StartAt;
 use crate::base::stop::interrupted;
 use crate::base::time::format_duration;
+use crate::base::warning::WarningCode;
 use crate::session::waits::OutageReporter;
 use crate::session::{During, bus};
 use crate::terminal::args::{Global, SubArgs};
@@ -100,7 +101,7 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
 async fn warn_if_start_message_lost(client: &Client, args: &SubArgs, out: Output) -> std::result::Result<(), Error> {
     let (Some(StartAt::Message(first)), Some(subject)) = (args.from, args.filter.as_subject()) else { return Ok(()) };
     match client.resolve(subject, first).await {
-        Err(error) if error.cut() == Some(first.sequence()) => out.warn_of_cut(&error.message),
+        Err(error) if error.cut() == Some(first.sequence()) => out.warn(WarningCode::HistoryCut.with(error.message)),
         Err(error) if error.cut().is_none() => return Err(error),
         _ => {}
     }
@@ -172,7 +173,7 @@ impl SubscriptionPrinter {
                 None => return Ok(()),
                 Some(Err(error)) if error.cut().is_some() => {
                     self.sink.flush()?;
-                    out.warn_of_cut(&error.message);
+                    out.warn(WarningCode::HistoryCut.with(error.message));
                     continue;
                 }
                 Some(next) => next?,
@@ -196,7 +197,7 @@ impl SubscriptionPrinter {
                 (Item::Message(message), Some(refusal)) => {
                     let error = self.messages.unreadable(&message, refusal);
                     if error.has(Reason::NotCertified) && uncertified.insert(message.room_id) {
-                        out.hint(format!("warning: {}", error.message));
+                        out.warn(WarningCode::RoomRefused.with(error.message));
                     }
                     self.sink.warn_of_first_undecryptable(&message, refusal);
                     self.sink.write_unreadable(&message, refusal)?;

@@ -116,7 +116,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let line = ["unibusctl", "identity", "new", "bob", "--kind", "service", "--out", dir.path().to_str().unwrap()];
         let Command::Identity(IdentityCommand::New(args)) = Cli::parse_from(line).command else { panic!("another") };
-        let out = Output { json: true, out_tty: false, err_tty: false };
+        let out = Output { json: true, strict: false, out_tty: false, err_tty: false };
         create_identity(&args, out).unwrap();
         let secret = dir.path().join("bob.identity");
         assert_eq!(secret.metadata().unwrap().permissions().mode() & 0o777, 0o600);

@@ -20,6 +20,7 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
 use crate::base::random::fill;
 use crate::base::time::now_ms;
+use crate::base::warning::WarningCode;
 use crate::operations::people::root::save_beside;
 use crate::operations::people::trust;
 use crate::operations::rooms::role_name;
@@ -58,7 +59,10 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     // Forward-secret rooms send their keys only to devices that have published one-time keys.
     let credentials = Credentials::from_profile(&name)?;
     if let Err(error) = credentials.bus(bus.client().clone()).keys().be_ready().await {
-        out.hint(format!("warning: before using a forward-secret room, run `unibusctl whoami`: {}", error.message));
+        out.warn(
+            WarningCode::StepFailed
+                .with(format!("before using a forward-secret room, run `unibusctl whoami`: {}", error.message)),
+        );
     }
 
     root::warn_if_root_outdated(bus.client(), bus.client().root().or(joined.root), out).await;
@@ -66,11 +70,11 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     let entered = joined.rooms.iter().filter(|(_, role)| role.is_ok());
     for (subject, _) in entered {
         if Box::pin(lacks_state_keyrings(&bus, subject)).await {
-            out.hint(format!(
-                "note: some values or schedules of {subject} report KEY_PENDING until a member has given you their \
+            out.warn(WarningCode::KeysNotShared.with(format!(
+                "some values or schedules of {subject} report KEY_PENDING until a member has given you their \
                  encryption keys; ask {} to run: unibusctl kv share {subject}",
                 joined.inviter
-            ));
+            )));
         }
     }
 

@@ -8,6 +8,7 @@ use unibus_proto::id::DeviceId;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::people::device::own_device;
 use crate::session::{During, Session, passphrase, sealer};
 use crate::terminal::args::{Global, KeyBackupCommand, KeyCommand};
@@ -79,10 +80,10 @@ async fn create_key_backup(sealer: &Sealer<TokioPlatform>, replace: bool, out: O
     out.json_or_text("recovery_key", || json!({ "recovery_key": &**text }), || text.to_string())?;
     out.hint("this is the recovery key: it is shown once, and anybody who has it can read what you can read");
     if let Some(trouble) = sealer.backup().await.during(step)?.and_then(|backup| backup.trouble) {
-        out.hint(format!(
+        out.warn(WarningCode::StepFailed.with(format!(
             "the backup was created, but some keys are not in it yet: {trouble}; the missing keys will be uploaded \
              the next time this device adds keys to the backup"
-        ));
+        )));
     }
     Ok(())
 }
@@ -103,10 +104,10 @@ async fn restore_key_backup(sealer: &Sealer<TokioPlatform>, key: &RecoveryKey, o
     let words = format!("{} restored, {known} known before", count(new.into(), "key"));
     out.json_or_text("restored_backup", || json!({ "new": new, "known": known, "refused": refused }), || words)?;
     if restored.of_earlier_key {
-        out.hint(
+        out.warn(WarningCode::UserKeyChanged.with(
             "this backup was created with your earlier key, and someone else may have its recovery key, so this \
              device adds no keys to it\nnext: unibusctl key backup create --replace",
-        );
+        ));
     }
     if refused > 0 {
         let what = count(refused.into(), "key");

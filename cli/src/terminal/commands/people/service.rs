@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::people::bundle::output_file;
 use crate::operations::people::service::{self, CreatedService, NewService};
@@ -44,10 +45,10 @@ async fn create_service(cx: &Context, args: &ServiceNewArgs, out: Output) -> Res
 
     if let Err(failure) = out.report("service", || created_service_json(&input, &created), &created.summary()) {
         if input.file.is_none() {
-            out.notify(format!(
-                "warning: the service {name} was created, but its bundle could not be printed and is lost; run: \
+            out.warn(WarningCode::StepFailed.with(format!(
+                "the service {name} was created, but its bundle could not be printed and is lost; run: \
                  unibusctl service rotate {name}"
-            ));
+            )));
         }
         return Err(failure.during(format!("create the service {name}")));
     }

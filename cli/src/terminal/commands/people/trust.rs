@@ -12,6 +12,7 @@ use super::root;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::input::read_file;
 use crate::base::output::Output;
+use crate::base::warning::WarningCode;
 use crate::operations::people::trust::{STEP, write};
 use crate::session::{During, Session, sealer};
 use crate::terminal::args::{Global, TrustCommand, TrustExportArgs};
@@ -51,10 +52,10 @@ async fn export_trust_file(args: &TrustExportArgs, global: &Global, out: Output)
 
     let rooms = client.list_rooms(None).await.during(STEP)?;
     for subject in rooms.iter().filter_map(|room| room.subject.parse().ok()).filter(|it| trust.lacks_pin(it)) {
-        out.notify(format!(
-            "warning: the file does not pin {subject}, and refuses the room if it is plaintext or has a creator that a \
+        out.warn(WarningCode::RoomRefused.with(format!(
+            "the file does not pin {subject}, and refuses the room if it is plaintext or has a creator that a \
              rule forbids"
-        ));
+        )));
     }
 
     let text = trust.to_text();

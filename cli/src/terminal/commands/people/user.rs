@@ -14,6 +14,7 @@ use super::{grant, invitation, succession};
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Column, FIELD_VALUE_COLUMNS, Output, hex, thousands};
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::Summary;
 use crate::operations::people::root;
 use crate::operations::people::user::{fingerprint, key_change, pin_key, role_name, set_role, status_name};
@@ -129,10 +130,10 @@ async fn add_user(args: &UserAddArgs, global: &Global, out: Output) -> Result<()
         || card.fingerprint(),
     )?;
     if user.status() == UserStatus::Revoked {
-        out.notify(format!(
-            "warning: {0} exists already and stays revoked; to let the user back in, run: unibusctl user reinstate {0}",
+        out.warn(WarningCode::KeptExisting.with(format!(
+            "{0} exists already and stays revoked; to let the user back in, run: unibusctl user reinstate {0}",
             args.handle
-        ));
+        )));
         return Ok(());
     }
     if let Some(root) = client.root() {
@@ -217,14 +218,16 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     let me = cx.client.who_am_i().await.during("whoami")?;
     // Publish one-time keys now, so that the user can be sent the keys of a forward-secret room right after joining it.
     if let Err(failure) = publish_one_time_keys(&cx.client).await {
-        out.hint(format!(
+        out.warn(WarningCode::StepFailed.with(format!(
             "this device cannot receive the keys of forward-secret rooms yet, because it could not publish its own \
              public keys; run `unibusctl whoami` again to retry. The cause was: {}",
             failure.message
-        ));
+        )));
     }
     let others = sealer(cx.client.clone())?.replaced_keys().await.unwrap_or_else(|error| {
-        out.hint(format!("cannot list the users whose keys were replaced: {}", error.message));
+        out.warn(
+            WarningCode::StepFailed.with(format!("cannot list the users whose keys were replaced: {}", error.message)),
+        );
         Vec::new()
     });
     root::warn_if_missing(cx).await;

@@ -9,6 +9,7 @@ use unibus_proto::v1::RoomMember;
 
 use crate::base::exit::Result;
 use crate::base::output::{Output, hex};
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::rooms::member::{self, ChangedMember, Member, sharing_step};
 use crate::operations::rooms::role_name;
@@ -65,10 +66,10 @@ async fn share_all_history(client: &Client, subject: &Subject, user: &Handle, ou
     let value = || json!({ "subject": subject.as_str(), "user": user.as_str(), "complete": is_complete });
     out.json_or_text("history", value, || format!("{user}\t{}", if is_complete { "all" } else { "some" }))?;
     if !is_complete {
-        out.notify(
-            "warning: this device could not pass on the keys of some messages. Unless the room is forward-secret, an admin \
+        out.warn(WarningCode::KeysNotShared.with(
+            "this device could not pass on the keys of some messages. Unless the room is forward-secret, an admin \
              who reads them can repeat the command",
-        );
+        ));
     }
     out.hint(
         "next: if a worker has set jobs aside already, `unibusctl consumer reset` delivers them again. It also repeats \

@@ -12,6 +12,7 @@ use super::own_role::{self, AdminWarning};
 use crate::base::exit::Result;
 use crate::base::output::{Column, FIELD_VALUE_COLUMNS, Output, bytes, count, hex, thousands};
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::people::succession;
 use crate::operations::rooms::settings::{self, NewRoom, RetentionChange, RoomUpdate};
@@ -275,7 +276,10 @@ async fn list_devices_without_keyrings(
     }
     // People run `room info` when a room does not work, so a failure here must not hide the rest of the output.
     let found = sealer(client.clone())?.letter_readers(subject).await;
-    Ok(found.inspect_err(|error| out.hint(format!("cannot list the devices that get letters: {}", error.message))).ok())
+    if let Err(error) = &found {
+        out.warn(WarningCode::StepFailed.with(format!("cannot list the devices that get letters: {}", error.message)));
+    }
+    Ok(found.ok())
 }
 
 /// Converts a room's settings and state to the JSON object that `--json` prints.

@@ -15,6 +15,7 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::input::assigned_name;
 use crate::base::output::{Output, count, preview};
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::state::{self, StateFailure, StateSource, abbreviated_names, escape_for_display, keys};
 use crate::session::{During, Global, Session};
 use crate::terminal::args::{ConditionArgs, KvCommand, KvGetArgs, KvPutArgs};
@@ -179,12 +180,12 @@ async fn reencrypt_values(state: &RoomState, out: Output) -> Result<()> {
         },
     )?;
     if !left.is_empty() {
-        out.hint(format!(
-            "warning: left {} encrypted for earlier members: {}\nthis command takes only your own active schedules, so ask \
+        out.warn(WarningCode::SecretsKnown.with(format!(
+            "left {} encrypted for earlier members: {}\nthis command takes only your own active schedules, so ask \
              the authors to run it too, or put those schedules again",
             count(left.len() as u64, "schedule"),
             abbreviated_names(left.iter(), &format!("unibusctl schedule list {subject}"))
-        ));
+        )));
     }
     require_readable(resealed.unreadable)
 }

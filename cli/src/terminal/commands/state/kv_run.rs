@@ -17,6 +17,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::input::has_stray_newline;
 use crate::base::output::Output;
 use crate::base::parse::is_variable_name;
+use crate::base::warning::{Warning, WarningCode};
 use crate::session::During;
 use crate::terminal::args::{KvRunArgs, ReloadSignal};
 use crate::terminal::supervisor::foreground::{ForegroundCommand, ForwardedSignals};
@@ -43,13 +44,11 @@ const UNCHANGED_VALUES_NOTE: &str = "the command keeps its earlier values";
 
 /// Runs `kv run`, and returns the exit code of the user's command.
 pub async fn run(client: &Client, args: &KvRunArgs, out: Output) -> Result<u8> {
+    ForwardedSignals::ignore_reloads();
     let mut values = VariableWatch::new(client, state_of(client, &args.subject).await?, args);
     values.apply_next_change().await?;
     let wanted = values.variables()?;
-    if wanted.is_empty() {
-        out.hint(format!("note: room {} has no keys for the command", args.subject));
-    }
-    variable_warnings(&wanted, args).iter().for_each(|warning| out.hint(warning));
+    out.warn_or_refuse(variable_warnings(&wanted, args))?;
 
     let signals = ForwardedSignals::listen();
     if let Some(reload) = args.signal {
@@ -124,7 +123,7 @@ impl SupervisedCommand<'_> {
     }
 
     /// Applies changed variables: sends the command the reload signal, or begins to stop it for a restart. Fails if the
-    /// command could not be started with the new variables.
+    /// command could not be started with the new variables, or if `--strict` refuses them.
     fn apply_variables(&mut self, changed: Variables) -> Result<()> {
         let args = self.args;
         if changed == self.wanted {
@@ -143,9 +142,7 @@ impl SupervisedCommand<'_> {
                 .remedy("put the key again, or start `kv run` again to do without it"));
         }
         preflight::check_command_can_start(&args.command, &changed)?;
-        variable_warnings(&changed, args)
-            .difference(&variable_warnings(&self.wanted, args))
-            .for_each(|warning| self.out.hint(warning));
+        self.out.warn_or_refuse(&variable_warnings(&changed, args) - &variable_warnings(&self.wanted, args))?;
         let earlier = std::mem::replace(&mut self.wanted, changed);
         if self.outdated_variables.is_none() {
             self.outdated_variables = Some(earlier);
@@ -191,25 +188,29 @@ impl SupervisedCommand<'_> {
 }
 
 /// The warnings about variables that are missing, dangerous or probably wrong.
-fn variable_warnings(variables: &Variables, args: &KvRunArgs) -> BTreeSet<String> {
+fn variable_warnings(variables: &Variables, args: &KvRunArgs) -> BTreeSet<Warning> {
     let subject = &args.subject;
     let key = |name: &str| format!("{}{name}", args.prefix.as_deref().unwrap_or_default());
     let mut warnings = BTreeSet::new();
+    if variables.is_empty() && args.only.is_empty() {
+        warnings.insert(WarningCode::VariableMissing.with(format!("room {subject} has no keys for the command")));
+    }
     for name in args.only.iter().filter(|name| !variables.contains_key(*name)) {
-        warnings.insert(format!("warning: --only names {name}, but room {subject} has no key {:?}", key(name)));
+        let message = format!("--only names {name}, but room {subject} has no key {:?}", key(name));
+        warnings.insert(WarningCode::VariableMissing.with(message));
     }
     for (name, value) in variables {
         if args.only.is_empty() && is_unsafe_variable(name) {
-            warnings.insert(format!(
-                "warning: the variable {name} lets the writers of room {subject} run code on this machine; name the \
-                 variables that the command needs with --only"
-            ));
+            warnings.insert(WarningCode::VariableUnsafe.with(format!(
+                "the variable {name} lets the writers of room {subject} run code on this machine; name the variables \
+                 that the command needs with --only"
+            )));
         }
         if has_stray_newline(value) {
-            warnings.insert(format!(
-                "warning: the value of key {:?} ends with a newline; `kv put --trim` stores a value without one",
+            warnings.insert(WarningCode::StoredNewline.with(format!(
+                "the value of key {:?} ends with a newline; `kv put --trim` stores a value without one",
                 key(name)
-            ));
+            )));
         }
     }
     warnings

@@ -7,6 +7,7 @@ use unibus_client::state::{Lock, RoomState, StateError};
 
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::Output;
+use crate::base::warning::WarningCode;
 use crate::operations::state::locks::{self, LockPlace};
 use crate::session::{During, Global};
 use crate::terminal::args::LockArgs;
@@ -28,6 +29,7 @@ const DEADLINE_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// Acquires the lock, runs the command and releases the lock.
 pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     let place = args.lock.as_ref().expect("clap requires a lock or a subcommand");
+    ForwardedSignals::ignore_reloads();
     let context = context(global, out)?;
     let mut signals = ForwardedSignals::listen();
     let open_and_acquire = Box::pin(async {
@@ -36,7 +38,7 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     });
     let lock = tokio::select! {
         lock = within_wait(&context.client, args.wait.unwrap_or_default(), open_and_acquire) => lock?,
-        _ = signals.next() => return Err(Failure::interrupted()),
+        signal = signals.next_stop() => return Err(wait_ended_error(place, signal)),
     };
 
     let variables = [
@@ -59,7 +61,7 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
     let patience = lock.remaining();
     // The signal that has ended the command may still be pending, and must not prevent the release.
     let hurried = async {
-        signals.next().await;
+        signals.next_stop().await;
         tokio::time::sleep(SHORT_GRACE_PERIOD).await;
     };
     let released = tokio::select! {
@@ -74,7 +76,10 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
             &format!("the command has ended with exit code {}, perhaps without the lock", ended.exit_code()?),
         )),
         (ended, _) => {
-            out.hint(format!("warning: lock {place} was not released, and will expire within {:?}", args.ttl));
+            out.warn(
+                WarningCode::StepFailed
+                    .with(format!("lock {place} was not released, and will expire within {:?}", args.ttl)),
+            );
             ended.exit_code()
         }
     }
@@ -137,11 +142,19 @@ async fn supervise_while_locked(
         _ if had_ended && !command.was_killed() => ended,
         // A caller must not repeat a job that was finished under the lock.
         CommandEnd::Status(status) if had_ended && status.code().is_some() => {
-            out.hint("warning: the command had ended under the lock; its remaining processes were killed");
+            out.warn(
+                WarningCode::CommandKilled
+                    .with("the command had ended under the lock; its remaining processes were killed"),
+            );
             ended
         }
         _ => CommandEnd::Overdue,
     }
+}
+
+fn wait_ended_error(place: &LockPlace, signal: &str) -> Failure {
+    let message = format!("acquire {place}: {signal} has ended the wait, and the command was not started");
+    Failure { message, retry: "safe", happened: Happened::No, silent: false, ..Failure::interrupted() }
 }
 
 fn lock_lost_error(place: &LockPlace, consequence: &str) -> Failure {

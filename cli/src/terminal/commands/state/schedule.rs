@@ -11,6 +11,7 @@ use super::require_readable;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
 use crate::base::random::random_hex_id;
+use crate::base::warning::WarningCode;
 use crate::operations::state::schedules::{self, PutSchedule, Scheduled};
 use crate::operations::state::times::{CLI_FIELD_NAMES, Timing, describe_times};
 use crate::operations::state::{self, Conditions, StateSource, abbreviated_names, escape_for_display};
@@ -52,7 +53,7 @@ pub async fn publish_later(args: &PubArgs, global: &Global, out: Output) -> Resu
     let put = PutSchedule { headers: args.header.clone(), id, conditions, ..PutSchedule::new(&name, rule, body) };
 
     let cancel = format!("unibusctl schedule remove {subject} {name}");
-    match schedules::put(StateSource::Direct(&client, subject), put).await {
+    match schedules::put(StateSource::Direct(&client, subject), put, global.strict).await {
         Err(refused) if refused.conflicting_revision().is_some() => {
             let why = "an earlier message with this id is still waiting; nothing was changed";
             let failure = Failure::of_code(ErrorCode::IdReused, format!("put schedule {name:?} into {subject}: {why}"));
@@ -73,7 +74,8 @@ async fn put_schedule(args: &SchedulePutArgs, global: &Global, out: Output) -> R
 
     let client = Session::open(global, out)?.client;
     let put = PutSchedule { headers: args.header.clone(), ..PutSchedule::new(name, rule, body) };
-    print_stored_schedule(subject, &schedules::put(StateSource::Direct(&client, subject), put).await?, out)
+    let scheduled = schedules::put(StateSource::Direct(&client, subject), put, global.strict).await?;
+    print_stored_schedule(subject, &scheduled, out)
 }
 
 fn print_stored_schedule(subject: &Subject, scheduled: &Scheduled, out: Output) -> Result<()> {
@@ -108,15 +110,15 @@ async fn list_schedules(
     }
     let outdated: Vec<_> = found.entries.iter().filter(|entry| schedules::has_other_zone_rules(entry)).collect();
     if !outdated.is_empty() {
-        out.hint(format!(
-            "warning: this machine's rules for time zones differ from those stored in {}: {}; put each again from a \
+        out.warn(WarningCode::ZoneRulesDiffer.with(format!(
+            "this machine's rules for time zones differ from those stored in {}: {}; put each again from a \
              machine with current tzdata",
             count(outdated.len() as u64, "schedule"),
             abbreviated_names(
                 outdated.iter().map(|entry| &entry.name),
                 &format!("unibusctl schedule list {subject} --json")
             )
-        ));
+        )));
     }
     require_readable(found.entries.iter().filter(|_| with_bodies).filter_map(|entry| entry.value().err()))
 }

@@ -176,7 +176,7 @@ mod tests {
     fn added_profile_has_absolute_paths_and_a_usable_identity() {
         let dir = tempfile::tempdir().unwrap();
         let store = ProfileStore::in_dir(dir.path());
-        let out = Output { json: true, out_tty: false, err_tty: false };
+        let out = Output { json: true, strict: false, out_tty: false, err_tty: false };
         let (identity, ca) = (dir.path().join("a/../bob.identity"), dir.path().join("ca.pem"));
         std::fs::create_dir(dir.path().join("a")).unwrap();
         std::fs::write(&ca, "not PEM").unwrap();

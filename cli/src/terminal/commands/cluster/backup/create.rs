@@ -15,6 +15,7 @@ use super::{PROGRESS_INTERVAL, is_standard_stream};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, count, with_schema};
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::session::During;
 use crate::terminal::args::{BackupCreateArgs, BackupRetentionArgs};
 
@@ -62,21 +63,24 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
         BackupDestination::Folder(folder) => {
             out.json_or_text("backup", value, words)?;
             if let Err(error) = prune_backups(folder.backups(), &folder.lock, &name, args.keep) {
-                out.notify(format!(
-                    "warning: the backup is complete, but older backups could not be cleaned up: {error}"
-                ));
+                out.warn(
+                    WarningCode::StepFailed
+                        .with(format!("the backup is complete, but older backups could not be cleaned up: {error}")),
+                );
             }
             folder.describe_unrepaired_files().iter().for_each(|what| {
-                out.notify(format!(
-                    "warning: {what}; older backups need this damaged file and cannot be restored in full. The file \
+                out.warn(WarningCode::BackupDamaged.with(format!(
+                    "{what}; older backups need this damaged file and cannot be restored in full. The file \
                      cannot be downloaded again, because the cluster no longer has it. The new backup is not affected"
-                ));
+                )));
             });
             out.hint(format!("next: unibusctl backup verify {}", args.dir.display()));
         }
     }
     if !matches!(tokio::time::timeout(COMPLETION_REPORT_TIMEOUT, client.record_backup(&record)).await, Ok(Ok(()))) {
-        out.notify("warning: the backup is complete, but the cluster could not record it; `unibusctl status` may call it overdue");
+        out.warn(WarningCode::StepFailed.with(
+            "the backup is complete, but the cluster could not record it; `unibusctl status` may call it overdue",
+        ));
     }
     Ok(())
 }
@@ -140,7 +144,9 @@ async fn download_backup(
     place.require_same_cluster(&record)?;
     let files = files_of(&record).map_err(Failure::local)?;
     let missing: Vec<FileSum> = files.into_iter().filter(|file| !place.has(*file)).collect();
-    place.describe_damaged(&missing).iter().for_each(|what| out.notify(format!("warning: {what}; fetching it again")));
+    for what in place.describe_damaged(&missing) {
+        out.warn(WarningCode::BackupDamaged.with(format!("{what}; fetching it again")));
+    }
     let total: u64 = missing.iter().map(|file| file.length).sum();
     if !is_standard_stream(&args.dir) {
         require_free_space(&args.dir, total)?;

@@ -16,9 +16,11 @@ use futures::FutureExt;
 use prost::Message as _;
 use serde_json::json;
 use unibus_client::e2e::{AckFuture, Opened, Refusal};
+use unibus_client::internal::{import_messages, import_part};
 use unibus_client::state::{Entry as StateEntry, StateKind};
 use unibus_client::{Client, Error, Importer, Reader, Received, RoomSettings, Unibus};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::UPLOADS_LEVEL;
 use unibus_proto::files::data_dir;
 use unibus_proto::id::{DeviceId, ProducerId, RoomId};
 use unibus_proto::position::Sequence;
@@ -31,10 +33,12 @@ use unibus_proto::v1::{
 
 use super::members::Members;
 use super::moved_parts::SequenceMap;
+use super::saved_files::SavedFiles;
 use super::saved_room::SavedRoom;
 use super::{PROGRESS_INTERVAL, consumers, is_standard_stream, state};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, thousands};
+use crate::base::warning::WarningCode;
 use crate::operations::origin::{OriginHeaders, place};
 use crate::session::{During, Session, bus, sealer, with_keys};
 use crate::terminal::args::{BackupExtractArgs, Global};
@@ -69,12 +73,8 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         return Err(Failure::local(format!("{step}: the room is ephemeral, so the backup has none of its messages")));
     }
     let client = Session::open(global, out)?.client;
-    let unreadable = match policy.encrypt {
-        true => find_unreadable_sequences(&client, &saved, args.skip_unreadable)
-            .await
-            .map_err(|failure| failure.during(&step))?,
-        false => BTreeSet::new(),
-    };
+    let (unreadable, files) =
+        survey_messages(&client, &saved, args.skip_unreadable).await.map_err(|failure| failure.during(&step))?;
 
     let mut omissions = Omissions::default();
     let (roster, entries) =
@@ -96,7 +96,9 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     omissions.record_unsupported_items(&saved, args);
 
     let id = create_destination_room(&client, new, &saved, &roster).await?;
-    let importer = open_importer(&client, new, &producer_name(&saved, &unreadable)).await?;
+    let level = client.room(id).await.during(format!("read {new}"))?.feature_level;
+    let files = if level >= UPLOADS_LEVEL { files } else { SavedFiles::default() };
+    let importer = open_importer(&client, new, &producer_name(&saved, &unreadable, &files)).await?;
     let known = importer.published_before();
     let done = if known == 0 { find_completed_copy(&client, new, &saved, &unreadable).await? } else { None };
     let receipt = completion_marker_path(&saved, id);
@@ -114,7 +116,7 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         let counts = match done {
             Some(counts) => counts,
             None => {
-                let mut copy = MessageCopier::new(&client, &saved, new, importer, known).await?;
+                let mut copy = MessageCopier::new(&client, &saved, new, importer, files, known).await?;
                 let copied = copy.copy_entries(&saved, &unreadable, new, out).await;
                 copied.map_err(|failure| failure.during(format!("publish to {new}")))?
             }
@@ -147,10 +149,10 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         out.notify(format!("note: {room} was signed, but {new} is not, because a signature holds for one room only"));
     }
     if policy.encrypt && room == new && !has_role(client.identity().handle.as_str(), RoomRole::Admin) {
-        out.notify(format!(
-            "warning: you were no admin of {room}, so services whose bundles pin it refuse the copy; remove the copy, and \
+        out.warn(WarningCode::RoomRefused.with(format!(
+            "you were no admin of {room}, so services whose bundles pin it refuse the copy; remove the copy, and \
              let one of its admins run this command"
-        ));
+        )));
     }
     print_extract_result(args, counts, &if args.with_members { members } else { Members::default() }, &omissions, out)
 }
@@ -166,10 +168,10 @@ fn completion_marker_path(saved: &SavedRoom, copy: RoomId) -> Option<PathBuf> {
 fn write_completion_marker(path: Option<PathBuf>, out: Output) {
     let write = |path: PathBuf| path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, ""));
     if path.is_none_or(|path| write(path).is_err()) {
-        out.notify(
-            "warning: found no writable data folder (XDG_DATA_HOME) to record that the copy is complete, so repeating this \
+        out.warn(WarningCode::NotSaved.with(
+            "found no writable data folder (XDG_DATA_HOME) to record that the copy is complete, so repeating this \
              command would bring back deleted keys, schedules and consumers",
-        );
+        ));
     }
 }
 
@@ -259,14 +261,18 @@ impl Omissions {
             false => names.join(", "),
         };
         for ((noun, why), names) in &self.names {
-            out.notify(format!("warning: left out {} {why}: {}", count(names.len() as u64, noun), list(names)));
+            out.warn(WarningCode::LeftOut.with(format!(
+                "left out {} {why}: {}",
+                count(names.len() as u64, noun),
+                list(names)
+            )));
         }
         if !self.skipped_schedules.is_empty() {
             let schedules = count(self.skipped_schedules.len() as u64, "repeating schedule");
-            out.notify(format!(
-                "warning: left out the occurrences since the backup of {schedules}: {}",
+            out.warn(WarningCode::LeftOut.with(format!(
+                "left out the occurrences since the backup of {schedules}: {}",
                 list(&self.skipped_schedules)
-            ));
+            )));
         }
     }
 }
@@ -274,11 +280,14 @@ impl Omissions {
 /// Returns the producer name under which the copied messages are published. The cluster deduplicates by this name and
 /// each message's number, so a repeated `backup extract` continues where the last one stopped. Skipping other
 /// `unreadable` messages, or jobs that a work queue has deleted since, would shift the numbers, and therefore gives
-/// another name.
-fn producer_name(saved: &SavedRoom, unreadable: &BTreeSet<u64>) -> String {
+/// another name. So do tracked `files`, because an upload cannot continue with parts that were sent without one.
+fn producer_name(saved: &SavedRoom, unreadable: &BTreeSet<u64>, files: &SavedFiles) -> String {
     let mut name = format!("extract {} {}", saved.id, saved.row.floor);
     if saved.row.deleted_entries > 0 {
         name = format!("{name} less {}", saved.row.deleted_entries);
+    }
+    if !files.is_empty() {
+        name = format!("{name} with files");
     }
     if unreadable.is_empty() {
         return name;
@@ -327,11 +336,11 @@ fn print_extract_result(
         },
     )?;
     if counts.skipped_with_ttl > 0 {
-        out.notify(format!(
-            "warning: left out {} with a time to live (`pub --ttl`), because the copies would never expire; to get \
+        out.warn(WarningCode::LeftOut.with(format!(
+            "left out {} with a time to live (`pub --ttl`), because the copies would never expire; to get \
              those that have not expired, {FULL_RESTORE_REMEDY}",
             count(counts.skipped_with_ttl, "message")
-        ));
+        )));
     }
     if counts.keys + counts.schedules + counts.consumers + counts.already_present > 0 {
         out.notify(format!(
@@ -344,42 +353,43 @@ fn print_extract_result(
     }
     omissions.print_warnings(out);
     if counts.message_ids > 0 {
-        out.notify(format!(
-            "warning: left out {} (`pub --id`), so a message that its sender repeats is stored and delivered again",
+        out.warn(WarningCode::LeftOut.with(format!(
+            "left out {} (`pub --id`), so a message that its sender repeats is stored and delivered again",
             count(counts.message_ids, "message id")
-        ));
+        )));
     }
     if counts.erased > 0 {
         out.notify(format!("note: left out {} that `room erase` had removed", count(counts.erased, "message")));
     }
     if counts.unreadable > 0 {
-        out.notify(format!(
-            "warning: left out {} that this device cannot decrypt; a member who can read them can extract the room again",
+        out.warn(WarningCode::LeftOut.with(format!(
+            "left out {} that this device cannot decrypt; a member who can read them can extract the room again",
             count(counts.unreadable, "message")
-        ));
+        )));
     }
     if counts.files_without_content > 0 {
         let files = count(counts.files_without_content, "file");
-        out.notify(format!(
-            "warning: copied the names of {files} whose content is not in the backup, or has a time to live"
-        ));
+        out.warn(
+            WarningCode::LeftOut
+                .with(format!("copied the names of {files} whose content is not in the backup, or has a time to live")),
+        );
     }
     if !added.is_empty() {
         out.hint(format!("members of {new}: {}", added.join(", ")));
     }
     if !members.left_out.is_empty() {
-        out.notify(format!(
-            "warning: left out {} whose user is revoked, missing or not certified, or has another key than in the backup: {}",
+        out.warn(WarningCode::LeftOut.with(format!(
+            "left out {} whose user is revoked, missing or not certified, or has another key than in the backup: {}",
             count(members.left_out.len() as u64, "member"),
             members.left_out.join(", ")
-        ));
+        )));
     }
     if counts.without_origin_headers > 0 {
         let bare = count(counts.without_origin_headers, "message");
-        out.notify(format!(
-            "warning: copied {bare} without the headers that record the original author and time, because adding them \
+        out.warn(WarningCode::LeftOut.with(format!(
+            "copied {bare} without the headers that record the original author and time, because adding them \
              would exceed the limits on message headers"
-        ));
+        )));
     }
     out.hint(format!(
         "next: read the copied messages with `unibusctl sub {new} --from earliest --until-end`, and give other users \
@@ -479,25 +489,50 @@ async fn find_completed_copy(
 const FULL_RESTORE_REMEDY: &str =
     "restore the whole backup as a separate cluster: unibus-node restore DIR --hosts cluster.toml";
 
-/// Tries to decrypt every message of the backup's room before anything is copied, and returns the sequences of those
-/// that this device cannot read. Fails if there are any, unless `may_be_skipped` is set.
-async fn find_unreadable_sequences(client: &Client, saved: &SavedRoom, may_be_skipped: bool) -> Result<BTreeSet<u64>> {
-    let reader = bus(client.clone())?.reader().with_saved_keys(saved.keys.clone());
+/// Returns the reader that decrypts the saved room's messages, or `None` if the room is not encrypted.
+fn open_reader(client: &Client, saved: &SavedRoom) -> Result<Option<Reader>> {
+    if !saved.row.policy.is_some_and(|policy| policy.encrypt) {
+        return Ok(None);
+    }
+    Ok(Some(bus(client.clone())?.reader().with_saved_keys(saved.keys.clone())))
+}
+
+/// Reads every message of the backup's room before anything is copied. Returns the sequences of those that this device
+/// cannot decrypt, and the room's files. Fails if there are such messages, unless `may_be_skipped` is set.
+async fn survey_messages(
+    client: &Client,
+    saved: &SavedRoom,
+    may_be_skipped: bool,
+) -> Result<(BTreeSet<u64>, SavedFiles)> {
+    let reader = open_reader(client, saved)?;
+    let mut files = SavedFiles::default();
     let mut unreadable = BTreeSet::new();
     let mut first = None;
     let mut batch = DecryptionBatch::default();
     let mut entries = saved.entries().peekable();
     while let Some(delivery) = entries.next() {
-        if let Delivery { sequence, time_ms, entry: Some(Entry::Message(message)) } = delivery? {
-            batch.push(to_received(saved, sequence, time_ms, message)?);
+        let Delivery { sequence, time_ms, entry } = delivery?;
+        match entry {
+            Some(Entry::Message(message)) => batch.push(to_received(saved, sequence, time_ms, message)?),
+            Some(Entry::Part(_)) => files.add_part(sequence),
+            _ => {}
         }
         if !batch.is_full() && entries.peek().is_some() {
             continue;
         }
-        for opened in reader.open(batch.take()).await.during("open a sealed message")? {
-            if let Some(refusal) = opened.refusal {
-                unreadable.insert(opened.message.sequence.0);
-                first.get_or_insert_with(|| undecryptable_error(&opened.message, refusal));
+        let messages: Vec<_> = match &reader {
+            Some(reader) => {
+                let opened = reader.open(batch.take()).await.during("open a sealed message")?;
+                opened.into_iter().map(|opened| (opened.message, opened.refusal)).collect()
+            }
+            None => batch.take().into_iter().map(|message| (message, None)).collect(),
+        };
+        for (message, refusal) in messages {
+            if let Some(refusal) = refusal {
+                unreadable.insert(message.sequence.0);
+                first.get_or_insert_with(|| undecryptable_error(&message, refusal));
+            } else if let Some(blob) = message.blob() {
+                files.add_message(message.sequence.0, &blob.parts);
             }
         }
     }
@@ -505,7 +540,7 @@ async fn find_unreadable_sequences(client: &Client, saved: &SavedRoom, may_be_sk
         Some(first) => {
             Err(first.during(format!("found {} that cannot be read", count(unreadable.len() as u64, "message"))))
         }
-        None => Ok(unreadable),
+        None => Ok((unreadable, files)),
     }
 }
 
@@ -609,6 +644,7 @@ struct MessageCopier {
     /// the part's sequence in the backup.
     pending_acks: VecDeque<(Option<u64>, AckFuture)>,
     parts: SequenceMap,
+    files: SavedFiles,
     /// Number of messages and file parts that earlier, interrupted runs of `backup extract` have already copied.
     entries_stored_before: u64,
     /// Sequences that changes of members or settings occupy in the new room. Empty unless an earlier run has stored
@@ -625,6 +661,7 @@ impl MessageCopier {
         saved: &SavedRoom,
         new: &Subject,
         importer: Importer,
+        files: SavedFiles,
         entries_stored_before: u64,
     ) -> Result<Self> {
         let (roster, head) = if entries_stored_before > 0 {
@@ -632,14 +669,10 @@ impl MessageCopier {
         } else {
             (vec![], 0)
         };
-        let is_encrypted = saved.row.policy.is_some_and(|policy| policy.encrypt);
         Ok(Self {
             importer,
-            reader: if is_encrypted {
-                Some(bus(client.clone())?.reader().with_saved_keys(saved.keys.clone()))
-            } else {
-                None
-            },
+            reader: open_reader(client, saved)?,
+            files,
             batch: DecryptionBatch::default(),
             pending_acks: VecDeque::new(),
             parts: SequenceMap::default(),
@@ -677,7 +710,7 @@ impl MessageCopier {
                 }
             } else if is_part {
                 self.publish_batch(saved).await?;
-                let answer = self.importer.enqueue_part(message.body).await?;
+                let answer = import_part(&self.importer, self.files.upload_of(sequence), message.body).await?;
                 self.pending_acks.push_back((Some(sequence), answer));
             } else {
                 self.batch.push(to_received(saved, sequence, time_ms, message)?);
@@ -712,13 +745,14 @@ impl MessageCopier {
                 blob.parts = places;
                 message.body = blob.encode_to_vec().into();
             }
+            let upload = self.files.upload_of(message.sequence.0);
             let (message, is_bare) = ORIGIN_HEADERS.add(message, &saved.row.subject, None);
             self.counts.without_origin_headers += u64::from(is_bare);
-            restored.push(message);
+            restored.push((message, upload));
         }
         self.counts.stored += restored.len() as u64;
         if !restored.is_empty() {
-            let answers = self.importer.enqueue(restored).await?;
+            let answers = import_messages(&self.importer, restored).await?;
             self.pending_acks.extend(answers.into_iter().map(|answer| (None, answer)));
         }
         self.wait_for_acks(PENDING_ACKS_MAX).await

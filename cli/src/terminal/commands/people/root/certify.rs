@@ -7,6 +7,7 @@ use unibus_proto::v1::UserCertificate;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
+use crate::base::warning::WarningCode;
 use crate::operations::people::root::former_root_warning;
 use crate::session::During;
 use crate::terminal::args::Global;
@@ -41,7 +42,7 @@ pub async fn certify_uncertified_users(
     for reported in reported {
         let (user, certificate) = validate_proposed_certificate(reported)?;
         let warning = former_root_warning(client, &user).await;
-        warning.iter().for_each(|warning| out.notify(warning));
+        warning.iter().cloned().for_each(|warning| out.warn(warning));
         if warning.is_some() && !named.contains(&user) {
             out.notify(format!("{user} is not certified unless you name it: unibusctl trust init --user {user}"));
             users.uncertified.push(certificate.user);
@@ -49,10 +50,10 @@ pub async fn certify_uncertified_users(
         }
         let origin = match bus.keys().known(&user).await.during(STEP)? {
             Some(known) if certificate.key_fingerprint[..] != known.fingerprint => {
-                out.notify(format!(
-                    "warning: {user} is not certified, because the nodes report another key than this device knows; ask \
+                out.warn(WarningCode::UserUncertified.with(format!(
+                    "{user} is not certified, because the nodes report another key than this device knows; ask \
                      {user} for their device id, run `unibusctl device verify ID {user}`, and repeat this command"
-                ));
+                )));
                 users.uncertified.push(certificate.user);
                 continue;
             }

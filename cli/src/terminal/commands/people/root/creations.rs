@@ -10,6 +10,7 @@ use unibus_proto::v1::{User, UserStatus};
 use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::operations::rooms::role_name;
 use crate::session::{During, Session, bus};
@@ -98,7 +99,7 @@ impl<'a> PriorTrust<'a> {
             match Box::pin(print_creator_and_members(bus, &creation, out)).await {
                 Ok(is_verified) if !global.yes || was_entitled || (was_pinned && is_verified) => offered.push(creation),
                 Ok(_) => left.push(creation),
-                Err(failure) => out.notify(format!("warning: {}", failure.message)),
+                Err(failure) => out.warn(WarningCode::StepFailed.with(failure.message)),
             }
         }
 
@@ -107,11 +108,11 @@ impl<'a> PriorTrust<'a> {
         }
         if !left.is_empty() {
             let subjects: Vec<_> = left.iter().map(|creation| creation.subject.as_str()).collect();
-            out.notify(format!(
-                "note: services refuse some rooms whose creators cannot be certified. If they are genuine and services \
+            out.warn(WarningCode::RoomRefused.with(format!(
+                "services refuse some rooms whose creators cannot be certified. If they are genuine and services \
                  need them, run: unibusctl trust room {}",
                 subjects.join(" ")
-            ));
+            )));
         }
         sign_room_certificates(bus.client(), &offered, out).await
     }

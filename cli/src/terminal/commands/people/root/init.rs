@@ -18,6 +18,7 @@ use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::Output;
 use crate::base::random::fill;
 use crate::base::time::now_ms;
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::people::root::{ADOPT_ROOT_ADVICE, save_beside};
 use crate::operations::people::service::shares_certificate;
@@ -60,9 +61,10 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     if client.root() != Some(root) {
         match super::identity_file(cx) {
             Some(identity) => save_beside(&identity, Some(root)).map_err(Failure::partly)?,
-            None => {
-                out.notify(format!("warning: your credentials lack the root until you set UNIBUS_TRUST_ROOT={root}"))
-            }
+            None => out.warn(
+                WarningCode::RootMismatch
+                    .with(format!("your credentials lack the root until you set UNIBUS_TRUST_ROOT={root}")),
+            ),
         }
     }
     out.hint(super::describe_root(&certificate));
@@ -91,7 +93,10 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     });
     out.json_or_text("trust_init", || value, || root.to_string())?;
     if args.no_spare_admin && certificate.is_spare_admin {
-        out.notify("warning: this root stays a spare admin of new rooms; to end that, also give --replace");
+        out.warn(
+            WarningCode::KeptExisting
+                .with("this root stays a spare admin of new rooms; to end that, also give --replace"),
+        );
     }
     if let Some(file) = file {
         out.hint(format!(
@@ -267,15 +272,15 @@ async fn warn_of_last_admin(cx: &Context, root: &Handle) {
         return;
     }
     let subjects: Vec<_> = rooms.iter().map(|room| room.subject.escape_debug().to_string()).collect();
-    cx.notify(format!(
-        "warning: {root} is the only working admin of {}. To keep these rooms, first run: \
+    cx.warn(WarningCode::LastAdmin.with(format!(
+        "{root} is the only working admin of {}. To keep these rooms, first run: \
          UNIBUS_CREDENTIALS_FILE=ITS_BUNDLE unibusctl user hand-over {root} --to {} --room SUBJECT\n\
          After the replacement, that needs `user reinstate {root}` before it and `user revoke {root}` after it, \
          which is unsafe if the bundle has leaked. Without the bundle, `unibusctl room remove SUBJECT --force` \
          frees a subject.",
         subjects.join(", "),
         cx.client.identity().handle
-    ));
+    )));
 }
 
 /// Returns whether it is certain that the cluster has no user with this identity.

@@ -13,6 +13,7 @@ use unibus_proto::files::Root;
 
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::people::root::{ADOPT_ROOT_ADVICE, save_beside};
 use crate::session::{During, bus};
@@ -76,10 +77,10 @@ pub async fn warn_if_root_outdated(client: &Client, invited: Option<Root>, out: 
         Some(_) => ("has a root that the cluster has replaced", " --replace"),
         None => ("lacks the cluster's root", ""),
     };
-    out.notify(format!(
-        "warning: the invitation {found}. Have an admin certify you with `unibusctl trust init`, \
+    out.warn(WarningCode::RootMismatch.with(format!(
+        "the invitation {found}. Have an admin certify you with `unibusctl trust init`, \
          {ADOPT_ROOT_ADVICE}{option}"
-    ));
+    )));
 }
 
 fn identity_file(cx: &Context) -> Option<PathBuf> {

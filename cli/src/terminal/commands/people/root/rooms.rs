@@ -8,6 +8,7 @@ use unibus_proto::v1::RoomRole;
 
 use crate::base::exit::Result;
 use crate::base::output::{Output, count};
+use crate::base::warning::WarningCode;
 use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::During;
 use crate::terminal::args::Global;
@@ -63,7 +64,10 @@ pub async fn offer_spare_admin(
             Err(error) => Some((error, format!("add {subject} {name} --role admin"))),
         };
         if let Some((error, command)) = problem {
-            out.notify(format!("warning: {subject}: {}\nleft to do: unibusctl room member {command}", error.message));
+            out.warn(
+                WarningCode::StepFailed
+                    .with(format!("{subject}: {}\nleft to do: unibusctl room member {command}", error.message)),
+            );
             offered.has_failed = true;
         }
     }
@@ -85,11 +89,11 @@ pub async fn remove_replaced_root(bus: &Unibus, earlier: Option<Root>, out: Outp
     for subject in rooms.iter().filter_map(|room| room.subject.parse::<Subject>().ok()) {
         match Box::pin(remove_root_from_room(bus, &subject, earlier, out)).await {
             Err(error) if !error.is_transient() => {
-                out.notify(format!(
-                    "warning: the earlier root may remain in {subject}: {}\nleft to do for an admin of the room: \
+                out.warn(WarningCode::FormerRoot.with(format!(
+                    "the earlier root may remain in {subject}: {}\nleft to do for an admin of the room: \
                      unibusctl room member remove {subject} USER",
                     error.message
-                ));
+                )));
                 is_complete = false;
             }
             removed => removed.during(format!("remove the earlier root from room {subject}"))?,

@@ -16,6 +16,7 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
 use crate::base::random::fill;
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::people::bundle::{self, file_failure};
 use crate::operations::people::{trust, user, with_confirmation_status};
 use crate::operations::state::times::describe_times;
@@ -254,10 +255,10 @@ impl Rotation<'_> {
     async fn warn_about_rooms(&self, service: &Unibus, bundle: &CredentialBundle, rooms: &[Room]) -> Result<()> {
         let name = self.args.name.as_str();
         for room in rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings) {
-            self.out.notify(format!(
-                "warning: room {} is forward-secret, so the new secret reads only what is published after its first use",
+            self.out.warn(WarningCode::ForwardSecretRoom.with(format!(
+                "room {} is forward-secret, so the new secret reads only what is published after its first use",
                 room.subject
-            ));
+            )));
         }
         let subjects: Vec<Subject> = rooms.iter().filter_map(|room| room.subject.parse().ok()).collect();
         bundle::warn_of_refusals(self.cx, bundle, &subjects).await;

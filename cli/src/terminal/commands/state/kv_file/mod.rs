@@ -14,12 +14,14 @@ use serde_json::json;
 use unibus_client::state::{Entry, RoomState, StateKind};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::input::text;
+use unibus_proto::subject::Subject;
 
 use super::open;
 use crate::base::exit::{Failure, Result};
 use crate::base::input::{SizeLimit, read_at_most};
-use crate::base::output::{Output, count};
+use crate::base::output::{Output, count, with_schema};
 use crate::base::parse::is_variable_name;
+use crate::base::warning::WarningCode;
 use crate::operations::state::{abbreviated_names, escape_for_display, failure};
 use crate::session::{During, Global};
 use crate::terminal::args::{ExportFormat, KvExportArgs, KvImportArgs};
@@ -54,7 +56,10 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
     let snapshot = state.list(prefix).await.during(&step)?;
     let stored: BTreeMap<_, _> = snapshot.entries.iter().map(|entry| (&entry.name, entry)).collect();
     values.retain(|key, value| !stored.get(key).is_some_and(|entry| has_permanent_value(entry, value)));
-    warn_of_variable_references(&values, &state, out);
+    let warning = keys_with_variable_references(&values, subject).map(|keys| {
+        WarningCode::VariableNotExpanded.with(format!("${{...}} is not expanded, and stays as text in {keys}"))
+    });
+    out.warn_or_refuse(warning).map_err(|failure| failure.during(&step))?;
     if !args.dry_run {
         write_values_in_batches(&state, &values).await.map_err(|failure| failure.during(&step))?;
     }
@@ -116,14 +121,12 @@ fn has_permanent_value(entry: &Entry, value: &[u8]) -> bool {
     entry.due_ms.is_none() && entry.value().is_ok_and(|stored| stored[..] == *value)
 }
 
-/// Warns about values that contain `${NAME}`. Some readers of `.env` files expand such references, but this command
-/// does not.
-fn warn_of_variable_references(values: &Values, state: &RoomState, out: Output) {
+/// Lists the keys whose values contain `${`, or returns `None` if there are none. Some readers of `.env` files expand
+/// such references, and these commands do not.
+fn keys_with_variable_references(values: &Values, subject: &Subject) -> Option<String> {
     let referring = values.iter().filter(|(_, value)| std::str::from_utf8(value).is_ok_and(|text| text.contains("${")));
-    let keys = abbreviated_names(referring.map(|(key, _)| key), &format!("unibusctl kv list {}", state.subject()));
-    if !keys.is_empty() {
-        out.hint(format!("warning: ${{...}} is not expanded, and stays as text in {keys}"));
-    }
+    let keys = abbreviated_names(referring.map(|(key, _)| key), &format!("unibusctl kv list {subject}"));
+    (!keys.is_empty()).then_some(keys)
 }
 
 /// Writes the values to the room in batches, and stops after the first batch with a failure.
@@ -159,32 +162,48 @@ pub async fn export(args: &KvExportArgs, global: &Global, out: Output) -> Result
         let value = entry.value().map_err(|unreadable| failure(unreadable.into()).during(&step))?;
         values.insert(entry.name.strip_prefix(prefix).unwrap_or(&entry.name).into(), value.to_vec());
     }
-    if out.json {
-        return out.object(EXPORT_SCHEMA, json!({ "subject": subject.as_str(), "keys": json::render(&values) }));
-    }
 
     let text = match args.format {
+        _ if out.json => {
+            let object = json!({ "subject": subject.as_str(), "keys": json::render(&values) });
+            with_schema(EXPORT_SCHEMA, object).to_string()
+        }
         ExportFormat::Json => format!("{:#}", json::render(&values)),
-        ExportFormat::Env => dotenv::render(&values).map_err(|why| {
-            let remedy = "use --format json, or select other keys with --prefix";
-            Failure::of_code(ErrorCode::Invalid, why).during(&step).remedy(remedy)
-        })?,
+        ExportFormat::Env => {
+            let text = dotenv::render(&values).map_err(|why| {
+                let remedy = "use --format json, or select other keys with --prefix";
+                Failure::of_code(ErrorCode::Invalid, why).during(&step).remedy(remedy)
+            })?;
+            warn_of_misread_dotenv(&values, subject, out);
+            text
+        }
     };
     out.line(&text)?;
 
-    let odd = abbreviated_names(
-        values.keys().filter(|name| !is_variable_name(name)),
-        &format!("unibusctl kv list {subject}"),
-    );
-    if matches!(args.format, ExportFormat::Env) && !odd.is_empty() {
-        out.hint(format!("warning: do not source the output, because a shell would run these keys as commands: {odd}"));
-    }
     let expiring = snapshot.entries.iter().filter(|entry| entry.due_ms.is_some()).count();
     if expiring > 0 {
-        out.hint(format!("warning: the output lacks the time to live of {}", count(expiring as u64, "key")));
+        let keys = count(expiring as u64, "key");
+        out.warn(WarningCode::LeftOut.with(format!("the output lacks the time to live of {keys}")));
     }
     if text.len() >= FILE_BYTES_MAX {
-        out.hint("warning: the output is too large for `kv import`; export it in parts with --prefix");
+        let message = "the output is too large for `kv import`; export it in parts with --prefix";
+        out.warn(WarningCode::ExportMisread.with(message));
     }
     Ok(())
+}
+
+/// Warns of the keys that a shell or python-dotenv would not read back from a `.env` file as they are stored.
+fn warn_of_misread_dotenv(values: &Values, subject: &Subject, out: Output) {
+    let odd = values.keys().filter(|name| !is_variable_name(name));
+    let odd = abbreviated_names(odd, &format!("unibusctl kv list {subject}"));
+    if !odd.is_empty() {
+        let message = format!("do not source the output, because a shell would run these keys as commands: {odd}");
+        out.warn(WarningCode::ExportMisread.with(message));
+    }
+    if let Some(keys) = keys_with_variable_references(values, subject) {
+        out.warn(WarningCode::ExportMisread.with(format!(
+            "python-dotenv expands ${{...}} even in single quotes, and so changes the values of {keys}; read the \
+             output with `interpolate=False`, or use --format json"
+        )));
+    }
 }

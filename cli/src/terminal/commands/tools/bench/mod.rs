@@ -57,7 +57,7 @@ pub async fn run(command: &BenchCommand, global: &Global, out: Output) -> Result
     }
 }
 
-/// Connects to the cluster, and warns if this program or a node is not fully optimised.
+/// Connects to the cluster, and says so if this program or a node is not fully optimised.
 async fn connect(global: &Global, out: Output) -> Result<Client> {
     let client = Session::open(global, out)?.client;
     let nodes = client.status(None).await.during("bench")?.nodes;
@@ -66,7 +66,7 @@ async fn connect(global: &Global, out: Output) -> Result<Client> {
     let slow: Vec<String> = slow.map(|(name, version)| format!("{name} {version}")).collect();
     if !slow.is_empty() {
         out.notify(format!(
-            "warning: these programs are not fully optimised, so the results will be slower than with a release \
+            "note: these programs are not fully optimised, so the results will be slower than with a release \
              build: {}; build them with `cargo build --release`",
             slow.join(", ")
         ));
