@@ -462,3 +462,19 @@ fn repeating_a_completed_extract_undoes_no_removal() {
     assert_eq!(dev.ok("unibusctl kv list copy && unibusctl consumer list copy"), "");
     assert_eq!(dev.ok("unibusctl room member list copy | cut -f1"), "admin\n");
 }
+
+#[test]
+fn an_extracted_file_stays_and_goes_as_a_whole() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create team && head -c 600000 /dev/urandom >file");
+    dev.ok("unibusctl pub team first && unibusctl blob put team file && unibusctl backup create saved");
+    dev.ok("unibusctl backup extract saved team --as copy");
+    let last = "$(unibusctl sub copy --last 1 --until-end --json | sed 's/.*\"sequence\":\\([0-9]*\\).*/\\1/')";
+    let size = || dev.ok("unibusctl room info copy --json | sed 's/.*\"size_bytes\":\\([0-9]*\\).*/\\1/'");
+
+    dev.ok(&format!("unibusctl room purge copy --before {last} --yes"));
+    dev.ok("unibusctl sub copy --from earliest --until-end --raw | cmp - file");
+
+    dev.ok(&format!("unibusctl room erase copy {last} --yes"));
+    assert!(size().trim().parse::<u64>().unwrap() < 10_000, "{}", size());
+}

@@ -247,13 +247,12 @@ fn a_dead_message_whose_time_is_over_leaves_the_dead_letters() {
 #[test]
 fn a_dead_file_whose_parts_are_gone_holds_up_no_other_move() {
     let node = Node::start();
-    node.ok("room create original --plaintext && u room create failed.a --plaintext && echo content >file");
-    node.ok("blob put original file && u pub original last");
-    // The nodes do not know which parts make an extracted file, so a purge can cut it.
-    node.ok("backup create saved && u backup extract saved original --as jobs.a");
+    node.ok("room create jobs.a --plaintext && u room create failed.a --plaintext && echo content >file");
+    node.ok("blob put jobs.a file && u pub jobs.a last");
     node.ok("consumer put jobs.a w --deliveries-max 1 --from earliest");
     assert_eq!(node.shell("u consume jobs.a w --until-empty -- false").code, Some(3));
-    node.ok("room purge jobs.a --before 2 --yes");
+    // The file's only part has the sequence 1.
+    node.ok("room erase jobs.a 1 --yes");
 
     let said = node.shell("u consumer dead move jobs.a w --to failed.a");
 

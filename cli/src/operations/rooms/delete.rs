@@ -163,8 +163,8 @@ pub async fn purge(cx: &Context, subject: &Subject, before: Place) -> Result<Del
         .map(|admins| format!("; the room belongs to {}, and the audit log records the purge", admins.join(", ")));
     let consequence = format!("{words} in {subject} will be deleted for every reader{}", owners.unwrap_or_default());
     cx.confirm_loss(&consequence, subject.as_str())?;
-    let purged = client.purge_room(id, before).await.during(step)?;
-    let count = purged.floor.saturating_sub(room.floor);
+    let (purged, count) = unibus_client::internal::purge_and_count(client, id, before).await.during(step)?;
+    let count = count.unwrap_or(purged.floor.saturating_sub(room.floor));
     Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Entries { room: purged, count } })
 }
 

@@ -7,6 +7,7 @@ mod kept;
 mod members;
 mod moved_parts;
 mod place;
+mod saved_files;
 mod saved_room;
 mod state;
 
