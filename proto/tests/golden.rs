@@ -242,9 +242,17 @@ fn fields_of_level_14() {
         is_dropped: true,
         used_ms: ex::AT,
         due_ms: ex::AT + 1,
+        is_resumable: false,
     };
     check("row-file", &file);
+    check("row-file-resumable", &row::FileRow { is_resumable: true, ..Default::default() });
     check("row-file-message", &row::FileMessageRow { upload: 7 });
+    let unpurged = Some(v1::SequenceRange { start: 3, end: 9 });
+    check("row-room-unpurged", &row::RoomRow { unpurged, ..Default::default() });
+
+    check("state-write-lag", &log::StateWrite { lag_ms: 7, ..Default::default() });
+    check("row-writer-quotas", &row::WriterRow { state_keyrings: 2, schedule_keyrings: 3, ..Default::default() });
+    check("row-skipped-revisions", &row::SkippedRevisionsRow { after: 7 });
 }
 
 #[test]
@@ -290,7 +298,7 @@ fn fields_of_level_8() {
     check("row-wrap", &row::WrapRow { ciphertext: ex::hash(1) });
     check("row-ticket", &row::TicketRow { ticket: ex::hash(2), end_sequence: 9, is_idle: true, first_sequence: 0 });
     let newest = vec![row::NewestKeyring { device_id: ex::id(1), keyring_id: ex::hash(6) }];
-    check("row-writer", &row::WriterRow { newest, day: 20_000, keyrings: 2 });
+    check("row-writer", &row::WriterRow { newest, day: 20_000, keyrings: 2, ..Default::default() });
     check("access-changed-home", &log::AccessChanged { is_home: true, ..Default::default() });
     check("keys-publish-keyrings", &log::KeysPublish { reads_keyrings: true, ..Default::default() });
     let sealed = v1::SealedBody {

@@ -79,7 +79,13 @@ pub fn commands() -> Vec<Command> {
         id: None,
     };
     vec![
-        Command::StateWrite(StateWrite { request: Some(write), user: "alice".into(), device_id: id(1), agreed_ms: AT }),
+        Command::StateWrite(StateWrite {
+            request: Some(write),
+            user: "alice".into(),
+            device_id: id(1),
+            agreed_ms: AT,
+            lag_ms: 0,
+        }),
         Command::LockRenew(LockRenew {
             request: Some(RenewLockRequest { room_id: id(2), fence }),
             user: "alice".into(),
