@@ -83,6 +83,8 @@ warnings! {
         DuplicateUnchecked = "DUPLICATE_UNCHECKED";
         /// An object exists already, and keeps a role, state or setting other than the requested one.
         KeptExisting = "KEPT_EXISTING";
+        /// A put without a time to live has replaced a key that had one, so the key no longer expires.
+        ExpiryRemoved = "EXPIRY_REMOVED";
         /// A copy, an export or a bundle lacks a part of the original.
         LeftOut = "LEFT_OUT";
         /// A shell, python-dotenv or `kv import` would not read the output of `kv export` as it is meant.

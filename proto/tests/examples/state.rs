@@ -62,6 +62,7 @@ pub fn answer() -> WriteStateResponse {
         paused_ms: 3,
         leader: 0,
         duplicate: None,
+        previous_ttl_ms: 0,
     }
 }
 
@@ -77,6 +78,7 @@ pub fn commands() -> Vec<Command> {
         writer_id: vec![8; 8].into(),
         number: 9,
         id: None,
+        keep_expiry: false,
     };
     vec![
         Command::StateWrite(StateWrite {

@@ -33,6 +33,9 @@ pub fn check_write(request: &WriteStateRequest) -> Result<(), Reject> {
         })?;
         check_id(id)?;
     }
+    require(!request.keep_expiry || (kind == StateKind::Key && request.content.is_some()), || {
+        invalid(format!("{} {:?}: only the put of a key can keep an expiry; leave that out", kind.noun(), request.name))
+    })?;
 
     let Some(content) = &request.content else { return Ok(()) };
     let no_terms = StateTerms::default();

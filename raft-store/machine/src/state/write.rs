@@ -3,7 +3,7 @@
 //! be encrypted or signed as the room requires; the room must have space.
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::STATE_LEVEL;
+use unibus_proto::feature::{KEPT_EXPIRIES_LEVEL, STATE_LEVEL};
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::{
     LOCK_TTL_MAX, ROOM_STATE_BYTES_MAX, ROOM_STATE_ENTRIES_MAX, SHARD_STATE_BYTES_MAX, SHARD_STATE_ENTRIES_MAX,
@@ -49,6 +49,9 @@ pub(crate) fn apply_state_write<R: Rows>(step: &mut Step<'_, R>, command: StateW
     let user: Handle = parse(&command.user)?;
     let device = DeviceId::from_bytes(&command.device_id).map_err(invalid)?;
     check_write(&request)?;
+    require(!request.keep_expiry || step.group.feature_level >= KEPT_EXPIRIES_LEVEL, || {
+        reject(ErrorCode::VersionSkew, "puts that keep an expiry are not enabled yet; upgrade all nodes")
+    })?;
 
     let mut state = RoomState::load(step.rows, id);
     let writer = Writer::load_for_request(step.rows, &state, user.as_str(), &request);
@@ -130,9 +133,12 @@ impl AuthorizedWrite {
         let kind = self.request.kind();
         let old = state.read_live_entry(step, kind, &self.request.name);
         let revision = old.as_ref().map_or(0, |old| old.revision);
+        let reports_ttl = kind == StateKind::Key && step.group.feature_level >= KEPT_EXPIRIES_LEVEL;
+        let previous_ttl_ms = old.as_ref().filter(|_| reports_ttl).map_or(0, ttl_ms_of);
         let answer = |step: &Step<'_, R>, outcome: WriteOutcome| WriteStateResponse {
             outcome: outcome.into(),
             revision,
+            previous_ttl_ms,
             position: current_revision(&step.group),
             ..WriteStateResponse::default()
         };
@@ -143,6 +149,10 @@ impl AuthorizedWrite {
         }
         let acquires = kind == StateKind::Lock && self.request.content.is_some();
         if self.request.if_revision.is_some_and(|wanted| wanted != revision) || (acquires && old.is_some()) {
+            return Ok(answer(step, WriteOutcome::ConditionFailed));
+        }
+        if self.request.keep_expiry && old.is_none() {
+            // The key may just have expired, and must not come back as a permanent one.
             return Ok(answer(step, WriteOutcome::ConditionFailed));
         }
         if acquires {
@@ -169,11 +179,16 @@ impl AuthorizedWrite {
             self.check_removal(old)?;
         } else {
             self.check_encrypted_and_signed(step, state, &new)?;
-            if is_based_on_stale_revision(step, state, old.as_ref(), &new) {
+            if self.request.keep_expiry {
+                set_ttl_unless_signed(&mut new, previous_ttl_ms);
+            }
+            let has_stale_ttl = self.request.keep_expiry && ttl_ms_of(&new) != previous_ttl_ms;
+            if has_stale_ttl || is_based_on_stale_revision(step, state, old.as_ref(), &new) {
                 return Ok(answer(step, WriteOutcome::BasisStale));
             }
             self.check_space(step, state, old.as_ref(), &new)?;
-            new.due_ms = match new.terms().map_or(0, |terms| terms.ttl_ms) {
+            new.due_ms = match ttl_ms_of(&new) {
+                _ if self.request.keep_expiry => old.as_ref().map_or(0, |old| old.due_ms),
                 _ if kind == StateKind::Schedule => {
                     schedule::first_due_ms(old.as_ref(), &new, self.start_ms, self.agreed_ms)?
                 }
@@ -287,6 +302,18 @@ impl AuthorizedWrite {
     }
 }
 
+fn ttl_ms_of(entry: &StateEntry) -> u64 {
+    entry.terms().map_or(0, |terms| terms.ttl_ms)
+}
+
+/// Sets the time to live in an entry's terms, from which readers learn that it expires. Signed terms stay as they are,
+/// because only their writer can change them.
+fn set_ttl_unless_signed(entry: &mut StateEntry, ttl_ms: u64) {
+    if let Some(content) = entry.content.as_mut().filter(|content| content.signature.is_empty()) {
+        content.terms.get_or_insert_default().ttl_ms = ttl_ms;
+    }
+}
+
 /// Returns whether the signed write of a key is based on an outdated or impossible revision. The write states the last
 /// revision that its writer saw, which must lie between the key's last change and the shard's current revision. The
 /// stated revisions of a key therefore increase, which lets a reader recognise an old value.
@@ -321,7 +348,7 @@ pub(crate) fn renew_lock<R: Rows>(step: &mut Step<'_, R>, command: LockRenew) ->
     let mut state = RoomState::load(step.rows, id);
     let lock = find_fenced_lock(step, &mut state, &fence).filter(|lock| lock.user == user.as_str());
     if let Some(lock) = &lock {
-        let due_ms = step.now().saturating_add(lock.terms().map_or(0, |terms| terms.ttl_ms));
+        let due_ms = step.now().saturating_add(ttl_ms_of(lock));
         state.replace_entry_row(step, Some(lock), Some(&StateEntry { due_ms, ..lock.clone() }));
     }
     state.save(step);

@@ -53,6 +53,10 @@ fn numbered(number: u64, request: WriteStateRequest) -> WriteStateRequest {
     WriteStateRequest { writer_id: vec![1; 8].into(), number, ..request }
 }
 
+fn keeping(request: WriteStateRequest) -> WriteStateRequest {
+    WriteStateRequest { keep_expiry: true, ..request }
+}
+
 fn fence(token: u64) -> Option<Fence> {
     Some(Fence { lock: "job".into(), token })
 }
@@ -242,6 +246,67 @@ fn watchers_see_an_expiry_and_are_reset_once_the_changes_are_gone() {
     scene.tick(HOUR);
     assert!(scene.changes(put).is_reset && !scene.changes(changes[0].revision).is_reset);
     assert!(scene.changes(u64::MAX).is_reset);
+}
+
+#[test]
+fn a_put_can_keep_the_expiry_and_then_revives_no_key() {
+    let mut scene = Scene::new();
+    let due_ms = scene.write(lasting(StateKind::Key, "ban", 5 * SECOND)).due_ms;
+    scene.tick(3 * SECOND);
+    assert_eq!(scene.write(keeping(put("ban", "changed"))).due_ms, due_ms);
+    scene.tick(2 * SECOND - 1);
+    let kept = scene.entry(StateKind::Key, "ban").unwrap();
+    assert_eq!((kept.due_ms, kept.terms().unwrap().ttl_ms), (due_ms, 5 * SECOND));
+    assert_eq!(kept.content.unwrap().body, "changed");
+
+    scene.log.at_ms += 1;
+    let late = scene.write(keeping(put("ban", "late")));
+    assert_eq!((late.outcome(), late.revision), (WriteOutcome::ConditionFailed, 0));
+    assert_eq!(scene.entry(StateKind::Key, "ban"), None);
+
+    scene.write(lasting(StateKind::Key, "ban", HOUR));
+    let plain = scene.write(put("ban", "for ever"));
+    assert_eq!((plain.due_ms, plain.previous_ttl_ms), (0, HOUR));
+    let permanent = scene.write(keeping(put("ban", "still")));
+    assert_eq!((permanent.outcome(), permanent.due_ms, permanent.previous_ttl_ms), (WriteOutcome::Done, 0, 0));
+
+    let lock = lasting(StateKind::Lock, "job", MINUTE);
+    for other in [delete(StateKind::Key, "ban"), lock, schedule("beat", Times::EveryMs(MINUTE))] {
+        assert_eq!(scene.refused(keeping(other)), "INVALID");
+    }
+}
+
+#[test]
+fn a_signed_put_that_keeps_the_expiry_must_sign_the_same_time_to_live() {
+    let mut scene = Scene::with_policy(RoomPolicy { encrypt: true, ..PLAIN });
+    let keyring = scene.keyring(true);
+    let signed = |basis, ttl_ms| {
+        let mut request = sealed(keyring, basis);
+        request.content.as_mut().unwrap().terms.as_mut().unwrap().ttl_ms = ttl_ms;
+        request
+    };
+    let first = scene.write(signed(0, HOUR));
+    scene.tick(MINUTE);
+
+    for wrong_ms in [0, 2 * HOUR] {
+        let stale = scene.write(keeping(signed(first.revision, wrong_ms)));
+        assert_eq!((stale.outcome(), stale.previous_ttl_ms), (WriteOutcome::BasisStale, HOUR));
+    }
+    let request = keeping(signed(first.revision, HOUR));
+    assert_eq!(scene.write(request.clone()).outcome(), WriteOutcome::Done);
+    let kept = scene.entry(StateKind::Key, "secret").unwrap();
+    assert_eq!((kept.due_ms, kept.content), (first.due_ms, request.content));
+}
+
+#[test]
+fn an_expiry_is_kept_and_reported_only_from_level_14() {
+    let mut log = Log::shard();
+    log.answer(Command::FeatureLevel(FeatureLevel { level: 13 }));
+    let mut scene = Scene::in_shard(log, PLAIN);
+    scene.write(lasting(StateKind::Key, "ban", HOUR));
+
+    assert_eq!(scene.refused(keeping(put("ban", "changed"))), "VERSION_SKEW");
+    assert_eq!(scene.write(put("ban", "for ever")).previous_ttl_ms, 0);
 }
 
 #[test]

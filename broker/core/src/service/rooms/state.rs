@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use unibus_machine::check_write;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{BATCH_IDS_LEVEL, STATE_LEVEL};
+use unibus_proto::feature::{BATCH_IDS_LEVEL, KEPT_EXPIRIES_LEVEL, STATE_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::{LOCK_TTL_MIN, PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
 use unibus_proto::log::{LockRenew, StateWrite, proposal::Command, reply::Reply};
@@ -30,10 +30,14 @@ const WATCH_WAIT_MAX: Duration = Duration::from_secs(4);
 impl<E: Env> Service<E> {
     /// Enables keys, locks and schedules in a shard. Fails unless every node supports them.
     pub(super) async fn enable_state_feature(&self, shard: GroupId) -> Outcome<()> {
-        if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= STATE_LEVEL {
+        self.enable_level_in_shard(shard, "keys, locks and schedules", STATE_LEVEL).await
+    }
+
+    async fn enable_level_in_shard(&self, shard: GroupId, what: &str, level: u32) -> Outcome<()> {
+        if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= level {
             return Ok(());
         }
-        self.enable_feature_level("keys, locks and schedules", STATE_LEVEL).await
+        self.enable_feature_level(what, level).await
     }
 
     /// Returns the statistics of each shard's keys, locks and schedules, from the local replicas.
@@ -52,7 +56,11 @@ impl<E: Env> Service<E> {
         self.apply_rate_limit(user, std::slice::from_ref(&request)).await?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
         let terms = request.content.as_ref().and_then(|content| content.terms.as_ref());
-        let lag_ms = self.shards().check_clocks_allow_duration(shard, terms.map_or(0, duration_ms_of))?;
+        let duration_ms = if request.keep_expiry { 0 } else { terms.map_or(0, duration_ms_of) };
+        let lag_ms = self.shards().check_clocks_allow_duration(shard, duration_ms)?;
+        if request.keep_expiry {
+            self.enable_level_in_shard(shard, "puts that keep an expiry", KEPT_EXPIRIES_LEVEL).await?;
+        }
         if request.id.is_some() {
             let permit =
                 self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
