@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	v1 "unibus/v1"
 )
 
@@ -92,8 +93,15 @@ func (s *State) writeAgain(entry *Entry) write {
 		// A delay would begin anew.
 		w.times = At(entry.Due).times
 	}
-	if entry.kind == keyKind && entry.terms.TtlMs > 0 {
-		// A node cannot have a key signed for longer than its author chose.
+	if entry.kind != keyKind || entry.terms.TtlMs == 0 {
+		return w
+	}
+
+	// A node cannot have a key signed for longer than its author chose.
+	if s.room.level.Load() >= feature.KeptExpiries {
+		w.keepExpiry = true
+		w.verifiedTTLMs = entry.terms.TtlMs
+	} else {
 		leftMs := max(entry.Due.UnixMilli()-int64(s.conn.NowMs()), 1)
 		w.ttl = new(time.Duration(min(uint64(leftMs), entry.terms.TtlMs)) * time.Millisecond)
 	}

@@ -7,6 +7,7 @@ import (
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -27,6 +28,7 @@ type writeOptions struct {
 	ifRevision *uint64
 	fence      *v1.Fence
 	ttl        *time.Duration
+	keepExpiry bool
 	headers    []*v1.Header
 }
 
@@ -45,8 +47,13 @@ func IfHeld(fence Fence) WriteOption {
 	return func(o *writeOptions) { o.fence = &v1.Fence{Lock: fence.Lock, Token: fence.Token} }
 }
 
-// ExpireAfter removes a key after this time, unless it is written again.
+// ExpireAfter removes a key after this time. A later put replaces the expiry with its own or with none, unless it has
+// [KeepExpiry].
 func ExpireAfter(ttl time.Duration) WriteOption { return func(o *writeOptions) { o.ttl = &ttl } }
+
+// KeepExpiry changes only the value of a key, which expires at the same time as before, or stays permanent. If the key
+// is absent, the error is [ErrConditionFailed], so that a key which has just expired does not come back for ever.
+func KeepExpiry() WriteOption { return func(o *writeOptions) { o.keepExpiry = true } }
 
 // Written is the result of a write.
 type Written struct {
@@ -79,6 +86,8 @@ type write struct {
 	body      []byte
 	times     *v1.Timetable
 	isRemoval bool
+	// verifiedTTLMs is the time to live that a put with keepExpiry signs. If it is 0, the nodes state that time.
+	verifiedTTLMs uint64
 }
 
 // check refuses what cannot be encoded or is too large to send. The nodes check the rest.
@@ -97,6 +106,9 @@ func (w write) check() error {
 		return fault.Advise(err, "store large data with PutFile, and its sequence here")
 	case w.isRemoval && (w.ttl != nil || len(w.headers) > 0):
 		return fault.New(fault.Invalid, "%s: a removal takes neither a time to live nor headers", what)
+	case w.ttl != nil && w.keepExpiry:
+		err := fault.New(fault.Invalid, "%s: a put cannot both keep the expiry and set a time to live", what)
+		return fault.Advise(err, "leave one out")
 	case w.ttl != nil && *w.ttl <= 0:
 		return fault.New(fault.Invalid, "%s: its time to live is %v, expected a positive one", what, *w.ttl)
 	default:
@@ -117,6 +129,11 @@ func (s *State) commit(ctx context.Context, w write) (Written, error) {
 	}
 	switch answer.Outcome {
 	case v1.WriteOutcome_WRITE_OUTCOME_DONE:
+		if !w.isRemoval && answer.PreviousTtlMs > 0 && answer.DueMs == 0 {
+			fault.Warn("EXPIRY_REMOVED", "a key no longer expires, because its put has no time to live; if it should "+
+				"expire, put it again with ExpireAfter; to change only a value, use KeepExpiry",
+				"room", s.room.Subject(), "key", w.name)
+		}
 		return Written{answer.Revision, dueTime(answer.DueMs)}, nil
 	case v1.WriteOutcome_WRITE_OUTCOME_LOCK_LOST:
 		return Written{}, lockLost(w.fence.GetLock())
@@ -129,7 +146,7 @@ func (s *State) commit(ctx context.Context, w write) (Written, error) {
 func conditionFailed(what string, revision uint64) error {
 	if revision == 0 {
 		err := fault.New(fault.ConditionFailed, "%s was not changed, because it does not exist", what)
-		return fault.Advise(err, "write it without a revision")
+		return fault.Advise(err, "create it with a plain put")
 	}
 	err := fault.New(fault.ConditionFailed, "%s was not changed, because it has revision %d", what, revision)
 	err.Revision = revision
@@ -171,12 +188,30 @@ func (s *State) scheduleStartMs(ctx context.Context, w write) (uint64, error) {
 	return nowMs, nil
 }
 
+// checkExpiryCanBeKept fails if a node might ignore the request to keep the key's expiry.
+func (s *State) checkExpiryCanBeKept(ctx context.Context, w write) error {
+	if !w.keepExpiry {
+		return nil
+	}
+	if hasLevel, err := s.room.hasLevel(ctx, feature.KeptExpiries); err != nil {
+		return fault.Harmless(err)
+	} else if hasLevel {
+		return nil
+	}
+	const problem = "%s: puts that keep an expiry stay off until every node runs a version that knows them"
+	err := fault.New(fault.VersionSkew, problem, entryName(w.kind, w.name))
+	return fault.Advise(err, "start or upgrade the nodes that `unibusctl status` shows as missing or older")
+}
+
 // decide sends a write until the nodes have decided it.
 func (s *State) decide(ctx context.Context, w write) (*v1.WriteStateResponse, error) {
 	if err := w.check(); err != nil {
 		return nil, err
 	}
-	terms := &v1.StateTerms{Timetable: w.times, Headers: w.headers}
+	if err := s.checkExpiryCanBeKept(ctx, w); err != nil {
+		return nil, err
+	}
+	terms := &v1.StateTerms{TtlMs: w.verifiedTTLMs, Timetable: w.times, Headers: w.headers}
 	if w.ttl != nil {
 		terms.TtlMs = millis(*w.ttl)
 	}
@@ -215,6 +250,9 @@ func (s *State) sendSealed(ctx context.Context, w write, terms *v1.StateTerms) (
 			}
 		case answer.GetOutcome() == v1.WriteOutcome_WRITE_OUTCOME_BASIS_STALE:
 			terms.Basis = answer.Position
+			if w.keepExpiry && w.verifiedTTLMs == 0 {
+				terms.TtlMs = answer.PreviousTtlMs
+			}
 		case answer.GetOutcome() == v1.WriteOutcome_WRITE_OUTCOME_DONE && w.kind == keyKind:
 			s.seals.Bases.Note(w.name, e2e.RankOf(sealed.Content), terms.TtlMs > 0)
 			s.saveBases()
@@ -263,6 +301,7 @@ func (s *State) send(ctx context.Context, w write, content *v1.StateContent) (*v
 		Content:    content,
 		IfRevision: w.ifRevision,
 		Fence:      w.fence,
+		KeepExpiry: w.keepExpiry,
 		WriterId:   writer.id,
 		Number:     writer.number,
 	}, route)

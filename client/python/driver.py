@@ -390,10 +390,10 @@ class Driver:
 
     async def do_kv_put(self, request: Fields) -> Fields:
         state = await self.state(request)
+        value = b64decode(request["value"])
         ttl = seconds(request, "ttl_ms")
-        return describe_write(
-            await state.put(request["key"], b64decode(request["value"]), ttl=ttl, **conditions(request))
-        )
+        keeps = request.get("keep_expiry", False)
+        return describe_write(await state.put(request["key"], value, ttl=ttl, keep_expiry=keeps, **conditions(request)))
 
     async def do_kv_delete(self, request: Fields) -> Fields:
         return describe_write(await (await self.state(request)).delete(request["key"], **conditions(request)))

@@ -72,6 +72,7 @@ impl Feature {
             Action::RestoreConsumer(_) | Action::SlowJobs(_) | Action::FrozenWorker => Self::Consumers,
             Action::StartWorker(_) | Action::Pull { .. } | Action::Drain(_) => Self::Consumers,
             Action::PutValue(_) | Action::DeleteValue(_) | Action::ReadValues => Self::Values,
+            Action::KeepExpiry(_) => Self::Values,
             Action::ToggleLock => Self::Locks,
             Action::ToggleAccess => Self::Revocation,
             Action::Rekey | Action::NewDevice => Self::Devices,
@@ -349,7 +350,7 @@ impl Draw {
             }
             Feature::Subscriptions => Action::Subscribe(self.scope()),
             Feature::Requests => Action::Request(self.user()),
-            Feature::Values if self.one_in(2) => Action::PutValue(few),
+            Feature::Values if self.one_in(2) => self.pick(&[Action::PutValue(few), Action::KeepExpiry(few)]),
             Feature::Values => self.pick(&[Action::DeleteValue(few), Action::ReadValues, Action::ReadValues]),
             Feature::Locks => Action::ToggleLock,
             Feature::Revocation => Action::ToggleAccess,

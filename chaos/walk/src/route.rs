@@ -145,6 +145,8 @@ pub enum Action {
     FrozenWorker,
 
     PutValue(u8),
+    /// Gives a key an expiry, and then changes only its value.
+    KeepExpiry(u8),
     DeleteValue(u8),
     ReadValues,
     /// Takes the lock, or releases it.

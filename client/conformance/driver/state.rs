@@ -29,7 +29,7 @@ pub struct StateCall {
 #[serde(tag = "op", rename_all = "snake_case")]
 enum Action {
     KvGet { key: String },
-    KvPut { key: String, value: Body, ttl_ms: Option<u64> },
+    KvPut { key: String, value: Body, ttl_ms: Option<u64>, keep_expiry: Option<bool> },
     KvDelete { key: String },
     KvList { prefix: String },
     KvWatch { prefix: String, after: Option<u64> },
@@ -130,8 +130,9 @@ impl States {
 
         Ok(Step::Done(match action {
             Action::KvGet { key } => json!({ "entry": state.get(&key).await?.as_ref().map(describe) }),
-            Action::KvPut { key, value, ttl_ms } => {
-                write(ttl_ms.map(Duration::from_millis).into_iter().fold(state.put(&key, value.0), Write::ttl)).await?
+            Action::KvPut { key, value, ttl_ms, keep_expiry } => {
+                let put = ttl_ms.map(Duration::from_millis).into_iter().fold(state.put(&key, value.0), Write::ttl);
+                write(if keep_expiry == Some(true) { put.keep_expiry() } else { put }).await?
             }
             Action::KvDelete { key } => write(state.delete(&key)).await?,
             Action::KvList { prefix } => describe_snapshot(&state.list(&prefix).await?),

@@ -21,6 +21,7 @@ type stateRequest struct {
 	After     *uint64
 
 	IfRevision *uint64       `json:"if_revision"`
+	KeepExpiry bool          `json:"keep_expiry"`
 	At         *int64        `json:"at_ms"`
 	TTL        *milliseconds `json:"ttl_ms"`
 	Wait       *milliseconds `json:"wait_ms"`
@@ -100,6 +101,9 @@ func writeOptions(q request) (options []unibus.WriteOption) {
 	}
 	if q.TTL != nil {
 		options = append(options, unibus.ExpireAfter(q.TTL.duration()))
+	}
+	if q.KeepExpiry {
+		options = append(options, unibus.KeepExpiry())
 	}
 	for _, name := range slices.Sorted(maps.Keys(q.Headers)) {
 		options = append(options, unibus.ScheduleHeader(name, q.Headers[name]))

@@ -72,21 +72,33 @@ impl<P: Platform> Client<P> {
         })
     }
 
-    /// Returns the cluster's feature level, and fails with `VERSION_SKEW` if it is below `level`. Waits a few seconds
-    /// for a cluster that is about to raise its level. `ids` names the kind of message ids that need the level, for the
-    /// error.
+    /// Calls [`require_level`](Self::require_level) for the kind of message ids that `ids` names.
     pub(crate) async fn require_id_level(&self, room: RoomId, level: u32, ids: &str) -> Result<u32, Error> {
+        self.require_level(room, level, "message id", &format!("remember {ids}"), ids).await
+    }
+
+    /// Returns the cluster's feature level, and fails with `VERSION_SKEW` if it is below `level`. Waits a few seconds
+    /// for a cluster that is about to raise its level. The errors name the `step`, the `ability` that an old node
+    /// lacks, and the `features` that need the level.
+    pub(crate) async fn require_level(
+        &self,
+        room: RoomId,
+        level: u32,
+        step: &str,
+        ability: &str,
+        features: &str,
+    ) -> Result<u32, Error> {
         for _ in 0..LEVEL_POLLS_MAX {
             let found = self.room(room).await?.feature_level;
             if found >= level {
                 return Ok(found);
             }
-            self.check_level("message id", level, &format!("remember {ids}")).await?;
+            self.check_level(step, level, ability).await?;
             self.core.platform.sleep(LEVEL_POLL_INTERVAL).await;
         }
         let message = format!(
-            "{ids} stay off until every node runs a version that knows them; nothing was stored; start or upgrade the \
-             nodes that `unibusctl status` shows as missing"
+            "{features} stay off until every node runs a version that knows them; nothing was stored; start or upgrade \
+             the nodes that `unibusctl status` shows as missing"
         );
         Err(Error::new(ErrorCode::VersionSkew, message))
     }

@@ -61,7 +61,7 @@ impl Entry {
         self.value.as_ref().map_err(Clone::clone)
     }
 
-    /// The time to live with which a key or a lock was written.
+    /// The time to live with which a key or a lock was written. A put that keeps the expiry leaves it unchanged.
     pub fn ttl(&self) -> Option<Duration> {
         self.stored.terms().map(|terms| Duration::from_millis(terms.ttl_ms)).filter(|ttl| !ttl.is_zero())
     }

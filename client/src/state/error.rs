@@ -12,7 +12,7 @@ use crate::{Error, ErrorCode};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StateError {
-    /// The entry does not have the revision that the write required.
+    /// The entry does not have the revision that the write required, or the key whose expiry was to be kept is absent.
     ConditionFailed {
         /// The name of the entry.
         name: String,
@@ -61,7 +61,7 @@ impl fmt::Display for StateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ConditionFailed { name, revision: 0 } => {
-                write!(f, "{name:?} was not changed, because it does not exist; write it without a revision")
+                write!(f, "{name:?} was not changed, because it does not exist; create it with a plain put")
             }
             Self::ConditionFailed { name, revision } => {
                 write!(

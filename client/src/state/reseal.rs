@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use unibus_proto::feature::BATCH_IDS_LEVEL;
+use unibus_proto::feature::{BATCH_IDS_LEVEL, KEPT_EXPIRIES_LEVEL};
 use unibus_proto::v1::StateKind;
 
 use super::{Entry, RoomState, StateError, Unreadable, Write};
@@ -47,7 +47,7 @@ impl<P: Platform> RoomState<P> {
                 }
                 let may_sign = entry.user == user && entry.suspended().is_none();
                 let (write, count) = if kind == StateKind::Key {
-                    (self.prepare_key_copy(&entry, value), &mut resealed.keys)
+                    (self.prepare_key_rewrite(&entry, value), &mut resealed.keys)
                 } else if may_sign && let Ok(write) = self.prepare_schedule_copy(&entry) {
                     (write, &mut resealed.schedules)
                 } else {
@@ -81,6 +81,16 @@ impl<P: Platform> RoomState<P> {
             Ok(written) => Ok(written.duplicate.is_none()),
             Err(StateError::ConditionFailed { .. }) => Ok(false),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Prepares the put that replaces a key of this room by an equal one.
+    fn prepare_key_rewrite(&self, key: &Entry, value: Bytes) -> Write<P> {
+        match key.ttl() {
+            Some(ttl) if self.inner.feature_level >= KEPT_EXPIRIES_LEVEL => {
+                self.put(&key.name, value).keep_verified_expiry(ttl)
+            }
+            _ => self.prepare_key_copy(key, value),
         }
     }
 

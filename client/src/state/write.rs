@@ -6,11 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use unibus_machine::check_write;
-use unibus_proto::feature::BATCH_IDS_LEVEL;
+use unibus_proto::feature::{BATCH_IDS_LEVEL, KEPT_EXPIRIES_LEVEL};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
     Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest, WriteStateResponse,
 };
+use unibus_proto::warning::WarningCode;
 
 use super::resume::CLOCK_SKEW_MAX_MS;
 use super::when::{millis_rounded_up, stable_description};
@@ -45,6 +46,9 @@ pub struct Written {
     /// Set if the room already knew the write's [id](Write::id). Nothing has changed then, and the other fields
     /// describe the first put.
     pub duplicate: Option<Comparison>,
+    /// True if the key had an expiry, which this put has removed. The SDK also raises the warning `EXPIRY_REMOVED`.
+    /// Nodes report this from feature level 14 on.
+    pub has_removed_expiry: bool,
 }
 
 impl<P: Platform> Write<P> {
@@ -77,10 +81,25 @@ impl<P: Platform> Write<P> {
         self
     }
 
-    /// Removes the key after this time, unless it is written again.
+    /// Removes the key after this time. A later put replaces the expiry with its own or with none, unless it
+    /// [keeps](Self::keep_expiry) it.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
+    }
+
+    /// Changes only the value of a key, which expires at the same time as before, or stays permanent. An absent key
+    /// fails with [`StateError::ConditionFailed`], so that a key which has just expired does not come back for ever.
+    /// Needs feature level 14.
+    pub fn keep_expiry(mut self) -> Self {
+        self.request.keep_expiry = true;
+        self
+    }
+
+    /// Keeps the expiry of a key whose time to live this device has verified, and signs only that time to live.
+    pub(super) fn keep_verified_expiry(mut self, ttl: Duration) -> Self {
+        self.terms.ttl_ms = millis_rounded_up(ttl);
+        self.keep_expiry()
     }
 
     /// Sets headers that were copied from a stored schedule, without checking them again.
@@ -130,6 +149,19 @@ impl<P: Platform> Write<P> {
         let times = self.terms.timetable.as_ref().map(stable_description).unwrap_or_default();
         let hash = hash_messages(&[self.request.name.clone().into(), times.into(), message]);
         self.request.id = Some(digester.attach(MessageId(id), &hash).0);
+        Ok(())
+    }
+
+    /// Checks that no node would ignore the request to keep the key's expiry.
+    async fn check_expiry_can_be_kept(&self) -> Result<(), Error> {
+        if self.request.keep_expiry && self.state.inner.feature_level < KEPT_EXPIRIES_LEVEL {
+            let client = &self.state.inner.client;
+            let room = self.state.room_id();
+            let step = format!("key {:?}", self.request.name);
+            let features = "puts that keep an expiry";
+            let required = client.require_level(room, KEPT_EXPIRIES_LEVEL, &step, "keep an expiry", features);
+            Box::pin(required).await.map_err(Error::without_effect)?;
+        }
         Ok(())
     }
 
@@ -184,8 +216,12 @@ impl<P: Platform> Write<P> {
                 format!("{name:?}: its time to live is 0; give a longer one, or none"),
             ));
         }
+        if self.ttl.is_some() && self.request.keep_expiry {
+            let message = format!("{name:?}: a put cannot both keep the expiry and set a time to live; leave one out");
+            return Err(Error::new(ErrorCode::Invalid, message));
+        }
         self.resolve_reply_header().await?;
-        self.terms.ttl_ms = self.ttl.map_or(0, millis_rounded_up);
+        self.terms.ttl_ms = self.ttl.map_or(self.terms.ttl_ms, millis_rounded_up);
         if self.request.kind() == StateKind::Schedule {
             self.terms.signed_ms = self.schedule_start_ms().await?;
         }
@@ -193,6 +229,7 @@ impl<P: Platform> Write<P> {
             self.body.clone().map(|body| StateContent { terms: Some(self.terms.clone()), body, ..Default::default() });
         check_write(&self.request).map_err(|reject| Error::new(reject.error_code(), reject.message))?;
         self.attach_digest_to_id().await?;
+        self.check_expiry_can_be_kept().await?;
 
         let Self { state, request, mut terms, body, .. } = self;
         let core = state.core();
@@ -206,6 +243,7 @@ impl<P: Platform> Write<P> {
         if kind == StateKind::Key {
             terms.basis = state.inner.position.load(Ordering::Relaxed);
         }
+        let takes_ttl_from_nodes = request.keep_expiry && terms.ttl_ms == 0;
         while core.platform.now() < ends {
             let renewals = seals.renewals();
             let attempt = async {
@@ -225,7 +263,12 @@ impl<P: Platform> Write<P> {
                     }
                     _ => {}
                 },
-                Ok((answer, _)) if answer.outcome() == WriteOutcome::BasisStale => terms.basis = answer.position,
+                Ok((answer, _)) if answer.outcome() == WriteOutcome::BasisStale => {
+                    terms.basis = answer.position;
+                    if takes_ttl_from_nodes {
+                        terms.ttl_ms = answer.previous_ttl_ms;
+                    }
+                }
                 Ok((answer, rank)) if answer.outcome() == WriteOutcome::Done && kind == StateKind::Key => {
                     state.inner.bases.note(&request.name, rank, terms.ttl_ms > 0);
                     state.save_rollback_protection().await;
@@ -249,6 +292,14 @@ impl<P: Platform> RoomState<P> {
         self.note_position(answer.position);
         Ok(answer)
     }
+
+    fn warn_of_removed_expiry(&self, key: &str) {
+        self.core().warn(WarningCode::ExpiryRemoved.with(format!(
+            "key {key:?} of {} no longer expires, because this put has no time to live; if it should expire, put it \
+             again with one; to change only a value, use keep_expiry (keepExpiry in TypeScript) or --ttl keep",
+            self.subject()
+        )));
+    }
 }
 
 pub(super) fn unexpected_outcome_error(answer: &WriteStateResponse) -> StateError {
@@ -265,12 +316,19 @@ impl<P: Platform> IntoFuture for Write<P> {
         Box::pin(async move {
             let name = self.request.name.clone();
             let lock = self.request.fence.as_ref().map(|fence| fence.lock.clone());
+            let state = self.state.clone();
+            let is_put = self.body.is_some();
             let answer = self.send_for_decision().await?;
             let revision = answer.revision;
             match answer.outcome() {
                 WriteOutcome::Done => {
                     let duplicate = answer.duplicate.is_some().then(|| Comparison::of(answer.duplicate()));
-                    Ok(Written { revision, duplicate, due_ms: Some(answer.due_ms).filter(|due_ms| *due_ms > 0) })
+                    let due_ms = Some(answer.due_ms).filter(|due_ms| *due_ms > 0);
+                    let has_removed_expiry = is_put && answer.previous_ttl_ms > 0 && due_ms.is_none();
+                    if has_removed_expiry {
+                        state.warn_of_removed_expiry(&name);
+                    }
+                    Ok(Written { revision, due_ms, duplicate, has_removed_expiry })
                 }
                 WriteOutcome::ConditionFailed => Err(StateError::ConditionFailed { name, revision }),
                 WriteOutcome::LockLost => Err(StateError::LockLost { name: lock.unwrap_or_default() }),

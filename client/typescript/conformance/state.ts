@@ -16,6 +16,7 @@ export interface StateRequest {
   fence?: Fence;
   headers?: Record<string, string>;
   if_revision?: number;
+  keep_expiry?: boolean;
   key: string;
   name: string;
   prefix: string;
@@ -72,7 +73,7 @@ export async function performOnState(
     case "kv_get":
       return { entry: describeEntry(await state.get(key, { signal })) };
     case "kv_put":
-      return describeWrite(await state.put(key, value, { ttl, ...conditions }));
+      return describeWrite(await state.put(key, value, { ttl, keepExpiry: request.keep_expiry, ...conditions }));
     case "kv_delete":
       return describeWrite(await state.delete(key, conditions));
     case "kv_list":

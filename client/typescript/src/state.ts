@@ -21,8 +21,10 @@ export interface WriteOptions extends Abortable {
 }
 
 export interface PutOptions extends WriteOptions {
-  /** Milliseconds after which the key expires, unless it is written again. */
+  /** Milliseconds after which the key expires. Without them, the key loses any expiry that it had. */
   ttl?: number | undefined;
+  /** The key expires at the same time as before. If it is absent, the error is `CONDITION_FAILED`. */
+  keepExpiry?: boolean | undefined;
 }
 
 /** A schedule has exactly one of `after`, `at`, `every` and `cron`. */
@@ -80,9 +82,12 @@ export class State {
 
   /** Sets the value of a key. */
   async put(key: string, value: Body, options: PutOptions = {}): Promise<Written> {
-    const { ttl } = known(options, "ttl", "ifRevision", "fence", "signal");
+    const { ttl, keepExpiry = false } = known(options, "ttl", "keepExpiry", "ifRevision", "fence", "signal");
+    if (typeof keepExpiry !== "boolean") {
+      throw wrong("keepExpiry", "a boolean", keepExpiry);
+    }
     const fields = { op: "state_put", name: text("key", key), ttl_ms: milliseconds("ttl", ttl) };
-    return this.#write("put the key", fields, options, bytes(value, "value"));
+    return this.#write("put the key", { ...fields, keep_expiry: keepExpiry }, options, bytes(value, "value"));
   }
 
   /** Deletes a key. An absent key is no error. */

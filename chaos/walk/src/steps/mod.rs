@@ -126,6 +126,7 @@ impl World {
             Action::Drain(scope) => self.drain(user, place, scope).boxed_local(),
             Action::Steer(steering) => self.steer(user, place, steering).boxed_local(),
             Action::PutValue(key) => self.write_value(user, place, key, true).boxed_local(),
+            Action::KeepExpiry(key) => self.keep_expiry(user, place, key).boxed_local(),
             Action::DeleteValue(key) => self.write_value(user, place, key, false).boxed_local(),
             Action::ReadValues => self.read_values(user, place).boxed_local(),
             Action::ToggleLock => self.toggle_lock(user, place).boxed_local(),

@@ -14,6 +14,8 @@ use crate::wire::Wire;
 use crate::witness::Wish;
 use crate::world::World;
 
+/// The time to live of keys. It outlasts every jump of the clocks, because the model has no expiring keys.
+const KEY_TTL: Duration = Duration::from_secs(3_650 * 86_400);
 const LOCK: &str = "leader";
 /// The shortest time to live, so that a walk sees renewals and expiries.
 const LOCK_TTL: Duration = Duration::from_secs(10);
@@ -61,6 +63,20 @@ impl World {
         let values = &mut self.model.room(place).values;
         values.remove(&key);
         values.extend(puts.then_some((key, value)));
+        Ok(true)
+    }
+
+    pub async fn keep_expiry(&mut self, user: User, place: Place, key: u8) -> Checked<bool> {
+        if !self.write_value(user, place, key, true).await? {
+            return Ok(false);
+        }
+        let state = self.state(user, place).await?;
+        let key = format!("key{key}");
+        let value = self.model.room(place).values[&key].clone();
+
+        let first = self.site.insist(async || Ok(state.put(&key, "expiring").ttl(KEY_TTL).await?)).await?;
+        let kept = self.site.insist(async || Ok(state.put(&key, value.clone()).keep_expiry().await?)).await?;
+        ensure!(Kept, first.due_ms.is_some() && kept.due_ms == first.due_ms, "{kept:?} lost the expiry of {first:?}");
         Ok(true)
     }
 

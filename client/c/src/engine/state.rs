@@ -51,7 +51,7 @@ enum Action {
     #[serde(rename = "state_watch")]
     Watch { kind: Kind, prefix: String, after: Option<u64> },
     #[serde(rename = "state_put")]
-    Put { name: String, ttl_ms: Option<u64>, conditions: Conditions },
+    Put { name: String, ttl_ms: Option<u64>, keep_expiry: Option<bool>, conditions: Conditions },
     #[serde(rename = "state_delete")]
     Delete { kind: Kind, name: String, conditions: Conditions },
     #[serde(rename = "state_schedule")]
@@ -181,8 +181,9 @@ pub async fn run_state_call(
             forward_changes(after.into_iter().fold(watch, Watch::after), FlowControl::new(context)).await
         }
 
-        Action::Put { name, ttl_ms, conditions } => {
+        Action::Put { name, ttl_ms, keep_expiry, conditions } => {
             let put = ttl_ms.map(Duration::from_millis).into_iter().fold(state.put(&name, body), Write::ttl);
+            let put = if keep_expiry == Some(true) { put.keep_expiry() } else { put };
             write_with_conditions(put, conditions).await
         }
         Action::Delete { kind: Kind::Key, name, conditions } => {

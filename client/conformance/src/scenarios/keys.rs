@@ -98,6 +98,33 @@ pub async fn conditions(sdk: &Sdk<'_>) -> Checked {
     require(left_ms.abs_diff(NEVER_MS) < NEVER_MS / 10, format!("a key for an hour expires in {left_ms} ms"))
 }
 
+pub async fn kept_expiry(sdk: &Sdk<'_>) -> Checked {
+    let first = sdk.connect(sdk.service).await?;
+    let second = sdk.connect(sdk.person).await?;
+    for kind in [Kind::Plaintext, Kind::Signed, Kind::Encrypted] {
+        let room = sdk.room(&first, kind, &[sdk.person]).await?;
+        let keep = |value: &str| with(ops::put(&room, "ban", value), json!({ "keep_expiry": true }));
+        let read = async || -> Checked<Value> {
+            let found = first.get(&room, "ban").await?;
+            Ok(json!([found["value"], found["due_ms"]]))
+        };
+
+        first.refuses(keep("absent"), &["CONDITION_FAILED"]).await?;
+        first.call(with(ops::put(&room, "ban", "first"), json!({ "ttl_ms": NEVER_MS }))).await?;
+        let due_ms = first.get(&room, "ban").await?["due_ms"].as_u64().ok_or("the key has no expiry")?;
+        for (writer, value) in [(&first, "second"), (&second, "third")] {
+            writer.call(keep(value)).await?;
+            first.refuses(with(keep("both"), json!({ "ttl_ms": NEVER_MS })), &["INVALID"]).await?;
+            same(&format!("the key of {room} and its expiry"), read().await?, json!([encode(value), due_ms]))?;
+        }
+
+        first.call(ops::put(&room, "ban", "plain")).await?;
+        second.call(keep("permanent")).await?;
+        same(&format!("the permanent key of {room}"), read().await?, json!([encode("permanent"), null]))?;
+    }
+    Ok(())
+}
+
 pub async fn watches(sdk: &Sdk<'_>) -> Checked {
     let writer = sdk.connect(sdk.service).await?;
     let reader = sdk.connect(sdk.person).await?;

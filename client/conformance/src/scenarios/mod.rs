@@ -113,6 +113,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("replaced-room", Quick, each rooms::replaced_room, "A plaintext successor gets no secret"),
     scenario!("values", Quick, all keys::values, "Everybody reads everybody's keys in rooms of every kind"),
     scenario!("conditions", Quick, each keys::conditions, "A failed condition names the revision, and keys expire"),
+    scenario!("kept-expiry", Quick, each keys::kept_expiry, "A put can keep a key's expiry, and then creates no key"),
     scenario!("watches", Quick, each keys::watches, "A watch has a snapshot and every change, and can be resumed"),
     scenario!("large-snapshot", Quick, each keys::large_snapshot, "A snapshot of several pages is complete"),
     scenario!("later-member", Quick, each keys::later_member, "A new member reads earlier values"),

@@ -14,6 +14,10 @@ const (
 	BatchIDs = 13
 	// Jobs is the level from which consumers have rates.
 	Jobs = 13
+	// KeptExpiries is the level from which a put can keep a key's expiry.
+	KeptExpiries = 14
+	// Rollbacks is the level from which positions reveal a rollback of all disks.
+	Rollbacks = 14
 	// Uploads is the level from which the nodes know which parts make a file.
 	Uploads = 14
 )

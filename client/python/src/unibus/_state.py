@@ -58,16 +58,20 @@ class State:
         value: Body,
         *,
         ttl: float | None = None,
+        keep_expiry: bool = False,
         if_revision: int | None = None,
         fence: Fence | None = None,
     ) -> Written:
-        """Sets the value of a key, which expires after `ttl`.
+        """Sets the value of a key, which expires after `ttl`. Without `ttl`, the key loses any expiry that it had.
 
+        With `keep_expiry`, the key expires at the same time as before, and an absent key raises `CONDITION_FAILED`.
         Raises `CONDITION_FAILED` unless the key has the revision `if_revision`, where 0 means that it is absent.
         Raises `LOCK_LOST` unless the lock of `fence` is still held.
         """
+        if not isinstance(keep_expiry, bool):
+            raise TypeError(f"keep_expiry is of type {type(keep_expiry).__name__}; expected a bool")
         fields = {"ttl_ms": milliseconds("ttl", ttl), "conditions": _conditions(if_revision, fence)}
-        return written_of(await self._call("state_put", value, name=key, **fields))
+        return written_of(await self._call("state_put", value, name=key, keep_expiry=keep_expiry, **fields))
 
     async def delete(self, key: str, *, if_revision: int | None = None, fence: Fence | None = None) -> Written:
         """Deletes a key, under the same conditions as `put`. An absent key is no error."""
