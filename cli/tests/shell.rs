@@ -24,7 +24,7 @@ fn values_are_stored_exactly_and_mistakes_draw_warnings() {
         ("PUT v <line", "v", "standard input is ignored"),
         ("seq 2 | while read -r n; do PUT $n; done", "2", ""),
         ("PUT '-----BEGIN s3cret' --ttl 1h", "-----BEGIN s3cret", ""),
-        ("PUT -- -hs3cret", "-hs3cret", ""),
+        ("PUT -- -hs3cret", "-hs3cret", "no longer expires"),
     ] {
         let said = said(&dev, &command.replace("PUT", "unibusctl kv put app K"));
         assert!(said.contains(warning) && said.is_empty() == warning.is_empty(), "{command}: {said}");

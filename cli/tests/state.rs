@@ -38,6 +38,26 @@ fn keys_and_their_environment() {
     a_watch_continues_after_a_revision(&dev);
     an_environment_takes_only_what_it_can_hold(&dev);
     a_running_command_hears_of_changes(&dev);
+    only_a_plain_put_removes_an_expiry(&dev);
+}
+
+fn only_a_plain_put_removes_an_expiry(dev: &Dev) {
+    let key = || json(&dev.ok("unibusctl kv get app ban/A --json"));
+    refused(dev, "unibusctl kv put app ban/A 0 --ttl keep", 1, "because it does not exist");
+    dev.ok("unibusctl kv put app ban/A 1 --ttl 1h");
+    let first = key();
+    assert!(first["expires"].is_string(), "{first}");
+
+    assert_eq!(dev.ok("echo A=1 | unibusctl kv import app --prefix ban/"), "");
+    assert_eq!(key(), first);
+
+    dev.ok(&format!("unibusctl kv put app ban/A 2 --ttl keep --if-revision {}", first["revision"]));
+    let kept = key();
+    assert_eq!((&kept["value"], &kept["expires"]), (&"Mg==".into(), &first["expires"]));
+
+    assert!(dev.ok("unibusctl kv put app ban/A 3 2>&1").contains("[EXPIRY_REMOVED]"));
+    assert!(key()["expires"].is_null());
+    assert!(!dev.ok("unibusctl kv put app ban/A 4 2>&1").contains("[EXPIRY_REMOVED]"));
 }
 
 fn values_keep_their_bytes(dev: &Dev) {

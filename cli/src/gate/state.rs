@@ -134,12 +134,12 @@ impl EntryRequest {
         let conditions = Preconditions::of(&self.headers)?;
         let begun = Instant::now();
         // The nodes check for one revision, and name the current one if it differs. That one may suit the request too.
+        // They name the same revision again if a put is to keep the expiry of an absent key.
         let mut guess = conditions.initial_revision();
         loop {
+            let is_new_and_suitable = |revision| Some(revision) != guess && conditions.are_met_by(revision);
             match write(state::Conditions { if_revision: guess, fence: fence.clone() }).await {
-                Err(refused)
-                    if refused.conflicting_revision().is_some_and(|revision| conditions.are_met_by(revision)) =>
-                {
+                Err(refused) if refused.conflicting_revision().is_some_and(is_new_and_suitable) => {
                     guess = refused.conflicting_revision();
                 }
                 written => return Ok((if guess == Some(0) { StatusCode::CREATED } else { StatusCode::OK }, written?)),
@@ -225,7 +225,7 @@ pub async fn get_key(EntryRequestParts(call, options, _): EntryRequestParts) -> 
 /// Handles `PUT /rooms/SUBJECT/keys/NAME`, which stores the request's body as the key's value.
 pub async fn put_key(EntryRequestParts(call, mut options, body): EntryRequestParts) -> HandlerResult {
     call.authorize_write(Right::WriteKeys)?;
-    let ttl = options.take("ttl", parse::positive_duration)?;
+    let ttl = options.take("ttl", keys::Ttl::parse)?;
     let fence = options.take("fence", parse_fence_option)?;
     options.finish("fence, ttl")?;
     let value = call.read_body(body).await?;
@@ -237,7 +237,11 @@ pub async fn put_key(EntryRequestParts(call, mut options, body): EntryRequestPar
         )
     };
     let (status, stored) = call.write_if_preconditions_hold(fence, put).await?;
-    Ok(call.put_response("key", status, stored.revision, json!({ "expires": stored.expires_ms.map(rfc3339) })))
+    let mut answer = json!({ "expires": stored.expires_ms.map(rfc3339) });
+    if let Some(found) = stored.warning("ttl=keep") {
+        warning::attach(&mut answer, "warnings", &[found]);
+    }
+    Ok(call.put_response("key", status, stored.revision, answer))
 }
 
 /// Handles `DELETE /rooms/SUBJECT/keys/NAME`, which deletes the key if the request's preconditions hold.

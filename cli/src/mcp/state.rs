@@ -19,6 +19,7 @@ use super::state_arguments::{
 use super::tools::{LIMIT_DEFAULT, ToolOutput, output_without_untrusted_text, parse_subject};
 use crate::base::exit::{Failure, Result};
 use crate::base::time::rfc3339;
+use crate::base::warning;
 use crate::operations::StateRights;
 use crate::operations::open_rooms::room::Rooms;
 use crate::operations::state::rights::Right;
@@ -200,12 +201,25 @@ impl StateTools<'_> {
     }
 
     async fn put_key(&self, arguments: PutKeyArguments) -> Result<ToolOutput> {
-        let PutKeyArguments { room, name, text, if_revision, ttl_seconds, lock, fencing_token } = arguments;
+        let PutKeyArguments { room, name, text, if_revision, ttl_seconds, keep_expiry, lock, fencing_token } =
+            arguments;
         let room = self.authorize(Right::WriteKeys, &room)?;
         let conditions = Conditions { if_revision, fence: fence_from_arguments(lock, fencing_token)? };
-        let put = keys::PutKey { name, value: text.into(), ttl: nonzero_seconds(ttl_seconds), conditions };
+        let ttl = match (nonzero_seconds(ttl_seconds), keep_expiry.unwrap_or(false)) {
+            (Some(_), true) => {
+                let message = "found both ttl_seconds and keep_expiry, expected at most one; leave one out";
+                return Err(Failure::of_code(ErrorCode::Invalid, message));
+            }
+            (None, true) => Some(keys::Ttl::Keep),
+            (ttl, false) => ttl.map(keys::Ttl::After),
+        };
+        let put = keys::PutKey { name, value: text.into(), ttl, conditions };
         let stored = keys::put(self.state_source(&room), put).await.map_err(failure_for_model)?;
-        output_without_untrusted_text(json!({ "revision": stored.revision, "expires": stored.expires_ms.map(rfc3339) }))
+        let mut result = json!({ "revision": stored.revision, "expires": stored.expires_ms.map(rfc3339) });
+        if let Some(found) = stored.warning("keep_expiry") {
+            warning::attach(&mut result, "warnings", &[found]);
+        }
+        output_without_untrusted_text(result)
     }
 
     async fn delete_key(&self, arguments: DeleteKeyArguments) -> Result<ToolOutput> {

@@ -59,9 +59,11 @@ pub struct PutKeyArguments {
     /// Write only if the key has this revision; 0: only if it does not exist
     #[schemars(range(max = REVISION_MAX))]
     pub if_revision: Option<u64>,
-    /// Seconds after which the key is deleted; by default it stays
+    /// Seconds after which the key is deleted; by default it stays, even if it had an expiry
     #[schemars(range(max = SECONDS_MAX))]
     pub ttl_seconds: Option<u64>,
+    /// Instead of `ttl_seconds`: an existing key expires at the same time as before
+    pub keep_expiry: Option<bool>,
     /// With `fencing_token`: write only while you hold this lock of the same room
     pub lock: Option<String>,
     /// The token that the `lock` tool has returned

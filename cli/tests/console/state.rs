@@ -40,11 +40,14 @@ fn an_edit_keeps_bytes_and_time_to_live_and_overwrites_no_other_change() {
     assert!(rooms.find("rooms/shop/keys\">1<").unwrap() < rooms.find("rooms/empty/keys").unwrap(), "{rooms}");
 
     // Saving the form untouched changes only the revision.
+    let expiry = || node.ok("kv list shop").trim_end().rsplit('\t').next().unwrap().to_owned();
+    let first_expiry = expiry();
     let html = console.page(&page);
     let (text, ttl) = prefilled(&html);
     let stale = Form::of(&html, "key-edit");
     let html = console.act(&page, "key-edit", &[("value", &text), ("ttl", &ttl)]);
-    assert_eq!((get().as_str(), prefilled(&html).1.as_str()), (value, "90m"));
+    assert_eq!((get().as_str(), prefilled(&html).1.as_str()), (value, "keep"));
+    assert!(expiry() == first_expiry && html.contains("with a time to live of 90m"), "{html}");
     let refused = console.submit(&stale, &[("value", "late")]).expect(422);
     assert!(refused.contains("CONDITION_FAILED") && refused.contains("late</textarea>"), "{refused}");
     assert_eq!(get(), value);

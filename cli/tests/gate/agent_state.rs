@@ -78,7 +78,11 @@ fn a_model_keeps_notes_takes_a_lock_and_reminds_itself() {
     assert_eq!(host.ok("get_key", note("plan", json!({ "offset": 10_000 })))["entry"]["text"], "я".repeat(5));
     refuses(&mut host, "put_key", note("plan", json!({ "text": "x".repeat(65_537) })), "64 KiB");
 
-    assert!(host.ok("put_key", note("seen", json!({ "text": "n1", "ttl_seconds": 600 })))["expires"].is_string());
+    let expires = host.ok("put_key", note("seen", json!({ "text": "n0", "ttl_seconds": 600 })))["expires"].clone();
+    assert!(expires.is_string());
+    assert_eq!(host.ok("put_key", note("seen", json!({ "text": "n1", "keep_expiry": true })))["expires"], expires);
+    let both = json!({ "text": "n2", "keep_expiry": true, "ttl_seconds": 600 });
+    refuses(&mut host, "put_key", note("seen", both), "leave one out");
     let page = host.ok("list_keys", json!({ "room": "team.notes", "limit": 1 }));
     assert_eq!((&page["entries"][0]["text"], &page["more"]), (&json!("я".repeat(300)), &json!(true)));
     let page = host.ok("list_keys", json!({ "room": "team.notes", "after": "plan" }));

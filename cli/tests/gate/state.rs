@@ -102,7 +102,9 @@ fn keys_of_an_encrypted_room_follow_the_conditions_of_http() {
     assert_eq!(gate.send("DELETE", key, &[], b"").json(200)["deleted"], false);
 
     gate.send("PUT", "/rooms/ops/keys/ban/a%20b", &[], b"\xff").json(200);
-    put(&gate, "/rooms/ops/keys/other", "x").json(200);
+    assert_eq!(put(&gate, "/rooms/ops/keys/other?ttl=keep", "x").code(412), "CONDITION_FAILED");
+    let expires = put(&gate, "/rooms/ops/keys/other?ttl=1h", "x").json(200)["expires"].clone();
+    assert_eq!(put(&gate, "/rooms/ops/keys/other?ttl=keep", "y").json(200)["expires"], expires);
     assert!(put(&gate, "/rooms/ops/keys/ban/c?ttl=1s", "x").json(200)["expires"].is_string());
     until("the key has expired", || (gate.get("/rooms/ops/keys/ban/c").status == 404).then_some(()));
     let [listed] = &entries(&gate, "/rooms/ops/keys?prefix=ban/")[..] else { panic!("one key is left") };

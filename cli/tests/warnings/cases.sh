@@ -153,6 +153,8 @@ shared_values() {
   refusable UTF16_VALUE "$keys" 'printf "\377\376a\0" | u kv put $room K'
   refusable ASSIGNMENT_AS_KEY "$keys" 'u kv put $room A=B c'
   refusable VARIABLE_NOT_EXPANDED "$keys" 'echo "$mode=\${HOME}" | u kv import $room'
+  warns EXPIRY_REMOVED 'u kv put $room ban b' 'q kv put $room ban a --ttl 1h'
+  warns EXPIRY_REMOVED 'echo ban=b | u kv import $room' 'q kv put $room ban a --ttl 1h'
 
   # The option does what the variable does, in any place.
   modes='' refusable EMPTY_VALUE "$keys" 'unibusctl kv put $room K - --strict </dev/null'
@@ -304,6 +306,9 @@ shared_servers() {
   modes=answer
   schedules='q schedule list $room'
   refusable SETTING_IGNORED 'q kv list $room' 'gate PUT /rooms/$room/keys/K -d x -H "Content-Encoding: gzip"'
+  warns EXPIRY_REMOVED 'gate PUT /rooms/$room/keys/ban -d b' 'q kv put $room ban a --ttl 1h'
+  ban=$(printf '{"room":"%s","name":"ban","text":"b"}' "$room")
+  warns EXPIRY_REMOVED 'mcp put_key "$ban" --write-keys $room' 'q kv put $room ban a --ttl 1h'
   refusable TIME_PASSED "$schedules; messages" 'gate PUT "/rooms/$room/schedules/late?at=2020-01-01T00:00:00Z" -d x'
   eventually '[ -z "$(q schedule list $room)" ]'
   refusable CRON_AMBIGUOUS "$schedules" 'gate PUT "/rooms/$room/schedules/gate?cron=0+9+*/1+*+MON" -d x'

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use unibus_client::state::{Entry, RoomState, Write};
+use unibus_client::state::{Entry, RoomState};
 use unibus_proto::subject::Subject;
 
 use super::{Conditions, StateFailure, StateSource};
+use crate::base::parse;
+use crate::base::warning::{Warning, WarningCode};
 use crate::operations::Summary;
 
 /// Returns a key, or `None` if it is absent. A value that cannot be read is an error.
@@ -15,14 +17,36 @@ pub async fn get(source: StateSource<'_>, name: &str) -> Result<Option<Entry>, S
     source.call(step, |state| async move { state.get(name).await }).await
 }
 
+/// The expiry that a put gives to its key.
+#[derive(Clone, Copy, Debug)]
+pub enum Ttl {
+    /// The key is deleted after this time.
+    After(Duration),
+    /// The key must exist, and expires at the same time as before.
+    Keep,
+}
+
+impl Ttl {
+    /// The word that stands for [`Ttl::Keep`] in place of a duration.
+    pub const KEEP: &str = "keep";
+
+    /// Parses a duration above zero, or the word `keep`.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        if text.trim() == Self::KEEP {
+            return Ok(Self::Keep);
+        }
+        parse::positive_duration(text).map(Self::After).map_err(|why| format!("{why}; or write {}", Self::KEEP))
+    }
+}
+
 /// A request to set the value of a key.
 pub struct PutKey {
     /// The name of the key.
     pub name: String,
     /// The value, which is stored byte for byte.
     pub value: Bytes,
-    /// The time after which the key is deleted.
-    pub ttl: Option<Duration>,
+    /// The key's expiry. Without one, the key becomes permanent.
+    pub ttl: Option<Ttl>,
     /// The conditions under which the write is applied.
     pub conditions: Conditions,
 }
@@ -33,12 +57,24 @@ pub struct StoredKey {
     pub revision: u64,
     /// The time at which the key is deleted, in milliseconds since the Unix epoch.
     pub expires_ms: Option<u64>,
+    has_removed_expiry: bool,
 }
 
 impl StoredKey {
     /// Summarises the result for the user.
     pub fn summary(&self) -> Summary {
         Summary::line(self.revision.to_string())
+    }
+
+    /// Returns a warning if the put has removed the key's expiry. It is meant for the answer of a server, because the
+    /// SDK's own warning reaches only standard error. `keep_option` is the server's option that keeps an expiry.
+    pub fn warning(&self, keep_option: &str) -> Option<Warning> {
+        self.has_removed_expiry.then(|| {
+            WarningCode::ExpiryRemoved.with(format!(
+                "the key no longer expires, because this put has no time to live; if it should expire, put it again \
+                 with one; to change only a value, use {keep_option}"
+            ))
+        })
     }
 }
 
@@ -48,11 +84,20 @@ pub async fn put(
     PutKey { name, value, ttl, conditions }: PutKey,
 ) -> Result<StoredKey, StateFailure> {
     let put = |state: RoomState| {
-        let put = ttl.into_iter().fold(state.put(&name, value.clone()), Write::ttl);
+        let put = state.put(&name, value.clone());
+        let put = match ttl {
+            Some(Ttl::After(ttl)) => put.ttl(ttl),
+            Some(Ttl::Keep) => put.keep_expiry(),
+            None => put,
+        };
         conditions.add_to(put).into_future()
     };
     let written = source.call(format!("put {name:?} into {}", source.subject()), put).await?;
-    Ok(StoredKey { revision: written.revision, expires_ms: written.due_ms })
+    Ok(StoredKey {
+        revision: written.revision,
+        expires_ms: written.due_ms,
+        has_removed_expiry: written.has_removed_expiry,
+    })
 }
 
 /// The result of deleting a key.

@@ -10,6 +10,7 @@ use unibus_proto::v1::StateKind;
 
 use super::InputArgs;
 use crate::base::parse;
+use crate::operations::state::keys::Ttl;
 use crate::operations::state::parse_fence;
 
 /// Subcommands of `unibusctl kv`.
@@ -38,6 +39,7 @@ pub enum KvCommand {
   pass show shop/db | unibusctl kv put shop.config DB_PASSWORD --trim
   unibusctl kv put shop.config tls/key --file server.key
   unibusctl kv put edge.bans 203.0.113.7 spam --ttl 1h
+  unibusctl kv put edge.bans 203.0.113.7 'spam and scans' --ttl keep
   unibusctl kv put shop.config LIMIT 20 --if-revision 1798314390123000",
         after_help = "Next: unibusctl kv get SUBJECT KEY"
     )]
@@ -101,8 +103,8 @@ pub enum KvCommand {
     /// nothing is executed. A line is an error if python-dotenv and Node's dotenv would read it differently. If the
     /// file has an error, no key is written.
     ///
-    /// The command prints `+` for each new key and `~` for each changed one. All other keys stay unchanged. The keys
-    /// are written one by one, not atomically, so run the command again if it is interrupted.
+    /// The command prints `+` for each new key and `~` for each changed one. All other keys stay unchanged, and keep
+    /// their expiry. The keys are written one by one, not atomically, so run the command again if it is interrupted.
     #[command(
         before_help = "Examples:
   unibusctl kv import shop.config .env --dry-run
@@ -220,9 +222,12 @@ pub struct KvPutArgs {
     /// Conditions that must be met for the key to be written.
     #[command(flatten)]
     pub conditions: ConditionArgs,
-    /// Time to live, such as 30s or 1h: the key is deleted after this time, unless it is written again
-    #[arg(long, value_name = "DURATION", value_parser = parse::positive_duration)]
-    pub ttl: Option<Duration>,
+    /// Time to live, such as 30s or 1h: the key is deleted after this time. `keep` leaves its expiry as it is
+    ///
+    /// With `keep`, the key must exist, or the command fails with CONDITION_FAILED. Without this option the key never
+    /// expires, even if it had a time to live before.
+    #[arg(long, value_name = "DURATION", value_parser = Ttl::parse)]
+    pub ttl: Option<Ttl>,
 }
 
 /// Options that make `kv put` or `kv delete` conditional on a revision or a lock.

@@ -32,7 +32,7 @@ const OLD_VALUE_CHARACTERS_MAX: usize = 2_000;
 pub const KEY: Field = Field::argument("key", "Key").example("db/password");
 pub const VALUE: Field = Field::text("value", "Value").help("Stored as typed: spaces and line breaks are kept.");
 pub const TTL: Field = Field::option("ttl", "Time to live")
-    .help("Such as 30s or 1h, counted from the moment of saving. Without one, the key never expires.");
+    .help("Such as 30s or 1h from now, or keep for the key's current expiry. Without one, the key never expires.");
 const REVISION: Field = Field::option("if-revision", "Revision").required(true);
 
 pub const EDIT: Action = Action {
@@ -74,7 +74,7 @@ pub async fn put_key(cx: &Context, values: &Values, revision: u64) -> Result<Sum
     let put = keys::PutKey {
         name: values.required("key", parse::state_name(StateKind::Key))?,
         value: values.input("value"),
-        ttl: values.optional("ttl", parse::positive_duration)?,
+        ttl: values.optional("ttl", keys::Ttl::parse)?,
         conditions: Conditions { if_revision: Some(revision), fence: None },
     };
     let mut warnings = Vec::new();
@@ -86,7 +86,8 @@ pub async fn put_key(cx: &Context, values: &Values, revision: u64) -> Result<Sum
         warnings.push(WarningCode::UntrimmedValue.with("the value ends with a newline, which is stored with it"));
     }
     cx.warn_or_refuse(warnings)?;
-    Ok(keys::put(StateSource::Direct(&cx.client, &subject), put).await?.summary())
+    let stored = keys::put(StateSource::Direct(&cx.client, &subject), put).await?;
+    Ok(stored.warning("the time to live `keep`").into_iter().fold(stored.summary(), Summary::warn))
 }
 
 async fn delete_key(cx: &Context, values: &Values) -> Result<Summary> {
@@ -120,15 +121,13 @@ impl<'a> ViewedKey<'a> {
     }
 
     /// Creates the form of `action` for this key. The action succeeds only if the key still has the revision that the
-    /// page shows. The key's current time to live is filled in.
+    /// page shows. By default, it keeps the key's expiry.
     fn conditional_form(&self, action: &'static Action) -> Form<'a> {
         let revision = self.entry.as_ref().map_or(0, |entry| entry.revision);
         let form = action.form_for(self.page).with("subject", self.state.subject()).with("key", self.name);
         let form = form.with("if-revision", revision);
-        match self.entry.as_ref().and_then(format_ttl) {
-            Some(ttl) => form.suggest("ttl", ttl),
-            None => form,
-        }
+        let expires = self.entry.as_ref().is_some_and(|entry| entry.due_ms.is_some());
+        if expires { form.suggest("ttl", keys::Ttl::KEEP) } else { form }
     }
 
     fn render_value_cards(&self, entry: &Entry) -> Markup {

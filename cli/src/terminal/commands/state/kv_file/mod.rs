@@ -55,7 +55,7 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
     let state = open(subject, global, out).await?;
     let snapshot = state.list(prefix).await.during(&step)?;
     let stored: BTreeMap<_, _> = snapshot.entries.iter().map(|entry| (&entry.name, entry)).collect();
-    values.retain(|key, value| !stored.get(key).is_some_and(|entry| has_permanent_value(entry, value)));
+    values.retain(|key, value| !stored.get(key).is_some_and(|entry| has_value(entry, value)));
     let warning = keys_with_variable_references(&values, subject).map(|keys| {
         WarningCode::VariableNotExpanded.with(format!("${{...}} is not expanded, and stays as text in {keys}"))
     });
@@ -116,9 +116,9 @@ fn validate_value_size(bytes: &[u8]) -> std::result::Result<Vec<u8>, String> {
     Ok(bytes.to_vec())
 }
 
-/// Returns whether a key has this value, and no time to live.
-fn has_permanent_value(entry: &Entry, value: &[u8]) -> bool {
-    entry.due_ms.is_none() && entry.value().is_ok_and(|stored| stored[..] == *value)
+/// Returns whether a key is readable, and has this value.
+fn has_value(entry: &Entry, value: &[u8]) -> bool {
+    entry.value().is_ok_and(|stored| stored[..] == *value)
 }
 
 /// Lists the keys whose values contain `${`, or returns `None` if there are none. Some readers of `.env` files expand
