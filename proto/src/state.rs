@@ -13,6 +13,8 @@ use crate::v1::{Header, StateContent, StateEntry, StateKind, StateTerms, Timetab
 
 /// Number of bytes that encryption adds to the body of a key, lock or schedule: the nonce and the authentication tag.
 pub const SEAL_BYTES: usize = 40;
+/// The start of the audience hash in a keyring that encrypts a single schedule. The nodes count such keyrings apart.
+pub const SCHEDULE_KEYRING_MARK: &[u8] = b"schedule";
 
 /// The header with the name of the schedule that has published a message.
 pub const SCHEDULE_HEADER: &str = "unibus-schedule";

@@ -36,7 +36,9 @@ type KeyringTerms struct {
 	RosterHash []byte `protobuf:"bytes,5,opt,name=roster_hash,json=rosterHash,proto3" json:"roster_hash,omitempty"`
 	// GetAudienceResponse.recovered_ms.
 	RecoveredMs uint64 `protobuf:"varint,6,opt,name=recovered_ms,json=recoveredMs,proto3" json:"recovered_ms,omitempty"`
-	// SHA-256 over the members' device lists and the readers' keys (32 bytes).
+	// SHA-256 over the members' device lists and the readers' keys (32 bytes). In the keyring of a single schedule, it is
+	// a value of the writer's choice that begins with "schedule". From feature level 14 on, a user's daily limit holds
+	// separately for those keyrings, for those of other state, and for those of messages.
 	AudienceHash []byte `protobuf:"bytes,7,opt,name=audience_hash,json=audienceHash,proto3" json:"audience_hash,omitempty"`
 	// The keyring seals the room's state (see StateService), and no messages. Later members are always given it.
 	IsForState    bool `protobuf:"varint,8,opt,name=is_for_state,json=isForState,proto3" json:"is_for_state,omitempty"`
@@ -636,10 +638,7 @@ type PutKeyringRequest struct {
 	// At most 1,000. Those for devices that are not active are dropped.
 	Wraps []*Wrap `protobuf:"bytes,3,rep,name=wraps,proto3" json:"wraps,omitempty"`
 	// True if another request follows with more wraps. No message may use the keyring before the last request.
-	HasMore bool `protobuf:"varint,4,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
-	// The keyring is for the state of one schedule. From feature level 14 on, a user's daily limit holds separately for
-	// the keyrings of schedules, those of other state, and those of messages.
-	IsForSchedule bool `protobuf:"varint,5,opt,name=is_for_schedule,json=isForSchedule,proto3" json:"is_for_schedule,omitempty"`
+	HasMore       bool `protobuf:"varint,4,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -698,13 +697,6 @@ func (x *PutKeyringRequest) GetWraps() []*Wrap {
 func (x *PutKeyringRequest) GetHasMore() bool {
 	if x != nil {
 		return x.HasMore
-	}
-	return false
-}
-
-func (x *PutKeyringRequest) GetIsForSchedule() bool {
-	if x != nil {
-		return x.IsForSchedule
 	}
 	return false
 }
@@ -1116,13 +1108,12 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"keyring_id\x18\x05 \x01(\fR\tkeyringId\x123\n" +
 	"\amembers\x18\x06 \x03(\v2\x19.unibus.v1.AudienceMemberR\amembers\x12&\n" +
 	"\x0fnext_page_token\x18\a \x01(\tR\rnextPageToken\x12@\n" +
-	"\vinvitations\x18\b \x03(\v2\x1e.unibus.v1.RoomInvitationProofR\vinvitations\"\xd7\x01\n" +
+	"\vinvitations\x18\b \x03(\v2\x1e.unibus.v1.RoomInvitationProofR\vinvitations\"\xaf\x01\n" +
 	"\x11PutKeyringRequest\x12+\n" +
 	"\akeyring\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\akeyring\x12+\n" +
 	"\x05actor\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\x12%\n" +
 	"\x05wraps\x18\x03 \x03(\v2\x0f.unibus.v1.WrapR\x05wraps\x12\x19\n" +
-	"\bhas_more\x18\x04 \x01(\bR\ahasMore\x12&\n" +
-	"\x0fis_for_schedule\x18\x05 \x01(\bR\risForSchedule\"\x14\n" +
+	"\bhas_more\x18\x04 \x01(\bR\ahasMore\"\x14\n" +
 	"\x12PutKeyringResponse\"y\n" +
 	"\x11GetKeyringRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x1d\n" +

@@ -1542,7 +1542,11 @@ type PublishResponse struct {
 	// another stream in time.
 	TokenExpiresMs uint64 `protobuf:"varint,7,opt,name=token_expires_ms,json=tokenExpiresMs,proto3" json:"token_expires_ms,omitempty"`
 	// One for each of the request's `find_ids`, in order.
-	FoundIds      []*FoundId `protobuf:"bytes,20,rep,name=found_ids,json=foundIds,proto3" json:"found_ids,omitempty"`
+	FoundIds []*FoundId `protobuf:"bytes,20,rep,name=found_ids,json=foundIds,proto3" json:"found_ids,omitempty"`
+	// If a message of the request has an id: the room's current Room.ids_reach_ms. If that is less than a day, a stored
+	// message may repeat one whose id the room has forgotten. 0: no message has an id, or the node's version does not
+	// set this field.
+	IdsReachMs    uint64 `protobuf:"varint,21,opt,name=ids_reach_ms,json=idsReachMs,proto3" json:"ids_reach_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1631,6 +1635,13 @@ func (x *PublishResponse) GetFoundIds() []*FoundId {
 		return x.FoundIds
 	}
 	return nil
+}
+
+func (x *PublishResponse) GetIdsReachMs() uint64 {
+	if x != nil {
+		return x.IdsReachMs
+	}
+	return 0
 }
 
 // A failed request of a stream.
@@ -3287,7 +3298,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +
 	"\bexpected\x18\x03 \x01(\x04R\bexpected\x12\x14\n" +
 	"\x05floor\x18\x04 \x01(\x04R\x05floor\x12\x12\n" +
-	"\x04head\x18\x05 \x01(\x04R\x04head\"\xb4\x02\n" +
+	"\x04head\x18\x05 \x01(\x04R\x04head\"\xd6\x02\n" +
 	"\x0fPublishResponse\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\x04R\arequest\x125\n" +
 	"\boutcomes\x18\x02 \x03(\v2\x19.unibus.v1.PublishOutcomeR\boutcomes\x12\x17\n" +
@@ -3296,7 +3307,9 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x06voters\x18\x05 \x01(\rR\x06voters\x12,\n" +
 	"\afailure\x18\x06 \x01(\v2\x12.unibus.v1.FailureR\afailure\x12(\n" +
 	"\x10token_expires_ms\x18\a \x01(\x04R\x0etokenExpiresMs\x12/\n" +
-	"\tfound_ids\x18\x14 \x03(\v2\x12.unibus.v1.FoundIdR\bfoundIds\"\xa3\x01\n" +
+	"\tfound_ids\x18\x14 \x03(\v2\x12.unibus.v1.FoundIdR\bfoundIds\x12 \n" +
+	"\fids_reach_ms\x18\x15 \x01(\x04R\n" +
+	"idsReachMs\"\xa3\x01\n" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x18\n" +

@@ -86,11 +86,12 @@ const (
 	WriteOutcome_WRITE_OUTCOME_UNSPECIFIED WriteOutcome = 0
 	// The entry was put or deleted, or was already absent. With every other outcome nothing has changed.
 	WriteOutcome_WRITE_OUTCOME_DONE WriteOutcome = 1
-	// The entry has another revision than `if_revision`, or the lock is held.
+	// The entry has another revision than `if_revision`, the lock is held, or the key of `keep_expiry` is absent.
 	WriteOutcome_WRITE_OUTCOME_CONDITION_FAILED WriteOutcome = 2
 	// The lock of the fence is no longer held with that token.
 	WriteOutcome_WRITE_OUTCOME_LOCK_LOST WriteOutcome = 3
-	// The basis is too old. Sign again with `position` as the basis, and send that under a new number.
+	// The basis is too old. Sign again with `position` as the basis, and send that under a new number. With
+	// `keep_expiry`, also sign `previous_ttl_ms` as the time to live.
 	WriteOutcome_WRITE_OUTCOME_BASIS_STALE WriteOutcome = 4
 	// An earlier holder may still be running, because the cluster was restored or the room was created again.
 	WriteOutcome_WRITE_OUTCOME_LOCKS_PAUSED WriteOutcome = 5
@@ -442,6 +443,7 @@ func (x *ZoneOffset) GetSeconds() int32 {
 type StateTerms struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Time to live in milliseconds. For a key, 0 = no limit. For a lock, 10,000 to 300,000. For a schedule, 0.
+	// For a key that has kept its expiry, it counts from the earlier write that has set the expiry.
 	TtlMs uint64 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// For a schedule: its times.
 	Timetable *Timetable `protobuf:"bytes,2,opt,name=timetable,proto3" json:"timetable,omitempty"`
@@ -820,7 +822,11 @@ type WriteStateRequest struct {
 	// For the put of a schedule: an id under which it is put only once, even if it has fired or was removed since. These
 	// ids are separate from those of published messages, and remembered for as long. In a plaintext room, another digest
 	// under the same id is refused (ID_REUSED). Needs feature level 13; older nodes ignore this field.
-	Id            *MessageId `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
+	Id *MessageId `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
+	// For the put of a key: the key keeps its due time, and the time to live in its terms. The outcome is
+	// CONDITION_FAILED if the key is absent, and BASIS_STALE if signed terms have another time to live. Needs feature
+	// level 14; older nodes ignore this field, so check `Room.feature_level` first.
+	KeepExpiry    bool `protobuf:"varint,10,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -918,6 +924,13 @@ func (x *WriteStateRequest) GetId() *MessageId {
 	return nil
 }
 
+func (x *WriteStateRequest) GetKeepExpiry() bool {
+	if x != nil {
+		return x.KeepExpiry
+	}
+	return false
+}
+
 // The answer to a write.
 type WriteStateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -935,7 +948,9 @@ type WriteStateResponse struct {
 	// Node that leads the room's shard; 0 if unknown. Calls there are fastest.
 	Leader uint64 `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`
 	// Set if the request's id was known, so that nothing has changed. `revision` and `due_ms` are those of the first put.
-	Duplicate     *ContentMatch `protobuf:"varint,7,opt,name=duplicate,proto3,enum=unibus.v1.ContentMatch,oneof" json:"duplicate,omitempty"`
+	Duplicate *ContentMatch `protobuf:"varint,7,opt,name=duplicate,proto3,enum=unibus.v1.ContentMatch,oneof" json:"duplicate,omitempty"`
+	// For a key, from feature level 14 on: the time to live in its terms before this request; 0 if there was none.
+	PreviousTtlMs uint64 `protobuf:"varint,8,opt,name=previous_ttl_ms,json=previousTtlMs,proto3" json:"previous_ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1017,6 +1032,13 @@ func (x *WriteStateResponse) GetDuplicate() ContentMatch {
 		return *x.Duplicate
 	}
 	return ContentMatch_CONTENT_MATCH_UNSPECIFIED
+}
+
+func (x *WriteStateResponse) GetPreviousTtlMs() uint64 {
+	if x != nil {
+		return x.PreviousTtlMs
+	}
+	return 0
 }
 
 // Requests an entry.
@@ -1737,7 +1759,7 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	" \x01(\tR\tsuspended\"1\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04lock\x18\x01 \x01(\tR\x04lock\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\x04R\x05token\"\xd6\x02\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\"\xf7\x02\n" +
 	"\x11WriteStateRequest\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12(\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x14.unibus.v1.StateKindR\x04kind\x12\x12\n" +
@@ -1748,8 +1770,11 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	"\x05fence\x18\x06 \x01(\v2\x10.unibus.v1.FenceR\x05fence\x12\x1b\n" +
 	"\twriter_id\x18\a \x01(\fR\bwriterId\x12\x16\n" +
 	"\x06number\x18\b \x01(\x04R\x06number\x12$\n" +
-	"\x02id\x18\t \x01(\v2\x14.unibus.v1.MessageIdR\x02idB\x0e\n" +
-	"\f_if_revision\"\x95\x02\n" +
+	"\x02id\x18\t \x01(\v2\x14.unibus.v1.MessageIdR\x02id\x12\x1f\n" +
+	"\vkeep_expiry\x18\n" +
+	" \x01(\bR\n" +
+	"keepExpiryB\x0e\n" +
+	"\f_if_revision\"\xbd\x02\n" +
 	"\x12WriteStateResponse\x121\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x17.unibus.v1.WriteOutcomeR\aoutcome\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x1a\n" +
@@ -1757,7 +1782,8 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	"\x06due_ms\x18\x04 \x01(\x04R\x05dueMs\x12\x1b\n" +
 	"\tpaused_ms\x18\x05 \x01(\x04R\bpausedMs\x12\x16\n" +
 	"\x06leader\x18\x06 \x01(\x04R\x06leader\x12:\n" +
-	"\tduplicate\x18\a \x01(\x0e2\x17.unibus.v1.ContentMatchH\x00R\tduplicate\x88\x01\x01B\f\n" +
+	"\tduplicate\x18\a \x01(\x0e2\x17.unibus.v1.ContentMatchH\x00R\tduplicate\x88\x01\x01\x12&\n" +
+	"\x0fprevious_ttl_ms\x18\b \x01(\x04R\rpreviousTtlMsB\f\n" +
 	"\n" +
 	"_duplicate\"h\n" +
 	"\x0fGetStateRequest\x12\x17\n" +

@@ -5212,6 +5212,11 @@ pub struct PublishResponse {
     /// One for each of the request's `find_ids`, in order.
     #[prost(message, repeated, tag = "20")]
     pub found_ids: ::prost::alloc::vec::Vec<FoundId>,
+    /// If a message of the request has an id: the room's current Room.ids_reach_ms. If that is less than a day, a stored
+    /// message may repeat one whose id the room has forgotten. 0: no message has an id, or the node's version does not
+    /// set this field.
+    #[prost(uint64, tag = "21")]
+    pub ids_reach_ms: u64,
 }
 /// A failed request of a stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9592,7 +9597,9 @@ pub struct KeyringTerms {
     /// GetAudienceResponse.recovered_ms.
     #[prost(uint64, tag = "6")]
     pub recovered_ms: u64,
-    /// SHA-256 over the members' device lists and the readers' keys (32 bytes).
+    /// SHA-256 over the members' device lists and the readers' keys (32 bytes). In the keyring of a single schedule, it is
+    /// a value of the writer's choice that begins with "schedule". From feature level 14 on, a user's daily limit holds
+    /// separately for those keyrings, for those of other state, and for those of messages.
     #[prost(bytes = "bytes", tag = "7")]
     pub audience_hash: ::prost::bytes::Bytes,
     /// The keyring seals the room's state (see StateService), and no messages. Later members are always given it.
@@ -9723,10 +9730,6 @@ pub struct PutKeyringRequest {
     /// True if another request follows with more wraps. No message may use the keyring before the last request.
     #[prost(bool, tag = "4")]
     pub has_more: bool,
-    /// The keyring is for the state of one schedule. From feature level 14 on, a user's daily limit holds separately for
-    /// the keyrings of schedules, those of other state, and those of messages.
-    #[prost(bool, tag = "5")]
-    pub is_for_schedule: bool,
 }
 /// The keyring is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15609,6 +15612,7 @@ pub struct ZoneOffset {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StateTerms {
     /// Time to live in milliseconds. For a key, 0 = no limit. For a lock, 10,000 to 300,000. For a schedule, 0.
+    /// For a key that has kept its expiry, it counts from the earlier write that has set the expiry.
     #[prost(uint64, tag = "1")]
     pub ttl_ms: u64,
     /// For a schedule: its times.
@@ -15727,6 +15731,11 @@ pub struct WriteStateRequest {
     /// under the same id is refused (ID_REUSED). Needs feature level 13; older nodes ignore this field.
     #[prost(message, optional, boxed, tag = "9")]
     pub id: ::core::option::Option<::prost::alloc::boxed::Box<MessageId>>,
+    /// For the put of a key: the key keeps its due time, and the time to live in its terms. The outcome is
+    /// CONDITION_FAILED if the key is absent, and BASIS_STALE if signed terms have another time to live. Needs feature
+    /// level 14; older nodes ignore this field, so check `Room.feature_level` first.
+    #[prost(bool, tag = "10")]
+    pub keep_expiry: bool,
 }
 /// The answer to a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15753,6 +15762,9 @@ pub struct WriteStateResponse {
     /// Set if the request's id was known, so that nothing has changed. `revision` and `due_ms` are those of the first put.
     #[prost(enumeration = "ContentMatch", optional, tag = "7")]
     pub duplicate: ::core::option::Option<i32>,
+    /// For a key, from feature level 14 on: the time to live in its terms before this request; 0 if there was none.
+    #[prost(uint64, tag = "8")]
+    pub previous_ttl_ms: u64,
 }
 /// Requests an entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15927,11 +15939,12 @@ pub enum WriteOutcome {
     Unspecified = 0,
     /// The entry was put or deleted, or was already absent. With every other outcome nothing has changed.
     Done = 1,
-    /// The entry has another revision than `if_revision`, or the lock is held.
+    /// The entry has another revision than `if_revision`, the lock is held, or the key of `keep_expiry` is absent.
     ConditionFailed = 2,
     /// The lock of the fence is no longer held with that token.
     LockLost = 3,
-    /// The basis is too old. Sign again with `position` as the basis, and send that under a new number.
+    /// The basis is too old. Sign again with `position` as the basis, and send that under a new number. With
+    /// `keep_expiry`, also sign `previous_ttl_ms` as the time to live.
     BasisStale = 4,
     /// An earlier holder may still be running, because the cluster was restored or the room was created again.
     LocksPaused = 5,

@@ -35,7 +35,6 @@ pub fn commands() -> Vec<Command> {
             actor: Some(actor()),
             wraps: vec![wrap()],
             has_more: true,
-            is_for_schedule: false,
         }),
         Command::InviteeSet(log::InviteeSet {
             room_id: id(2),

@@ -29,8 +29,6 @@ type ownKeyring struct {
 	comparedMs uint64
 	// removals is the count that the room had before its readers were verified.
 	removals uint64
-	// isForSchedule is true if the keyring encrypts only one schedule, which has its own daily limit.
-	isForSchedule bool
 }
 
 // newOwnKeyring verifies the readers of a room, and derives this device's keyring for its messages or its state.
@@ -66,12 +64,14 @@ func (o *ownKeyring) storeForSchedule(ctx context.Context, name string, body []b
 	// Only this device can compute the hash, so nobody can test a guess of the body against it.
 	key := derive(o.keys.identity.Signer.Seed(), "schedules")
 	terms.AudienceHash = derive(key, string(slices.Concat(nameSum[:], bodySum[:], signed.Encode(o.ring.terms))))
+	// The nodes count the keyrings of schedules apart, and recognise them by this start.
+	copy(terms.AudienceHash, "schedule")
 	ring, err := o.keys.deriveKeyring(terms)
 	if err != nil {
 		return nil, err
 	}
 
-	err = (&ownKeyring{keys: o.keys, audience: o.audience, ring: ring, isForSchedule: true}).put(ctx)
+	err = (&ownKeyring{keys: o.keys, audience: o.audience, ring: ring}).put(ctx)
 	if errors.Is(err, fault.QuotaExceeded) {
 		const remedy = "each schedule needs a keyring of its own, unless the room shares its history"
 		return nil, fault.Advise(fault.Of(err), remedy)
@@ -89,11 +89,10 @@ func (o *ownKeyring) put(ctx context.Context) error {
 	for {
 		count := min(len(rest), wrapsPerRequest)
 		_, err := v1.NewKeyringServiceClient(o.keys.conn).PutKeyring(ctx, &v1.PutKeyringRequest{
-			Keyring:       o.ring.document,
-			Actor:         o.keys.proof,
-			Wraps:         o.keys.wraps(o.ring, rest[:count]),
-			HasMore:       count < len(rest),
-			IsForSchedule: o.isForSchedule,
+			Keyring: o.ring.document,
+			Actor:   o.keys.proof,
+			Wraps:   o.keys.wraps(o.ring, rest[:count]),
+			HasMore: count < len(rest),
 		})
 		if rest = rest[count:]; err != nil || len(rest) == 0 {
 			return err

@@ -14,7 +14,7 @@ use unibus_machine::{VerifiedKeyring, verify_keyring};
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId, Handle};
 use unibus_proto::signed::sha256;
-use unibus_proto::state::Place;
+use unibus_proto::state::{Place, SCHEDULE_KEYRING_MARK};
 use unibus_proto::v1::{
     self, ActorProof, DeviceLetter, DeviceName, KeyringTerms, SessionCert, SessionKey, Signed, StoredKeyring, Wrap,
     WrappedSecret,
@@ -84,7 +84,8 @@ pub(in crate::e2e) fn derive_schedule_terms(
 ) -> KeyringTerms {
     let key = derive_secret(identity.device_key.as_bytes(), &[b"schedules"]);
     let hash = derive_secret(&key[..], &[&sha256(name.as_bytes()), &sha256(body), &of_state.encode_to_vec()]);
-    KeyringTerms { audience_hash: Bytes::copy_from_slice(&hash[..]), ..of_state.clone() }
+    let audience_hash = [SCHEDULE_KEYRING_MARK, &hash[SCHEDULE_KEYRING_MARK.len()..]].concat().into();
+    KeyringTerms { audience_hash, ..of_state.clone() }
 }
 
 /// Returns the associated data that binds the encrypted body of a key, lock or schedule to its kind and name.

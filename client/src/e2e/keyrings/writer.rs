@@ -201,16 +201,6 @@ impl<P: Platform> Sealer<P> {
     /// Stores a keyring on the nodes, with an encrypted copy of its secret for each reader except this device, which
     /// derives the secret.
     pub(in crate::e2e) async fn put_keyring(&self, keyring: &Keyring, readers: &[ReaderKey]) -> Result<(), Error> {
-        self.put_keyring_for(keyring, readers, false).await
-    }
-
-    /// Like [`put_keyring`](Self::put_keyring), and tells the nodes whether the keyring counts for the limit of schedules.
-    pub(in crate::e2e) async fn put_keyring_for(
-        &self,
-        keyring: &Keyring,
-        readers: &[ReaderKey],
-        is_for_schedule: bool,
-    ) -> Result<(), Error> {
         let own = self.client.identity().device_id();
         let wrapper = KeyringWrapper::new(self.client.identity());
         let mut rest = readers;
@@ -225,7 +215,6 @@ impl<P: Platform> Sealer<P> {
                 actor: Some(keyring.locked.actor.clone()),
                 wraps: wraps.collect(),
                 has_more: !rest.is_empty(),
-                is_for_schedule,
             };
             self.client.put_keyring(request).await?;
             if rest.is_empty() {

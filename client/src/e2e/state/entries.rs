@@ -128,7 +128,7 @@ impl<P: Platform> StateSealer<P> {
     async fn store_schedule_keyring(&self, writer: &StateWriter, name: &str, body: &[u8]) -> Result<Keyring, Error> {
         let terms = derive_schedule_terms(self.sealer.client.identity(), writer.keyring.terms(), name, body);
         let keyring = self.sealer.derive_keyring(self.room, terms)?;
-        self.sealer.put_keyring_for(&keyring, &writer.readers, true).await.map_err(|error| {
+        self.sealer.put_keyring(&keyring, &writer.readers).await.map_err(|error| {
             if error.code != ErrorCode::QuotaExceeded {
                 return error;
             }

@@ -21,6 +21,7 @@ use unibus_proto::limits::{KEYRING_BYTES_MAX, KEYRINGS_PER_DAY_MAX, WRAP_BYTES_M
 use unibus_proto::log::WrapsAdd;
 use unibus_proto::row::{GroupRow, KeyringRow, MemberRow, NewestKeyring, RoomRow, WrapRow, WriterRow};
 use unibus_proto::signed::sha256;
+use unibus_proto::state::SCHEDULE_KEYRING_MARK;
 use unibus_proto::v1::{ActorProof, Keyring, KeyringTerms, PutKeyringRequest, Reject, Signed, Wrap};
 
 pub(crate) use check::check_invariants;
@@ -128,7 +129,7 @@ pub(crate) fn put_keyring<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringReques
     let mut row = match rows::get(step.rows, &place) {
         Some(row) => row,
         None => {
-            charge_new_keyring(step, &mut writer, &keyring, put.is_for_schedule)?;
+            charge_new_keyring(step, &mut writer, &keyring)?;
             collect::schedule_keyring_check(step, keyring.room, keyring.id);
             KeyringRow { keyring: Some(signed), actor: Some(actor), ..KeyringRow::default() }
         }
@@ -200,14 +201,13 @@ fn charge_new_keyring<R: Rows>(
     step: &Step<'_, R>,
     writer: &mut WriterRow,
     keyring: &VerifiedKeyring,
-    is_for_schedule: bool,
 ) -> Result<(), Reject> {
     let day = step.now() / DAY_MS;
     if writer.day != day {
         *writer = WriterRow { day, newest: std::mem::take(&mut writer.newest), ..WriterRow::default() };
     }
     let count = match step.group.feature_level >= KEYRING_QUOTAS_LEVEL && keyring.terms.is_for_state {
-        true if is_for_schedule => &mut writer.schedule_keyrings,
+        true if keyring.terms.audience_hash.starts_with(SCHEDULE_KEYRING_MARK) => &mut writer.schedule_keyrings,
         true => &mut writer.state_keyrings,
         false => &mut writer.keyrings,
     };
