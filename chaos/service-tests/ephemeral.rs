@@ -225,7 +225,7 @@ fn what_is_not_stored_cannot_be_asked_for() {
         }
         let until_end = SubscribeRequest { filter: "live.cpu".into(), until_end: true, ..SubscribeRequest::default() };
         assert_eq!(alice.subscribe_with(until_end).await.err().expect("it has no end").code, ErrorCode::Invalid);
-        let resumed = RoomPosition { room_id: room.room_id.clone(), next_sequence: 1 };
+        let resumed = RoomPosition { room_id: room.room_id.clone(), next_sequence: 1, time_ms: 0 };
         let start = Some(StartFrom { from: Some(earliest()) });
         let resumed =
             SubscribeRequest { filter: "live.cpu".into(), start, resume: vec![resumed], ..SubscribeRequest::default() };

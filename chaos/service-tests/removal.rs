@@ -61,7 +61,7 @@ fn a_removed_room_ends_readers_and_writers_and_frees_its_subject() {
         }
         let again = alice.create("ops.old").await;
         assert_ne!(again.room_id, room.room_id, "the subject is free");
-        let resume = vec![RoomPosition { room_id: room.room_id.clone(), next_sequence: 3 }];
+        let resume = vec![RoomPosition { room_id: room.room_id.clone(), next_sequence: 3, time_ms: 0 }];
         let request_again = SubscribeRequest { filter: "ops.old".into(), resume, ..SubscribeRequest::default() };
         let gone = bob.subscribe_with(request_again).await.err().expect("its room is gone");
         assert_eq!(gone.code, ErrorCode::RoomClosed, "{gone}");

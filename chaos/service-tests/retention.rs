@@ -85,7 +85,7 @@ fn below_the_floor_everybody_is_told_floor_and_head() {
         assert_eq!(gone.code, ErrorCode::OutOfRange);
         assert_eq!(gone.facts, [("floor", "16".to_string()), ("head", "20".to_string())]);
         assert!(gone.message.contains("log of room ops.last reaches from 16 to 20"), "{}", gone.message);
-        let resume = vec![RoomPosition { room_id: room.room_id.clone(), next_sequence: 3 }];
+        let resume = vec![RoomPosition { room_id: room.room_id.clone(), next_sequence: 3, time_ms: 0 }];
         let request = SubscribeRequest { filter: "ops.>".into(), resume, ..SubscribeRequest::default() };
         assert_eq!(alice.subscribe_with(request).await.err().expect("below the floor").code, ErrorCode::OutOfRange);
         // The roster stays complete, though its first events are below the floor.

@@ -189,7 +189,7 @@ fn it_starts_where_it_is_told() {
         assert_eq!(first(start_from::From::Sequence(3)).await, 3);
         assert_eq!(first(start_from::From::TimeMs(times[3])).await, 4);
         assert_eq!(first(start_from::From::TimeMs(0)).await, 1);
-        let position = |next_sequence| RoomPosition { room_id: room.room_id.clone(), next_sequence };
+        let position = |next_sequence| RoomPosition { room_id: room.room_id.clone(), next_sequence, time_ms: 0 };
         let resume = |next| SubscribeRequest {
             filter: "ops.>".into(),
             resume: vec![position(next)],
@@ -240,7 +240,7 @@ fn whoever_goes_on_where_they_stopped_needs_no_leader_for_it() {
         cluster.service(1).add_user(&Caller::Local, bob).await.unwrap();
 
         let afresh = SubscribeRequest { filter: "ops.on".into(), ..SubscribeRequest::default() };
-        let position = RoomPosition { room_id: room.room_id.clone(), next_sequence: 1 };
+        let position = RoomPosition { room_id: room.room_id.clone(), next_sequence: 1, time_ms: 0 };
         let resumed = SubscribeRequest { resume: vec![position], ..afresh.clone() };
         assert_eq!(alice.subscribe_with(resumed).await.expect("from there on").messages(1).await[0].1, 1);
         let refused = alice.subscribe_with(afresh).await.err().expect("the node cannot tell what is newest");

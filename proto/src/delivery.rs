@@ -193,6 +193,11 @@ pub fn sequence_of(delivery: &[u8]) -> Result<u64, DecodeError> {
     }
 }
 
+/// Returns the log time of an encoded [`Delivery`]. It is 0 for the placeholder of a deleted entry.
+pub fn time_ms_of(delivery: &[u8]) -> Result<u64, DecodeError> {
+    Ok(Delivery::decode(split_after_sequence_and_time(delivery).0)?.time_ms)
+}
+
 /// Returns the slice of a chunk that holds the entries with the indexes `wanted`, counted from 0.
 pub fn cut_chunk(chunk: &Bytes, wanted: Range<usize>) -> Result<Bytes, DecodeError> {
     let (mut at, mut begin) = (0, 0);

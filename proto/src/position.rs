@@ -58,6 +58,16 @@ impl DatedHistory {
     }
 }
 
+/// Returns whether two histories, each plain or dated, began with the same restore.
+pub fn is_same_history(one: u64, other: u64) -> bool {
+    match (DatedHistory::from_number(one), DatedHistory::from_number(other)) {
+        (None, None) => one == other,
+        (Some(dated), None) => dated.is_of(other),
+        (None, Some(dated)) => dated.is_of(one),
+        (Some(_), Some(_)) => one >> TIME_BITS == other >> TIME_BITS,
+    }
+}
+
 fn tag_of(history: u64) -> u64 {
     if history == 0 { 1 } else { 2 + history % RESTORE_TAGS }
 }
@@ -75,5 +85,17 @@ mod tests {
         assert_eq!(DatedHistory::from_number(restored.number()).map(DatedHistory::time_ms), Some(time_ms));
         assert!(first.is_of(0) && !first.is_of(restore) && restored.is_of(restore) && !restored.is_of(restore + 1));
         assert_eq!([DatedHistory::from_number(restore), DatedHistory::new(restore, 0)], [None; 2]);
+    }
+
+    #[test]
+    fn times_do_not_count_when_histories_are_compared() {
+        let dated = |history, time_ms| DatedHistory::new(history, time_ms).unwrap().number();
+
+        for (one, other) in [(7, 7), (7, dated(7, 1)), (dated(7, 1), 7), (dated(0, 1), dated(0, 2))] {
+            assert!(is_same_history(one, other), "{one} and {other}");
+        }
+        for (one, other) in [(0, 7), (0, dated(7, 1)), (dated(0, 1), 7), (dated(0, 1), dated(7, 1))] {
+            assert!(!is_same_history(one, other), "{one} and {other}");
+        }
     }
 }

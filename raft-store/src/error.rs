@@ -112,7 +112,9 @@ pub enum Barred {
 const OLD_COPY_HELP: &str = "this node has forgotten which entries it confirmed and whom it voted for, so it stays out \
                              of the cluster. Start it with its newest directory. If that directory is lost, replace \
                              the node with `unibus-node plan --add`, then `unibusctl node replace`; the other nodes \
-                             keep working as long as they are a majority";
+                             keep working as long as they are a majority. If so many nodes report this that the \
+                             others are no majority, stop all nodes, and run `unibus-node recover` on one that does \
+                             not report it";
 
 struct ConflictRanges<'a>(&'a BTreeMap<GroupId, (u64, u64)>);
 

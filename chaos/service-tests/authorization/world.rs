@@ -179,7 +179,7 @@ impl World {
             }
             "RestoreService" if method == "FindCut" => {
                 let room = Some(by_subject(&self.room(object).subject));
-                FindCutRequest { room, history: 0 }.encode_to_vec()
+                FindCutRequest { room, history: 0, sequence: None }.encode_to_vec()
             }
             "TrustService" if method == "GetRoomCreation" => {
                 let room = Some(by_subject(&self.room(object).subject));

@@ -10,8 +10,8 @@
 //!   compares which leaders wrote the two logs ([`Witness::check_may_follow_peer`]). It never overwrites committed
 //!   entries, but stays out of the cluster and reports the conflict.
 //!
-//! If all directories are reset to the same moment together, nothing is left to compare with, and the reset goes
-//! unnoticed.
+//! If all directories are reset to the same moment together, nothing is left to compare with, and the nodes do not
+//! notice. Clients do, because their positions name the times of lost entries (`room/rollback.rs` in the machine).
 
 mod memory;
 

@@ -14,7 +14,7 @@ impl World {
         let reader = self.bus(User::Ada).reader();
         let mut page = self.site.insist(async || reader.page(place.name(), PageStart::Last, 1).await).await?;
         let Some(opened) = page.messages.pop() else { return Ok(false) };
-        let position = page.first.at(opened.message.sequence);
+        let position = page.position_of(&opened.message);
         self.bookmarks.insert(place, Bookmark { message: opened.message, position, restores: self.restores });
         Ok(true)
     }

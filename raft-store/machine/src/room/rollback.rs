@@ -25,7 +25,7 @@ pub(crate) fn first_lost_sequence<R: Rows>(
     }
     let span_at = |sequence: u64| spans::read_spans(rows, (id, room), sequence..sequence.saturating_add(1), 1).pop();
     let has_time = |span: &SpanRow| (span.first_ms..=span.last_ms).contains(&time_ms);
-    if span_at(end - 1).as_ref().is_some_and(has_time) {
+    if end <= room.next_sequence && span_at(end - 1).as_ref().is_none_or(has_time) {
         return None;
     }
 

@@ -73,8 +73,12 @@ fn record_skipped_revisions<R: Rows>(step: &mut Step<'_, R>) {
     }
 }
 
-/// Returns whether an outage has left `revision` out.
+/// Returns whether an outage has left `revision` out. The last revision of a millisecond does not count, because
+/// readers name it in order to start at a time.
 fn is_skipped_revision<R: Rows>(rows: &R, revision: u64) -> bool {
+    if revision % REVISIONS_PER_MS == REVISIONS_PER_MS - 1 {
+        return false;
+    }
     let from = Key::SkippedRevisions(revision.saturating_add(1)).encode();
     let (_, to) = range_of_kind(ordinal::SKIPPED_REVISIONS);
     let next = rows.scan(&from, &to, 1).pop();

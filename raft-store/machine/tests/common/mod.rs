@@ -218,6 +218,16 @@ impl Log {
         self.machine.check().unwrap();
     }
 
+    /// Applies the first entry after an outage of all nodes that has lasted `ms`.
+    pub fn restart_after(&mut self, ms: u64) {
+        self.at_ms += ms;
+        self.index += 1;
+        let entry = Entry { group: self.machine.group(), index: self.index, term: 1 };
+        let command = Some(Command::Tick(unibus_proto::log::Tick::default()));
+        self.machine.apply(entry, Proposal { at_ms: self.at_ms, command, follows_outage: true, ..Proposal::default() });
+        self.machine.check().unwrap();
+    }
+
     /// Applies a command to a machine with so many rows that checking them each time would take too long.
     pub fn apply_unchecked(&mut self, command: Command) -> CommandReply {
         self.index += 1;

@@ -1,11 +1,12 @@
 //! Log time that is ahead of most clocks: ages are judged only by the time that ticks report from these
-//! clocks.
+//! clocks. A message's time to live follows log time.
 
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{PublishGroup, RoomCreate, Tick};
-use unibus_proto::v1::{RoomPolicy, RoomRetention};
+use unibus_proto::v1::{ConsumerSettings, RoomPolicy, RoomRetention};
 
 use crate::common::{Log, PLAIN, Person, room_id, short};
+use crate::consumers::{self, consumer, put};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -63,4 +64,26 @@ fn a_producer_is_remembered_while_log_time_is_a_month_ahead() {
     log.at_ms = NOON_MS + 30 * 24 * HOUR_MS;
     doubt(&mut log, MINUTE_MS);
     assert_eq!(send(&mut log, &alice, 2), ["1 stored at 2"]);
+}
+
+#[test]
+fn a_message_expires_by_log_time_while_that_is_in_doubt() {
+    for (mut log, jobs_left) in [(Log::newest_shard(), 0), (Log::shard_at(13), 1)] {
+        let alice = Person::new("alice");
+        log.at_ms = NOON_MS;
+        log.apply(alice.create(consumers::ROOM));
+        log.apply(put("alice", "work", ConsumerSettings::default()));
+        log.at_ms = NOON_MS + 5 * HOUR_MS;
+        let group = alice.group(consumers::ROOM, "p", 1, &["lasts a minute"]);
+        log.publish(PublishGroup { opened_ms: log.at_ms, ttl_ms: MINUTE_MS, ..group });
+        doubt(&mut log, MINUTE_MS);
+        assert_eq!(consumer(&log).undelivered, 1);
+
+        // Another entry advances log time.
+        log.at_ms += 2 * MINUTE_MS;
+        log.apply(alice.create("other"));
+        doubt(&mut log, 3 * MINUTE_MS);
+
+        assert_eq!(consumer(&log).undelivered, jobs_left);
+    }
 }

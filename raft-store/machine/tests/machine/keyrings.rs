@@ -365,6 +365,44 @@ fn a_user_has_a_daily_quota_of_keyrings() {
 }
 
 #[test]
+fn messages_keys_and_schedules_each_have_their_own_quota_of_keyrings() {
+    use unibus_proto::row::WriterRow;
+
+    let max = KEYRINGS_PER_DAY_MAX;
+    let newest = unibus_machine::FEATURE_LEVEL;
+    for (level, [keyrings, state_keyrings, schedule_keyrings], refused) in [
+        (newest, [max, 0, 0], [true, false, false]),
+        (newest, [0, max, 0], [false, true, false]),
+        (newest, [0, 0, max], [false, false, true]),
+        (13, [max, 0, 0], [true; 3]),
+    ] {
+        let mut scene = Scene::new();
+        scene.log.answer(Command::FeatureLevel(FeatureLevel { level }));
+        scene.put();
+        let place = unibus_machine::key::Key::Writer(room_id(ROOM), "alice").encode();
+        let rows = scene.log.machine.rows_mut();
+        let writer = WriterRow::decode(unibus_machine::Rows::get(rows, &place).unwrap()).unwrap();
+        let used = WriterRow { keyrings, state_keyrings, schedule_keyrings, ..writer };
+        unibus_machine::Rows::put(rows, place, used.encode_to_vec().into());
+
+        let uses = [("message", false, false), ("key", true, false), ("schedule", true, true)];
+        let found = uses.map(|(audience, is_for_state, is_for_schedule)| {
+            let (_, put) = scene.keyring(&scene.alice, audience);
+            let mut keyring = Keyring::decode(put.keyring.as_ref().unwrap().payload.clone()).unwrap();
+            keyring.terms.as_mut().unwrap().is_for_state = is_for_state;
+            let keyring = Some(Signed::sign(CLUSTER, &keyring, &[&scene.alice.device_key]));
+            let put = PutKeyringRequest { keyring, wraps: Vec::new(), is_for_schedule, ..put };
+            match scene.log.answer(Command::KeyringPut(put)) {
+                Reply::Done(_) => false,
+                Reply::Rejected(reject) if reject.code == "QUOTA_EXCEEDED" => true,
+                other => panic!("{other:?}"),
+            }
+        });
+        assert_eq!(found, refused, "level {level}");
+    }
+}
+
+#[test]
 fn a_device_gets_letters_until_it_has_run_only_new_clients_for_a_month() {
     let mut scene = Scene::new();
     let bob = scene.bob.handle.clone();

@@ -28,6 +28,7 @@ mod random;
 mod random_meta;
 mod random_retention;
 mod restores;
+mod rollbacks;
 mod rules;
 mod script;
 mod state;

@@ -89,7 +89,7 @@ fn an_acknowledgement_from_before_a_restore_settles_nothing() {
 }
 
 /// Replies of one producer to the messages at these subjects, histories and sequences.
-fn replies(person: &Person, questions: &[(&str, u64, u64)]) -> PublishGroup {
+pub fn replies(person: &Person, questions: &[(&str, u64, u64)]) -> PublishGroup {
     let mut group = person.group(ROOM, "replies", 1, &vec!["answer"; questions.len()]);
     for (message, &(subject, history, sequence)) in group.messages.iter_mut().zip(questions) {
         message.reply_to = Some(Box::new(Position { room_id: room_id(subject).to_bytes(), history, sequence }));

@@ -87,6 +87,7 @@ impl Scene {
             user,
             device_id: by.device().to_bytes(),
             agreed_ms: self.log.at_ms,
+            lag_ms: 0,
         })
     }
 
@@ -845,4 +846,51 @@ fn a_schedule_fires_in_a_full_room_but_cannot_fill_the_disks() {
 
     assert_eq!(scene.log.machine.room(room_id(ROOM)).unwrap().size_bytes >> 20, 18);
     assert!(scene.entry(StateKind::Schedule, "flood").unwrap().suspended.contains("quota"));
+}
+
+/// Writes a key a second after the last entry, and returns the revision.
+fn write_later(scene: &mut Scene, name: &str) -> u64 {
+    scene.log.at_ms += SECOND;
+    scene.write(put(name, "1"));
+    scene.entry(StateKind::Key, name).unwrap().revision
+}
+
+#[test]
+fn a_watch_begins_again_only_if_a_rollback_has_lost_its_revision() {
+    let mut scene = Scene::new();
+    let kept = write_later(&mut scene, "kept");
+    let copy = scene.log.machine.clone();
+    let lost = write_later(&mut scene, "lost");
+
+    scene.log.machine = copy;
+    scene.log.restart_after(MINUTE);
+    assert!(scene.changes(lost).is_reset);
+    let new = write_later(&mut scene, "new");
+    scene.log.restart_after(MINUTE);
+    write_later(&mut scene, "newest");
+
+    assert!(scene.changes(lost).is_reset);
+    let names_after = |after: u64| {
+        let answer = scene.changes(after);
+        assert!(!answer.is_reset, "after {after}");
+        answer.changes.into_iter().map(|change| change.name).collect::<Vec<_>>()
+    };
+    assert_eq!(names_after(kept), ["new", "newest"]);
+    assert_eq!(names_after(new), ["newest"]);
+    assert_eq!(names_after(lost - 1), ["new", "newest"], "a start at a time within the outage");
+}
+
+#[test]
+fn a_duration_begins_at_the_latest_clock() {
+    for (log, added_ms) in [(Log::newest_shard(), HOUR), (Log::shard_at(13), 0)] {
+        let mut scene = Scene::in_shard(log, PLAIN);
+        for request in [lasting(StateKind::Key, "a", MINUTE), schedule("a", Times::AfterMs(MINUTE))] {
+            let kind = request.kind();
+            let Command::StateWrite(write) = scene.command(&scene.bob, request) else { unreachable!() };
+
+            scene.log.answer(Command::StateWrite(StateWrite { lag_ms: HOUR, ..write }));
+
+            assert_eq!(scene.entry(kind, "a").unwrap().due_ms, scene.log.at_ms + MINUTE + added_ms, "{kind:?}");
+        }
+    }
 }

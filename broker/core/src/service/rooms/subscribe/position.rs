@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, RoomId};
+use unibus_proto::position::is_same_history;
 use unibus_proto::v1::{Restore, RoomPosition, SubscribeRequest, start_from::From};
 use unibus_raft_store::env::Env;
 
@@ -71,16 +72,18 @@ impl<E: Env> Service<E> {
         let Some(read_in) = request.history else {
             return Ok((history != 0).then(|| Restore { history, ..Restore::default() }));
         };
-        if history == read_in && self.cuts_of_rollback(user, request)?.is_empty() {
-            return Ok(None);
+        // A subscriber that names a dated history learns the plain one.
+        let without_loss = |history| (history != read_in).then(|| Restore { history, ..Restore::default() });
+        if is_same_history(history, read_in) && self.cuts_of_rollback(user, request)?.is_empty() {
+            return Ok(without_loss(history));
         }
 
         // A node that has joined since the restore may not have applied it yet, and one that lags lacks entries too.
         self.shards().barriers(self.shards().ids()).await?;
         let mut restore = Restore { history: self.history_id_of(GroupId::META)?, ..Restore::default() };
         let rolled_back = self.cuts_of_rollback(user, request)?;
-        if restore.history == read_in && rolled_back.is_empty() {
-            return Ok(None);
+        if is_same_history(restore.history, read_in) && rolled_back.is_empty() {
+            return Ok(without_loss(restore.history));
         }
         let lost_from = self.first_sequences_after_unknown_restores(request)?;
         for (room, next) in std::mem::take(resume) {
@@ -90,7 +93,10 @@ impl<E: Env> Service<E> {
             };
             let restored_from = lost_from.get(&room).copied().unwrap_or(next);
             let restored = self.safe_resume_sequence_after_restore(&permit, read_in, restored_from)?;
-            let cut = earlier_cut(restored, rolled_back.get(&room).copied()).filter(|cut| *cut < next);
+            // After an unknown restore, `restored_from` says more exactly than the times where the two timelines part.
+            let has_exact_cut = lost_from.contains_key(&room);
+            let rollback_cut = rolled_back.get(&room).copied().filter(|_| !has_exact_cut);
+            let cut = earlier_cut(restored, rollback_cut).filter(|cut| *cut < next);
             let position = |next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence, time_ms: 0 };
             restore.cuts.extend(cut.map(position));
             resume.insert(room, cut.unwrap_or(next));
