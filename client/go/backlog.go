@@ -193,7 +193,7 @@ func (c *Consumer) readDead(ctx context.Context, page deadPage, o workOptions, e
 			if job.Message, err = c.bus.receive(ctx, reader, batch, found[0], false); err != nil {
 				return err
 			}
-			job.Message.history = page.history
+			job.Message.setHistory(page.history)
 			job.Message.Deliveries = job.Deliveries
 			job.Message.load(ctx, o)
 		}

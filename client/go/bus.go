@@ -267,6 +267,7 @@ func (b *Bus) lookUp(ctx context.Context, room *v1.RoomRef) (*v1.Room, error) {
 		return nil, err
 	}
 	answer, err := v1.NewRoomServiceClient(b.conn).GetRoom(ctx, &v1.GetRoomRequest{Room: room})
+	b.conn.NoteLevel(answer.GetRoom().GetFeatureLevel())
 	return answer.GetRoom(), err
 }
 

@@ -215,6 +215,8 @@ func (b *Bus) receive(
 		Sequence:    m.Sequence,
 		IsEphemeral: isEphemeral,
 		Message:     stored,
+		TimeMs:      delivery.TimeMs,
+		Level:       b.conn.Level(),
 	}
 	opened, err := reader.Open(ctx, entry)
 	if fault.IsGone(err) {

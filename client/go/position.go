@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"unibus/internal/fault"
+	"unibus/internal/history"
 	"unibus/internal/names"
 	"unibus/internal/publish"
 	v1 "unibus/v1"
@@ -24,7 +25,7 @@ type position struct {
 }
 
 // Position returns a text that you can save and pass to [AfterPosition]. Unlike a sequence, it keeps its meaning
-// when the cluster is restored. It is empty in an ephemeral room.
+// when the cluster is restored or its disks are rolled back. It is empty in an ephemeral room.
 //
 // A message that a restore has kept gets another position when it is read again, so a position is no [ID].
 func (m *Message) Position() string {
@@ -32,6 +33,11 @@ func (m *Message) Position() string {
 		return ""
 	}
 	return fmt.Sprintf("%x-%d-%d", m.room, m.history, m.Sequence)
+}
+
+// setHistory gives the message its position in the plain history in which it was read.
+func (m *Message) setHistory(plain uint64) {
+	m.history = history.Dated(plain, uint64(m.Time.UnixMilli()), m.bus.conn.Level())
 }
 
 func parsePosition(text string) (position, error) {
@@ -56,12 +62,14 @@ func (b *Bus) history(ctx context.Context) (uint64, error) {
 	return listed.GetHistory(), nil
 }
 
-// checkKept fails if a restore has lost the message. Nodes below feature level 13 make no such check.
+// checkKept fails if a restore or a rollback has lost the message. Nodes below feature level 13 make no such check.
 func (m *Message) checkKept(ctx context.Context) error {
-	if history, err := m.bus.history(ctx); err != nil || history == m.history {
-		return err
+	if history.TimeMs(m.history) == 0 {
+		if current, err := m.bus.history(ctx); err != nil || current == m.history {
+			return err
+		}
 	}
-	request := &v1.FindCutRequest{Room: names.ByID(m.room), History: m.history}
+	request := &v1.FindCutRequest{Room: names.ByID(m.room), History: m.history, Sequence: &m.Sequence}
 	cut, err := v1.NewRestoreServiceClient(m.bus.conn).FindCut(ctx, request)
 	if err != nil {
 		return fault.Harmless(err)

@@ -11,6 +11,7 @@ import (
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
+	"unibus/internal/history"
 	"unibus/internal/names"
 	"unibus/internal/transport"
 	v1 "unibus/v1"
@@ -47,8 +48,8 @@ var (
 func Earliest() ReadOption { return func(o *readOptions) { o.start = earliest } }
 
 // AfterPosition starts behind the message with a saved [Message.Position], in the subscription of that message's
-// room. If a restore has lost the message, the first item is a [CutError]. With the empty string, the other options
-// set the start.
+// room. If a restore or a rollback has lost the message, the first item is a [CutError]. With the empty string, the
+// other options set the start.
 func AfterPosition(position string) ReadOption { return func(o *readOptions) { o.after = position } }
 
 // FromSequence starts at a sequence. A restore gives sequences to other messages, so resume with [AfterPosition].
@@ -93,6 +94,7 @@ func (b *Bus) subscribe(
 			only:         only,
 			yield:        yield,
 			next:         map[string]uint64{},
+			lastTimeMs:   map[string]uint64{},
 			subjects:     map[string]string{},
 			restoredFrom: map[string][]*v1.Position{},
 		}
@@ -124,6 +126,9 @@ type subscription struct {
 	recent      []ephemeralName
 	earlier     []ephemeralName
 
+	// lastTimeMs has the time of the entry before each room's next sequence, by which a node notices a rollback of all
+	// disks. 0 means that the time is unknown.
+	lastTimeMs map[string]uint64
 	// restoredFrom has the first sequence of each room that was read in each history other than 0.
 	restoredFrom map[string][]*v1.Position
 
@@ -202,6 +207,7 @@ func (s *subscription) resume(room *Room) error {
 	s.start = earliest
 	s.history = &after.history
 	s.next[room.id] = after.sequence + 1
+	s.lastTimeMs[room.id] = history.TimeMs(after.history)
 	s.subjects[room.id] = s.filter
 	// A position does not say where its reader began.
 	s.noteRead(room.id, 1)
@@ -231,7 +237,8 @@ func (s *subscription) stream(ctx context.Context) error {
 		request.Start = earliest
 	}
 	for room, next := range s.next {
-		request.Resume = append(request.Resume, &v1.RoomPosition{RoomId: []byte(room), NextSequence: next})
+		position := &v1.RoomPosition{RoomId: []byte(room), NextSequence: next, TimeMs: s.lastTimeMs[room]}
+		request.Resume = append(request.Resume, position)
 		request.RestoredFrom = append(request.RestoredFrom, s.restoredFrom[room]...)
 	}
 	s.earlier = slices.Clone(s.recent)
@@ -301,6 +308,9 @@ func (s *subscription) accept(ctx context.Context, response *v1.SubscribeRespons
 			if _, isKnown := s.next[room]; !isKnown {
 				s.next[room] = position.NextSequence
 			}
+			if s.next[room] == position.NextSequence && position.TimeMs > 0 {
+				s.lastTimeMs[room] = position.TimeMs
+			}
 		}
 		s.isCaughtUp = true
 		s.ready()
@@ -315,11 +325,12 @@ func (s *subscription) checkIsOnly(room string) error {
 	return nil
 }
 
-// acceptRestore moves positions back to where a restore has cut their rooms, and tells the reader.
+// acceptRestore moves positions back to where a restore or a rollback has cut their rooms, and tells the reader.
 func (s *subscription) acceptRestore(restore *v1.Restore) error {
 	known := s.history
 	s.history = &restore.History
-	if known == nil || *known == restore.History {
+	// A rollback keeps the history, so only its cuts show it.
+	if known == nil || history.IsSame(*known, restore.History) && len(restore.Cuts) == 0 {
 		return nil
 	}
 	s.reader = s.bus.keys.NewReader()
@@ -328,6 +339,7 @@ func (s *subscription) acceptRestore(restore *v1.Restore) error {
 	for _, cut := range restore.Cuts {
 		if room := string(cut.RoomId); cut.NextSequence < s.next[room] {
 			s.next[room] = cut.NextSequence
+			delete(s.lastTimeMs, room)
 			cuts = append(cuts, &CutError{s.nameOf(room), cut.NextSequence})
 		}
 	}
@@ -336,6 +348,7 @@ func (s *subscription) acceptRestore(restore *v1.Restore) error {
 			cuts = append(cuts, &CutError{subject, 0})
 		}
 		delete(s.next, string(id))
+		delete(s.lastTimeMs, string(id))
 	}
 	for _, cut := range cuts {
 		s.ready()
@@ -405,12 +418,13 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 			s.recent = append(s.recent[max(0, len(s.recent)+1-recentMax):], nameOf(delivery))
 		} else {
 			s.next[room] = delivery.Sequence + 1
+			s.lastTimeMs[room] = delivery.TimeMs
 			s.noteRead(room, delivery.Sequence)
 		}
 		if m == nil {
 			continue
 		}
-		m.history = *s.history
+		m.setHistory(*s.history)
 		if !s.isUncounted {
 			s.bus.counters.received.Add(1)
 		}

@@ -388,7 +388,7 @@ func (w *worker) fetch(
 			continue
 		}
 
-		m.history = answer.GetHistory()
+		m.setHistory(answer.GetHistory())
 		m.Deliveries = int(answer.Deliveries[i])
 		accept(held, m, delivery)
 	}

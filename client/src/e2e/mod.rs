@@ -34,7 +34,7 @@ pub use keyrings::giving::{ReturnedKeys, SharedKeyrings, SharedState};
 pub(crate) use keyrings::session::KeyringSession;
 pub use keyrings::succession::Replacement;
 pub use letters::history::GivenHistory;
-pub(crate) use letters::publishing::{SEAL_ATTEMPTS_MAX, SendWindow, members_changed_error};
+pub(crate) use letters::publishing::{SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, SendWindow, members_changed_error};
 pub use messages::reading::Opened;
 pub use opener::Opener;
 pub(crate) use room_sealer::RoomSealer;

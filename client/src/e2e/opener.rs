@@ -21,6 +21,8 @@ pub struct Opener<P: Platform = TokioPlatform> {
     /// The rooms known to be neither encrypted nor signed, with their subjects. Their messages need no further lookup.
     plain_rooms: BTreeMap<RoomId, Arc<str>>,
     has_opened: bool,
+    /// True if entries were lost since the last items were opened.
+    has_cut: bool,
     /// The error for which this device refuses a whole room, if that is why the last message was not delivered as
     /// readable.
     room_error: Option<Error>,
@@ -40,6 +42,7 @@ impl<P: Platform> Opener<P> {
             sealer,
             plain_rooms: BTreeMap::new(),
             has_opened: false,
+            has_cut: false,
             room_error: None,
             uncertified_room_errors: BTreeMap::new(),
             is_wildcard: AtomicBool::new(false),
@@ -86,10 +89,23 @@ impl<P: Platform> Opener<P> {
         self.sealer.open_ahead(self.messages_to_decrypt(items)).await;
     }
 
+    /// Records that a restore or a rollback has lost entries, which may have changed members or policies. The next call
+    /// of [`open_first`](Self::open_first) forgets the rosters that are in memory. The key store's pins stay.
+    pub(crate) fn note_cut(&mut self) {
+        self.has_cut = true;
+    }
+
     /// Decrypts the first items in advance, at most `count_max` of them, and returns how many are ready. Unlike
     /// [`open_ahead`](Self::open_ahead), it leaves the following items to background threads, so the next call must
     /// begin with those items.
     pub(crate) async fn open_first(&mut self, items: &[Item], count_max: usize) -> usize {
+        if std::mem::take(&mut self.has_cut) {
+            let mut state = self.sealer.state.lock().await;
+            let rooms: Vec<RoomId> = state.rosters.keys().copied().collect();
+            for room in rooms {
+                state.drop_roster(room);
+            }
+        }
         let (count, ahead) = match self.decrypting_ahead.take() {
             Some((count, ahead)) => (count.min(items.len()), ahead),
             None => {

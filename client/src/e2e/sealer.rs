@@ -102,8 +102,9 @@ pub(super) struct SealerState {
     pub(super) read_ranges: BTreeMap<RoomId, (u64, u64)>,
     /// For each room, the session id and the index of the last message that this program encrypted.
     pub(super) last_sealed: BTreeMap<RoomId, (String, u32)>,
-    /// For each room, the session id, index and sequence of this program's last stored message.
-    pub(super) last_stored: BTreeMap<RoomId, (String, u32, u64)>,
+    /// For each room, the session id, index and sequence of this program's last stored message, and the monotonic time
+    /// at which its publish began.
+    pub(super) last_stored: BTreeMap<RoomId, (String, u32, u64, Duration)>,
     /// For each room, the id of the encryption session that this program began last. It is used only if the program is
     /// an additional replica, which shares its device's identity with other programs.
     pub(super) replica_sessions: BTreeMap<RoomId, Vec<u8>>,

@@ -91,7 +91,7 @@ impl Message {
     pub(crate) fn reply_position(&self) -> Result<Option<Position>, Error> {
         let positions = || self.headers.iter().filter_map(position_in);
         let Some(last) = positions().max_by_key(|position| position.sequence) else { return Ok(None) };
-        if positions().all(|position| position.at(last.sequence) == last) {
+        if positions().all(|position| position.room_id == last.room_id && position.is_in_history(last.history)) {
             return Ok(Some(last));
         }
         let message = format!(

@@ -1,16 +1,18 @@
-//! The position of a message, which keeps its meaning when a restore gives the message's sequence to another one.
+//! The position of a message, which keeps its meaning when a restore or a rollback of all disks gives the message's
+//! sequence to another one.
 
 use std::fmt;
 use std::str::FromStr;
 
+use unibus_proto::feature::ROLLBACKS_LEVEL;
 use unibus_proto::id::RoomId;
-use unibus_proto::position::Sequence;
+use unibus_proto::position::{DatedHistory, Sequence, is_same_history};
 use unibus_proto::v1;
 
 use crate::{Error, ErrorCode, Received};
 
-/// Identifies a stored message, even across restores of the cluster. Save a position as text, and parse that text to
-/// [resume](crate::Subscribe::after) a subscription.
+/// Identifies a stored message, even across restores of the cluster and rollbacks of its disks. Save a position as
+/// text, and parse that text to [resume](crate::Subscribe::after) a subscription.
 ///
 /// A message that survives a restore has a different position when it is read again, so do not use positions as message
 /// ids.
@@ -19,8 +21,9 @@ use crate::{Error, ErrorCode, Received};
 pub struct Position {
     /// The room of the message.
     pub room_id: RoomId,
-    /// The cluster's history number when the message was read. Each restore of the cluster begins a new history, in
-    /// which lost sequences are used again.
+    /// A number that tells the message from another one with its sequence. It combines the cluster's history, which
+    /// each restore changes, with the time at which the message was stored. Below feature level 14, it is the history
+    /// alone.
     pub history: u64,
     /// The message's sequence number in its room, at the time when the message was read.
     pub sequence: Sequence,
@@ -38,6 +41,26 @@ impl Position {
     #[doc(hidden)]
     pub fn at(self, sequence: Sequence) -> Self {
         Self { sequence, ..self }
+    }
+
+    /// Returns whether the position was read in the same history as `history`, which is that of a room or of another
+    /// position. A rollback of all disks may have lost its message nevertheless.
+    #[doc(hidden)]
+    pub fn is_in_history(self, history: u64) -> bool {
+        is_same_history(self.history, history)
+    }
+
+    /// Adds the time of an entry to a position with a plain history, unless that time is 0 or the cluster's feature
+    /// level is too low. The entry is the one at the position, or the one before it if the position is the start of a
+    /// page.
+    pub(crate) fn dated(self, time_ms: u64, feature_level: u32) -> Self {
+        let dated = DatedHistory::new(self.history, time_ms).filter(|_| feature_level >= ROLLBACKS_LEVEL);
+        Self { history: dated.map_or(self.history, DatedHistory::number), ..self }
+    }
+
+    /// Returns the time with which the position is [dated](Self::dated).
+    pub(crate) fn time_ms(self) -> Option<u64> {
+        DatedHistory::from_number(self.history).map(DatedHistory::time_ms)
     }
 
     /// The position of the following entry.
@@ -67,8 +90,9 @@ impl Position {
         Err(Error::new(ErrorCode::RoomClosed, message))
     }
 
-    pub(crate) fn of(message: &Received, history: u64) -> Self {
-        Self { room_id: message.room_id, history, sequence: message.sequence }
+    /// Returns the position of a message that was read in the plain `history`, from a cluster at `feature_level`.
+    pub(crate) fn of(message: &Received, history: u64, feature_level: u32) -> Self {
+        Self::new(message.room_id, history, message.sequence).dated(message.time_ms, feature_level)
     }
 }
 

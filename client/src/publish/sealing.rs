@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::feed::WindowHandle;
 use super::queue::{PendingMessage, SealingStage};
-use crate::e2e::{KeyringSession, RoomSealer, SEAL_ATTEMPTS_MAX, members_changed_error};
+use crate::e2e::{KeyringSession, RoomSealer, SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, members_changed_error};
 use crate::transport::{retries, trace};
 use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
 
@@ -33,6 +33,7 @@ impl SealingStage {
             waiting: VecDeque::new(),
             in_flight: VecDeque::new(),
             session: None,
+            stored_sealed_at: Duration::ZERO,
         };
         let (sender, queue) = mpsc::unbounded_channel();
         platform.spawn(Box::pin(task.run(queue)));
@@ -53,6 +54,8 @@ struct SealingTask<P: Platform> {
     /// Encrypted messages that were sent and have no answer yet. All were encrypted in `session`.
     in_flight: VecDeque<InFlightMessage>,
     session: Option<KeyringSession>,
+    /// The monotonic time at which the last message that `session` has recorded as stored was encrypted.
+    stored_sealed_at: Duration,
 }
 
 struct InFlightMessage {
@@ -60,6 +63,7 @@ struct InFlightMessage {
     receipt: Receipt,
     /// The message's index in its encryption session.
     index: u32,
+    sealed_at: Duration,
 }
 
 impl<P: Platform> SealingTask<P> {
@@ -112,9 +116,13 @@ impl<P: Platform> SealingTask<P> {
         for _ in 0..SEAL_BATCH_SIZE {
             let Some(message) = self.next_message() else { break };
             let session = self.session.as_mut().expect("there is a session");
+            let sealed_at = self.platform.now();
+            if sealed_at > self.stored_sealed_at + STATED_PLACE_AGE_MAX {
+                session.forget_stored();
+            }
             let (sealed, index) = self.sealer.seal(session, &message.plaintext, now_ms);
             match self.window.enqueue(sealed).await {
-                Ok(receipt) => self.in_flight.push_back(InFlightMessage { message, receipt, index }),
+                Ok(receipt) => self.in_flight.push_back(InFlightMessage { message, receipt, index, sealed_at }),
                 Err(error) => message.finish(Err(error)),
             }
         }
@@ -160,7 +168,7 @@ impl<P: Platform> SealingTask<P> {
     /// were refused for that reason to be encrypted again.
     async fn handle_answer(&mut self, mut answer: Result<Ack, Error>) {
         let mut refused = Vec::new();
-        while let Some(InFlightMessage { mut message, index, .. }) = self.in_flight.pop_front() {
+        while let Some(InFlightMessage { mut message, index, sealed_at, .. }) = self.in_flight.pop_front() {
             match answer {
                 Err(error) if error.code == ErrorCode::EpochStale => {
                     message.refusals += 1;
@@ -169,6 +177,7 @@ impl<P: Platform> SealingTask<P> {
                 answer => {
                     self.note_stored(
                         index,
+                        sealed_at,
                         answer.as_ref().ok().filter(|ack| !message.plaintext.is_duplicate_by_id(ack)),
                     );
                     message.finish(answer);
@@ -188,10 +197,11 @@ impl<P: Platform> SealingTask<P> {
 
     /// Records the sequence of a stored message in the session, so that later messages can refer to it. Messages with a
     /// time to live are not recorded, because later readers would not find them.
-    fn note_stored(&mut self, index: u32, ack: Option<&Ack>) {
+    fn note_stored(&mut self, index: u32, sealed_at: Duration, ack: Option<&Ack>) {
         let session = self.session.as_mut().filter(|_| self.window.ttl.is_none());
         if let Some((session, ack)) = session.zip(ack) {
             session.note_stored(index, ack.sequence);
+            self.stored_sealed_at = sealed_at;
         }
     }
 

@@ -26,12 +26,15 @@ pub struct Page {
     pub messages: Vec<Opened>,
     /// The sequence at which the next page begins.
     pub next: Sequence,
-    /// The position of the first sequence that the page covers. A position also names a room and the cluster's last
-    /// restore, and these two are the same for all messages of the page.
+    /// The position of the first sequence that the page covers.
     pub first: Position,
     /// True if the room had no further message in the direction of reading. If this is false, the next page may still
     /// be empty.
     pub at_end: bool,
+    end: Position,
+    /// The cluster's plain history when the page was read.
+    history: u64,
+    feature_level: u32,
 }
 
 impl Page {
@@ -39,7 +42,22 @@ impl Page {
     ///
     /// See the example of [`Reader::page`].
     pub fn end(&self) -> Position {
-        self.first.at(self.next)
+        self.end.at(self.next)
+    }
+
+    /// Returns the position of one of the page's messages.
+    ///
+    /// See the example of [`Reader::page`].
+    pub fn position_of(&self, message: &Received) -> Position {
+        Position::of(message, self.history, self.feature_level)
+    }
+
+    /// Returns the [history](unibus_proto::v1::Room::history) in which the page was read.
+    ///
+    /// See the example of [`Reader::page`].
+    #[doc(hidden)]
+    pub fn history(&self) -> u64 {
+        self.history
     }
 
     /// The start of the page of later messages.
@@ -77,7 +95,7 @@ pub struct Reader<P: Platform = TokioPlatform> {
 }
 
 impl<P: Platform> Unibus<P> {
-    /// Fails with `OUT_OF_RANGE` if a restore of the cluster has lost the message at a position. From feature level 13
+    /// Fails with `OUT_OF_RANGE` if a restore or a rollback has lost the message at a position. From feature level 13
     /// on, the nodes make this check themselves when they store a [reply](crate::Message::replying_at).
     ///
     /// Cancel safe.
@@ -90,7 +108,8 @@ impl<P: Platform> Unibus<P> {
     /// ```
     #[doc(hidden)]
     pub async fn check_kept(&self, position: Position) -> Result<(), Error> {
-        if self.client.last_restore_ms().await?.unwrap_or_default() == position.history {
+        if position.time_ms().is_none() && self.client.last_restore_ms().await?.unwrap_or_default() == position.history
+        {
             return Ok(());
         }
         let cut = self.client.cut_before(position).await?;
@@ -210,6 +229,7 @@ impl<P: Platform> Reader<P> {
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
     /// let reader = bus.reader();
     /// let newest = reader.page("team.chat", unibus_client::PageStart::Last, 50).await?;
+    /// let positions: Vec<_> = newest.messages.iter().map(|opened| newest.position_of(&opened.message)).collect();
     /// let older = reader.page("team.chat", newest.earlier(), 50).await?;
     /// let newer = reader.page("team.chat", newest.later(), 50).await?;
     /// let live = bus.subscribe("team.chat").from_position(newer.end()).await?;
@@ -218,8 +238,11 @@ impl<P: Platform> Reader<P> {
     /// ```
     pub async fn page(&self, room: &str, start: PageStart, count: usize) -> Result<Page, Error> {
         let page = self.client.page(&parse_subject(room)?.into(), PageQuery::new(start, count)).await?;
-        let StoredPage { items, first, next, at_end, .. } = require_stored_room(page)?;
-        Ok(Page { messages: self.open_items(items.into()).await?, next, first, at_end })
+        let first = page.first_position();
+        let end = page.end_position();
+        let StoredPage { room, items, next, at_end, .. } = require_stored_room(page)?;
+        let messages = self.open_items(items.into()).await?;
+        Ok(Page { messages, next, first, at_end, end, history: room.history, feature_level: room.feature_level })
     }
 
     /// Reads one entry, as [`Unibus::read_one`] does.

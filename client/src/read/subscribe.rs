@@ -124,8 +124,8 @@ impl<P: Platform> Subscribe<P> {
     }
 
     /// Begins after the message at a [saved position](Messages::last_position), and overrides any other start. If a
-    /// restore has lost that message, the first item is an error with the [cut](Error::cut), and the subscription
-    /// continues from there.
+    /// restore or a rollback has lost that message, the first item is an error with the [cut](Error::cut), and the
+    /// subscription continues from there.
     ///
     /// The filter must be the subject of the position's room. The error is `INVALID` for a wildcard, and `ROOM_CLOSED` if
     /// the subject stands for another room.
@@ -449,8 +449,9 @@ impl<P: Platform> Messages<P> {
             if let Some(opened) = self.opened.pop_front() {
                 if let (Item::Message(message), _) = &opened {
                     self.core.vitals.received.add(1);
-                    self.last_position =
-                        (!message.ephemeral).then(|| Position::of(message, self.history_of_buffered_items));
+                    let position =
+                        Position::of(message, self.history_of_buffered_items, self.core.known_feature_level());
+                    self.last_position = (!message.ephemeral).then_some(position);
                 }
                 return Poll::Ready(NextAction::Return(Some(Ok(opened))));
             }
@@ -461,6 +462,9 @@ impl<P: Platform> Messages<P> {
             if !self.received.is_empty() {
                 self.start_decrypting();
             } else if let Some(cut) = self.cut.take() {
+                if let Some(opener) = &mut self.opener {
+                    opener.note_cut();
+                }
                 return Poll::Ready(NextAction::Return(Some(Err(cut))));
             } else if self.failure.is_none() {
                 // Messages that arrived together are saved as seen with one write.

@@ -1,4 +1,4 @@
-//! Checks positions against the restores of the cluster.
+//! Checks positions against the restores of the cluster, and against rollbacks of its disks.
 
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
@@ -8,8 +8,8 @@ use crate::{Client, Error, ErrorCode, Message, MessageRef, Platform, Position, R
 
 impl<P: Platform> Client<P> {
     /// Converts a message reference into a sequence, for calls that take a sequence. A position is checked first: it
-    /// fails with `ROOM_CLOSED` if it belongs to another room, and with `OUT_OF_RANGE` if a restore has lost its
-    /// message. A bare sequence is returned unchecked.
+    /// fails with `ROOM_CLOSED` if it belongs to another room, and with `OUT_OF_RANGE` if a restore or a rollback
+    /// has lost its message. A bare sequence is returned unchecked.
     pub async fn resolve(&self, room: impl Into<RoomKey>, message: MessageRef) -> Result<Sequence, Error> {
         if let MessageRef::Position(position) = message {
             self.check_position(&self.room(room).await?, position).await?;
@@ -35,6 +35,7 @@ impl<P: Platform> Client<P> {
     /// Fails if `position` belongs to another room, or if a restore may have given its sequence to another entry.
     pub(crate) async fn check_position(&self, room: &v1::Room, position: Position) -> Result<(), Error> {
         position.check_room(room)?;
+        // A dated history never equals that of the room, so the nodes check each position that can reveal a rollback.
         if room.history == position.history {
             return Ok(());
         }

@@ -84,19 +84,25 @@ impl<P: Platform> Client<P> {
     /// began. It then resumes at the saved sequence or at the cut, whichever is lower.
     #[doc(hidden)]
     pub async fn find_cut(&self, room: impl Into<RoomKey>, history: u64) -> Result<Option<Sequence>, Error> {
-        Ok(self.fetch_restore_cut(room.into(), history).await?.sequence.map(Sequence))
+        Ok(self.fetch_restore_cut(room.into(), history, None).await?.sequence.map(Sequence))
     }
 
-    /// Returns the room's first lost sequence if a restore of the cluster has lost the entry at `position`, and
+    /// Returns the room's first lost sequence if a restore or a rollback has lost the entry at `position`, and
     /// otherwise `None`.
     pub(crate) async fn cut_before(&self, position: Position) -> Result<Option<Sequence>, Error> {
-        let found = self.fetch_restore_cut(position.room_id.into(), position.history).await?;
+        let found =
+            self.fetch_restore_cut(position.room_id.into(), position.history, Some(position.sequence.0)).await?;
         let cut = if found.is_history_unknown { Some(1) } else { found.sequence };
         Ok(cut.map(Sequence).filter(|cut| *cut <= position.sequence))
     }
 
-    async fn fetch_restore_cut(&self, room: RoomKey, history: u64) -> Result<v1::FindCutResponse, Error> {
-        let request = v1::FindCutRequest { room: Some(room.wire()), history };
+    async fn fetch_restore_cut(
+        &self,
+        room: RoomKey,
+        history: u64,
+        sequence: Option<u64>,
+    ) -> Result<v1::FindCutResponse, Error> {
+        let request = v1::FindCutRequest { room: Some(room.wire()), history, sequence };
         match self.core.find_cut(&self.core.target(Target::Any), request).await {
             Err(error) if error.code == ErrorCode::VersionSkew => Ok(v1::FindCutResponse::default()),
             found => found,

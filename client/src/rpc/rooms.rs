@@ -243,6 +243,7 @@ impl<P: Platform> Client<P> {
     pub async fn room(&self, room: impl Into<RoomKey>) -> Result<v1::Room, Error> {
         let request = v1::GetRoomRequest { room: Some(room.into().wire()), leader_only: false };
         let answer = self.core.get_room(&self.core.target(Target::Any), request).await?;
+        self.core.note_feature_level(answer.room.as_ref().map_or(0, |room| room.feature_level));
         answer.room.ok_or_else(|| Error::new(ErrorCode::VersionSkew, "get room: the node's response contains no room"))
     }
 

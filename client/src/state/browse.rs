@@ -80,7 +80,8 @@ impl<P: Platform> RoomState<P> {
         let starts = spans.map(|span_ms| Some(now_ms.saturating_sub(span_ms)));
 
         for start_ms in [None].into_iter().chain(starts) {
-            let start = start_ms.map_or(0, |ms| ms.saturating_mul(REVISIONS_PER_MS).min(end));
+            // The nodes never take the revision just before a millisecond for one that a rollback has lost.
+            let start = start_ms.map_or(0, |ms| ms.saturating_mul(REVISIONS_PER_MS).saturating_sub(1).min(end));
             let Some(mut stored) = self.fetch_last_changes(key, start..end, count.saturating_add(1)).await? else {
                 continue;
             };

@@ -2,6 +2,7 @@
 //! time; tokens are renewed before they expire, and when a node refuses one. While a node is silent the next one is
 //! asked as well, and the first answer counts.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -75,9 +76,21 @@ struct SignInResult {
 #[derive(Default)]
 pub(crate) struct TokenCache {
     current: tokio::sync::Mutex<(u64, Option<CurrentToken>)>,
+    /// The highest feature level that a node has reported for the cluster.
+    feature_level: AtomicU32,
 }
 
 impl<P: Platform> Core<P> {
+    /// Returns the highest feature level that a node has reported, with a token or with a room; 0 if none has.
+    pub fn known_feature_level(&self) -> u32 {
+        self.tokens.feature_level.load(Ordering::Relaxed)
+    }
+
+    /// Records a feature level that a node has reported.
+    pub fn note_feature_level(&self, level: u32) {
+        self.tokens.feature_level.fetch_max(level, Ordering::Relaxed);
+    }
+
     /// Returns the current token. Signs in at `node` first if there is no token, or if the token is about to expire.
     pub fn authorization<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Authorization, Error>> {
         Box::pin(self.current_token_or_sign_in(node))
@@ -184,7 +197,8 @@ impl<P: Platform> Core<P> {
             request = SignInRequest { claims: Some(self.sign_claims(&challenge)?), device_list: Some(list), bundles };
             answer = auth.sign_in(request).await.map_err(Error::from);
         }
-        let SignInResponse { token, topology } = answer?.into_inner();
+        let SignInResponse { token, topology, feature_level } = answer?.into_inner();
+        self.note_feature_level(feature_level);
         let topology = Some(topology).filter(|it| !it.is_empty()).and_then(|it| GetTopologyResponse::decode(it).ok());
         let token = token.unwrap_or_default();
         let lifetime = token_lifetime(&token)?;

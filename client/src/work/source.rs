@@ -392,7 +392,7 @@ impl<P: Platform> JobSource<P> {
         for ((message, refusal), lease) in opened.into_iter().zip(leases) {
             match refusal {
                 None => {
-                    let position = Position::of(&message, lease.history());
+                    let position = Position::of(&message, lease.history(), self.client.core.known_feature_level());
                     deliveries.push(Delivery::Job(Job { message, deliveries: lease.deliveries, position }, lease));
                 }
                 Some(refusal) => {

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::{join, join_all};
+use futures::{FutureExt, TryFutureExt};
 use serde::Serialize;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
-use unibus_client::e2e::AckFuture;
 use unibus_client::headers::REPLY_TO;
+use unibus_client::internal::{self, CheckedFuture};
 use unibus_client::proto::code::Outcome;
-use unibus_client::{Error, ErrorCode, Message, MessageId, Position, RoomPublisher, Unibus, in_trace};
+use unibus_client::{Comparison, Error, ErrorCode, Message, MessageId, Position, RoomPublisher, Unibus, in_trace};
 
 use super::destination::Destination;
 use super::reply::{Frame, Replies};
@@ -83,7 +84,8 @@ impl LostReplyTargetCheck {
                 history
             }
         };
-        if history == position.history { Ok(()) } else { bus.check_kept(position).await }
+        // Only clusters whose nodes check each reply have positions that reveal a rollback, so that needs no call here.
+        if position.is_in_history(history) { Ok(()) } else { bus.check_kept(position).await }
     }
 }
 
@@ -92,6 +94,8 @@ struct PublishResult {
     sequence: u64,
     time_ms: u64,
     duplicate: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content: Option<&'static str>,
 }
 
 impl PublishQueues {
@@ -259,7 +263,7 @@ fn is_lost_producer_error(error: &Error) -> bool {
     error.code == ErrorCode::OutOfOrder && error.outcome == Outcome::None
 }
 
-async fn submit_traced(publisher: &RoomPublisher, queued: &QueuedMessage) -> Result<AckFuture, Error> {
+async fn submit_traced(publisher: &RoomPublisher, queued: &QueuedMessage) -> Result<CheckedFuture, Error> {
     let id = queued.id.clone();
     let message = queued.message.clone();
     let Some(traceparent) = &queued.trace.traceparent else { return submit_message(publisher, id, message).await };
@@ -270,15 +274,19 @@ async fn submit_traced(publisher: &RoomPublisher, queued: &QueuedMessage) -> Res
     in_trace(traceparent, Box::pin(submit_message(publisher, id, message))).await
 }
 
-async fn submit_message(publisher: &RoomPublisher, id: Option<String>, message: Message) -> Result<AckFuture, Error> {
-    let mut answers = match id {
-        Some(id) => publisher.submit_with_ids(vec![(MessageId::new(id), message)]).await?,
-        None => publisher.submit(vec![message]).await?,
-    };
-    Ok(answers.remove(0))
+async fn submit_message(
+    publisher: &RoomPublisher,
+    id: Option<String>,
+    message: Message,
+) -> Result<CheckedFuture, Error> {
+    Ok(match id {
+        Some(id) => internal::submit_checked(publisher, vec![(MessageId::new(id), message)]).await?.remove(0),
+        None => publisher.submit(vec![message]).await?.remove(0).map_ok(|ack| (ack, None)).boxed(),
+    })
 }
 
-async fn await_ack_frame(answer: Result<AckFuture, Error>) -> Result<Frame, Error> {
-    let ack = answer?.await?;
-    Ok(Frame::of(&PublishResult { sequence: ack.sequence.0, time_ms: ack.time_ms, duplicate: ack.duplicate }))
+async fn await_ack_frame(answer: Result<CheckedFuture, Error>) -> Result<Frame, Error> {
+    let (ack, content) = answer?.await?;
+    let content = content.map(Comparison::as_str);
+    Ok(Frame::of(&PublishResult { sequence: ack.sequence.0, time_ms: ack.time_ms, duplicate: ack.duplicate, content }))
 }

@@ -8,6 +8,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"unibus/internal/fault"
+	"unibus/internal/history"
+	"unibus/internal/names"
 	"unibus/internal/signed"
 	"unibus/internal/timetable"
 	v1 "unibus/v1"
@@ -42,7 +45,7 @@ type firings struct {
 // isReplay remembers the place of an occurrence, and reports whether it was seen at another sequence of the same history.
 func (f *firings) isReplay(o occurrence, at firedAt) bool {
 	first, wasSeen := f.places[o]
-	if wasSeen && first.history == at.history {
+	if wasSeen && history.IsSame(first.history, at.history) {
 		return first.sequence != at.sequence
 	}
 	if f.places == nil {
@@ -57,6 +60,19 @@ func (f *firings) isReplay(o occurrence, at firedAt) bool {
 		f.order = f.order[1:]
 	}
 	return false
+}
+
+// isLost reports whether a rollback of all disks has lost the firing at a place.
+func (r *Reader) isLost(ctx context.Context, room string, at firedAt) (bool, error) {
+	if history.TimeMs(at.history) == 0 {
+		return false, nil
+	}
+	request := &v1.FindCutRequest{Room: names.ByID(room), History: at.history, Sequence: &at.sequence}
+	cut, err := v1.NewRestoreServiceClient(r.keys.conn).FindCut(ctx, request)
+	if err != nil {
+		return false, fault.Harmless(err)
+	}
+	return cut.Sequence != nil && *cut.Sequence <= at.sequence, nil
 }
 
 // isFiring reports whether a message claims to come from a signed schedule.
@@ -166,12 +182,25 @@ func (r *Reader) openFiring(ctx context.Context, room *readRoom, e Entry, opened
 	}
 
 	// A restore that has lost a firing makes it fire again, and the roster tells of that restore.
+	fired := occurrence{[16]byte(sum[:]), timeMs}
+	var place firedAt
 	refusal, err = r.withRoster(ctx, room, e, func(current *roster) Refusal {
-		if r.firings.isReplay(occurrence{[16]byte(sum[:]), timeMs}, firedAt{current.history, e.Sequence}) {
+		place = firedAt{history.Dated(current.history, e.TimeMs, e.Level), e.Sequence}
+		if r.firings.isReplay(fired, place) {
 			return Replay
 		}
 		return ""
 	})
+	if refusal == Replay {
+		// A rollback of all disks does the same, and only the position of the first firing tells of it.
+		var isLost bool
+		if isLost, err = r.isLost(ctx, e.Room, r.firings.places[fired]); isLost {
+			r.firings.places[fired] = place
+		}
+		if isLost || err != nil {
+			refusal = ""
+		}
+	}
 	if refusal != "" || err != nil {
 		return refusal, err
 	}

@@ -373,7 +373,7 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 			}
 			s.reject(s.advance(count), err)
 		} else {
-			s.accept(s.advance(count), outcome, answer.TimeMs)
+			s.accept(s.advance(count), outcome, answer)
 		}
 		left -= count
 		x.sent -= count
@@ -417,6 +417,12 @@ func (s *sender) renumber(x *exchange, answer *v1.PublishResponse, reject *v1.Re
 	if answer.TimeMs > 0 {
 		s.conn.SetClock(answer.TimeMs)
 	}
+	// Encrypted messages state the sequence of an earlier one, which a rollback of all disks may have lost.
+	if s.isEncrypted && s.number > 1 {
+		s.stale = append(s.stale, s.flight...)
+		s.flight = nil
+		s.writer = nil
+	}
 	s.newProducer()
 	x.sent = 0
 }
@@ -434,13 +440,16 @@ func (s *sender) reject(messages []*Message, err *fault.Error) {
 	}
 }
 
-func (s *sender) accept(messages []*Message, outcome *v1.PublishOutcome, timeMs uint64) {
+func (s *sender) accept(messages []*Message, outcome *v1.PublishOutcome, answer *v1.PublishResponse) {
+	if answer.IdsReachMs > 0 {
+		s.idsReachMs.Store(answer.IdsReachMs)
+	}
 	first := max(outcome.GetStored().GetFirstSequence(), outcome.GetDuplicate().GetFirstSequence())
 	for i, m := range messages {
 		if first > 0 {
 			m.Sequence = first + uint64(i)
 		}
-		m.TimeMs = timeMs
+		m.TimeMs = answer.TimeMs
 		// Without an id, a duplicate is merely this publisher's own repetition.
 		m.IsDuplicate = outcome.GetDuplicate() != nil && m.ID != nil
 		// Later readers do not see a message whose time to live is over, so no other message may refer to it.

@@ -54,6 +54,7 @@ type Conn struct {
 	isRefused atomic.Bool
 	// clockMs is the nodes' time at epoch.
 	clockMs atomic.Int64
+	level   atomic.Uint32
 	retries atomic.Uint64
 	trouble chan struct{}
 
@@ -61,6 +62,16 @@ type Conn struct {
 	cluster signed.Cluster
 	nodes   []*node
 	byID    map[uint64]*node
+}
+
+// Level returns the highest feature level that a node has reported, with a token or with a room.
+func (c *Conn) Level() uint32 { return c.level.Load() }
+
+// NoteLevel records a feature level that a node has reported.
+func (c *Conn) NoteLevel(level uint32) {
+	for known := c.level.Load(); known < level && !c.level.CompareAndSwap(known, level); {
+		known = c.level.Load()
+	}
 }
 
 // New returns a connection that signs in with its first call.

@@ -114,6 +114,7 @@ func (c *Conn) signIn(ctx context.Context, n *node, isFirst bool) (*token, error
 		return nil, err
 	}
 
+	c.NoteLevel(answer.FeatureLevel)
 	topology := &v1.GetTopologyResponse{}
 	if proto.Unmarshal(answer.Topology, topology) == nil {
 		c.learn(n, topology)

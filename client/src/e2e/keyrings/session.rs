@@ -114,4 +114,9 @@ impl KeyringSession {
     pub fn note_stored(&mut self, index: u32, sequence: Sequence) {
         self.outbound.stored = Some((index, sequence.0));
     }
+
+    /// Keeps later messages from carrying the pair that [`note_stored`](Self::note_stored) has recorded.
+    pub fn forget_stored(&mut self) {
+        self.outbound.stored = None;
+    }
 }

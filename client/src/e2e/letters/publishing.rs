@@ -38,6 +38,10 @@ const MESSAGES_PER_COMMIT_MAX: usize = 128;
 const READERS_CHECK_LIFETIME: Duration = Duration::from_secs(1);
 /// The maximum number of times that a message is encrypted while the room's members keep changing.
 pub(crate) const SEAL_ATTEMPTS_MAX: u32 = 16;
+/// Maximum age of a message whose sequence a later message of its session states. After 30 s of silence, a publisher
+/// may change its producer, and then does not learn that a rollback of all disks has lost that message. Readers would
+/// refuse the later message as a sign of a fork.
+pub(crate) const STATED_PLACE_AGE_MAX: Duration = Duration::from_secs(20);
 /// The maximum number of times that one publish attempt verifies the room's readers again, because another program of
 /// this device has replaced the encryption session meanwhile. A busy program does so several times a second, so without
 /// a limit it could starve this one.
@@ -181,7 +185,7 @@ impl<P: Platform> Sealer<P> {
                     && !window.has_ttl()
                     && !messages.last().is_some_and(|last| last.is_duplicate_by_id(ack))
                 {
-                    state.last_stored.insert(room, (session, index, ack.sequence.0));
+                    state.last_stored.insert(room, (session, index, ack.sequence.0, publish_started_at));
                 }
                 if std::mem::take(&mut state.has_new_keys) {
                     self.back_up_sessions().await?;
@@ -408,7 +412,8 @@ impl<P: Platform> Sealer<P> {
         let author = self.client.identity().device_name();
         let now_ms = platform.wall_ms();
         let stored = state.last_stored.get(&room).filter(|(session, ..)| *session == sealing.last_sealed().0);
-        sealing.stored = stored.map(|(_, index, place)| (*index, *place));
+        let recent = stored.filter(|(.., begun_at)| platform.now() < *begun_at + STATED_PLACE_AGE_MAX);
+        sealing.stored = recent.map(|(_, index, place, _)| (*index, *place));
 
         let (chunk, rest) = attempt.unsealed.split_at(attempt.unsealed.len().min(MESSAGES_PER_COMMIT_MAX));
         attempt.unsealed = rest;

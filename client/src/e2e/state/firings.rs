@@ -14,7 +14,7 @@ use crate::e2e::Refusal;
 use crate::e2e::messages::reading::Opened;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::transport::platform::Platform;
-use crate::{Error, Received};
+use crate::{Error, Position, Received};
 
 /// The maximum number of schedule occurrences that a reader remembers to detect replays. They take about 6 MiB.
 const REMEMBERED_FIRINGS_MAX: usize = 65_536;
@@ -25,27 +25,19 @@ const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
 /// the Unix epoch.
 type Occurrence = ([u8; 16], u64);
 
-/// The place at which a schedule's message was stored: its sequence, and the cluster's history number, which each
-/// restore changes.
-#[derive(Clone, Copy)]
-struct StoredAt {
-    history: u64,
-    sequence: u64,
-}
-
-/// The occurrences of schedules that a reader has seen, with their sequences, in order to detect replays.
+/// The occurrences of schedules that a reader has seen, with their positions, in order to detect replays.
 #[derive(Default)]
 pub(in crate::e2e) struct SeenFirings {
-    stored_at: BTreeMap<Occurrence, StoredAt>,
+    stored_at: BTreeMap<Occurrence, Position>,
     occurrences_oldest_first: VecDeque<Occurrence>,
 }
 
 impl SeenFirings {
     /// Remembers where a schedule's occurrence was stored. Returns whether it was seen before at another sequence, with
     /// no restore of the cluster in between.
-    fn is_replay(&mut self, occurrence: Occurrence, place: StoredAt) -> bool {
+    fn is_replay(&mut self, occurrence: Occurrence, place: Position) -> bool {
         if let Some(first) = self.stored_at.get_mut(&occurrence) {
-            if first.history != place.history {
+            if !first.is_in_history(place.history) {
                 *first = place;
             }
             return first.sequence != place.sequence;
@@ -165,14 +157,25 @@ impl<P: Platform> Sealer<P> {
             Err(refusal) => return Ok(Err(refusal)),
         };
 
+        let feature_level = self.client.core.known_feature_level();
+        let place_in = |state: &SealerState| Position::of(message, state.rosters[&room].history(), feature_level);
         let is_replay = |state: &mut SealerState| {
-            let place = StoredAt { history: state.rosters[&room].history(), sequence: message.sequence.0 };
+            let place = place_in(state);
             state.seen_firings.is_replay(occurrence, place)
         };
         // A restore that has lost a firing makes it fire again, and the roster tells of that restore.
         if is_replay(state) {
             self.read_roster(state, room).await?;
         }
-        Ok(if is_replay(state) { Err(Refusal::Replay) } else { Ok(author.body) })
+        if is_replay(state) {
+            // A rollback of all disks does the same, and only the position of the first firing tells of it.
+            let first = state.seen_firings.stored_at[&occurrence];
+            if first.time_ms().is_none() || self.client.cut_before(first).await?.is_none() {
+                return Ok(Err(Refusal::Replay));
+            }
+            let place = place_in(state);
+            state.seen_firings.stored_at.insert(occurrence, place);
+        }
+        Ok(Ok(author.body))
     }
 }

@@ -20,7 +20,7 @@ const PAGE_BYTES_MAX: usize = 4 << 20;
 /// The start and the direction of a page.
 ///
 /// A read from a position fails with `ROOM_CLOSED` if the position belongs to another room, and with a
-/// [cut](Error::cut) if a restore has lost entries before it.
+/// [cut](Error::cut) if a restore or a rollback has lost entries before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PageStart {
@@ -102,23 +102,71 @@ impl PageQuery {
 /// `next`.
 pub(crate) struct StoredPage {
     pub room: v1::Room,
+    /// The start, with the plain history.
     pub first: Position,
     pub next: Sequence,
     pub items: VecDeque<Item>,
     pub at_end: bool,
     messages: u64,
     bytes: usize,
+    /// The sequence and the time of the room's newest entry, if the node has read up to it.
+    head: Option<(Sequence, u64)>,
+    /// The position at which the caller has asked the page to begin.
+    requested: Option<Position>,
 }
 
 impl StoredPage {
     fn empty(room: v1::Room, at: Sequence) -> Result<Self, Error> {
         let first = Position::new(RoomId::from_bytes(&room.room_id).map_err(malformed_error)?, room.history, at);
-        Ok(Self { room, first, next: at, items: VecDeque::new(), at_end: false, messages: 0, bytes: 0 })
+        Ok(Self {
+            room,
+            first,
+            next: at,
+            items: VecDeque::new(),
+            at_end: false,
+            messages: 0,
+            bytes: 0,
+            head: None,
+            requested: None,
+        })
+    }
+
+    /// Returns the position of the page's first sequence. If a message has that sequence, it is that message's
+    /// position.
+    pub fn first_position(&self) -> Position {
+        match self.time_of(self.first.sequence) {
+            Some(time_ms) => self.first.dated(time_ms, self.room.feature_level),
+            None => self.boundary_at(self.first.sequence),
+        }
+    }
+
+    /// Returns the position at which the next page begins.
+    pub fn end_position(&self) -> Position {
+        self.boundary_at(self.next)
+    }
+
+    /// Returns the position of the boundary before `sequence`. It stays plain unless the time of an adjacent entry is
+    /// known, because the time of an older one would look like a loss once retention has deleted that entry.
+    fn boundary_at(&self, sequence: Sequence) -> Position {
+        let boundary = self.first.at(sequence);
+        let requested = || self.requested.filter(|position| position.sequence == sequence)?.time_ms();
+        let time_ms = self.time_of(boundary.previous().sequence).or_else(requested);
+        boundary.dated(time_ms.unwrap_or(0), self.room.feature_level)
+    }
+
+    /// Returns the time of the entry at `sequence`, if that is the page's first or last item or the room's head.
+    fn time_of(&self, sequence: Sequence) -> Option<u64> {
+        let outer = self.items.front().into_iter().chain(self.items.back()).filter_map(|item| match item {
+            Item::Message(message) => Some((message.sequence, message.time_ms)),
+            Item::Roster(change) => Some((change.sequence, change.time_ms)),
+            Item::CaughtUp => None,
+        });
+        outer.chain(self.head).find_map(|(at, time_ms)| (at == sequence).then_some(time_ms))
     }
 
     /// Decodes a node's answer, and checks that it holds the requested room and range. Fails with `CORRUPT` otherwise.
     fn decode(wanted: &RoomKey, query: PageQuery, response: v1::FetchRangeResponse) -> Result<Self, Error> {
-        let v1::PageExtent { room, first_sequence, next_sequence, messages, at_end } =
+        let v1::PageExtent { room, first_sequence, next_sequence, messages, at_end, head_time_ms } =
             response.page.unwrap_or_default();
         let mut page = Self::empty(room.unwrap_or_default(), Sequence(first_sequence))?;
         let room_id = page.first.room_id;
@@ -153,7 +201,8 @@ impl StoredPage {
             }
         }
         let messages = if query.count_only { messages } else { page.messages };
-        Ok(Self { next: Sequence(next_sequence), at_end, messages, ..page })
+        let head = (head_time_ms > 0).then_some((Sequence(next_sequence.saturating_sub(1)), head_time_ms));
+        Ok(Self { next: Sequence(next_sequence), at_end, messages, head, requested: query.start.position(), ..page })
     }
 
     fn push(&mut self, item: Item) {
@@ -175,6 +224,7 @@ impl StoredPage {
             std::mem::swap(&mut self.items, &mut further.items);
         } else {
             self.next = further.next;
+            self.head = further.head;
         }
         self.items.append(&mut further.items);
         self.messages = self.messages.saturating_add(further.messages);
@@ -235,13 +285,14 @@ impl<P: Platform> Client<P> {
         let mut page = self.scan(room, query).await?;
         while !page.at_end && !page.is_full(query) {
             let start = match query.start.is_backward() {
-                true => PageStart::Before(page.first.into()),
-                false => PageStart::FromPosition(page.first.at(page.next)),
+                true => PageStart::Before(page.first_position().into()),
+                false => PageStart::FromPosition(page.end_position()),
             };
             match self.scan(room, PageQuery { start, count: query.count - page.messages, ..query }).await {
                 Ok(further) if further.first.history == page.first.history => page.merge_next_page(further, query),
                 Err(error) if error.code != ErrorCode::OutOfRange => return Err(error),
-                // Retention or a restore has come between the calls. The caller's next page reports any gap.
+                // Retention, a restore or a rollback has come between the calls. The caller's next page reports any
+                // gap.
                 _ if page.messages > 0 && !query.count_only => break,
                 _ => page = self.scan(room, query).await?,
             }

@@ -8,9 +8,9 @@
 //! Messages of ephemeral rooms are delivered live or never, and reach the subscriber reliably only after
 //! [`Item::CaughtUp`]. A change of node may miss some, but delivers none twice (`seen.rs`).
 //!
-//! **Restores.** The next node is also told the cluster's history in which the positions were read. If a restore has
-//! lost entries that were delivered, the subscription returns an error with the [cut](Error::cut), and goes on from
-//! there.
+//! **Restores.** The next node is also told the cluster's history in which the positions were read, and the time
+//! of each room's last entry. If a restore or a rollback of all disks has lost entries that were delivered, the
+//! subscription returns an error with the [cut](Error::cut), and goes on from there.
 //!
 //! **Until the end.** Before subscribing, the client asks the cluster for the head of each room. The subscription ends
 //! when a node has delivered everything that it knows *and* each room has reached that head, so neither a lagging node
@@ -32,7 +32,7 @@ use std::time::Duration;
 use tonic::Streaming;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::DECODE_BYTES_MAX;
-use unibus_proto::position::Sequence;
+use unibus_proto::position::{DatedHistory, Sequence};
 use unibus_proto::request::Selector;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::message_service_client::MessageServiceClient;
@@ -154,8 +154,8 @@ impl<P: Platform> Client<P> {
         after: Option<Position>,
     ) -> Result<Subscription<P>, Error> {
         let mut track = PositionTracker::new(start, &options.resume);
-        if let Some(Position { room_id, history, sequence }) = after {
-            track.continue_after(room_id, filter.as_str(), history, sequence);
+        if let Some(position) = after {
+            track.continue_after(position, filter.as_str());
         }
         self.open_subscription(filter, track, options, None).await
     }
@@ -284,7 +284,7 @@ impl<P: Platform> Subscription<P> {
     /// each restore, or `None` until a node has responded. Save it with the positions, and pass it to
     /// [`Client::find_cut`](crate::Client::find_cut) before you resume.
     pub fn history(&self) -> Option<u64> {
-        self.track.history
+        self.track.history.filter(|history| DatedHistory::from_number(*history).is_none())
     }
 
     /// The address of the node that serves the subscription; `None` between connections.

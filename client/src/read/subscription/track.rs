@@ -2,22 +2,23 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use unibus_machine::mutants;
-use unibus_proto::delivery::{entry_at, sequence_of};
+use unibus_proto::delivery::{entry_at, sequence_of, time_ms_of};
 use unibus_proto::id::RoomId;
-use unibus_proto::position::Sequence;
+use unibus_proto::position::{Sequence, is_same_history};
 use unibus_proto::request::Selector;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::{CaughtUp, DeliveryBatch, Position, Restore, RoomPosition, SubscribeRequest};
+use unibus_proto::v1::{self, CaughtUp, DeliveryBatch, Restore, RoomPosition, SubscribeRequest};
 
 use super::Start;
 use super::entry::{EntryRun, malformed_error};
 use super::seen::RecentMessages;
 use crate::message::received::Item;
-use crate::{Error, ErrorCode};
+use crate::{Error, ErrorCode, Position};
 
 /// Received items that were not taken yet, in order.
 pub(super) type ItemQueue = VecDeque<QueuedItem>;
@@ -28,7 +29,7 @@ pub(super) enum QueuedItem {
     Run(EntryRun),
     /// The marker that all stored messages have been delivered, and live ones follow.
     CaughtUp,
-    /// The error that reports that a restore has lost entries that were received earlier.
+    /// The error that reports that a restore or a rollback has lost entries that were received earlier.
     Cut(Error),
 }
 
@@ -36,11 +37,15 @@ pub(super) enum QueuedItem {
 pub(super) struct PositionTracker {
     start: Start,
     next: BTreeMap<RoomId, u64>,
+    /// The time of the entry before each room's next sequence, by which a node notices a rollback of all disks. 0 means
+    /// that the time is unknown.
+    last_time_ms: BTreeMap<RoomId, u64>,
     /// The rooms whose start is only tentative, because they have delivered nothing yet. If retention deletes such a
     /// start, the room is read from its earliest remaining entry instead.
     rooms_with_tentative_start: BTreeSet<RoomId>,
     /// Identifies the last restore of the cluster before the positions were read. It is 0 if there was none, and `None`
-    /// until a node has responded.
+    /// until a node has responded. The dated history of a saved position stays here until a node has named the plain
+    /// one.
     pub history: Option<u64>,
     /// The lowest sequence that the subscription has read, keyed by room and by the number that identifies a restore of
     /// the cluster. It is kept because a later restore may lose everything that was stored since that restore.
@@ -60,6 +65,7 @@ impl PositionTracker {
         Self {
             start,
             next,
+            last_time_ms: BTreeMap::new(),
             rooms_with_tentative_start: BTreeSet::new(),
             history: None,
             restored_from: BTreeMap::new(),
@@ -71,10 +77,12 @@ impl PositionTracker {
         }
     }
 
-    /// Sets a room's position to just after an entry. `history` identifies the cluster's last restore before the entry
-    /// was read, and the first node to respond reports whether a later restore has lost the entry.
-    pub fn continue_after(&mut self, room: RoomId, subject: &str, history: u64, sequence: Sequence) {
+    /// Continues a room just after the entry at `position`. The first node to respond reports whether that entry is
+    /// lost.
+    pub fn continue_after(&mut self, position: Position, subject: &str) {
+        let Position { room_id: room, history, sequence } = position;
         self.next.insert(room, sequence.0.saturating_add(1));
+        self.last_time_ms.insert(room, position.time_ms().unwrap_or(0));
         self.subjects.insert(room, subject.into());
         self.history = Some(history);
         // A position does not say where its reader began.
@@ -121,8 +129,11 @@ impl PositionTracker {
     /// Builds the request that continues the subscription at the current positions.
     pub fn request(&self, filter: &SubjectFilter, until_end: bool) -> SubscribeRequest {
         let resume = self.next.iter();
-        let position =
-            |(room, &next_sequence): (&RoomId, &u64)| RoomPosition { room_id: room.to_bytes(), next_sequence };
+        let position = |(room, &next_sequence): (&RoomId, &u64)| RoomPosition {
+            room_id: room.to_bytes(),
+            next_sequence,
+            time_ms: self.last_time_ms.get(room).copied().unwrap_or(0),
+        };
         SubscribeRequest {
             filter: filter.as_str().into(),
             // After the end of history, a room without a position is newer than the subscription.
@@ -136,7 +147,7 @@ impl PositionTracker {
             restored_from: self
                 .restored_from
                 .iter()
-                .map(|(&(room, history), &sequence)| Position { room_id: room.to_bytes(), history, sequence })
+                .map(|(&(room, history), &sequence)| v1::Position { room_id: room.to_bytes(), history, sequence })
                 .collect(),
         }
     }
@@ -147,16 +158,19 @@ impl PositionTracker {
         self.history.get_or_insert(0);
     }
 
-    /// Moves each room's position back to the first sequence that a restore has lost, and queues an error for each such
-    /// room. Returns whether the subscription had begun reading before that restore.
+    /// Moves each room's position back to the first sequence that a restore or a rollback has lost, and queues an error
+    /// for each such room. Returns whether the subscription had begun reading before that event.
     pub fn accept_restore(&mut self, restore: Restore, queue: &mut ItemQueue) -> Result<bool, Error> {
-        if self.history.replace(restore.history).is_none_or(|known| known == restore.history) {
+        // A rollback keeps the history, so only its cuts show it.
+        let is_unchanged = |known| is_same_history(known, restore.history) && restore.cuts.is_empty();
+        if self.history.replace(restore.history).is_none_or(is_unchanged) {
             return Ok(false);
         }
-        for RoomPosition { room_id, next_sequence: cut } in restore.cuts {
+        for RoomPosition { room_id, next_sequence: cut, .. } in restore.cuts {
             let room = RoomId::from_bytes(&room_id).map_err(malformed_error)?;
             let Some(next) = self.next.get_mut(&room).filter(|next| cut < **next) else { continue };
             let last = std::mem::replace(next, cut) - 1;
+            self.last_time_ms.remove(&room);
             let name = self.subjects.get(&room).map_or_else(|| room.to_string(), ToString::to_string);
             let message = format!(
                 "room {name}: the cluster was restored, and has lost the entries from sequence {cut} on, of which this \
@@ -167,6 +181,7 @@ impl PositionTracker {
         for room_id in restore.missing_room_ids {
             let room = RoomId::from_bytes(&room_id).map_err(malformed_error)?;
             self.restored_from.retain(|(of, _), _| *of != room);
+            self.last_time_ms.remove(&room);
             let Some((_, subject)) = self.next.remove(&room).zip(self.subjects.get(&room)) else { continue };
             let message = format!(
                 "room {subject}: the cluster was restored, and no longer has this room, or you may no longer read it; a \
@@ -220,8 +235,11 @@ impl PositionTracker {
             match first.cmp(&expected) {
                 Ordering::Less => at = end_of_first,
                 Ordering::Equal => {
-                    let (end, next) = skip_consecutive(&chunk, end_of_first, first.saturating_add(1))?;
+                    let (last, next) = skip_consecutive(&chunk, at..end_of_first, first.saturating_add(1))?;
+                    let entry = entry_at(&chunk, last.start).map_err(malformed_error)?;
+                    self.last_time_ms.insert(room, time_ms_of(&chunk[entry]).map_err(malformed_error)?);
                     self.next.insert(room, next);
+                    let end = last.end;
                     self.note_read(room, first);
                     let (subject, chunk) = (subject.clone(), chunk.clone());
                     let run = EntryRun { room, subject, chunk, byte_range: at..end, next: first, ephemeral: false };
@@ -265,7 +283,11 @@ impl PositionTracker {
     pub fn note_caught_up(&mut self, caught_up: CaughtUp, queue: &mut ItemQueue) -> Result<(), Error> {
         for position in caught_up.positions {
             let room = RoomId::from_bytes(&position.room_id).map_err(malformed_error)?;
-            self.next.entry(room).or_insert(position.next_sequence);
+            if *self.next.entry(room).or_insert(position.next_sequence) == position.next_sequence
+                && position.time_ms > 0
+            {
+                self.last_time_ms.insert(room, position.time_ms);
+            }
         }
         if !self.caught_up {
             self.caught_up = true;
@@ -339,23 +361,64 @@ fn peek_entry(chunk: &[u8], at: usize) -> Result<(u64, usize), Error> {
     Ok((sequence_of(&chunk[entry]).map_err(malformed_error)?, end))
 }
 
-/// Skips the entries from the byte offset `at` on whose sequences count up from `next`. Returns the offset after them,
-/// and the sequence that would follow.
-fn skip_consecutive(chunk: &[u8], mut at: usize, mut next: u64) -> Result<(usize, u64), Error> {
-    while at < chunk.len() {
-        let (sequence, end) = peek_entry(chunk, at)?;
+/// Skips the entries behind the one in the byte range `last` whose sequences count up from `next`. Returns the byte
+/// range of the last of them, and the sequence that would follow.
+fn skip_consecutive(chunk: &[u8], mut last: Range<usize>, mut next: u64) -> Result<(Range<usize>, u64), Error> {
+    while last.end < chunk.len() {
+        let (sequence, end) = peek_entry(chunk, last.end)?;
         if sequence != next {
             break;
         }
-        at = end;
+        last = last.end..end;
         next = next.saturating_add(1);
     }
-    Ok((at, next))
+    Ok((last, next))
 }
 
 #[cfg(test)]
 mod tests {
+    use unibus_proto::feature::ROLLBACKS_LEVEL;
+
     use super::*;
+
+    /// Returns the history with which a subscription to one room would resume, and the sequence and time in that room.
+    fn resumption(track: &PositionTracker) -> (Option<u64>, u64, u64) {
+        let request = track.request(&">".parse().expect("a filter"), false);
+        (request.history, request.resume[0].next_sequence, request.resume[0].time_ms)
+    }
+
+    #[test]
+    fn a_cut_is_reported_although_a_rollback_keeps_the_history() {
+        let room = RoomId([1; 16]);
+        let at = |next_sequence, time_ms| vec![RoomPosition { room_id: room.to_bytes(), next_sequence, time_ms }];
+        let mut track = PositionTracker::new(Start::Latest, &BTreeMap::new());
+        track.note_response();
+        assert_eq!(track.note_caught_up(CaughtUp { positions: at(3, 20) }, &mut ItemQueue::new()), Ok(()));
+        assert_eq!(resumption(&track), (Some(0), 3, 20));
+        let entries = [3, 4, 5].map(|sequence| v1::Delivery { sequence, time_ms: 10 * sequence, entry: None });
+        assert_eq!(track.accept(DeliveryBatch::of(room.to_bytes(), "a", &entries), &mut ItemQueue::new()), Ok(()));
+        assert_eq!(resumption(&track), (Some(0), 6, 50));
+
+        let mut queue = ItemQueue::new();
+        assert_eq!(track.accept_restore(Restore { cuts: at(4, 0), ..Restore::default() }, &mut queue), Ok(true));
+
+        assert_eq!(track.take(&mut queue).and_then(|item| item.err()?.cut()), Some(Sequence(4)));
+        assert_eq!(resumption(&track), (Some(0), 4, 0));
+    }
+
+    #[test]
+    fn the_plain_history_of_a_saved_position_is_no_news() {
+        let saved = Position::new(RoomId([1; 16]), 100, Sequence(7)).dated(500, ROLLBACKS_LEVEL);
+        let mut track = PositionTracker::new(Start::Earliest, &BTreeMap::new());
+        track.continue_after(saved, "a");
+        assert_eq!(resumption(&track), (Some(saved.history), 8, 500));
+
+        let mut queue = ItemQueue::new();
+        assert_eq!(track.accept_restore(Restore { history: 100, ..Restore::default() }, &mut queue), Ok(false));
+
+        assert!(queue.is_empty());
+        assert_eq!(resumption(&track), (Some(100), 8, 500));
+    }
 
     #[test]
     fn a_restore_moves_positions_only_back_and_says_so() {
@@ -364,7 +427,7 @@ mod tests {
             PositionTracker::new(Start::Latest, &[behind, ahead, lost].map(|room| (room, Sequence(9))).into());
         let mut queue = ItemQueue::new();
         track.note_response();
-        let cut = |room: RoomId, next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence };
+        let cut = |room: RoomId, next_sequence| RoomPosition { room_id: room.to_bytes(), next_sequence, time_ms: 0 };
         let cuts = vec![cut(behind, 12), cut(ahead, 4)];
 
         let restore = Restore { history: 100, cuts, missing_room_ids: vec![lost.to_bytes()] };
@@ -382,7 +445,7 @@ mod tests {
         let mut track = PositionTracker::new(Start::Latest, &BTreeMap::new());
         for (history, sequence) in [(0, 3), (100, 4), (100, 5)] {
             track.history = Some(history);
-            let delivery = unibus_proto::v1::Delivery { sequence, ..Default::default() };
+            let delivery = v1::Delivery { sequence, ..Default::default() };
             assert_eq!(
                 track.accept(DeliveryBatch::of(room.to_bytes(), "a", &[delivery]), &mut ItemQueue::new()),
                 Ok(())
@@ -390,7 +453,7 @@ mod tests {
         }
 
         let request = track.request(&">".parse().expect("a filter"), false);
-        assert_eq!(request.restored_from, [Position { room_id: room.to_bytes(), history: 100, sequence: 4 }]);
+        assert_eq!(request.restored_from, [v1::Position { room_id: room.to_bytes(), history: 100, sequence: 4 }]);
     }
 
     #[test]

@@ -86,8 +86,11 @@ impl Feed {
             }
             if !self.caught_up {
                 self.caught_up = true;
-                let position =
-                    |(id, &next_sequence): (&RoomId, &u64)| v1::RoomPosition { room_id: id.to_bytes(), next_sequence };
+                let position = |(id, &next_sequence): (&RoomId, &u64)| v1::RoomPosition {
+                    room_id: id.to_bytes(),
+                    next_sequence,
+                    time_ms: 0,
+                };
                 return Some(Ok(Item::CaughtUp(v1::CaughtUp { positions: self.next.iter().map(position).collect() })));
             }
             if self.until_end {

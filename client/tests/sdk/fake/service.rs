@@ -124,6 +124,7 @@ impl v1::auth_service_server::AuthService for Server {
         Ok(Response::new(v1::SignInResponse {
             token: Some(v1::Token { claims: Some(signed) }),
             topology: Default::default(),
+            feature_level: 0,
         }))
     }
 

@@ -1,0 +1,30 @@
+package history
+
+import (
+	"testing"
+
+	"unibus/internal/feature"
+)
+
+// The numbers are those of the test in proto/src/position.rs.
+const restore, timeMs = 1_800_000_000_123, 1_800_000_500_000
+
+func TestDatedHistoriesAgreeWithRust(t *testing.T) {
+	for plain, expected := range map[uint64]uint64{0: 6_198_047_011_104, restore: 551_555_814_388_000} {
+		dated := Dated(plain, timeMs, feature.Rollbacks)
+		if dated != expected || TimeMs(dated) != timeMs {
+			t.Errorf("history %d: found %d with the time %d, expected %d", plain, dated, TimeMs(dated), expected)
+		}
+		if !IsSame(dated, plain) || !IsSame(dated, dated+1) || IsSame(plain+1, dated) || IsSame(plain, plain+1) {
+			t.Errorf("history %d is not told from others", plain)
+		}
+	}
+}
+
+func TestAHistoryStaysPlainWithoutATimeOrTheLevel(t *testing.T) {
+	for _, found := range []uint64{Dated(restore, 0, feature.Rollbacks), Dated(restore, timeMs, feature.Rollbacks-1)} {
+		if found != restore || TimeMs(found) != 0 {
+			t.Errorf("found %d with the time %d, expected %d", found, TimeMs(found), uint64(restore))
+		}
+	}
+}
