@@ -21,7 +21,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use unibus_client::{ConsumerUpdate, ErrorCode, Job, JobError, Received, Start, WorkerEvent};
+use unibus_client::{ConsumerUpdate, ErrorCode, Job, JobError, PageStart, Received, Start, WorkerEvent};
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -528,7 +528,8 @@ impl Forwarder {
         Ok(room)
     }
 
-    /// Recreates a consumer that was removed or lost in a restore, at the position that the forward had reached.
+    /// Recreates a consumer that was removed, or lost in a restore or a rollback, at the position that the forward had
+    /// reached.
     async fn recreate_consumer(&self, name: &ConsumerName, settings: ConsumerSettings) -> Result<()> {
         let Some(position) = *self.position.lock() else { return Ok(()) };
         let bus = &self.gate.bus;
@@ -538,13 +539,23 @@ impl Forwarder {
         };
         let id = RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(error.to_string()))?;
         let start = match room.history == position.history {
-            true if id == position.room => Start::Sequence(position.sequence.max(Sequence(room.floor))),
-            true => Start::Earliest,
-            false => Start::TimeMs(position.time_ms),
+            true if id != position.room => Start::Earliest,
+            true if position.sequence.0 <= room.head + 1 && !self.has_newer_message_before(position).await? => {
+                Start::Sequence(position.sequence.max(Sequence(room.floor)))
+            }
+            _ => Start::TimeMs(position.time_ms),
         };
         let (consumer, _) = bus.change_consumer(id, name.as_str(), settings, Some(start), false).await?;
         self.log(format!("its consumer was gone, and is created again at {}/{}", room.subject, consumer.acked_to));
         Ok(())
+    }
+
+    /// Returns whether the message before a position was stored after it, because a rollback of all disks has reused
+    /// the sequences.
+    async fn has_newer_message_before(&self, position: Position) -> Result<bool> {
+        let start = PageStart::Before(position.sequence.0.into());
+        let before = self.gate.bus.client().nearest_message(position.room, start).await?;
+        Ok(before.is_some_and(|message| message.time_ms > position.time_ms))
     }
 
     /// Records that all messages before `sequence` have been posted.

@@ -135,7 +135,7 @@ pub async fn read_messages(State(gate): State<Arc<Gate>>, Path(room): Path<Strin
         (.., Some(StartAt::Earliest) | None) => page_start_at(0.into()),
     };
     if wants_events {
-        let from = match validate_stream_start(&gate, &room, start).await {
+        let from = match validate_stream_start(&gate, &room, start, ids).await {
             Err(RefusedStart { problem, restart: Some(restart) }) if resumed.is_some() => {
                 return Ok(
                     (EVENT_STREAM_HEADERS, error_event(&problem, Some(ids.id_to_resume_at(restart)))).into_response()
@@ -201,8 +201,15 @@ fn parse_last_event_id(headers: &HeaderMap) -> Result<Option<MessageRef>, Proble
 
 /// Validates `start` with the nodes, and returns the position at which the event stream begins. `None` means new
 /// messages only.
-async fn validate_stream_start(gate: &Gate, room: &Room, start: PageStart) -> Result<Option<Position>, RefusedStart> {
-    if start == PageStart::From(Start::Latest) {
+async fn validate_stream_start(
+    gate: &Gate,
+    room: &Room,
+    start: PageStart,
+    ids: EventIdFormat,
+) -> Result<Option<Position>, RefusedStart> {
+    // The stream's first id reveals a rollback only if the position comes from the nodes.
+    let needs_position = room.is_stored && ids == EventIdFormat::Position;
+    if start == PageStart::From(Start::Latest) && !needs_position {
         return Ok(None);
     }
     match (room.page(start, 0).await, start.unchecked()) {
@@ -252,15 +259,15 @@ async fn read_page(
 ) -> Result<Page, Problem> {
     let stored = match room.is_stored {
         true => room.page(start, limit).await,
-        false => Ok(Page { entries: Vec::new(), next: room.position(0) }),
+        false => Ok(Page { entries: Vec::new(), next: room.position(0), history: room.known_history() }),
     };
-    let from = match stored {
+    let empty = match stored {
         Ok(page) if !page.entries.is_empty() || wait.is_zero() => return Ok(page),
-        Ok(page) => page.next,
+        Ok(page) => page,
         Err(error) => return Err(explain_refused_start(gate, room, start, error).await.problem),
     };
 
-    let mut follower = room.follow(Some(from), matches!(start, PageStart::FromKept(_))).await?;
+    let mut follower = room.follow(Some(empty.next), matches!(start, PageStart::FromKept(_))).await?;
     let mut entries = tokio::select! {
         entries = follower.next() => entries?,
         () = tokio::time::sleep(wait) => Vec::new(),
@@ -268,7 +275,8 @@ async fn read_page(
     };
     entries.truncate(limit);
     let next = entries.last().and_then(|entry| entry.position).map_or(follower.position(), Position::next);
-    Ok(Page { entries, next })
+    // After a restore during the wait, the caller's next request gets these entries together with their history.
+    Ok(if !room.is_stored || next.is_in_history(empty.history) { Page { entries, next, ..empty } } else { empty })
 }
 
 /// Renders a page of messages as the JSON body of a response.
@@ -283,7 +291,8 @@ fn render_page(room: &Room, page: &Page) -> Vec<u8> {
         text.extend_from_slice(if at > 0 { b"," } else { b"" });
         text.extend_from_slice(entry.json());
     }
-    let Position { room_id, history, sequence, .. } = page.next;
+    let Position { room_id, sequence, .. } = page.next;
+    let history = page.history;
     let (position, next) = match room.is_stored {
         true => (format!("\"{}\"", page.next), sequence.to_string()),
         false => ("null".into(), "null".into()),

@@ -2,14 +2,16 @@
 //!
 //! Consumers belong to the gate's user: every token that may read the room shares them, except those of forwards.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, LeasedJob, Message, MessageRef};
+use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, LeasedJob, Message, MessageRef, Position};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, DELAY_MS_MAX, UNACKED_MAX};
 use unibus_proto::subject::Subject;
@@ -32,6 +34,8 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 const ASK_WAIT_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum body size, in bytes, of a request that reports the outcomes of fetched jobs.
 const SETTLE_BODY_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of positions of one settle request that the nodes are asked about at a time.
+const POSITION_CHECKS_AT_ONCE: usize = 16;
 
 /// Returns the room's cached handle for fetching and settling the jobs of the consumer `name`, and creates it if
 /// needed.
@@ -185,11 +189,25 @@ impl TryFrom<Value> for JobRef {
 }
 
 impl JobRef {
-    /// Returns the [`timeline_id`] in the job's position, which identifies the room and the cluster's latest restore
-    /// when the job was fetched. `None` if the job is named by a plain sequence number.
-    fn timeline(&self) -> Option<String> {
-        let MessageRef::Position(position) = self.0 else { return None };
-        Some(format!("{}-{}", position.room_id, position.history))
+    /// Returns the job's position, or `None` if the job is named by a plain sequence number.
+    fn position(&self) -> Option<Position> {
+        if let MessageRef::Position(position) = self.0 { Some(position) } else { None }
+    }
+}
+
+/// Returns whether a rollback of all disks has lost the job at any of `positions`, which are of the room's current
+/// history.
+async fn has_lost_job(room: &Room, positions: &[Position]) -> Result<bool, unibus_client::Error> {
+    // Jobs that were stored at the same time share a dated history, and the last of them is lost first.
+    let mut last_by_history = BTreeMap::<u64, Position>::new();
+    for position in positions.iter().filter(|position| position.history != room.known_history()) {
+        let last = last_by_history.entry(position.history).or_insert(*position);
+        last.sequence = last.sequence.max(position.sequence);
+    }
+    let checks: Vec<_> = last_by_history.into_values().map(|position| room.bus.check_kept(position).boxed()).collect();
+    match stream::iter(checks).buffer_unordered(POSITION_CHECKS_AT_ONCE).try_collect::<()>().await {
+        Err(error) if error.code == ErrorCode::OutOfRange => Ok(true),
+        checked => checked.map(|()| false),
     }
 }
 
@@ -246,19 +264,23 @@ pub async fn settle_jobs(
     let mut room = gate.rooms.get(&room).await?;
     let step = format!("settle messages of {name} of {}", room.subject);
     let named = done.iter().chain(&retry).chain(&dead);
-    let fetched_in: Vec<String> = named.filter_map(JobRef::timeline).chain(fetched_in).collect();
-    let is_stale = |room: &Room| fetched_in.iter().any(|fetched_in| *fetched_in != timeline_id(room));
+    let positions: Vec<Position> = named.filter_map(JobRef::position).collect();
+    let is_stale = |room: &Room| {
+        let is_current =
+            |position: &Position| position.room_id == room.id && position.is_in_history(room.known_history());
+        !positions.iter().all(is_current) || fetched_in.as_ref().is_some_and(|timeline| *timeline != timeline_id(room))
+    };
     if is_stale(&room) {
         // Another gate may have seen the change first.
         room = gate.rooms.get_fresh(&room.subject).await?;
-        if is_stale(&room) {
-            let message = format!(
-                "{step}: the room was created again, or the cluster was restored, since these messages were fetched, so \
-                 their sequences may name other messages; nothing was changed"
-            );
-            let problem = Problem::new(StatusCode::GONE, ErrorCode::RoomClosed, message);
-            return Err(problem.remedy("drop these results, and fetch again"));
-        }
+    }
+    if is_stale(&room) || has_lost_job(&room, &positions).await.during(&step)? {
+        let message = format!(
+            "{step}: the room was created again, or the cluster was restored, since these messages were fetched, so \
+             their sequences may name other messages; nothing was changed"
+        );
+        let problem = Problem::new(StatusCode::GONE, ErrorCode::RoomClosed, message);
+        return Err(problem.remedy("drop these results, and fetch again"));
     }
     let jobs = cached_consumer_handle(&room, name)?;
     for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, retried)] {

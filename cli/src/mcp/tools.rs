@@ -416,7 +416,7 @@ impl Tools {
             let messages = page.messages.iter().map(|Opened { message, refusal, .. }| {
                 let offset = offset.filter(|_| from.map(MessageRef::sequence) == Some(message.sequence)).unwrap_or(0);
                 let mut value = render_message(message, *refusal, offset as usize);
-                value["position"] = page.first.at(message.sequence).to_string().into();
+                value["position"] = page.position_of(message).to_string().into();
                 value
             });
             let at = if from.is_some() { shown.len() } else { 0 };

@@ -1,4 +1,4 @@
-//! Positions keep their meaning when a restore or a new room uses their sequences again.
+//! Positions keep their meaning when a restore, a rollback of all disks or a new room uses their sequences again.
 
 use std::fs;
 
@@ -11,8 +11,11 @@ use crate::dev::{Dev, SHARDS, until};
 use crate::node::Node;
 
 fn last_position(dev: &Dev, room: &str) -> String {
-    let printed = dev.ok(&format!("unibusctl sub {room} --last 1 --until-end --json"));
-    serde_json::from_str::<Value>(&printed).unwrap()["position"].as_str().unwrap().to_owned()
+    position_of(&dev.ok(&format!("unibusctl sub {room} --last 1 --until-end --json")))
+}
+
+fn position_of(printed: &str) -> String {
+    serde_json::from_str::<Value>(printed).unwrap()["position"].as_str().unwrap().to_owned()
 }
 
 /// Replaces the cluster with one from a backup. `dev` numbers its profiles, from 2 on.
@@ -84,7 +87,8 @@ fn a_lost_position_skips_nothing_and_gets_no_reply() {
     }
 
     // The refused reply has not used its id. A kept message is the same in both histories.
-    let reread = format!("{}1", last_position(&dev, "log").strip_suffix('4').unwrap());
+    let reread = position_of(&dev.ok("unibusctl sub log --from 1 --count 1 --json"));
+    assert_ne!(reread, kept);
     for position in [kept, reread] {
         let reply = format!("unibusctl pub log answer --id answer-2 --header unibus-reply-to:{position}");
         let said = dev.fails(&reply, &[0]);
@@ -92,6 +96,47 @@ fn a_lost_position_skips_nothing_and_gets_no_reply() {
     }
     assert_eq!(dev.read("log"), "kept1\n2\n3\nanswer");
     assert!(dev.ok("unibusctl sub log --last 1 --until-end --json").contains(r#""value":"1""#));
+}
+
+/// Stops all nodes, runs a script, and starts the nodes again.
+fn restart(dev: Dev, script: &str) -> Dev {
+    let home = dev.stop();
+    home.ok(script);
+    Dev::start_in(home, "dev")
+}
+
+#[test]
+fn a_position_reveals_a_rollback_of_all_disks_but_no_restart() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create log && unibusctl pub log kept");
+    let kept = last_position(&dev, "log");
+    let dev = restart(dev, "cp -a dev copy");
+    dev.ok("seq 3 | unibusctl pub log --lines");
+    let lost = last_position(&dev, "log");
+    let page: Value = serde_json::from_str(&gate_get(&dev, "/rooms/log")).unwrap();
+    assert_eq!((&page["messages"][0]["position"], &page["history"]), (&json!(kept), &json!(0)));
+    assert_eq!(page["messages"][3]["position"], lost);
+
+    let dev = restart(dev, "true");
+    dev.ok("unibusctl pub log later");
+    let said = dev.fails(&format!("unibusctl sub log --after {lost} --until-end --lines > got"), &[0]);
+    assert!(!said.contains("warning"), "{said}");
+    assert_eq!(dev.ok("cat got"), "later\n");
+
+    let dev = restart(dev, "rm -r dev && mv copy dev");
+    dev.ok("seq 11 15 | unibusctl pub log --lines");
+
+    for (position, cuts) in [(&kept, 0), (&lost, 1)] {
+        let said = dev.fails(&format!("unibusctl sub log --after {position} --until-end --lines > got"), &[0]);
+        assert_eq!(said.matches("has lost the entries from sequence 2 on").count(), cuts, "{said}");
+        assert_eq!(dev.ok("cat got"), "11\n12\n13\n14\n15\n");
+    }
+    let next_page = gate_get(&dev, &format!("/rooms/log?from={}", page["next_position"].as_str().unwrap()));
+    assert!(next_page.contains("continue with from=2&history=0"), "{next_page}");
+    for command in ["room erase log --yes ", "pub log late --header unibus-reply-to:"] {
+        assert!(dev.fails(&format!("unibusctl {command}{lost}"), &[1]).contains("OUT_OF_RANGE"), "{command}");
+    }
+    dev.ok(&format!("unibusctl pub log answer --header unibus-reply-to:{kept}"));
 }
 
 #[test]

@@ -83,6 +83,8 @@ pub struct Page {
     pub entries: Vec<Arc<Entry>>,
     /// The start of the next page.
     pub next: Position,
+    /// The id of the cluster's latest restore when the page was read.
+    pub history: u64,
 }
 
 impl Rooms {
@@ -202,14 +204,14 @@ impl Room {
         let mut entries = Vec::with_capacity(page.messages.len());
         let mut bytes = 0;
         for Opened { message, refusal, .. } in &page.messages {
-            let position = page.first.at(message.sequence);
+            let position = page.position_of(message);
             if bytes >= PAGE_BYTES_MAX {
-                return Ok(Page { entries, next: position });
+                return Ok(Page { entries, next: position, history: page.history() });
             }
             let entry = Entry::new(message.sequence.0, Some(position), message, *refusal);
             bytes += entry.size();
             entries.push(Arc::new(entry));
         }
-        Ok(Page { entries, next: page.end() })
+        Ok(Page { entries, next: page.end(), history: page.history() })
     }
 }

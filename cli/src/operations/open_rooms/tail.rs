@@ -219,7 +219,7 @@ impl Follower {
                     return Ok(entries);
                 }
                 BufferLookup::Behind(_) if self.room.is_stored => {
-                    let Page { entries, next } = self.read_stored_page().await?;
+                    let Page { entries, next, .. } = self.read_stored_page().await?;
                     if next.sequence <= self.next.sequence {
                         // The subscription has not learnt of a restore yet.
                         tokio::time::sleep(RETRY_PAUSE).await;
@@ -254,7 +254,7 @@ impl Follower {
         read.map_err(|error| Failure::of_code(ErrorCode::Internal, format!("read {}: {error}", self.room.subject)))?
     }
 
-    /// Returns the position to which this reader must go back, if a restore of the cluster has lost entries that it has
+    /// Returns the position to which this reader must go back, if a restore or a rollback has lost entries that it has
     /// already read.
     pub fn cut(&self) -> Option<Position> {
         let cut = Sequence(lock_message_buffer(&self.tail.ring).cut?);
