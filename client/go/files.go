@@ -41,7 +41,7 @@ type File struct {
 	// Sequence identifies the file in its room.
 	Sequence uint64
 	// Duplicate is true if [Room.PutFile] has found its [ID] in the room. Sequence is then that of the earlier message,
-	// whose content may differ, and Name and Size are empty.
+	// and Name and Size are empty. [Verdict] compares the two.
 	Duplicate bool
 }
 
@@ -126,15 +126,13 @@ func (r *Room) putFile(
 	if err != nil {
 		return File{}, err
 	}
-	contentHash := sha256.New()
-	hasDigest := o.id != nil && !r.Encrypted()
-	if hasDigest {
-		if hasDigest, err = r.hasLevel(ctx, feature.BatchIDs); err != nil {
+	sum := sha256.New()
+	if o.id != nil {
+		// This updates the level, on which the file's digest depends.
+		if _, err := r.hasLevel(ctx, feature.BatchIDs); err != nil {
 			return File{}, err
 		}
-	}
-	if hasDigest {
-		content = io.TeeReader(content, contentHash)
+		content = io.TeeReader(content, sum)
 	}
 
 	parts, err := r.beginUpload(ctx, blob, size)
@@ -157,8 +155,8 @@ func (r *Room) putFile(
 			return File{}, err
 		}
 	}
-	if hasDigest {
-		o.id.Digest = fileDigest(name, o.headers, contentHash.Sum(nil))
+	if o.id != nil {
+		o.fileHash = new(hashFile(name, o.headers, sum.Sum(nil)))
 	}
 	r.bus.counters.published.Add(1)
 	ack, err := r.send(ctx, signed.Encode(blob), o)

@@ -36,6 +36,9 @@ type publishOptions struct {
 	replyTo     *v1.Position
 	upload      *v1.Upload
 	traceparent string
+	verdict     *Comparison
+	// fileHash stands for the content of a file with an id.
+	fileHash *contentHash
 }
 
 // protocolHeaders describe one particular message, and would make readers misread any other.
@@ -86,7 +89,7 @@ type Ack struct {
 	// Sequence is 0 in an ephemeral room.
 	Sequence uint64
 	Time     time.Time
-	// Duplicate is true if the room already had a message with this [ID].
+	// Duplicate is true if the room already had a message with this [ID]. [Verdict] compares the two.
 	Duplicate bool
 }
 
@@ -95,6 +98,9 @@ type Ack struct {
 type Pending struct {
 	message *publish.Message
 	unseen  *unseen
+	// judgement is nil for a message without an id.
+	judgement *judgement
+	verdict   *Comparison
 	// The lock of unseen guards these.
 	isSeen    bool
 	isCounted bool
@@ -116,7 +122,28 @@ func (p *Pending) Wait(ctx context.Context) (Ack, error) {
 	if m.Err != nil {
 		return Ack{}, m.Err
 	}
+	if content := p.awaitVerdict(ctx); p.verdict != nil {
+		*p.verdict = content
+	}
 	return Ack{m.Sequence, time.UnixMilli(int64(m.TimeMs)), m.IsDuplicate}, nil
+}
+
+// awaitVerdict waits for the verdict on an answered message. A context that ends first leaves the message unchecked.
+func (p *Pending) awaitVerdict(ctx context.Context) Comparison {
+	j := p.judgement
+	if j == nil {
+		return ""
+	}
+	select {
+	case <-j.done:
+	case <-ctx.Done():
+	}
+	select {
+	case <-j.done:
+		return j.content
+	default:
+		return ContentUnknown
+	}
 }
 
 // Publish stores a message. Concurrent calls share requests. A message whose context ends may still be stored.
@@ -157,13 +184,20 @@ func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, onResu
 	if err := r.check(ctx, body, o); err != nil {
 		return nil, err
 	}
-	m := &publish.Message{Headers: o.headers, Body: bytes.Clone(body), ID: o.id, TTL: o.ttl, ReplyTo: o.replyTo}
+	m := &publish.Message{Headers: o.headers, Body: bytes.Clone(body), TTL: o.ttl, ReplyTo: o.replyTo}
 	m.Traceparent = o.traceparent
 	m.Upload = o.upload
-	p := &Pending{message: m, unseen: &r.bus.unseen}
+	p := &Pending{message: m, unseen: &r.bus.unseen, verdict: o.verdict}
+	if o.id != nil {
+		p.judgement = r.newJudgement(body, o)
+		m.ID = p.judgement.id
+	}
 	m.OnResult = func(sequence uint64, err error) {
 		if err != nil {
 			p.unseen.fail(p, err)
+		} else if p.judgement != nil {
+			p.judgement.sequence = sequence
+			r.judgeAnswer(p.judgement, m.IsDuplicate)
 		}
 		onResult(sequence, err)
 	}

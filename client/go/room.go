@@ -24,6 +24,7 @@ type Room struct {
 	info       *v1.Room
 	protection e2e.Protection
 	publisher  *publish.Publisher
+	judge      judge
 	state      atomic.Pointer[State]
 	chain      atomic.Pointer[chain]
 	// level is the cluster's feature level when it was last looked up.

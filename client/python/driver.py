@@ -237,7 +237,7 @@ class Driver:
         ack = await room.publish(
             b64decode(request["body"]), id=request.get("message_id"), headers=request.get("headers")
         )
-        return {"sequence": ack.sequence, "duplicate": ack.duplicate}
+        return asdict(ack)
 
     async def do_reply(self, request: Fields) -> Fields:
         job = self.questions[request["to"]]

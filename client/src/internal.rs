@@ -2,6 +2,7 @@
 //! may change or remove them.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,11 +12,15 @@ use unibus_proto::warning::Warning;
 
 use crate::e2e::AckFuture;
 pub use crate::error::doubt::allows_unknown_outcome;
+pub use crate::publish::checking::CheckedFuture;
+pub use crate::publish::verdict::RepeatKey;
+use crate::publish::verdict::VerdictWarnings;
 use crate::transport::retries;
 use crate::transport::warnings::Warnings;
 pub use crate::work::claims::Claim;
 use crate::{
-    Client, Error, ErrorCode, Importer, Job, JobError, Message, Platform, PurgeBefore, Reply, Unibus, Worker, WorkerEnd,
+    Client, EarlierMessages, Error, ErrorCode, Importer, Job, JobError, Message, MessageId, Platform, PurgeBefore,
+    Reply, RoomPublisher, Unibus, Worker, WorkerEnd,
 };
 
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
@@ -31,6 +36,24 @@ pub fn last_code(error: &Error) -> ErrorCode {
 /// Calls `listener` for each later warning of `client` that no result or event carries. It must not call the client.
 pub fn on_warning<P: Platform>(client: &Client<P>, listener: impl Fn(Warning) + Send + 'static) {
     client.core.shared::<Warnings>().listen(listener);
+}
+
+/// Stops the warnings of `client` about skipped and repeated messages, because the caller reports their verdicts.
+pub fn mute_verdict_warnings<P: Platform>(client: &Client<P>) {
+    client.core.shared::<VerdictWarnings>().is_muted.store(true, Ordering::Relaxed);
+}
+
+/// Like [`RoomPublisher::submit_with_ids`], and also returns the verdict on each message.
+pub async fn submit_checked<P: Platform>(
+    publisher: &RoomPublisher<P>,
+    messages: Vec<(MessageId, Message)>,
+) -> Result<Vec<CheckedFuture>, Error> {
+    publisher.submit_checked(messages).await
+}
+
+/// Fails with `ID_REUSED` if the room is encrypted and the message that `earlier` has compared last differs.
+pub fn check_last_skipped<P: Platform>(earlier: &EarlierMessages<P>) -> Result<(), Error> {
+    earlier.check_last()
 }
 
 /// Like [`Unibus::request`], but sends nothing to a room for which `check` returns an error.

@@ -77,9 +77,10 @@ warnings! {
     }
 
     Operation {
-        /// A message was dropped, because its id was already used for different content.
+        /// A message was dropped, because its id or its producer's name was already used for different content.
         DuplicateDiffers = "DUPLICATE_DIFFERS";
-        /// A message was dropped as a repetition, and its content could not be compared with the first one.
+        /// A message was dropped as a repetition, and its content could not be compared with the first one. Or it was
+        /// stored and may be a repetition, because its room has forgotten ids early.
         DuplicateUnchecked = "DUPLICATE_UNCHECKED";
         /// An object exists already, and keeps a role, state or setting other than the requested one.
         KeptExisting = "KEPT_EXISTING";

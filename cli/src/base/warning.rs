@@ -1,7 +1,6 @@
 //! The forms in which a [`Warning`] reaches a program, and the refusal that `--strict` makes of it.
 
 use serde_json::{Value, json};
-use unibus_client::Comparison;
 use unibus_proto::warning::Topic;
 pub use unibus_proto::warning::{Warning, WarningCode};
 
@@ -39,19 +38,4 @@ pub fn attach(answer: &mut Value, field: &str, warnings: &[Warning]) {
     };
     append(field, warnings.iter().map(|warning| warning.message.as_str()).collect());
     append("warning_codes", warnings.iter().map(|warning| warning.code.as_str()).collect());
-}
-
-/// Returns the warning that the message described by `what` was dropped because its id had been used before. Returns
-/// `None` if `content` shows that both messages are equal.
-pub fn of_duplicate(what: &str, content: Comparison) -> Option<Warning> {
-    let (code, finding, remedy) = match content {
-        Comparison::Same => return None,
-        Comparison::Different => (WarningCode::DuplicateDiffers, "different content", "publish it with another --id"),
-        _ => (
-            WarningCode::DuplicateUnchecked,
-            "content that this device cannot compare",
-            "if it differs, publish it with another --id",
-        ),
-    };
-    Some(code.with(format!("{what} was dropped, because its id was already used for {finding}; {remedy}")))
 }

@@ -296,8 +296,8 @@ pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryReque
         )
     };
     let (status, scheduled) = call.write_if_preconditions_hold(fence, put).await?;
-    let value = match scheduled.written.duplicate {
-        Some(content) => json!({ "duplicate": true, "content": content.as_str() }),
+    let value = match scheduled.written.content {
+        Some(content) => json!({ "duplicate": scheduled.written.duplicate.is_some(), "content": content.as_str() }),
         None => json!({}),
     };
     Ok(call.put_response("schedule", status, scheduled.written.revision, scheduled.with_times(value)))

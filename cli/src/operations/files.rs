@@ -1,13 +1,13 @@
 //! Stores a file in a room.
 
 use tokio::io::{AsyncRead, AsyncReadExt};
+use unibus_client::internal::RepeatKey;
 use unibus_client::{Comparison, RoomPublisher, Unibus};
 use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::bytes;
 use crate::base::parse::{MessagePlace, is_plain_file_name};
-use crate::base::warning;
 use crate::operations::Summary;
 use crate::session::During;
 
@@ -31,9 +31,10 @@ pub struct StoredFile {
     pub place: MessagePlace,
     pub name: String,
     pub size: u64,
-    /// `Some` if the room already had a file with the same id. The value says whether the two files are equal, and
-    /// `place` is then the address of the earlier file.
-    pub duplicate: Option<Comparison>,
+    /// True if the room already had a file with the same id. `place` is then the address of the earlier file.
+    pub is_duplicate: bool,
+    /// The SDK's verdict on a file with an id.
+    pub content: Option<Comparison>,
 }
 
 /// Refuses a name under which readers could not save the file.
@@ -72,23 +73,27 @@ pub async fn put(
     }
     let stored = Box::pin(writer.finish()).await.during(step)?;
     let place = MessagePlace { subject: subject.clone(), sequence: stored.sequence.0.into() };
-    Ok(StoredFile { place, name: name.into(), size: stored.size, duplicate: stored.duplicate })
+    Ok(StoredFile {
+        place,
+        name: name.into(),
+        size: stored.size,
+        is_duplicate: stored.duplicate.is_some(),
+        content: stored.content,
+    })
 }
 
 impl StoredFile {
     /// Summarises the upload for the user.
     pub fn summary(&self) -> Summary {
-        let Self { place, name, size, duplicate } = self;
-        let summary = Summary::line(place.to_string());
-        match *duplicate {
-            Some(content) => {
-                let summary = summary.hint(format!("stored: nothing new, known already as {place}"));
-                warning::of_duplicate("the file", content).into_iter().fold(summary, Summary::warn)
-            }
-            None => summary.hint(format!(
+        let Self { place, name, size, is_duplicate, content } = self;
+        let hint = match is_duplicate {
+            true => format!("stored: nothing new, known already as {place}"),
+            false => format!(
                 "stored the file {name} ({}), fsynced on a majority of the nodes\nnext: unibusctl blob get {place}",
                 bytes(*size)
-            )),
-        }
+            ),
+        };
+        let warning = content.and_then(|content| RepeatKey::Id.warning("the file", *is_duplicate, content));
+        warning.into_iter().fold(Summary::line(place.to_string()).hint(hint), Summary::warn)
     }
 }

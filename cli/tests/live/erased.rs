@@ -25,7 +25,7 @@ fn a_repeated_run_warns_if_it_cannot_compare_its_input() {
     node.ok("room create team.secrets");
     let publish = || node.shell("seq 2 | u pub team.secrets --lines --producer import");
     publish();
-    assert!(!publish().err.contains("cannot check"));
+    assert!(!publish().err.contains("warning"));
     let shorter = node.shell("seq 1 | u pub team.secrets --lines --producer import 2>&1").out;
     assert!(shorter.contains("nothing new, 1 known already"), "{shorter}");
 
@@ -33,5 +33,5 @@ fn a_repeated_run_warns_if_it_cannot_compare_its_input() {
 
     let said = publish();
     assert_eq!(said.code, Some(0), "{}", said.err);
-    assert!(said.err.contains("cannot check that the input is the same"), "{}", said.err);
+    assert!(said.err.contains("[DUPLICATE_UNCHECKED] line 1 was dropped"), "{}", said.err);
 }

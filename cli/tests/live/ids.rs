@@ -47,6 +47,24 @@ fn another_body_under_a_used_id_is_reported_in_encrypted_rooms() {
 }
 
 #[test]
+fn every_line_that_a_named_producer_skips_gets_a_verdict() {
+    let node = start();
+    // In a plaintext room, the nodes compare only the last 1,024 lines.
+    for (room, lines, unread) in [("plain", 1_100, 76), ("ring", 300, 300), ("letters", 3, 3)] {
+        let repeat = |input: &str| {
+            let report = json(&node, &format!("pub {room} --lines --producer nightly < <(seq {lines} {input})"));
+            ["stored", "different", "not_compared"].map(|field| report[field].as_u64().unwrap())
+        };
+        assert_eq!(repeat(""), [lines, 0, 0], "{room}");
+        assert_eq!(repeat(""), [0, 0, 0], "{room}");
+        assert_eq!(repeat("| sed 2s/2/x/"), [0, 1, 0], "{room}");
+
+        node.ok(&format!("room purge {room} --before latest --yes"));
+        assert_eq!(repeat(""), [0, 0, unread], "{room}");
+    }
+}
+
+#[test]
 fn a_batch_that_two_publishers_send_at_once_is_stored_once() {
     let node = start();
     let lines = |last: &'static str| -> Vec<Message> {
@@ -69,6 +87,7 @@ fn a_batch_that_two_publishers_send_at_once_is_stored_once() {
                 let compared =
                     two.compare(&[("b".into(), lines("600\n"), ack), ("b".into(), lines("other"), ack)]).await;
                 assert_eq!(compared.unwrap(), [Comparison::Same, Comparison::Different]);
+                assert_eq!(two.send_checked("b", lines("other")).await.unwrap().content, Some(Comparison::Different));
             }
         });
         node.ok(&format!("sub {room} --from earliest --until-end --raw | cmp - <(seq 600)"));

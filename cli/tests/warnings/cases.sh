@@ -216,6 +216,17 @@ shared_duplicates() {
   q room create "$room.secret" --forward-secret
   q pub "$room.secret" one --id 1 --in 1h
   warns DUPLICATE_UNCHECKED 'u pub $room.secret two --id 1 --in 1h'
+  q pub "$room" one --producer nightly
+  q room purge "$room" --before latest
+  warns DUPLICATE_UNCHECKED 'u pub $room two --producer nightly'
+
+  start_gates
+  modes=answer
+  for request in "POST /rooms/$room" "PUT /rooms/$room/files/a" "PUT /rooms/$room/schedules/a?in=1h"; do
+    key="Idempotency-Key: ${request//[^a-z]/}"
+    warns DUPLICATE_DIFFERS 'gate "${request% *}" "${request#* }" -H "$key" -d two' \
+      'strict=0 gate "${request% *}" "${request#* }" -H "$key" -d one'
+  done
 }
 
 shared_consumers() {

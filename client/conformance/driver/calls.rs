@@ -17,8 +17,8 @@ use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::state::StateError;
 use unibus_client::testing::{self, TestCluster};
 use unibus_client::{
-    Credentials, Error, ErrorCode, Item, Job, JobError, Message, Received, RoomPublisher, Stats, Unibus, WorkerEvent,
-    in_trace,
+    Comparison, Credentials, Error, ErrorCode, Item, Job, JobError, Message, Received, RoomPublisher, Stats, Unibus,
+    WorkerEvent, in_trace,
 };
 
 use crate::consumers::{self, describe_job};
@@ -128,17 +128,16 @@ impl Driver {
                 let message = message(headers, body.0);
                 let publisher = self.publisher(&room).await?;
                 let send = async {
-                    match message_id {
-                        Some(id) if is_encrypted(publisher.room()) => {
-                            publisher.send_with_id(id, message.traced()).await
-                        }
-                        Some(id) => publisher.send_with_id(id, message).await,
-                        None => publisher.send(message.traced()).await,
-                    }
+                    let Some(id) = message_id else {
+                        return publisher.send(message.traced()).await.map(|ack| (ack, None));
+                    };
+                    let message = if is_encrypted(publisher.room()) { message.traced() } else { message };
+                    publisher.send_checked(id, vec![message]).await.map(|sent| (sent.acks[0], sent.content))
                 };
                 let sent = in_trace(&traceparent.unwrap_or_default(), Box::pin(send)).await;
-                let ack = sent.inspect_err(|error| self.discard_publisher(&room, error))?;
-                json!({ "sequence": ack.sequence.0, "duplicate": ack.duplicate })
+                let (ack, content) = sent.inspect_err(|error| self.discard_publisher(&room, error))?;
+                let content = content.map(Comparison::as_str);
+                json!({ "sequence": ack.sequence.0, "duplicate": ack.duplicate, "content": content })
             }
             Call::Reply { to, body } => {
                 let bus = bus?;
@@ -189,7 +188,12 @@ impl Driver {
                 }
                 writer.write(&tokio::fs::read(path).await.map_err(invalid)?).await?;
                 let file = writer.finish().await.inspect_err(|error| self.discard_publisher(&room, error))?;
-                json!({ "sequence": file.sequence.0, "size": file.size, "duplicate": file.duplicate.is_some() })
+                json!({
+                    "sequence": file.sequence.0,
+                    "size": file.size,
+                    "duplicate": file.duplicate.is_some(),
+                    "content": file.content.map(Comparison::as_str),
+                })
             }
             Call::GetFile { room, sequence, path } => get_file(&bus?, &room, sequence, Path::new(&path)).await?,
             Call::Cancel { .. } | Call::Work(_) | Call::Serve { .. } | Call::State(_) => {

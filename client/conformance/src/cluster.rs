@@ -109,8 +109,24 @@ impl Cluster {
     async fn create_profile(&self, user: &User) -> Checked {
         let name = &user.name;
         fs::create_dir(&user.home)?;
-        fs::copy(self.dir.join("dev/n1/client-ca.crt"), user.home.join("ca.crt"))?;
         self.ctl(user, &format!("identity new {name} --out .")).await?;
+        self.add_profile(user).await
+    }
+
+    /// Adds a device to a person, and returns the same user with that device's home directory.
+    pub async fn add_device(&self, person: &User) -> Checked<User> {
+        let name = &person.name;
+        let user = User { home: self.dir.join(format!("{name}-laptop")), ..person.clone() };
+        fs::create_dir(&user.home)?;
+        self.ctl(person, &format!("device add --out ../{name}-laptop/{name}.identity")).await?;
+        self.add_profile(&user).await?;
+        self.ctl(&user, "whoami").await?;
+        Ok(user)
+    }
+
+    async fn add_profile(&self, user: &User) -> Checked {
+        let name = &user.name;
+        fs::copy(self.dir.join("dev/n1/client-ca.crt"), user.home.join("ca.crt"))?;
         let nodes: String = self.nodes().iter().map(|node| format!(" --node {}", node.client)).collect();
         self.ctl(user, &format!("profile add {name} --identity {name}.identity --ca ca.crt{nodes}")).await.map(drop)
     }

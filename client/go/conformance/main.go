@@ -259,8 +259,9 @@ func (d *driver) inRoom(ctx context.Context, room *unibus.Room, q request) (obje
 	case "remove_member":
 		return object{}, room.RemoveMember(ctx, q.User)
 	case "publish":
-		ack, err := room.Publish(ctx, q.Body, publishOptions(q)...)
-		return object{"sequence": ack.Sequence, "duplicate": ack.Duplicate}, err
+		var content unibus.Comparison
+		ack, err := room.Publish(ctx, q.Body, append(publishOptions(q), unibus.Verdict(&content))...)
+		return withVerdict(object{"sequence": ack.Sequence, "duplicate": ack.Duplicate}, content), err
 	case "publish_many":
 		begun := time.Now()
 		err := publishMany(ctx, room, q)
@@ -283,13 +284,21 @@ func (d *driver) inRoom(ctx context.Context, room *unibus.Room, q request) (obje
 			return nil, err
 		}
 		defer content.Close()
-		file, err := room.PutFile(ctx, q.Name, content, publishOptions(q)...)
-		return object{"sequence": file.Sequence, "size": file.Size, "duplicate": file.Duplicate}, err
+		var verdict unibus.Comparison
+		file, err := room.PutFile(ctx, q.Name, content, append(publishOptions(q), unibus.Verdict(&verdict))...)
+		return withVerdict(object{"sequence": file.Sequence, "size": file.Size, "duplicate": file.Duplicate}, verdict), err
 	case "get_file":
 		file, err := download(ctx, room, q)
 		return object{"name": file.Name, "size": file.Size}, err
 	}
 	return d.inState(ctx, room, q)
+}
+
+func withVerdict(result object, content unibus.Comparison) object {
+	if content != "" {
+		result["content"] = content
+	}
+	return result
 }
 
 func publishOptions(q request) (options []unibus.PublishOption) {

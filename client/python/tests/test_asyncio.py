@@ -25,6 +25,7 @@ async def test_a_message_is_read_as_it_was_published_and_stored_once_per_id(room
         [answer] = [message async for message in found.messages(start=first.sequence + 1, until_end=True)]
 
     assert (first.duplicate, again) == (False, unibus.Ack(first.sequence, True))
+    assert (first.content, again.content) == (None, "same")
     assert (message.subject, message.user, message.body.decode()) == (room.subject, "admin", "grüße")
     assert abs(datetime.now(timezone.utc) - message.time) < timedelta(minutes=5)
     assert answer.headers == {"unibus-thread": "t", "unibus-reply-to": str(first.sequence)}

@@ -39,6 +39,9 @@ pub struct StoredFile {
     /// Set if the room already knew the file's [id](Unibus::begin_file_with_id). It says how the two files compare, and
     /// `sequence` is then that of the first file.
     pub duplicate: Option<Comparison>,
+    /// The verdict on a file with an id. It equals `duplicate`, and is also `Unknown` if the file was stored in a room
+    /// that may have forgotten its id early.
+    pub content: Option<Comparison>,
 }
 
 /// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish). An upload during which the
@@ -431,7 +434,11 @@ impl<P: Platform> FileWriter<'_, P> {
                     let first = publisher.find_sequence_by_id(&id).await;
                     first.map_err(Error::after_partial_effect)?.unwrap_or(Sequence(0))
                 }
-                stored => return stored,
+                stored => {
+                    let stored = stored?;
+                    let content = publisher.conclude("a file", stored.sequence.0, false, None);
+                    return Ok(StoredFile { content, ..stored });
+                }
             },
         };
 
@@ -447,7 +454,8 @@ impl<P: Platform> FileWriter<'_, P> {
             // Untracked parts that were sent may have pushed out older messages.
             return Err(if first.is_some() || is_tracked { error } else { error.after_partial_effect() });
         }
-        Ok(StoredFile { sequence, size, duplicate: Some(comparison) })
+        let content = publisher.conclude("a file", sequence.0, true, Some(comparison));
+        Ok(StoredFile { sequence, size, duplicate: content, content })
     }
 
     /// Waits until all parts are stored, and publishes the message that names the file. If `id` was used before,
@@ -476,7 +484,7 @@ impl<P: Platform> FileWriter<'_, P> {
             require_parts_retained(&blob, floor)?;
         }
         let duplicate = (has_id && ack.duplicate).then_some(Comparison::Unknown);
-        Ok(StoredFile { sequence: ack.sequence, size: blob.size, duplicate })
+        Ok(StoredFile { sequence: ack.sequence, size: blob.size, duplicate, content: duplicate })
     }
 
     /// Waits until all parts are stored, and returns the message that names the file instead of publishing it. The

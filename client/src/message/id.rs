@@ -83,7 +83,8 @@ impl From<String> for MessageId {
     }
 }
 
-/// The result of comparing a duplicate with what was first published under its id.
+/// The verdict on a repeated message: the result of comparing it with what was first published under its id, or by an
+/// earlier run of its producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Comparison {
@@ -92,7 +93,8 @@ pub enum Comparison {
     /// The content differs, so the room has discarded new content as a duplicate.
     Different,
     /// It is unknown whether the content is the same: the nodes cannot compare the two messages, and the client cannot
-    /// either, because the first one is deleted or unreadable.
+    /// either, because the first one is deleted or unreadable. A message that was stored has this verdict too if its
+    /// room has forgotten ids early, so that it may be a repetition.
     Unknown,
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -56,6 +57,8 @@ pub(super) struct Producer {
     /// The latest refusal because a room or disk is full. The task clears it once a message is answered, and the
     /// `Publisher` reads it.
     pub no_space_error: Arc<Mutex<Option<Error>>>,
+    /// The time for which the room remembers every message id. The task updates it from the nodes' answers.
+    pub ids_reach_ms: Arc<AtomicU64>,
 }
 
 pub(super) struct PublishTask<P: Platform> {
@@ -387,6 +390,9 @@ impl<P: Platform> PublishTask<P> {
         let (first, now) = (self.window.first_number(), self.core.platform.now());
         self.record_attempt();
         self.last_activity_at = now;
+        if response.ids_reach_ms > 0 {
+            self.producer.ids_reach_ms.store(response.ids_reach_ms, Ordering::Relaxed);
+        }
         let verdict = self.window.apply_response(tag, response, now);
         if self.window.first_number() > first {
             self.deadline = Deadline::new(now + self.timeout);

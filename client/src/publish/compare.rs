@@ -31,6 +31,7 @@ impl<P: Platform> Client<P> {
 impl<P: Platform> RoomPublisher<P> {
     /// Finds out whether duplicates have the same content as what was first published under their ids. Each element of
     /// `duplicates` has the id, the message or the messages of the batch, and the acknowledgement of the first of them.
+    /// [`send_checked`](Self::send_checked) publishes and compares in one call.
     ///
     /// This takes one round trip for every 256 duplicates. It also reads the stored messages if another device has
     /// published them, or if the room is forward-secret. A plaintext room refuses different content under a known id,
@@ -123,8 +124,9 @@ fn listed_sequences(found: &FoundId, count: usize) -> Vec<u64> {
 }
 
 /// Reads messages of a publisher's room by sequence. It reads ahead, because most requested sequences are consecutive.
-pub(crate) struct StoredMessages<'a, P: Platform> {
-    publisher: &'a RoomPublisher<P>,
+pub(crate) struct StoredMessages<P: Platform> {
+    client: Client<P>,
+    room: Box<v1::Room>,
     sealer: Option<Sealer<P>>,
     page_size: u32,
     /// The range of room sequences that was read into the cache `page`.
@@ -132,11 +134,12 @@ pub(crate) struct StoredMessages<'a, P: Platform> {
     page: Vec<Received>,
 }
 
-impl<'a, P: Platform> StoredMessages<'a, P> {
-    pub fn new(publisher: &'a RoomPublisher<P>, expected: usize) -> Self {
+impl<P: Platform> StoredMessages<P> {
+    pub fn new(publisher: &RoomPublisher<P>, expected: usize) -> Self {
         let sealer = publisher.sealer.as_ref().map(|room| room.sealer.fork());
         let page_size = expected.clamp(1, BATCH_MESSAGES_MAX) as u32;
-        Self { publisher, sealer, page_size, covered: 0..0, page: Vec::new() }
+        let room = Box::new(publisher.room().clone());
+        Self { client: publisher.client.clone(), room, sealer, page_size, covered: 0..0, page: Vec::new() }
     }
 
     /// Compares messages with the stored ones at these sequences.
@@ -155,7 +158,7 @@ impl<'a, P: Platform> StoredMessages<'a, P> {
     /// Returns the decrypted message at a sequence, or `None` if it is deleted or unreadable.
     pub async fn read(&mut self, sequence: u64) -> Result<Option<Received>, Error> {
         if !self.covered.contains(&sequence) {
-            let fetched = self.publisher.client.messages_from(self.publisher.room(), sequence, self.page_size).await;
+            let fetched = self.client.messages_from(&self.room, sequence, self.page_size).await;
             let (page, end) = match fetched {
                 Err(Error { code: ErrorCode::OutOfRange, range, .. }) => {
                     (Vec::new(), range.map_or(0, |(floor, _)| floor))

@@ -3,6 +3,7 @@
 use std::slice;
 use std::time::Duration;
 
+use futures::{FutureExt, TryFutureExt};
 use unibus_machine::line_id;
 use unibus_proto::feature::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use unibus_proto::id::ProducerId;
@@ -12,6 +13,7 @@ use unibus_proto::v1::Upload;
 
 use super::publisher::{await_all_stored, into_batch_error};
 use super::queue::Series;
+use super::verdict::CheckedAcks;
 use crate::e2e::AckFuture;
 use crate::e2e::digest::{ContentHash, hash_messages};
 use crate::message::outgoing::Outgoing;
@@ -23,7 +25,8 @@ const KEY_CONFLICT_ATTEMPTS_MAX: usize = 8;
 impl<P: Platform> RoomPublisher<P> {
     /// Like [`send`](Self::send), but a message whose [id](MessageId) the room remembers is not stored again. Its answer
     /// is then a `duplicate` with the sequence of the first message. In a plaintext room, other content under the same id
-    /// fails with `ID_REUSED`. In an encrypted room it is a duplicate too, which [`compare`](Self::compare) reveals.
+    /// fails with `ID_REUSED`. In an encrypted room it is a duplicate too, with a warning: see
+    /// [`send_checked`](Self::send_checked).
     ///
     /// Cancel safe: a cancelled call may have published the message, and repeating it stores nothing twice.
     ///
@@ -41,11 +44,11 @@ impl<P: Platform> RoomPublisher<P> {
     }
 
     async fn send_one_with_id(&self, id: MessageId, message: Message) -> Result<Ack, Error> {
-        self.submit_with_own_ids(&Series::default(), vec![(id, message)]).await?.swap_remove(0).await
+        Ok(self.send_and_judge(id, vec![message]).await?.acks[0])
     }
 
     /// Sends messages that each have an id of their own.
-    async fn submit_with_own_ids(
+    pub(super) async fn submit_with_own_ids(
         &self,
         series: &Series,
         messages: Vec<(MessageId, Message)>,
@@ -80,12 +83,39 @@ impl<P: Platform> RoomPublisher<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn send_batch(&self, id: impl Into<MessageId>, mut messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
+    pub async fn send_batch(&self, id: impl Into<MessageId>, messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
+        Ok(self.send_checked(id, messages).await?.acks)
+    }
+
+    /// Like [`send_batch`](Self::send_batch), and also returns how the content compares with what was first published
+    /// under the id. Every call with an id warns unless the id is new or the content is the same.
+    ///
+    /// Cancel safe: a cancelled call may have published messages, and repeating it stores none twice.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// let sent = publisher.send_checked("order-17", vec!["paid".into()]).await?;
+    /// assert_ne!(sent.content, Some(unibus_client::Comparison::Different));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn send_checked(&self, id: impl Into<MessageId>, messages: Vec<Message>) -> Result<CheckedAcks, Error> {
         let _running = self.begin_call(messages.len()).await;
-        let id = id.into();
+        self.send_and_judge(id.into(), messages).await
+    }
+
+    async fn send_and_judge(&self, id: MessageId, messages: Vec<Message>) -> Result<CheckedAcks, Error> {
+        let acks = Box::pin(self.send_under_id(id.clone(), messages.clone())).await?;
+        let content = self.judge(id, messages, &acks).await;
+        Ok(CheckedAcks { acks, content })
+    }
+
+    /// Sends a message or a batch under one id, and waits for the nodes' answers.
+    async fn send_under_id(&self, id: MessageId, mut messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
         let size = messages.len();
         if size == 1 {
-            return Ok(vec![self.send_one_with_id(id, messages.remove(0)).await?]);
+            let mut answers = self.submit_with_own_ids(&Series::default(), vec![(id, messages.remove(0))]).await?;
+            return Ok(vec![answers.swap_remove(0).await?]);
         }
         id.check()?;
         messages.iter().try_for_each(Message::check)?;
@@ -165,9 +195,8 @@ impl<P: Platform> RoomPublisher<P> {
     /// # }
     /// ```
     pub async fn submit_with_ids(&self, messages: Vec<(MessageId, Message)>) -> Result<Vec<AckFuture>, Error> {
-        let _running = self.begin_call(messages.len()).await;
-        let answers = self.submit_with_own_ids(&self.publisher.series, messages).await?;
-        Ok(self.pending.track(self.publisher.producer_id(), answers))
+        let answers = self.submit_checked(messages).await?;
+        Ok(answers.into_iter().map(|answer| answer.map_ok(|(ack, _)| ack).boxed()).collect())
     }
 
     /// Returns whether all nodes support message ids, which they do once the upgrade from an older version is complete.
@@ -228,7 +257,13 @@ impl<P: Platform> RoomPublisher<P> {
             let name = if is_single { key.to_owned() } else { line_id(key, index) };
             let sent = match uses_ids {
                 true => self.send_one_with_id(self.id_of_key(&name), message).await,
-                false => self.send_as_producer(self.client.producer_named(&name), kept, message).await,
+                false => {
+                    let sent = self.send_as_producer(self.client.producer_named(&name), kept, message.clone()).await;
+                    if let Ok(ack) = &sent {
+                        self.judge(self.id_of_key(&name), vec![message], slice::from_ref(ack)).await;
+                    }
+                    sent
+                }
             };
             acks.push(sent.map_err(|error| if index > 0 { into_batch_error(error) } else { error })?);
         }

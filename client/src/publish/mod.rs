@@ -8,15 +8,18 @@
 //! | sealing | `sealing.rs` | In an encrypted room, encrypts in order, and again if the readers have changed. |
 //! | window | `feed.rs`, `window.rs` | Numbers the messages, and limits how many are in flight. |
 //! | stream | `actor.rs`, `stream.rs` | Sends batches to the node that leads the room's shard, and fails over. |
+//! | checking | `checking.rs` | Gives a message with an id its verdict. |
 //!
 //! When an answer is lost, a node dies or the leader changes, the same numbers are sent again in order, from the first
 //! that has no answer. The room stores each number once. In an ephemeral room, `ephemeral.rs` replaces the last stage:
 //! it sends a message once to the current subscribers, and fails it if its answer is lost.
 //!
 //! `room_publisher.rs` is what applications use, and `publisher.rs` opens the pipeline behind it. `ids.rs` and
-//! `compare.rs` handle message ids, `resume.rs` and `earlier.rs` continue an earlier run, and `signer.rs` signs.
+//! `compare.rs` handle message ids, `resume.rs` and `earlier.rs` continue an earlier run, and `repeat.rs` compares
+//! with it. `verdict.rs` warns of skipped messages, and `signer.rs` signs.
 
 mod actor;
+pub(crate) mod checking;
 pub(crate) mod compare;
 mod earlier;
 mod ephemeral;
@@ -28,9 +31,11 @@ mod lookup;
 pub(crate) mod pending;
 pub(crate) mod publisher;
 pub(crate) mod queue;
+pub(crate) mod repeat;
 pub(crate) mod resume;
 pub(crate) mod room_publisher;
 mod sealing;
 mod signer;
 pub(crate) mod stream;
+pub(crate) mod verdict;
 mod window;

@@ -1,7 +1,7 @@
 //! Opens a publisher, and hands its messages to the first stage of the [pipeline](super).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -180,6 +180,7 @@ impl<P: Platform> PublisherBuilder<P> {
         let mut point = ResumePoint { producer: producer_id, opened_ms: core.cluster_ms(), before: 0 };
         let shared = Arc::new(Mutex::new(point));
         let no_space_error = Arc::new(Mutex::new(None));
+        let ids_reach_ms = Arc::new(AtomicU64::new(room.ids_reach_ms));
         if room.policy.is_some_and(|policy| !policy.persist) {
             if has_caller_chosen_id {
                 return Err(not_resumable_error(&room));
@@ -210,6 +211,7 @@ impl<P: Platform> PublisherBuilder<P> {
                 first_number,
                 point: shared.clone(),
                 no_space_error: no_space_error.clone(),
+                ids_reach_ms: ids_reach_ms.clone(),
             };
             let actor = PublishTask::new(core, room_id, GroupId(room.shard), producer, self.timeout, inbox);
             platform.spawn_io(Box::pin(actor.run()));
@@ -221,8 +223,10 @@ impl<P: Platform> PublisherBuilder<P> {
             room,
             published_before: point.published_count(first_number) - earlier.refused,
             last_earlier_message: earlier.last,
+            last_earlier_number: (self.continues_run || !has_caller_chosen_id).then_some(first_number - 1),
             point: shared,
             no_space_error,
+            ids_reach_ms,
             timeout: self.timeout,
             window: WindowHandle::new(commands, self.ttl),
             queue: SealingQueue::default(),
@@ -256,8 +260,12 @@ pub struct Publisher {
     signer: Option<Box<Signer>>,
     point: Arc<Mutex<ResumePoint>>,
     no_space_error: Arc<Mutex<Option<Error>>>,
+    ids_reach_ms: Arc<AtomicU64>,
     published_before: u64,
     last_earlier_message: Option<Seen>,
+    /// The producer sequence number after which this publisher continues; `None` if it sends the messages of earlier
+    /// runs again.
+    pub(super) last_earlier_number: Option<u64>,
     pub(super) timeout: Duration,
     pub(super) window: WindowHandle,
     queue: SealingQueue,
@@ -301,6 +309,11 @@ impl Publisher {
     /// Returns the nodes' refusal if a full room or disk is holding the messages back.
     pub(crate) fn no_space_error(&self) -> Option<Error> {
         self.no_space_error.lock().clone()
+    }
+
+    /// Returns the time for which the room remembers every message id, by the nodes' latest answer; 0 if it is unknown.
+    pub(super) fn ids_reach_ms(&self) -> u64 {
+        self.ids_reach_ms.load(Ordering::Relaxed)
     }
 
     /// The time to live of the messages.

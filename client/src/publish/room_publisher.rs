@@ -1,22 +1,18 @@
 //! The publisher that applications use. Encrypted and plaintext rooms take the same calls.
 
-use std::slice;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use tokio::sync::RwLockReadGuard;
+use tokio::sync::{RwLockReadGuard, mpsc};
 use unibus_proto::v1;
 
-use super::compare::StoredMessages;
+use super::checking::Unchecked;
 use super::pending::PendingPublishes;
 use crate::bus::{Unibus, parse_subject};
 use crate::e2e::RoomSealer;
 use crate::e2e::digest::Digester;
 use crate::message::ack::AckFuture;
 use crate::message::outgoing::Outgoing;
-use crate::{
-    Ack, Client, Comparison, Error, ErrorCode, Message, Platform, Publisher, PublisherBuilder, ResumePoint, Seen,
-    TokioPlatform,
-};
+use crate::{Ack, Client, Error, Message, Platform, Publisher, PublisherBuilder, ResumePoint, TokioPlatform};
 
 /// Publishes to one room.
 ///
@@ -32,10 +28,12 @@ use crate::{
 /// ```
 pub struct RoomPublisher<P: Platform = TokioPlatform> {
     pub(crate) client: Client<P>,
-    pub(crate) publisher: Publisher,
+    pub(crate) publisher: Arc<Publisher>,
     /// Encrypts the messages for the room's members; `None` in a plaintext room.
     pub(super) sealer: Option<RoomSealer<P>>,
     pub(super) pending: Arc<PendingPublishes>,
+    /// The queue of the checking stage, whose task starts with the first pipelined message that has an id.
+    pub(super) checking: OnceLock<mpsc::Sender<Unchecked>>,
 }
 
 impl<P: Platform> Unibus<P> {
@@ -56,6 +54,7 @@ impl<P: Platform> Unibus<P> {
 
     /// Opens a publisher with settings, such as a name, an earlier run to continue, or a timeout. If earlier runs have
     /// published, the caller skips as many messages as [`RoomPublisher::published_before`] returns.
+    /// [`RoomPublisher::earlier_messages`] compares them with the stored ones.
     ///
     /// Cancel safe.
     ///
@@ -81,12 +80,24 @@ impl<P: Platform> Unibus<P> {
         // number.
         let goes_on = sealer.is_some() && builder.has_caller_chosen_id();
         let builder = if goes_on { builder.go_on() } else { builder };
-        let publisher = builder.open_with_sealer(sealer.clone()).await?;
-        Ok(RoomPublisher { client: self.client.clone(), publisher, sealer, pending: self.client.core.shared() })
+        let publisher = Arc::new(builder.open_with_sealer(sealer.clone()).await?);
+        let pending = self.client.core.shared();
+        Ok(RoomPublisher { client: self.client.clone(), publisher, sealer, pending, checking: OnceLock::new() })
     }
 }
 
 impl<P: Platform> RoomPublisher<P> {
+    /// Returns a handle to this publisher for the task of its checking stage, which must not keep its own queue open.
+    pub(super) fn without_checking_stage(&self) -> Self {
+        Self {
+            client: self.client.clone(),
+            publisher: self.publisher.clone(),
+            sealer: self.sealer.clone(),
+            pending: self.pending.clone(),
+            checking: OnceLock::new(),
+        }
+    }
+
     /// Returns the hasher that adds a digest of the content to this publisher's message ids, by which the nodes detect
     /// an id that is reused for other content.
     pub(crate) async fn digester(&self) -> Digester {
@@ -179,49 +190,6 @@ impl<P: Platform> RoomPublisher<P> {
     #[doc(hidden)]
     pub async fn answered(&self) -> Result<u64, Error> {
         self.client.answered(self.room(), self.publisher.producer_id()).await
-    }
-
-    /// Checks that a repeated run has the same input as the earlier one: `message` must equal that run's message number
-    /// `count`, from 1 to [`published_before`](Self::published_before).
-    ///
-    /// The nodes cannot compare the messages of an encrypted room, so this reads the stored message, and fails with
-    /// `ID_REUSED` if it differs. Returns false if there is nothing to compare with, as when the stored message is
-    /// deleted or unreadable.
-    ///
-    /// Cancel safe.
-    ///
-    /// ```no_run
-    /// # async fn tour(publisher: unibus_client::RoomPublisher, lines: Vec<String>) -> Result<(), unibus_client::Error> {
-    /// let known = lines.len().min(publisher.published_before() as usize);
-    /// if let Some(last) = lines[..known].last() {
-    ///     publisher.check_earlier(known as u64, &last.clone().into()).await?;
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[doc(hidden)]
-    pub async fn check_earlier(&self, count: u64, message: &Message) -> Result<bool, Error> {
-        let (Some(_), Some(mut later)) = (&self.sealer, self.published_before().checked_sub(count)) else {
-            return Ok(false);
-        };
-        let subject = parse_subject(&self.room().subject)?;
-        let producer = self.publisher.producer_id();
-        let is_wanted = |seen: &Seen| {
-            let is_it = seen.producer == producer && later == 0;
-            later = later.saturating_sub(u64::from(seen.producer == producer));
-            is_it
-        };
-        let Some(seen) = self.client.look_back(&subject, is_wanted).await? else { return Ok(false) };
-        let comparison = StoredMessages::new(self, 1).compare(vec![seen.sequence.0], slice::from_ref(message)).await?;
-        if comparison != Comparison::Different {
-            return Ok(comparison == Comparison::Same);
-        }
-        let why = format!(
-            "message {count} differs from the one that an earlier run of this producer stored at sequence {}; nothing \
-             was stored; use a new producer name for different input",
-            seen.sequence
-        );
-        Err(Error::new(ErrorCode::IdReused, why))
     }
 
     /// Returns whether the room is end-to-end encrypted.

@@ -18,6 +18,7 @@ use super::when::{millis_rounded_up, stable_description};
 use super::{RoomState, StateError, When};
 use crate::e2e::ValueRank;
 use crate::e2e::digest::{Digester, hash_messages};
+use crate::publish::verdict::{RepeatKey, verdict_on_new_id};
 use crate::{Comparison, Error, ErrorCode, Message, MessageId, Platform, TokioPlatform};
 
 /// A write of a key, a lock or a schedule, which is sent when it is awaited. The SDK retries it at other nodes, and it
@@ -46,6 +47,9 @@ pub struct Written {
     /// Set if the room already knew the write's [id](Write::id). Nothing has changed then, and the other fields
     /// describe the first put.
     pub duplicate: Option<Comparison>,
+    /// The verdict on a write with an id. It equals `duplicate`, and is also `Unknown` if the write was applied in a
+    /// room that may have forgotten its id early.
+    pub content: Option<Comparison>,
     /// True if the key had an expiry, which this put has removed. The SDK also raises the warning `EXPIRY_REMOVED`.
     /// Nodes report this from feature level 14 on.
     pub has_removed_expiry: bool,
@@ -286,6 +290,20 @@ impl<P: Platform> Write<P> {
 }
 
 impl<P: Platform> RoomState<P> {
+    /// Returns the verdict on a write of the entry `name` that has an id, and warns of it. `duplicate` is the nodes'
+    /// comparison if they knew the id.
+    async fn judge_write(&self, name: &str, duplicate: Option<Comparison>) -> Option<Comparison> {
+        let client = &self.inner.client;
+        let content = match duplicate {
+            Some(content) => Some(content),
+            // The write is applied even if the lookup fails.
+            None => verdict_on_new_id(client.room(self.room_id()).await.map_or(0, |room| room.ids_reach_ms)),
+        };
+        let describe = || format!("the schedule {name:?} of {}", self.subject());
+        client.warn_of_verdict(self.room_id(), RepeatKey::Id, duplicate.is_some(), content, describe);
+        content
+    }
+
     async fn send_write_request(&self, request: WriteStateRequest) -> Result<WriteStateResponse, Error> {
         let answer = self.core().write_state(&self.target(), request).await?;
         self.core().nodes().note_leader(self.inner.shard, answer.leader);
@@ -318,6 +336,7 @@ impl<P: Platform> IntoFuture for Write<P> {
             let lock = self.request.fence.as_ref().map(|fence| fence.lock.clone());
             let state = self.state.clone();
             let is_put = self.body.is_some();
+            let has_id = self.request.id.is_some();
             let answer = self.send_for_decision().await?;
             let revision = answer.revision;
             match answer.outcome() {
@@ -328,7 +347,8 @@ impl<P: Platform> IntoFuture for Write<P> {
                     if has_removed_expiry {
                         state.warn_of_removed_expiry(&name);
                     }
-                    Ok(Written { revision, due_ms, duplicate, has_removed_expiry })
+                    let content = if has_id { state.judge_write(&name, duplicate).await } else { None };
+                    Ok(Written { revision, due_ms, duplicate, content, has_removed_expiry })
                 }
                 WriteOutcome::ConditionFailed => Err(StateError::ConditionFailed { name, revision }),
                 WriteOutcome::LockLost => Err(StateError::LockLost { name: lock.unwrap_or_default() }),

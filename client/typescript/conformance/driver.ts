@@ -263,8 +263,8 @@ async function performInRoom(room: Room, request: Request, signal: AbortSignal, 
       return room.removeMember(request.user, { signal });
     case "publish": {
       const options = { id: request.message_id, headers: request.headers, signal };
-      const { sequence, duplicate } = await room.publish(Buffer.from(request.body, "base64"), options);
-      return { sequence, duplicate };
+      const { sequence, duplicate, content } = await room.publish(Buffer.from(request.body, "base64"), options);
+      return { sequence, duplicate, content };
     }
     case "publish_many":
       return publishMany(room, request, signal);

@@ -13,7 +13,7 @@ import type { Engine } from "./engine.js";
 import { invalid, UnibusError } from "./errors.js";
 import { Items } from "./items.js";
 import type { FileInfo } from "./message.js";
-import type { Destination } from "./publishing.js";
+import type { Comparison, Destination } from "./publishing.js";
 
 /** Maximum size of a piece of an upload. The library copies each piece. */
 const PIECE_BYTES = 1024 * 1024;
@@ -35,6 +35,8 @@ export interface StoredFile {
   readonly size: number;
   /** With an `id`: true if the room had it already. `sequence` then names the earlier message, and `size` is 0. */
   readonly duplicate?: boolean;
+  /** Absent if the file has no id, or a new one. */
+  readonly content?: Comparison;
 }
 
 async function* piecesOf(source: FileSource): AsyncGenerator<Uint8Array, undefined> {

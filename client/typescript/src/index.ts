@@ -13,7 +13,7 @@ export type { FileSource, PutFileOptions, StoredFile } from "./files.js";
 export { type HandlerOptions, RetryIn, type ServeOptions } from "./handlers.js";
 export type { Fence, Lock, LockOptions } from "./lock.js";
 export type { FileInfo, Job, Message, Reply } from "./message.js";
-export type { Ack, Pending, PublishOptions } from "./publishing.js";
+export type { Ack, Comparison, Pending, PublishOptions } from "./publishing.js";
 export type { AddMemberOptions, Answer, Member, RequestOptions, Role, Room } from "./room.js";
 export type { PutOptions, Resealed, ScheduleOptions, State, WriteOptions, Written } from "./state.js";
 export type { Cut, MessagesOptions, Subscription } from "./subscription.js";

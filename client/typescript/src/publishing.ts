@@ -17,12 +17,20 @@ export interface PublishOptions extends Abortable {
   ttl?: number | undefined;
 }
 
+/**
+ * The verdict on a message or file with an `id`: how it compares with the first one under that id. It is "unknown" also
+ * for a stored one whose id the room may have forgotten early. The SDK warns of "different" and "unknown".
+ */
+export type Comparison = "same" | "different" | "unknown";
+
 /** The confirmation of a publish. In a stored room, a majority of the nodes has the message on disk. */
 export interface Ack {
   readonly sequence: number;
   readonly time: Date;
   /** True if the room had a message with this id already, which `sequence` and `time` then describe. */
   readonly duplicate: boolean;
+  /** Absent if the message has no id, or a new one. */
+  readonly content?: Comparison;
 }
 
 /** An enqueued message. */
@@ -43,8 +51,9 @@ export function checkPublish(options: PublishOptions): PublishOptions {
   return known(options, "id", "headers", "ttl", "signal");
 }
 
-function toAck(stored: { sequence: number; time_ms: number; duplicate: boolean }): Ack {
-  return { sequence: stored.sequence, time: new Date(stored.time_ms), duplicate: stored.duplicate };
+function toAck(stored: { sequence: number; time_ms: number; duplicate: boolean; content?: Comparison }): Ack {
+  const ack = { sequence: stored.sequence, time: new Date(stored.time_ms), duplicate: stored.duplicate };
+  return stored.content === undefined ? ack : { ...ack, content: stored.content };
 }
 
 /** @internal Publishes to one room. */

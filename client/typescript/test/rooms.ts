@@ -39,6 +39,7 @@ check("a message keeps its bytes and headers, and is stored once per id", async 
   await room.publish(new Uint8Array());
 
   assert.deepEqual([first.duplicate, second.duplicate, second.sequence], [false, true, first.sequence]);
+  assert.deepEqual([first.content, second.content], [undefined, "same"]);
   const [message, empty, ...rest] = await stored(room);
   assert.deepEqual([message?.body, empty?.body.length, rest], [Buffer.of(0, 255, 10), 0, []]);
   assert.deepEqual([message?.user, message?.subject, message?.time], [bus.user, room.subject, first.time]);

@@ -22,7 +22,8 @@ const DELAY: Duration = Duration::from_secs(1);
 struct Answer {
     /// Empty for a delayed message.
     sequences: Vec<u64>,
-    duplicate: Option<Comparison>,
+    is_skipped: bool,
+    content: Option<Comparison>,
 }
 
 async fn send(bus: &Bus, place: Place, content: Content, all: &[Sent]) -> Result<Answer, Error> {
@@ -33,22 +34,25 @@ async fn send(bus: &Bus, place: Place, content: Content, all: &[Sent]) -> Result
         Content::Message | Content::Batch => {
             let publisher = bus.publisher(place.name()).await?;
             let messages: Vec<_> = all.iter().map(Sent::message).collect();
-            let acks = publisher.send_batch(id.as_str(), messages.clone()).await?;
-            let duplicate = match acks.iter().all(|ack| ack.duplicate) {
-                true => publisher.compare(&[(id.into(), messages, acks[0])]).await?.pop(),
-                false => None,
-            };
-            Ok(Answer { sequences: acks.iter().map(|ack| ack.sequence.0).collect(), duplicate })
+            let sent = publisher.send_checked(id.as_str(), messages.clone()).await?;
+            // A fault can make the comparison fail, which this call reports, so that the step is repeated.
+            let mut content = sent.content;
+            if content == Some(Comparison::Unknown) && sent.acks[0].duplicate {
+                content = publisher.compare(&[(id.into(), messages, sent.acks[0])]).await?.pop();
+            }
+            let sequences = sent.acks.iter().map(|ack| ack.sequence.0).collect();
+            Ok(Answer { sequences, is_skipped: sent.acks.iter().all(|ack| ack.duplicate), content })
         }
         Content::File => {
             let bytes = file_content(number, FILE_BYTES);
             let file = Box::pin(api!(bus.put_file_with_id(place.name(), &name, id, &bytes[..]))).await?;
-            Ok(Answer { sequences: vec![file.sequence.0], duplicate: file.duplicate })
+            Ok(Answer { sequences: vec![file.sequence.0], is_skipped: file.duplicate.is_some(), content: file.content })
         }
         Content::Delayed => {
             let write =
                 bus.state(place.name()).await?.schedule(all[0].sender.name(), When::after(DELAY), body_of(number));
-            Ok(Answer { sequences: Vec::new(), duplicate: write.header(NUMBER_HEADER, name).id(id).await?.duplicate })
+            let written = write.header(NUMBER_HEADER, name).id(id).await?;
+            Ok(Answer { sequences: Vec::new(), is_skipped: written.duplicate.is_some(), content: written.content })
         }
     }
 }
@@ -82,11 +86,19 @@ impl World {
             Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
         };
 
+        // A first attempt is skipped too if its answer was lost. No room of a walk has enough ids to forget any early.
+        let is_right = match answer.content {
+            None => !answer.is_skipped,
+            Some(Comparison::Same) => true,
+            Some(Comparison::Unknown) => content == Content::File || self.model.room(place).protection.encrypts(),
+            Some(_) => false,
+        };
+        ensure!(Counts, is_right, "{all:?} got the wrong verdict in {answer:?}");
+
         if earlier.is_some() {
             let mut places = all.iter().zip(&answer.sequences);
             let is_same = places.all(|(sent, sequence)| sent.sequence().is_none_or(|first| first == *sequence));
-            let is_duplicate = matches!(answer.duplicate, Some(Comparison::Same | Comparison::Unknown));
-            ensure!(Counts, is_same && is_duplicate, "the repetition of {all:?} got {answer:?}");
+            ensure!(Counts, is_same && answer.is_skipped, "the repetition of {all:?} got {answer:?}");
         } else {
             self.model.room(place).ids.insert((user, content), all.iter().map(|sent| sent.number).collect());
             for (at, sent) in all.into_iter().enumerate() {
@@ -115,8 +127,9 @@ impl World {
         let is_readable = self.model.may_read(user, place)
             && first.all(|sent| sent.sequence().is_some() && !sent.is_delayed && room.promises(user, sent));
         let is_noticed = match &answer {
-            Ok(Answer { duplicate: Some(Comparison::Unknown), .. }) => !is_readable,
-            Ok(answer) => answer.duplicate == Some(Comparison::Different),
+            Ok(Answer { is_skipped: false, .. }) => false,
+            Ok(Answer { content: Some(Comparison::Unknown), .. }) => !is_readable,
+            Ok(answer) => answer.content == Some(Comparison::Different),
             Err(error) => error.code == ErrorCode::IdReused,
         };
         ensure!(Kept, is_noticed, "other content under a used id got {answer:?}");

@@ -51,8 +51,8 @@ struct RecordedKey {
 }
 
 impl Published {
-    /// If the nodes reported the messages as duplicates, compares them with the stored originals and sets `content` to
-    /// the result. Nothing changes if `content` is already set or the comparison fails.
+    /// Asks the SDK for the verdict on duplicates that have none, because they come from the gate's database or from a
+    /// cluster without ids. Nothing changes if the comparison fails.
     async fn with_comparison(self, publisher: &RoomPublisher, key: &IdempotencyKey, messages: &[Message]) -> Self {
         if !self.first.duplicate || self.content.is_some() {
             return self;
@@ -133,7 +133,7 @@ impl Room {
             let file = Box::pin(writer.finish()).await?;
             let duplicate = file.duplicate.is_some();
             let ack = Ack { sequence: file.sequence, duplicate, time_ms: now_ms(), voters: 0, sent_to: None };
-            Ok(Published { first: ack, last: ack, content: file.duplicate })
+            Ok(Published { first: ack, last: ack, content: file.content })
         };
         let Some(key) = new_key else { return finish.await };
 
@@ -161,12 +161,19 @@ impl Room {
         loop {
             let (writer, is_new) = self.writer(ttl).await?;
             let sent = match writer.knows_ids().await {
-                Ok(true) => Box::pin(writer.send_batch(key.id(&writer), messages.clone())).await,
-                Ok(false) => Box::pin(writer.send_once(&key.name, kept, messages.clone())).await,
+                Ok(true) => {
+                    let sent = Box::pin(writer.send_checked(key.id(&writer), messages.clone())).await;
+                    sent.map(|sent| (sent.acks, sent.content))
+                }
+                Ok(false) => {
+                    Box::pin(writer.send_once(&key.name, kept, messages.clone())).await.map(|acks| (acks, None))
+                }
                 Err(error) => Err(error),
             };
             let error = match sent {
-                Ok(acks) => return Ok(Published::of(&acks).expect("there is a message")),
+                Ok((acks, content)) => {
+                    return Ok(Published { content, ..Published::of(&acks).expect("there is a message") });
+                }
                 Err(error) => error,
             };
             // A publisher that has failed sends nothing more, also if it failed with another request's message.

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use unibus_client::internal::RepeatKey;
 use unibus_client::{Ack, Comparison, Error, Message, PublisherBuilder, RoomPublisher};
 use unibus_proto::code::Outcome;
 
 use super::room::Room;
 use crate::base::exit::{Failure, Result};
+use crate::base::warning;
 use crate::session::publisher_on;
 
 /// Maximum number of publishers that a room keeps open. Beyond that, the least recently used one is closed.
@@ -41,17 +43,20 @@ impl PublisherCache {
 pub struct Published {
     pub first: Ack,
     pub last: Ack,
-    /// Whether the messages equal those that were first published with the same idempotency key. `None` if the key is
-    /// new, or no comparison was made.
+    /// The SDK's verdict on messages with an idempotency key; `None` if the key is new.
     pub content: Option<Comparison>,
 }
 
 impl Published {
-    /// Adds the field `content` to the JSON response `answer`. It says whether a duplicate equals the original message,
-    /// and is omitted if they were not compared.
+    /// Adds the verdict, if there is one, to the JSON response `answer`: the field `content`, and a warning unless the
+    /// content is the same.
     pub fn with_content(&self, mut answer: Value) -> Value {
         if let Some(content) = self.content {
             answer["content"] = content.as_str().into();
+            let is_skipped = self.first.duplicate || self.last.duplicate;
+            if let Some(found) = RepeatKey::IdempotencyKey.warning("the message", is_skipped, content) {
+                warning::attach(&mut answer, "warnings", &[found]);
+            }
         }
         answer
     }

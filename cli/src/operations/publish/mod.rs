@@ -10,15 +10,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
-use unibus_client::e2e::AckFuture;
-use unibus_client::{
-    Ack, Comparison, Message, MessageId, PublisherBuilder, ResumePoint, RoomPublisher, TokioPlatform, internal,
-};
+use unibus_client::internal::{self, CheckedFuture};
+use unibus_client::{EarlierMessages, Message, MessageId, PublisherBuilder, ResumePoint, RoomPublisher, TokioPlatform};
 use unibus_proto::code::{ErrorCode, Outcome};
-use unibus_proto::limits::{BATCH_MESSAGES_MAX, BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
+use unibus_proto::limits::{BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
 use unibus_proto::subject::Subject;
 
 use self::repeat::ReplayProgress;
@@ -28,7 +27,6 @@ use crate::base::exit::{Failure, Result};
 use crate::base::input::SizeLimit;
 use crate::base::output::bytes;
 use crate::base::stop::interrupted;
-use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::session::{During, publisher};
 
@@ -127,10 +125,12 @@ fn configure_producer(
 /// A running `unibusctl pub` command. It sends messages, while a background task collects their acknowledgements in
 /// order.
 pub struct PublishRun {
-    pub publisher: Arc<RoomPublisher>,
+    pub publisher: RoomPublisher,
     pub tally: Arc<Mutex<Tally>>,
-    cx: Context,
     input: PublishOptions,
+    earlier: Box<EarlierMessages>,
+    /// Number of messages of the input that were compared with those of an earlier run.
+    compared: u64,
     repeat: ReplayProgress,
     receipts: mpsc::Sender<InFlightMessage>,
     collector: JoinHandle<Option<Failure>>,
@@ -142,10 +142,7 @@ struct InFlightMessage {
     line: u64,
     bytes: u64,
     at: Instant,
-    receipt: AckFuture,
-    /// A copy of the message with its id, kept in encrypted rooms so that a duplicate can be compared with its
-    /// original.
-    comparable: Option<(MessageId, Message)>,
+    receipt: CheckedFuture,
     /// Dropping this sender signals that the message's result has been counted.
     counted: Option<oneshot::Sender<()>>,
 }
@@ -172,21 +169,22 @@ impl PublishRun {
         progress: impl FnMut(&Tally) + Send + 'static,
     ) -> Result<Self> {
         let publisher = publisher(&cx.client, &input.subject, |publisher| configure_producer(publisher, input)).await?;
-        let repeat = ReplayProgress::of(&publisher, input).await.during(format!("publish to {}", input.subject))?;
+        let earlier = Box::new(publisher.earlier_messages().await.during(format!("publish to {}", input.subject))?);
 
         // The capacity is the publisher's window, so that the SDK bounds the memory of this program.
         let (receipts, receiver) = mpsc::channel(PRODUCER_WINDOW as usize);
         let known = publisher.published_before();
+        let repeat = ReplayProgress::new(earlier.count() - known);
         let is_repeated = input.producer.is_some() || input.resume.is_some() || input.id.is_some();
         let tally = Tally { is_repeated, known, ..Tally::default() };
         let tally = Arc::new(Mutex::new(tally));
-        let publisher = Arc::new(publisher);
-        let collector = tokio::spawn(collect_acknowledgements(receiver, publisher.clone(), tally.clone(), progress));
+        let collector = tokio::spawn(collect_acknowledgements(receiver, tally.clone(), progress));
         Ok(Self {
             publisher,
             tally,
-            cx: cx.clone(),
             input: input.clone(),
+            earlier,
+            compared: 0,
             repeat,
             receipts,
             collector,
@@ -206,7 +204,7 @@ impl PublishRun {
         }
         if self.publisher.published_before() > 0 {
             self.tally.lock().known = 1;
-            return self.check_earlier(1, body).await.unwrap_or(InputEnd::Input);
+            return self.skip(1, body).await.or_else(|| self.end_skipping()).unwrap_or(InputEnd::Input);
         }
         tokio::select! {
             refused = self.send(1, vec![body]) => refused.unwrap_or(InputEnd::Input),
@@ -218,39 +216,63 @@ impl PublishRun {
         self.input.headers.iter().fold(Message::new(body), |message, (name, value)| message.header(name, value))
     }
 
-    /// Checks that a repeated `pub` command has the same input as before. It compares `body`, the last of the `count`
-    /// messages that are skipped as already stored, with the stored message. Returns `Some` if publishing must stop
-    /// because they differ or the check failed.
-    pub async fn check_earlier(&self, count: u64, body: Vec<u8>) -> Option<InputEnd> {
-        let compared = self.publisher.check_earlier(count, &self.build_message(body)).await;
-        if compared == Ok(false) && self.publisher.room().policy.is_some_and(|policy| policy.encrypt) {
-            self.cx.warn(WarningCode::DuplicateUnchecked.with(format!(
-                "cannot check that the input is the same as in the earlier run, whose message {count} is \
-                 deleted or unreadable; the input is skipped up to that message, so use a new producer name if it differs"
-            )));
-        }
-        let error = compared.err()?;
+    /// Leaves out an input line that an earlier run has published, and counts its verdict. Returns `Some` if the run
+    /// must end.
+    pub async fn skip(&mut self, line: u64, body: Vec<u8>) -> Option<InputEnd> {
+        let message = self.build_message(body);
+        self.compare_with_earlier(line, &message).await
+    }
+
+    /// Returns `Some` if the run must end, because the last skipped line shows that the input is another one.
+    pub fn end_skipping(&self) -> Option<InputEnd> {
+        let error = internal::check_last_skipped(&self.earlier).err()?;
         self.tally.lock().known = 0;
         Some(InputEnd::Bad(error.into()))
+    }
+
+    /// Counts the verdict on the next message of the input, if an earlier run has published one in its place. Returns
+    /// `Some` if the run must end.
+    async fn compare_with_earlier(&mut self, line: u64, message: &Message) -> Option<InputEnd> {
+        if self.compared == self.earlier.count() {
+            return None;
+        }
+        self.compared += 1;
+        let compared = self.earlier.compare(self.compared, message).await;
+        let mut tally = self.tally.lock();
+        match compared {
+            Ok(content) => {
+                tally.add_verdict(line, true, Some(content));
+                None
+            }
+            Err(error) => {
+                tally.known = tally.known.min(self.compared - 1);
+                Some(InputEnd::Bad(error.into()))
+            }
+        }
     }
 
     /// Sends consecutive input lines, starting with the line number `first`. Returns `Some` if the run must end.
     pub async fn send(&mut self, first: u64, bodies: Vec<Vec<u8>>) -> Option<InputEnd> {
         let sizes: Vec<u64> = bodies.iter().map(|body| body.len() as u64).collect();
-        let at = Instant::now();
-        let messages = bodies.into_iter().map(|body| self.build_message(body));
-        self.tally.lock().unanswered += sizes.len() as u64;
-        let mut comparable = Vec::new().into_iter();
-        let submitted = match &self.input.id {
-            Some(id) => {
-                let messages: Vec<_> = (first..).map(|line| self.input.id_of_line(id, line)).zip(messages).collect();
-                if self.publisher.is_encrypted() {
-                    comparable = messages.clone().into_iter();
-                }
-                self.publisher.submit_with_ids(messages).await
+        let messages: Vec<Message> = bodies.into_iter().map(|body| self.build_message(body)).collect();
+        for (line, message) in (first..).zip(&messages) {
+            if let Some(ended) = self.compare_with_earlier(line, message).await {
+                return Some(ended);
             }
-            None => self.publisher.submit(messages.collect()).await,
-        };
+        }
+
+        let at = Instant::now();
+        self.tally.lock().unanswered += sizes.len() as u64;
+        let submitted =
+            match &self.input.id {
+                Some(id) => {
+                    let messages = (first..).map(|line| self.input.id_of_line(id, line)).zip(messages).collect();
+                    internal::submit_checked(&self.publisher, messages).await
+                }
+                None => self.publisher.submit(messages).await.map(|answers| {
+                    answers.into_iter().map(|answer| answer.map_ok(|ack| (ack, None)).boxed()).collect()
+                }),
+            };
         let receipts = match submitted {
             Ok(receipts) => receipts,
             Err(error) => {
@@ -268,12 +290,7 @@ impl PublishRun {
         };
         for ((line, bytes), receipt) in (first..).zip(sizes).zip(receipts) {
             let (counted, verdict) = self.repeat.count_and_is_last().then(oneshot::channel).unzip();
-            if self
-                .receipts
-                .send(InFlightMessage { line, bytes, at, receipt, comparable: comparable.next(), counted })
-                .await
-                .is_err()
-            {
+            if self.receipts.send(InFlightMessage { line, bytes, at, receipt, counted }).await.is_err() {
                 // The publisher has failed, and this message with it.
                 return Some(InputEnd::Refused);
             }
@@ -309,56 +326,26 @@ fn flatten_collector_result(joined: std::result::Result<Option<Failure>, JoinErr
     joined.unwrap_or_else(|error| Some(Failure::of_code(ErrorCode::Internal, format!("collecting answers: {error}"))))
 }
 
-/// Duplicate messages that wait to be compared with their originals in one batch.
-#[derive(Default)]
-struct UncomparedDuplicates {
-    lines: Vec<u64>,
-    sent: Vec<(MessageId, Vec<Message>, Ack)>,
-}
-
-impl UncomparedDuplicates {
-    /// Compares the duplicates with the messages first stored under their ids, and counts the differences in `tally`.
-    /// If the comparison fails, all count as not compared.
-    async fn compare(self, publisher: &RoomPublisher, tally: &Mutex<Tally>) {
-        if self.lines.is_empty() {
-            return;
-        }
-        let mut compared = publisher.compare(&self.sent).await.unwrap_or_default().into_iter();
-        let mut tally = tally.lock();
-        for line in self.lines {
-            match compared.next() {
-                Some(Comparison::Same) => {}
-                Some(Comparison::Different) => tally.different.add(line),
-                _ => tally.not_compared.add(line),
-            }
-        }
-    }
-}
-
 /// Collects the acknowledgements in order, and returns the first failure. After a failure, no more messages are
 /// accepted, but the results of those in flight are still collected.
 async fn collect_acknowledgements(
     mut receipts: mpsc::Receiver<InFlightMessage>,
-    publisher: Arc<RoomPublisher>,
     tally: Arc<Mutex<Tally>>,
     mut progress: impl FnMut(&Tally),
 ) -> Option<Failure> {
     let mut heard = None;
     let mut failure = None;
-    let mut duplicates = UncomparedDuplicates::default();
-    while let Some(InFlightMessage { line, bytes, at, receipt, comparable, counted }) = receipts.recv().await {
+    while let Some(InFlightMessage { line, bytes, at, receipt, counted }) = receipts.recv().await {
         let answer = receipt.await;
         let now = Instant::now();
         tally.lock().unanswered -= 1;
         // The time without an acknowledgement counts only while a message waits for one: a slow input is no outage.
         tally.lock().note_gap(now - heard.replace(now).map_or(at, |heard: Instant| heard.max(at)));
         match answer {
-            Ok(ack) => {
-                tally.lock().add(&ack, bytes);
-                if let Some((id, message)) = comparable.filter(|_| ack.duplicate) {
-                    duplicates.lines.push(line);
-                    duplicates.sent.push((id, vec![message], ack));
-                }
+            Ok((ack, content)) => {
+                let mut tally = tally.lock();
+                tally.add(&ack, bytes);
+                tally.add_verdict(line, ack.duplicate, content);
             }
             Err(error) => {
                 tally.lock().failed_lines.failed(line, internal::last_code(&error), error.outcome);
@@ -367,9 +354,6 @@ async fn collect_acknowledgements(
             }
         }
         drop(counted);
-        if receipts.is_empty() || duplicates.lines.len() == BATCH_MESSAGES_MAX {
-            std::mem::take(&mut duplicates).compare(&publisher, &tally).await;
-        }
         progress(&tally.lock());
     }
     failure

@@ -3,27 +3,21 @@
 //! The nodes compare the last messages of that part with what they have stored. New messages must wait for the result,
 //! because the nodes would store them even if the input differs.
 
-use unibus_client::{Error, RoomPublisher};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::PRODUCER_WINDOW;
 
-use super::PublishOptions;
 use crate::base::exit::Failure;
 use crate::base::output::count;
 
 /// Counts how many messages of an earlier `pub` command have been sent again by the command that repeats it.
-#[derive(Default)]
 pub(super) struct ReplayProgress {
     sent_by_earlier_run: u64,
     sent: u64,
 }
 
 impl ReplayProgress {
-    pub async fn of(publisher: &RoomPublisher, input: &PublishOptions) -> Result<Self, Error> {
-        if input.producer.is_none() || publisher.room().policy.is_some_and(|policy| policy.encrypt) {
-            return Ok(Self::default());
-        }
-        Ok(Self { sent_by_earlier_run: publisher.answered().await?, sent: 0 })
+    pub fn new(sent_by_earlier_run: u64) -> Self {
+        Self { sent_by_earlier_run, sent: 0 }
     }
 
     /// Counts a message as sent, and returns whether it is the last one that the earlier run had sent.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use unibus_client::internal::RepeatKey;
 use unibus_client::{Ack, Comparison, ResumePoint};
 use unibus_proto::code::ErrorCode;
 
@@ -11,7 +12,6 @@ use crate::base::again::CommandLine;
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::{bytes, count, thousands};
 use crate::base::time::format_duration;
-use crate::base::warning;
 use crate::operations::Summary;
 
 /// The counters and statistics of one `unibusctl pub` command.
@@ -37,10 +37,12 @@ pub struct Tally {
     pub left_out: Vec<u64>,
     /// The input lines that have failed, and whether the cluster may have stored them despite the error.
     pub failed_lines: FailedLines,
-    /// The input lines whose message id was already used for different content.
+    /// The input lines that were skipped, although they differ from the stored messages.
     pub different: LineCount,
-    /// The input lines whose message id was already used, and which could not be compared with the stored message.
+    /// The input lines that were skipped, and could not be compared with the stored messages.
     pub not_compared: LineCount,
+    /// The input lines that were stored, although the room may have forgotten their ids.
+    pub perhaps_repeated: LineCount,
 }
 
 /// A count of input lines, with the line number of the first one.
@@ -51,19 +53,20 @@ pub struct LineCount {
 }
 
 impl LineCount {
-    pub fn add(&mut self, line: u64) {
+    fn add(&mut self, line: u64) {
         self.first.get_or_insert(line);
         self.count += 1;
     }
 
-    fn warn(self, summary: Summary, content: Comparison, input: &PublishOptions) -> Summary {
+    fn warn(self, summary: Summary, is_skipped: bool, content: Comparison, input: &PublishOptions) -> Summary {
         let Some(first) = self.first else { return summary };
         let what = match self.count - 1 {
             _ if !input.lines => "the message".into(),
             0 => format!("line {first}"),
             more => format!("line {first} (like {} more)", thousands(more)),
         };
-        warning::of_duplicate(&what, content).into_iter().fold(summary, Summary::warn)
+        let key = if input.id.is_some() { RepeatKey::Id } else { RepeatKey::Producer };
+        key.warning(&what, is_skipped, content).into_iter().fold(summary, Summary::warn)
     }
 }
 
@@ -91,6 +94,16 @@ impl Tally {
         self.bytes += size;
         if ack.voters > 0 {
             self.voters = ack.voters;
+        }
+    }
+
+    /// Counts the SDK's verdict on the message of an input line.
+    pub fn add_verdict(&mut self, line: u64, is_skipped: bool, content: Option<Comparison>) {
+        match content {
+            None | Some(Comparison::Same) => {}
+            Some(Comparison::Different) => self.different.add(line),
+            Some(_) if is_skipped => self.not_compared.add(line),
+            Some(_) => self.perhaps_repeated.add(line),
         }
     }
 
@@ -206,8 +219,9 @@ impl Report {
         if tally.total() > 0 || self.in_doubt() == 0 {
             summary = summary.hint(tally.words());
         }
-        summary = tally.different.warn(summary, Comparison::Different, input);
-        summary = tally.not_compared.warn(summary, Comparison::Unknown, input);
+        summary = tally.different.warn(summary, true, Comparison::Different, input);
+        summary = tally.not_compared.warn(summary, true, Comparison::Unknown, input);
+        summary = tally.perhaps_repeated.warn(summary, false, Comparison::Unknown, input);
         if let in_doubt @ 1.. = self.in_doubt() {
             summary = summary.hint(format!(
                 "not acknowledged before the interruption, but perhaps stored: {}",

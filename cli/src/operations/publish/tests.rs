@@ -2,7 +2,7 @@ use unibus_proto::position::Sequence;
 
 use std::time::Duration;
 
-use unibus_client::Ack;
+use unibus_client::{Ack, Comparison};
 
 use super::*;
 use crate::base::exit::{Exit, Happened};
@@ -60,6 +60,17 @@ fn lost_answer_of_this_run_is_no_earlier_run() {
     let mut tally = Tally::default();
     tally.add(&ack(1, true), 10);
     assert_eq!(tally.words(), "stored: sequence 1, fsynced on a majority of 3");
+}
+
+#[test]
+fn a_stored_line_without_a_check_is_not_counted_as_dropped() {
+    let mut tally = Tally::default();
+    tally.add_verdict(1, true, Some(Comparison::Same));
+    tally.add_verdict(2, true, Some(Comparison::Different));
+    tally.add_verdict(3, true, Some(Comparison::Unknown));
+    (4..=5).for_each(|line| tally.add_verdict(line, false, Some(Comparison::Unknown)));
+    tally.add_verdict(6, false, None);
+    assert_eq!([tally.different.count, tally.not_compared.count, tally.perhaps_repeated.count], [1, 1, 2]);
 }
 
 fn sent(nodes: u32) -> Ack {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use serde_json::Value;
+use unibus_client::internal::RepeatKey;
 use unibus_client::state::{Entry, RoomState, StateError, StateKind, When, Write, Written};
 use unibus_client::{Client, Error, ErrorCode, Handover, MessageId};
 use unibus_proto::input::text::shell_word;
@@ -74,25 +75,34 @@ impl Scheduled {
     pub fn summary(&self) -> Summary {
         let next = rfc3339(self.written.due_ms.unwrap_or_default());
         let mut summary = Summary::line(self.name.clone());
-        if let Some(content) = self.written.duplicate {
+        if self.written.duplicate.is_some() {
             summary = summary.hint(format!("scheduled: nothing new, known already; the first was put for {next}"));
-            return warning::of_duplicate("the message", content).into_iter().fold(summary, Summary::warn);
+        } else {
+            summary = summary.hint(format!("scheduled: {}; due at {next}", describe_times(&self.when)));
+            if self.when.timetable().repeats() {
+                summary = summary.hint(format!("upcoming: {}", describe_upcoming(&self.when, self.written.due_ms)));
+            }
         }
-        summary = summary.hint(format!("scheduled: {}; due at {next}", describe_times(&self.when)));
-        if self.when.timetable().repeats() {
-            summary = summary.hint(format!("upcoming: {}", describe_upcoming(&self.when, self.written.due_ms)));
-        }
-        self.warnings.iter().cloned().fold(summary, Summary::warn)
+        self.warnings().into_iter().fold(summary, Summary::warn)
+    }
+
+    /// Returns the warnings about the schedule's times, unless it was dropped, and the one about its verdict.
+    fn warnings(&self) -> Vec<Warning> {
+        let is_skipped = self.written.duplicate.is_some();
+        let mut warnings = if is_skipped { Vec::new() } else { self.warnings.clone() };
+        let verdict = self.written.content;
+        warnings.extend(verdict.and_then(|content| RepeatKey::Id.warning("the message", is_skipped, content)));
+        warnings
     }
 
     /// Adds the schedule's upcoming times and its warnings to the JSON response `answer`. If the request was a
-    /// duplicate, only the due time from the original request is added.
+    /// duplicate, it has only the due time from the original request.
     pub fn with_times(&self, mut answer: Value) -> Value {
         answer["next"] = self.written.due_ms.map(rfc3339).into();
         if self.written.duplicate.is_none() {
             answer["upcoming"] = upcoming_times_ms(&self.when, self.written.due_ms).map(rfc3339).collect();
-            warning::attach(&mut answer, "warnings", &self.warnings);
         }
+        warning::attach(&mut answer, "warnings", &self.warnings());
         answer
     }
 }

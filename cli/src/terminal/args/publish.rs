@@ -99,9 +99,9 @@ pub struct PubArgs {
     /// If you repeat the command with the same id, from any of your devices, it succeeds and reports the sequence
     /// number of the first message. With --lines, each line gets the id ID/NUMBER, where NUMBER is the line number. A
     /// room remembers an id for a day; if it receives more than 250,000 ids a day, it remembers each for at least two
-    /// minutes. In a plaintext room, a different message with the same id fails with the error ID_REUSED. In an
-    /// encrypted room, the different message is dropped with a warning. Ids are not encrypted, so the nodes can read
-    /// them.
+    /// minutes, and the command warns that a stored message may be a repetition. In a plaintext room, a different
+    /// message with the same id fails with the error ID_REUSED. In an encrypted room, the different message is dropped
+    /// with a warning. Ids are not encrypted, so the nodes can read them.
     ///
     /// With --in or --at, repeating the command does not schedule the message again, even if it has been published or
     /// cancelled in the meantime. The ids of delayed messages are separate from those of messages that are published
@@ -118,10 +118,9 @@ pub struct PubArgs {
     /// input, messages that are already stored are not stored a second time
     ///
     /// A --producer name applies only to the same device publishing to the same room. The cluster remembers the name
-    /// for 24 hours after the last message published under it. Using the name with different input during that time
-    /// fails with the error ID_REUSED. In an encrypted room, only the last message that both runs have is compared.
-    /// If that message was deleted, you get only a warning. In a plaintext room, the last 1,024 messages of the earlier
-    /// run are compared.
+    /// for 24 hours after the last message published under it. Every skipped message is compared with the stored one,
+    /// and the command warns of those that differ or cannot be read. If the end of the skipped input differs, the
+    /// command fails with the error ID_REUSED.
     #[arg(long, value_name = "NAME")]
     pub producer: Option<String>,
 

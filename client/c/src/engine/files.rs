@@ -51,7 +51,11 @@ pub async fn run_put_file(bus: &Unibus, file: PutFile, trace: &Trace, mut contex
     // The earlier message with this id may have any other content.
     let is_duplicate = file.duplicate.is_some();
     let size = if is_duplicate { 0 } else { file.size };
-    Ok(Frame::of(&json!({ "sequence": file.sequence.0, "size": size, "duplicate": is_duplicate })))
+    let mut result = json!({ "sequence": file.sequence.0, "size": size, "duplicate": is_duplicate });
+    if let Some(content) = file.content {
+        result["content"] = content.as_str().into();
+    }
+    Ok(Frame::of(&result))
 }
 
 /// Runs the `get_file` call, which downloads a file and sends it to the host program in pieces. The pieces count as

@@ -19,6 +19,7 @@ mod requests;
 mod rooms;
 mod schedules;
 mod unfinished;
+mod verdicts;
 mod workers;
 
 use futures::future::LocalBoxFuture;
@@ -78,6 +79,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("file-options", Quick, each files::file_options, "A file has an id and headers, and is streamed"),
     scenario!("file-jobs", Quick, each files::file_jobs, "A file reaches its handler with its content"),
     scenario!("ids", Quick, each messages::ids, "A message with an id is stored once"),
+    scenario!("verdicts", Quick, each verdicts::verdicts, "A skipped message is the same, different, or not checked"),
     scenario!("workers", Quick, each workers::workers, "Workers share the jobs of a filter, and do each once"),
     scenario!("failing-jobs", Quick, each workers::failing_jobs, "Failed jobs are retried, and their text stays local"),
     scenario!("slow-job", Quick, each workers::slow_job, "A job may take longer than its ack wait"),

@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"unibus/internal/e2e"
@@ -57,6 +58,8 @@ type Publisher struct {
 	wake chan struct{}
 	// sender belongs to the goroutine.
 	sender sender
+	// idsReachMs is the time for which the room remembers every message id, by the nodes' latest answer.
+	idsReachMs atomic.Uint64
 
 	mu           sync.Mutex
 	queue        []*Message
@@ -73,6 +76,7 @@ type Publisher struct {
 func New(conn *transport.Conn, keys *e2e.Keys, room *v1.Room, protection e2e.Protection) *Publisher {
 	p := &Publisher{conn: conn, wake: make(chan struct{}, 1), producer: signed.Random(producerBytes)}
 	p.sender = sender{Publisher: p, keys: keys, room: room, leader: room.Leader, number: 1}
+	p.idsReachMs.Store(room.IdsReachMs)
 	p.sender.isEncrypted = protection == e2e.Keyrings
 	if protection == e2e.Signed {
 		p.sender.signer = keys.NewSigner(string(room.RoomId))
@@ -85,6 +89,21 @@ func (p *Publisher) Producer() []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.producer
+}
+
+// IDsReach returns the time for which the room remembers every message id, or 0 if no node has stated it.
+func (p *Publisher) IDsReach() time.Duration { return transport.Duration(p.idsReachMs.Load()) }
+
+// Hold counts one more message as unanswered, until release is called.
+func (p *Publisher) Hold() (release func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.pending++
+	return func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.countAnswer(0)
+	}
 }
 
 // Closed returns the error of a call after the bus was closed.
@@ -171,8 +190,13 @@ func (p *Publisher) finish(m *Message, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	close(m.Done)
+	p.countAnswer(m.size)
+}
+
+// countAnswer records that a message of a size is answered. The caller holds the lock.
+func (p *Publisher) countAnswer(size int) {
 	p.pending--
-	p.pendingBytes -= m.size
+	p.pendingBytes -= size
 	if p.progress != nil {
 		close(p.progress)
 		p.progress = nil

@@ -12,6 +12,7 @@ from ._errors import Error, UncheckedBodyWarning
 Body = bytes | bytearray | memoryview | str
 Headers = Mapping[str, str]
 Role = Literal["reader", "member", "admin"]
+Comparison = Literal["same", "different", "unknown"]
 
 EPOCH = datetime.fromtimestamp(0, timezone.utc)
 
@@ -31,6 +32,12 @@ class Ack:
     sequence: int
     duplicate: bool
     """True if the room already had this message, which is then not stored again."""
+    content: Comparison | None = field(default=None, compare=False)
+    """How the message compares with the first one under its id; None if the id is new.
+
+    It is "unknown" also for a stored message whose id the room may have forgotten early. The SDK logs a warning for
+    "different" and "unknown".
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +56,8 @@ class StoredFile:
     size: int
     duplicate: bool = False
     """True if the room already had this id. `sequence` is then that of the earlier message, and `size` is 0."""
+    content: Comparison | None = field(default=None, compare=False)
+    """How the file compares with the first one under its id, as for `Ack.content`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +207,7 @@ class Reply(Message):
 def ack_of(kind: int, text: bytes) -> Ack:
     """Returns the result of a publish, or raises its error."""
     fields = fields_of(kind, text)
-    return Ack(fields["sequence"], fields["duplicate"])
+    return Ack(fields["sequence"], fields["duplicate"], fields.get("content"))
 
 
 def job_of(item: Item) -> Job:

@@ -153,6 +153,13 @@ impl<E: Env> Service<E> {
             self.shards().check_clocks_allow_duration(permit.shard, retention.max_age_ms)?;
             ttl_ms = ttl_ms.saturating_add(self.shards().check_clocks_allow_duration(permit.shard, ttl_ms)?);
         }
+        let ids_reach_ms = match request.messages.iter().any(|message| message.id.is_some()) {
+            true => {
+                let now_ms = self.shards().log_time_now(permit.shard);
+                self.shards().group(permit.shard)?.view(|machine| machine.ids_reach_ms(room, now_ms))
+            }
+            false => 0,
+        };
         let group = PublishGroup {
             room_id: request.room_id,
             user: user.to_string(),
@@ -181,6 +188,7 @@ impl<E: Env> Service<E> {
                 time_ms: published.at_ms,
                 leader: published.leader.map_or(0, |leader| leader.0),
                 voters: published.voters,
+                ids_reach_ms,
                 ..PublishResponse::default()
             })
         };

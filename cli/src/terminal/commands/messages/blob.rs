@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::io::AsyncRead;
-use unibus_client::{Comparison, ErrorCode, Unibus};
+use unibus_client::{Comparison, ErrorCode, Unibus, internal};
 use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Failure, Result};
@@ -76,6 +76,7 @@ async fn upload_file(
     let publisher = publisher(bus.client(), subject, |publisher| publisher).await?;
     let mut bar = TransferProgress::new(size, out);
     let input = FileUpload { subject, name: &name, id, size, step: &step };
+    internal::mute_verdict_warnings(bus.client());
     let stored = files::put(bus, &publisher, input, file, |read| bar.add(read)).await?;
     bar.end();
     out.report("blob", || stored_file_json(&stored, None), &stored.summary())
@@ -111,7 +112,13 @@ async fn download_file(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: 
     bar.end();
     let Some(path) = target.finish().map_err(|error| write_error_to_failure(error, &step))? else { return Ok(()) };
     let path = path.display().to_string();
-    let stored = StoredFile { place: id.clone(), name: reader.name().into(), size: reader.size(), duplicate: None };
+    let stored = StoredFile {
+        place: id.clone(),
+        name: reader.name().into(),
+        size: reader.size(),
+        is_duplicate: false,
+        content: None,
+    };
     out.json_or_text("blob", || stored_file_json(&stored, Some(&path)), || path.clone())
 }
 
@@ -123,8 +130,8 @@ fn write_error_to_failure(error: io::Error, step: &str) -> Failure {
     }
 }
 
-fn stored_file_json(StoredFile { place, name, size, duplicate }: &StoredFile, file: Option<&str>) -> Value {
-    let is_this_file = *duplicate != Some(Comparison::Different);
+fn stored_file_json(StoredFile { place, name, size, content, .. }: &StoredFile, file: Option<&str>) -> Value {
+    let is_this_file = *content != Some(Comparison::Different);
     json!({
         "id": place.to_string(),
         "subject": place.subject.as_str(),
@@ -132,7 +139,7 @@ fn stored_file_json(StoredFile { place, name, size, duplicate }: &StoredFile, fi
         "name": is_this_file.then_some(name),
         "size": is_this_file.then_some(size),
         "file": file,
-        "content": duplicate.map(Comparison::as_str),
+        "content": content.map(Comparison::as_str),
     })
 }
 

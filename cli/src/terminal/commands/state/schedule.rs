@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use unibus_client::state::{Entry, StateKind};
-use unibus_client::{Comparison, ErrorCode};
+use unibus_client::{Comparison, ErrorCode, internal};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 
@@ -42,6 +42,7 @@ pub async fn publish_later(args: &PubArgs, global: &Global, out: Output) -> Resu
     let rule = Timing { delay: args.once.delay, at: args.once.at, ..Timing::default() }.compile(&CLI_FIELD_NAMES)?;
     let body = value::read(args, out).await.map_err(|failure| failure.during(format!("publish to {subject} later")))?;
     let client = Session::open(global, out)?.client;
+    internal::mute_verdict_warnings(&client);
 
     // A repeated command must print the same name.
     let scope = if args.id_scope == Some(IdScope::Room) { "" } else { client.identity().handle.as_str() };
@@ -83,7 +84,7 @@ fn print_stored_schedule(subject: &Subject, scheduled: &Scheduled, out: Output) 
         "subject": subject.as_str(),
         "name": scheduled.name,
         "revision": scheduled.written.revision,
-        "content": scheduled.written.duplicate.map(Comparison::as_str),
+        "content": scheduled.written.content.map(Comparison::as_str),
     });
     out.report("schedule_put", || scheduled.with_times(object), &scheduled.summary())
 }

@@ -5,6 +5,7 @@ mod bar;
 use futures::FutureExt;
 use serde_json::{Value, json};
 use tokio::io::BufReader;
+use unibus_client::internal;
 use unibus_proto::limits::BODY_BYTES_MAX;
 
 use self::bar::PublishProgress;
@@ -42,6 +43,7 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     }
 
     let cx = context(global, out)?;
+    internal::mute_verdict_warnings(&cx.client);
     let mut bar = (args.lines && out.err_tty && !out.json).then(PublishProgress::new);
     let mut flow = PublishRun::open(&cx, &input, move |tally| bar.iter_mut().for_each(|bar| bar.show(tally))).await?;
     let ended = match args.lines {
@@ -108,7 +110,6 @@ async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
     let known = flow.publisher.published_before();
     let mut pace = args.rate.map(Pace::new);
     let mut skipped = 0;
-    let mut last_skipped = None;
     let mut stop = std::pin::pin!(interrupted());
     loop {
         let line = tokio::select! {
@@ -122,11 +123,13 @@ async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
             Ok(Some(_)) if args.from_line.is_some_and(|from| first < from) => continue,
             Ok(Some(line)) if skipped < known => {
                 skipped += 1;
-                last_skipped = Some(line);
-                if skipped == known
-                    && let Some(differs) = flow.check_earlier(skipped, last_skipped.take().unwrap_or_default()).await
-                {
-                    return differs;
+                let ended = tokio::select! {
+                    biased;
+                    () = &mut stop => Some(InputEnd::Interrupted),
+                    ended = flow.skip(first, line) => ended,
+                };
+                if let Some(ended) = ended.or_else(|| if skipped == known { flow.end_skipping() } else { None }) {
+                    return ended;
                 }
                 continue;
             }
@@ -134,8 +137,7 @@ async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
             Ok(None) => {
                 // The input may be shorter than that of the earlier run.
                 flow.tally.lock().known -= known - skipped;
-                let Some(line) = last_skipped else { return InputEnd::Input };
-                return flow.check_earlier(skipped, line).await.unwrap_or(InputEnd::Input);
+                return flow.end_skipping().unwrap_or(InputEnd::Input);
             }
             Err(LineError::TooLong { line, .. }) if args.from_line.is_some_and(|from| line < from) => continue,
             Err(LineError::TooLong { line, .. }) if args.skip_long => {
@@ -196,6 +198,7 @@ fn publish_report_json(report: &Report, args: &PubArgs) -> Value {
         "known": tally.known,
         "different": tally.different.count,
         "not_compared": tally.not_compared.count,
+        "perhaps_repeated": tally.perhaps_repeated.count,
         "in_doubt": report.in_doubt(),
         "bytes": tally.bytes,
         "voters": tally.voters,
