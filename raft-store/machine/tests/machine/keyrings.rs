@@ -389,9 +389,13 @@ fn messages_keys_and_schedules_each_have_their_own_quota_of_keyrings() {
         let found = uses.map(|(audience, is_for_state, is_for_schedule)| {
             let (_, put) = scene.keyring(&scene.alice, audience);
             let mut keyring = Keyring::decode(put.keyring.as_ref().unwrap().payload.clone()).unwrap();
-            keyring.terms.as_mut().unwrap().is_for_state = is_for_state;
+            let terms = keyring.terms.as_mut().unwrap();
+            terms.is_for_state = is_for_state;
+            if is_for_schedule {
+                terms.audience_hash = [unibus_proto::state::SCHEDULE_KEYRING_MARK, &[7; 24]].concat().into();
+            }
             let keyring = Some(Signed::sign(CLUSTER, &keyring, &[&scene.alice.device_key]));
-            let put = PutKeyringRequest { keyring, wraps: Vec::new(), is_for_schedule, ..put };
+            let put = PutKeyringRequest { keyring, wraps: Vec::new(), ..put };
             match scene.log.answer(Command::KeyringPut(put)) {
                 Reply::Done(_) => false,
                 Reply::Rejected(reject) if reject.code == "QUOTA_EXCEEDED" => true,
