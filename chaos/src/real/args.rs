@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use unibus_sim::plan::script::parse_duration;
+use unibus_proto::input::units;
 
 use super::fault::Chances;
 use super::floor::FloorConfig;
@@ -100,10 +100,10 @@ pub struct Power {
     #[arg(long, value_parser = parse_seed, default_value = "1")]
     pub seed: u64,
     /// Duration of the load in each round.
-    #[arg(long, value_parser = parse_duration, default_value = "3s")]
+    #[arg(long, value_parser = units::duration, default_value = "3s")]
     pub for_each: Duration,
     /// Longest permitted start, from exec to /readyz, or from the moment when a majority runs.
-    #[arg(long, value_parser = parse_duration, default_value = "5s")]
+    #[arg(long, value_parser = units::duration, default_value = "5s")]
     pub start_max: Duration,
     /// Number of publishers; half of them wait for each answer.
     #[arg(long, default_value_t = 8)]
@@ -150,16 +150,16 @@ impl Power {
 #[derive(Args, Clone, Debug)]
 pub struct Soak {
     /// Duration of the load.
-    #[arg(long = "for", value_parser = parse_duration, default_value = "60m")]
+    #[arg(long = "for", value_parser = units::duration, default_value = "60m")]
     pub hold_for: Duration,
     /// Duration of a round, after which everything is compared.
-    #[arg(long, value_parser = parse_duration, default_value = "60s")]
+    #[arg(long, value_parser = units::duration, default_value = "60s")]
     pub round: Duration,
     /// Number of rounds between two faults.
     #[arg(long, value_name = "ROUNDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     pub fault_every: u64,
     /// Duration of each fault.
-    #[arg(long, value_parser = parse_duration, default_value = "20s")]
+    #[arg(long, value_parser = units::duration, default_value = "20s")]
     pub fault_for: Duration,
     /// Most messages per second.
     #[arg(long, default_value_t = 5_000)]

@@ -125,7 +125,7 @@ impl Eraser {
         let was_in_doubt = self.run.cluster.doubts_log_time();
         let wipe = self.client.begin_wipe(&kept_room()).await?;
         if was_in_doubt || self.run.cluster.doubts_log_time() {
-            // No time to live is over while log time is in doubt, so the message may not be deleted yet.
+            // While log time is ahead, a restarted leader continues from the last entry, so the message may still live.
             return self.client.erase_message(&kept_room(), sequence).await;
         }
         Ok(wipe)

@@ -22,6 +22,11 @@ const EARLY_MS: u64 = 10_000;
 /// Longest time until a redelivery, in nanoseconds. The shortest wait for an acknowledgement is one second. The rest is
 /// for a change of leader, and for log time that is slow because it is ahead.
 const AGAIN_WITHIN: u64 = 5_000_000_000;
+/// Longest extension of a lease by a jump of log time, in nanoseconds. The jump counts as an outage, which a lease
+/// outlasts by two seconds of a log time that may be slow.
+const JUMP_EXTENDS_BY: u64 = 3_000_000_000;
+/// Milliseconds by which log time may be ahead of true time while most clocks are right.
+const TOLERATED_MS: i64 = CLOCK_SKEW_MAX.as_millis() as i64 + READING_MS;
 
 /// Fails if a wrong clock had one of these effects.
 pub fn check(history: &History) -> Result<(), Violation> {
@@ -57,7 +62,7 @@ pub(super) fn allowed_ms(log_time: &LogTime, until: u64) -> i64 {
         known.sort_unstable_by(|a, b| b.cmp(a));
         known.get(known.len() / 2).copied().unwrap_or(0)
     });
-    most.max().unwrap_or(0).max(0) + CLOCK_SKEW_MAX.as_millis() as i64 + READING_MS
+    most.max().unwrap_or(0).max(0) + TOLERATED_MS
 }
 
 fn is_kept(log_time: &LogTime) -> Result<(), Violation> {
@@ -78,7 +83,8 @@ fn is_kept(log_time: &LogTime) -> Result<(), Violation> {
 }
 
 fn comes_again(log_time: &LogTime) -> Result<(), Violation> {
-    let late = log_time.handed_out.windows(2).find(|pair| pair[1] - pair[0] > AGAIN_WITHIN);
+    let within = |at: u64| AGAIN_WITHIN + if allowed_ms(log_time, at) > TOLERATED_MS { JUMP_EXTENDS_BY } else { 0 };
+    let late = log_time.handed_out.windows(2).find(|pair| pair[1] - pair[0] > within(pair[1]));
     late.map_or(Ok(()), |pair| {
         let what = format!("handed out at {} ns for a second, and not again before {} ns", pair[0], pair[1]);
         Err(Violation { invariant: AGAIN, what })
@@ -147,6 +153,15 @@ mod tests {
         history.log_time.handed_out = vec![SECOND, 2 * SECOND, 5 * SECOND];
         assert_eq!(broken(&history), None);
         history.log_time.handed_out.push(11 * SECOND);
+        assert_eq!(broken(&history), Some(AGAIN));
+    }
+
+    #[test]
+    fn a_jump_of_most_clocks_extends_a_lease_but_not_for_ever() {
+        let mut history = history(Some(6 * SECOND));
+        history.log_time.handed_out = vec![5 * SECOND, 12 * SECOND];
+        assert_eq!(broken(&history), None);
+        history.log_time.handed_out.push(21 * SECOND);
         assert_eq!(broken(&history), Some(AGAIN));
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 use unibus_proto::id::NodeId;
+use unibus_proto::input::units;
 
 use super::{Fault, Plan, Target, Timed};
 use crate::sim::random::Random;
@@ -187,21 +188,8 @@ pub struct Script {
     pub pass: Pass,
 }
 
-/// Parses a whole number with the unit `ms`, `s` or `m`.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("found {text:?}, expected a number with a unit, such as 500ms, 3s or 2m");
-    let (number, unit) = text.split_at(text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(wrong)?);
-    let unit = match unit {
-        "ms" => Duration::from_millis(1),
-        "s" => Duration::from_secs(1),
-        "m" => Duration::from_secs(60),
-        _ => return Err(wrong()),
-    };
-    Ok(unit * number.parse::<u32>().map_err(|_| wrong())?)
-}
-
 fn duration<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Duration, D::Error> {
-    parse_duration(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+    units::duration(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
 }
 
 /// A fault at its time.

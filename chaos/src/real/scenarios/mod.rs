@@ -14,7 +14,7 @@ pub mod short_lived;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use unibus_sim::plan::script::parse_duration;
+use unibus_proto::input::units;
 
 use super::args::{Nodes, parse_fraction, parse_seed};
 use super::load::{LoadConfig, MIXED};
@@ -71,7 +71,7 @@ pub struct Away {
     #[arg(long, default_value_t = 3)]
     pub kills: u32,
     /// Duration of the measurement before.
-    #[arg(long, value_parser = parse_duration, default_value = "10s")]
+    #[arg(long, value_parser = units::duration, default_value = "10s")]
     pub base_for: Duration,
     /// Messages per second that are measured.
     #[arg(long, default_value_t = 400)]
@@ -152,7 +152,7 @@ pub struct Tree {
     #[arg(long, default_value = "tables are discarded")]
     pub said: String,
     /// Duration of the load before each damage.
-    #[arg(long, value_parser = parse_duration, default_value = "4s")]
+    #[arg(long, value_parser = units::duration, default_value = "4s")]
     pub for_each: Duration,
     /// Seed of load and damage (decimal or 0x...).
     #[arg(long, value_parser = parse_seed, default_value = "1")]
@@ -180,7 +180,7 @@ impl Tree {
 #[derive(Args, Clone, Debug)]
 pub struct Abuse {
     /// Duration of each attack.
-    #[arg(long, value_parser = parse_duration, default_value = "5s")]
+    #[arg(long, value_parser = units::duration, default_value = "5s")]
     pub for_each: Duration,
     /// Number of concurrent attackers.
     #[arg(long, default_value_t = 24)]
@@ -221,10 +221,10 @@ impl Abuse {
 #[derive(Args, Clone, Debug)]
 pub struct Rot {
     /// Duration of the load before each damage.
-    #[arg(long, value_parser = parse_duration, default_value = "4s")]
+    #[arg(long, value_parser = units::duration, default_value = "4s")]
     pub for_each: Duration,
     /// Longest permitted time until a damaged node is ready again.
-    #[arg(long, value_parser = parse_duration, default_value = "60s")]
+    #[arg(long, value_parser = units::duration, default_value = "60s")]
     pub mend_max: Duration,
     /// Seed of load and damage (decimal or 0x...).
     #[arg(long, value_parser = parse_seed, default_value = "1")]
@@ -254,10 +254,10 @@ pub struct Fence {
     #[arg(long, default_value_t = 50)]
     pub rounds: u64,
     /// Longest permitted call that takes access away, with all nodes up.
-    #[arg(long, value_parser = parse_duration, default_value = "500ms")]
+    #[arg(long, value_parser = units::duration, default_value = "500ms")]
     pub answer_max: Duration,
     /// Longest permitted call while one node is cut off: a lease and a second.
-    #[arg(long, value_parser = parse_duration, default_value = "3s")]
+    #[arg(long, value_parser = units::duration, default_value = "3s")]
     pub cut_off_max: Duration,
     /// Most messages per second of all publishers together.
     #[arg(long, default_value_t = 500)]
@@ -309,10 +309,10 @@ impl Reads {
 #[derive(Args, Clone, Debug)]
 pub struct Clocks {
     /// Time for which each clock is wrong.
-    #[arg(long, value_parser = parse_duration, default_value = "10s")]
+    #[arg(long, value_parser = units::duration, default_value = "10s")]
     pub for_each: Duration,
     /// Longest permitted delay, beyond its time, until a dead worker's message comes again.
-    #[arg(long, value_parser = parse_duration, default_value = "5s")]
+    #[arg(long, value_parser = units::duration, default_value = "5s")]
     pub late_max: Duration,
     /// Most messages per second of all publishers together.
     #[arg(long, default_value_t = 300)]
@@ -342,7 +342,7 @@ impl Clocks {
 #[derive(Args, Clone, Debug)]
 pub struct Older {
     /// Duration of the load after each copy.
-    #[arg(long, value_parser = parse_duration, default_value = "3s")]
+    #[arg(long, value_parser = units::duration, default_value = "3s")]
     pub for_each: Duration,
     /// Most messages per second of all publishers together.
     #[arg(long, default_value_t = 500)]
@@ -371,19 +371,19 @@ impl Older {
 #[derive(Args, Clone, Debug)]
 pub struct DiskFull {
     /// Duration of the load before a disk fills up, and while it is full.
-    #[arg(long, value_parser = parse_duration, default_value = "4s")]
+    #[arg(long, value_parser = units::duration, default_value = "4s")]
     pub for_each: Duration,
     /// Longest permitted time until a node reports on `/readyz` that its disk is full.
-    #[arg(long, value_parser = parse_duration, default_value = "1s")]
+    #[arg(long, value_parser = units::duration, default_value = "1s")]
     pub say_max: Duration,
     /// Longest permitted time until it leads no group.
-    #[arg(long, value_parser = parse_duration, default_value = "5s")]
+    #[arg(long, value_parser = units::duration, default_value = "5s")]
     pub step_down_max: Duration,
     /// Longest permitted time until a client is answered: stored, or why not.
-    #[arg(long, value_parser = parse_duration, default_value = "2s")]
+    #[arg(long, value_parser = units::duration, default_value = "2s")]
     pub answer_max: Duration,
     /// Longest permitted time until everything is as before, once there is space again.
-    #[arg(long, value_parser = parse_duration, default_value = "10s")]
+    #[arg(long, value_parser = units::duration, default_value = "10s")]
     pub recover_max: Duration,
     /// MiB of free space below which nodes take no new messages.
     #[arg(long, default_value_t = 96)]
