@@ -10,7 +10,7 @@ use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
 use unibus_sim::sim::env::SimEnv;
 
-use crate::cluster::{Cluster, User, node_config, plan, shard_of};
+use crate::cluster::{Cluster, User, earliest, node_config, plan, shard_of};
 use crate::simulation::{now_ms, simulate};
 use crate::state::put;
 
@@ -129,6 +129,54 @@ fn nodes_that_cannot_tell_the_time_refuse_only_what_could_expire_early() {
             assert_is_now(first_accepted.time_ms);
         });
     }
+}
+
+#[test]
+fn durations_that_begin_under_a_slow_clock_do_not_end_early_when_it_is_corrected() {
+    /// A hundredth of this duration exceeds the error of the clock.
+    const DURATION: Duration = Duration::from_secs(450);
+    /// Less than that error.
+    const MARGIN: Duration = Duration::from_millis(1_500);
+
+    simulate(async {
+        let mut cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        let expiring = alice.create("ops.expiring").await;
+        let delayed = alice.create("ops.delayed").await;
+        alice.publish(&expiring, 1, &["stays"]).await.unwrap();
+        restart_from(&mut cluster, 1, -4_000).await;
+        let alice = alice.at(cluster.service(1)).await;
+
+        let ttl_ms = DURATION.as_millis() as u64;
+        let message = PublishRequest { ttl_ms, ..alice.publish_request(&expiring, 2, &["expires"]) };
+        alice.service.publish(&alice.caller, message).await.unwrap();
+        put(&alice, &expiring, StateKind::Key, "key", StateTerms { ttl_ms, ..StateTerms::default() }).await;
+        let timetable = Some(Timetable { times: Some(Times::AfterMs(ttl_ms)) });
+        put(&alice, &delayed, StateKind::Schedule, "once", StateTerms { timetable, ..StateTerms::default() }).await;
+        cluster.hosts.clock(NodeId(2)).set_error(0);
+
+        let have_ended = async || {
+            let start = Some(StartFrom { from: Some(earliest()) });
+            let stored =
+                SubscribeRequest { filter: "ops.expiring".into(), start, until_end: true, ..Default::default() };
+            let mut reader = alice.subscribe_with(stored).await.unwrap();
+            let mut bodies = Vec::new();
+            while let Some(batch) = reader.batch().await {
+                bodies.extend(batch.unwrap().into_chunks().concat());
+            }
+            let key =
+                GetStateRequest { room_id: expiring.room_id.clone(), kind: StateKind::Key.into(), name: "key".into() };
+            [
+                !String::from_utf8_lossy(&bodies).contains("expires"),
+                alice.service.get_state(&alice.caller, key).await.unwrap().entry.is_none(),
+                alice.get(&delayed).await.unwrap().head == 1,
+            ]
+        };
+        sleep::<SimEnv>(DURATION - MARGIN).await;
+        assert_eq!(have_ended().await, [false; 3]);
+        sleep::<SimEnv>(3 * MARGIN).await;
+        assert_eq!(have_ended().await, [true; 3]);
+    });
 }
 
 #[test]

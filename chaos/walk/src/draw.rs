@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use unibus_sim::sim::random::Random;
 
 use crate::route::{
-    Action, Batch, Content, Fault, Health, Keeping, Lie, Mishap, NodeChange, Place, Protection, Reading, Role, Rooting,
-    Route, Scope, Setting, Steering, Step, Tactic, Terms, User,
+    Action, Batch, ClockFault, Content, DiskCopy, Fault, Health, Keeping, Lie, Mishap, NodeChange, Place, Protection,
+    Reading, Role, Rooting, Route, Scope, Setting, Steering, Step, Tactic, Terms, User,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -41,9 +41,19 @@ pub enum Feature {
     Rotation,
     Succession,
     Bundles,
+    Clocks,
+    Rollbacks,
 }
 
+/// The features whose steps take many seconds and check themselves. A walk has at most one step of each.
+const SINGLE_STEP_FEATURES: [Feature; 2] = [Feature::Clocks, Feature::Rollbacks];
+
 impl Feature {
+    /// The features of which a walk takes any number of steps.
+    fn repeated() -> impl Iterator<Item = Self> {
+        Self::value_variants().iter().copied().filter(|feature| !SINGLE_STEP_FEATURES.contains(feature))
+    }
+
     /// The features that an action uses.
     pub fn of(action: Action) -> Vec<Self> {
         vec![match action {
@@ -63,6 +73,7 @@ impl Feature {
             Action::ToggleGrant => Self::Grants,
             Action::PublishWithId(_) => Self::Ids,
             Action::PutFile(_) | Action::BrokenUpload { .. } => Self::Files,
+            Action::PurgeWithinFile => return vec![Self::Files, Self::Deletion],
             Action::Delay(_) => Self::Delays,
             Action::Read(_) | Action::ReadBusy(_) => Self::Pages,
             Action::Bookmark | Action::Reply => Self::Positions,
@@ -83,6 +94,8 @@ impl Feature {
             Action::Certify | Action::Deploy { .. } | Action::Squat(_) | Action::Entitle => Self::Bundles,
             Action::Inspect | Action::TogglePolicy | Action::ChangeNodes(_) => Self::Operator,
             Action::Restore => Self::Restores,
+            Action::RollBack { .. } => Self::Rollbacks,
+            Action::WrongClocks(_) => Self::Clocks,
             Action::Quota(_) | Action::BoundedQueue(_) | Action::Reclaim { fills_disks: false } => Self::Quotas,
             Action::Fault { kind: Fault::FullDisk | Fault::LowDisks, .. } | Action::Reclaim { .. } => Self::FullDisks,
             Action::Fault { .. } => Self::Faults,
@@ -95,6 +108,7 @@ impl Feature {
             Self::Encryption | Self::Consumers => 65,
             Self::Faults | Self::Members | Self::Retention | Self::Expiry => 40,
             Self::WorkQueues | Self::Files | Self::Deletion => 30,
+            Self::Rollbacks => 12,
             _ => 22,
         }
     }
@@ -102,7 +116,7 @@ impl Feature {
 
 pub fn route(seed: u64) -> Route {
     let mut random = Random::stream(seed, "walk", 0);
-    let features = Feature::value_variants().iter().copied().filter(|it| random.below(100) < it.share()).collect();
+    let features = Feature::repeated().filter(|it| random.below(100) < it.share()).collect();
     let mut draw =
         Draw { random, features, users: vec![User::Ada, User::Bob], has_all_disks: false, steps: Vec::new() };
     if draw.one_in(2) {
@@ -123,8 +137,22 @@ pub fn route(seed: u64) -> Route {
         let place = draw.pick(places);
         draw.step(place);
     }
+    let honest = draw.steps.len();
+    let has_files = draw.has(Feature::Files);
     if draw.one_in(2) {
         draw.lies(places.len());
+    }
+
+    // A stream of their own keeps the other steps independent of these.
+    draw.random = Random::stream(seed, "walk.single", 0);
+    for feature in SINGLE_STEP_FEATURES {
+        if draw.random.below(100) < feature.share() {
+            let action = draw.action(feature);
+            draw.insert_before(honest, action);
+        }
+    }
+    if has_files && draw.one_in(4) {
+        draw.insert_before(honest, Action::PurgeWithinFile);
     }
     Route { setting, steps: draw.steps }
 }
@@ -163,9 +191,16 @@ impl Draw {
         self.pick(&[Scope::Room, Scope::Filter])
     }
 
+    /// Inserts a step that brings its own room, anywhere before the step at `end`.
+    fn insert_before(&mut self, end: usize, action: Action) {
+        let at = self.random.below(end as u64) as usize;
+        let user = self.pick(&[User::Ada, User::Bob]);
+        self.steps.insert(at, Step(user, Place::A, action));
+    }
+
     /// Ends a route with steps of all features, during most of which the nodes lie.
     fn lies(&mut self, rooms: usize) {
-        self.features = Feature::value_variants().to_vec();
+        self.features = Feature::repeated().collect();
         if rooms == 1 && self.one_in(2) {
             self.first_use(Place::B);
         } else if rooms == 1 {
@@ -395,6 +430,15 @@ impl Draw {
                 node: few.into(),
                 ms: self.pick(&[300, 2_000, 2_000, 12_000]),
             },
+            Feature::Clocks => {
+                let is_ahead = self.one_in(2);
+                let one = ClockFault::One { is_ahead, is_leader: !self.one_in(3) };
+                let undecided = ClockFault::Undecided { is_ahead };
+                Action::WrongClocks(self.pick(&[one, one, undecided, ClockFault::MostAhead]))
+            }
+            Feature::Rollbacks => {
+                Action::RollBack { copy: self.pick(&[DiskCopy::Cold, DiskCopy::Snapshot]), encrypts: !self.one_in(3) }
+            }
             Feature::Encryption | Feature::Consumers | Feature::Recreation | Feature::WorkQueues => self.publish(false),
         }
     }

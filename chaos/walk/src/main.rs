@@ -25,7 +25,7 @@ use clap::Parser;
 use crate::route::Route;
 
 /// The planted bugs that walks must catch.
-const MUTANTS: [&str; 13] = [
+const MUTANTS: [&str; 16] = [
     "stale-result-accepted",
     "outage-ends-leases",
     "finished-jobs-kept",
@@ -39,6 +39,9 @@ const MUTANTS: [&str; 13] = [
     "other-room-signed",
     "own-room-unpinned",
     "node-time-signed",
+    "expired-delivered",
+    "slower-clock-starts",
+    "span-crosses-outage",
 ];
 
 /// Lets simulated users call the Rust SDK at random, and checks what they expect.

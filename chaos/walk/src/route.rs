@@ -114,6 +114,8 @@ pub enum Action {
     BrokenUpload {
         is_silent: bool,
     },
+    /// Purges a room of the user up to a message between the parts of a file.
+    PurgeWithinFile,
     /// Publishes after this number of seconds.
     Delay(u64),
     Read(Reading),
@@ -202,6 +204,13 @@ pub enum Action {
     ChangeNodes(NodeChange),
     Backup,
     Restore,
+    /// Rolls all disks back to a copy, which loses changes in a room of the admin.
+    RollBack {
+        copy: DiskCopy,
+        encrypts: bool,
+    },
+    /// Runs times to live and delays in a room of the admin, while clocks of nodes are wrong.
+    WrongClocks(ClockFault),
     /// Begins a fault, which lasts for `ms` while the walk goes on.
     Fault {
         kind: Fault,
@@ -347,6 +356,25 @@ pub enum Fault {
     FullDisk,
     /// All nodes have too little space for messages.
     LowDisks,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum ClockFault {
+    /// One clock is hours ahead or behind.
+    One { is_ahead: bool, is_leader: bool },
+    /// Most clocks are ahead for some seconds, and are then corrected.
+    MostAhead,
+    /// All nodes restart, one stays down, and the clock of another is seconds ahead or behind.
+    Undecided { is_ahead: bool },
+}
+
+/// The way in which the disks of all nodes are copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DiskCopy {
+    /// The nodes are stopped meanwhile.
+    Cold,
+    /// The disks of running nodes are copied at one instant.
+    Snapshot,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

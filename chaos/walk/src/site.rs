@@ -34,6 +34,8 @@ pub const NODE_ID_MAX: u64 = 12;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time after the end of a fault in which a call may still fail.
 const AFTERMATH: Duration = Duration::from_secs(5);
+/// The time limit of the calls of a program that expects to be refused.
+const PINNED_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Free bytes between the marks at which a node refuses messages and stops replicating.
@@ -110,6 +112,13 @@ impl Site {
         self.bus(self.wire(user, &device, false), device)
     }
 
+    /// A new program without a disk that asks only one node, and soon gives up.
+    pub fn pinned_container(&self, user: &'static str, device: Identity, node: NodeId) -> Unibus<Wire> {
+        let address = client_address(node);
+        let config = ClientConfig::new([address.clone()]).pinned(Some(address)).patience(PINNED_CALL_TIMEOUT);
+        self.bus_with(config, self.wire(user, &device, false), device)
+    }
+
     /// Tells the witness what a user is about to ask for.
     pub fn ask(&self, user: &'static str, wish: Wish) {
         self.witness.lock().wishes.push((user, wish));
@@ -117,7 +126,11 @@ impl Site {
 
     /// A client that also knows the addresses of later nodes, as it would through DNS.
     pub fn bus(&self, wire: Wire, identity: Identity) -> Unibus<Wire> {
-        let mut config = ClientConfig::new((1..=NODE_ID_MAX).map(NodeId).map(client_address)).patience(CALL_TIMEOUT);
+        let config = ClientConfig::new((1..=NODE_ID_MAX).map(NodeId).map(client_address)).patience(CALL_TIMEOUT);
+        self.bus_with(config, wire, identity)
+    }
+
+    fn bus_with(&self, mut config: ClientConfig, wire: Wire, identity: Identity) -> Unibus<Wire> {
         config.cluster_id = Some(self.cluster.cluster_id());
         Unibus::with_store(Client::unconnected(wire, config, identity), KeyStore::in_memory())
     }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use unibus_client::Error;
+use unibus_client::state::StateError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rule {
@@ -38,6 +39,13 @@ impl From<Error> for Broken {
     #[track_caller]
     fn from(error: Error) -> Self {
         Self { rule: Rule::Progress, what: format!("the call at {} failed: {error}", std::panic::Location::caller()) }
+    }
+}
+
+impl From<StateError> for Broken {
+    #[track_caller]
+    fn from(error: StateError) -> Self {
+        Self::from(Error::from(error))
     }
 }
 

@@ -114,6 +114,15 @@ pub const FENCE_UNCHECKED: &str = "fence-unchecked";
 /// Planted bug: does not advance a schedule after every third firing.
 pub const SCHEDULE_NOT_ADVANCED: &str = "schedule-not-advanced";
 
+/// Planted bug: delivers an expired message while log time is ahead of the clocks.
+pub const EXPIRED_DELIVERED: &str = "expired-delivered";
+
+/// Planted bug: begins a delay or a time to live at the slower of two clocks that disagree.
+pub const SLOWER_CLOCK_STARTS: &str = "slower-clock-starts";
+
+/// Planted bug: lets a span reach across an outage, so that a rollback of all disks goes unnoticed.
+pub const SPAN_CROSSES_OUTAGE: &str = "span-crosses-outage";
+
 /// Returns whether the planted bug with this name is enabled. Always false, because this build lacks the feature
 /// `mutants`.
 #[cfg(not(feature = "mutants"))]

@@ -1,13 +1,11 @@
-//! Jobs whose handlers take time, queues with a dead letter, and uploads that break off.
+//! Jobs whose handlers take time, and queues with a dead letter.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt;
 use parking_lot::Mutex;
 use unibus_client::{ConsumerSetup, Job, JobError, Message, Start};
-use unibus_proto::limits::{FILE_PART_BYTES, UPLOAD_IDLE_MAX};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
 use unibus_sim::sim::runtime::Handle;
@@ -24,7 +22,7 @@ const ACK_WAIT: Duration = Duration::from_secs(4);
 /// Duration of outages and of a worker's absence. It exceeds every lease.
 const LONG_FAULT: Duration = Duration::from_secs(13);
 /// The time in which a healthy cluster deletes what is finished or abandoned.
-const DELETION_LAG: Duration = Duration::from_secs(4);
+pub const DELETION_LAG: Duration = Duration::from_secs(4);
 const SLOW_JOBS: u8 = 6;
 const KEYS: u8 = 2;
 
@@ -163,51 +161,6 @@ impl World {
         Box::pin(bus.ensure_consumer(room, "successor", ConsumerSetup::default())).await?;
         let backlog = Box::pin(bus.backlog(room, "successor")).await?;
         ensure!(Counts, backlog.undelivered == 1, "a new consumer gets finished jobs: {backlog:?}");
-        self.remove_own_room(user, &subject).await?;
-        Ok(true)
-    }
-
-    /// Breaks off an upload into a room that can keep only one file. The earlier file must stay, and the new parts must go.
-    /// A silent upload is one whose program has crashed.
-    pub async fn broken_upload(&mut self, user: User, is_silent: bool) -> Checked<bool> {
-        if !self.is_active(user) {
-            return Ok(false);
-        }
-        self.site.await_calm().await?;
-        let bus = self.bus(user);
-        let subject = self.own_room(user, settings(Protection::Encrypted, Keeping::Entries(3)).private(true)).await?;
-        let room = subject.as_str();
-        let good = Box::pin(bus.put_file(room, "good", &b"good"[..])).await?;
-        let size = bus.room(room).await?.size_bytes;
-
-        let publisher = Box::pin(bus.publisher(room)).await?;
-        let uploader = Handle::current().open_domain("uploader");
-        let upload = {
-            let bus = bus.clone();
-            async move {
-                let mut writer = Box::pin(bus.begin_file(&publisher, "broken")).await?;
-                writer.expect_size(2 * FILE_PART_BYTES as u64)?;
-                Box::pin(writer.write(&vec![0; FILE_PART_BYTES + 1])).await?;
-                sleep(if is_silent { UPLOAD_IDLE_MAX } else { 2 * DELETION_LAG }).await;
-                Ok::<_, unibus_client::Error>(())
-            }
-        };
-        drop(Handle::current().spawn_in(uploader, async move { drop(Box::pin(upload).await) }));
-        sleep(DELETION_LAG).await;
-        let during = bus.room(room).await?.size_bytes;
-        ensure!(Counts, during > FILE_PART_BYTES as u64, "an upload in progress takes only {during} bytes");
-        if is_silent {
-            Handle::current().kill(uploader);
-        }
-        // A message fills the room, so that the part would push out the first file if it counted.
-        Box::pin(bus.publisher(room).await?.send("beside")).await?;
-        sleep(DELETION_LAG + if is_silent { UPLOAD_IDLE_MAX } else { DELETION_LAG }).await;
-
-        let download = async { bus.get_file(room, good.sequence.0).await?.into_stream().try_collect::<Vec<_>>().await };
-        let content = Box::pin(download).await.map(|pieces| pieces.concat());
-        ensure!(Kept, content.as_deref() == Ok(b"good"), "after a broken upload, the earlier file gives {content:?}");
-        let after = bus.room(room).await?.size_bytes;
-        ensure!(Counts, after < size + 2_000, "a broken upload has left {after} bytes, after {size} before it");
         self.remove_own_room(user, &subject).await?;
         Ok(true)
     }

@@ -1,6 +1,7 @@
 //! The steps of a walk. Each one calls the SDK, compares the answer with the model, and updates the model. It returns
 //! false if it was refused, or had nothing to act on.
 
+mod clocks;
 mod consumers;
 mod drain;
 mod ids;
@@ -11,18 +12,21 @@ mod positions;
 mod publish;
 mod read;
 mod requests;
+mod rollback;
 mod rooms;
 mod rotation;
 mod space;
 mod state;
 mod succession;
 mod trust;
+mod uploads;
 
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{LocalBoxFuture, ok};
 
+use crate::model::Room;
 use crate::route::{Action, Reading, Step};
 use crate::site::sleep;
 use crate::verdict::Checked;
@@ -30,6 +34,8 @@ use crate::world::World;
 
 /// The longest delay of a fault, in milliseconds: about the time of a step.
 const FAULT_DELAY_MS_MAX: u64 = 120;
+/// The time in which the longest delay of a message ends.
+const DELAYS_END: Duration = Duration::from_secs(4);
 
 impl World {
     pub async fn take(&mut self, step: Step) -> Checked<bool> {
@@ -78,6 +84,9 @@ impl World {
             Action::SlowJobs(mishap) => self.slow_jobs(user, mishap).boxed_local(),
             Action::FrozenWorker => self.frozen_worker(user).boxed_local(),
             Action::BrokenUpload { is_silent } => self.broken_upload(user, is_silent).boxed_local(),
+            Action::PurgeWithinFile => self.purge_within_file(user).boxed_local(),
+            Action::WrongClocks(fault) => self.wrong_clocks(fault).boxed_local(),
+            Action::RollBack { copy, encrypts } => self.roll_back(copy, encrypts).boxed_local(),
             Action::Reclaim { fills_disks } => self.reclaim(user, fills_disks).boxed_local(),
             Action::TogglePolicy => self.toggle_policy().boxed_local(),
             Action::ChangeNodes(change) => self.change_nodes(change).boxed_local(),
@@ -131,6 +140,19 @@ impl World {
             Action::ReadValues => self.read_values(user, place).boxed_local(),
             Action::ToggleLock => self.toggle_lock(user, place).boxed_local(),
         }
+    }
+
+    /// Waits until no fault has an effect and no message is delayed any more, before a step that the model cannot
+    /// follow. Returns false once nodes lie, because the step could then be given up in the middle of its fault.
+    async fn come_to_rest(&self) -> Checked<bool> {
+        if self.is_deceived {
+            return Ok(false);
+        }
+        self.site.await_calm().await?;
+        if self.model.rooms.values().any(Room::has_pending) {
+            sleep(DELAYS_END).await;
+        }
+        Ok(true)
     }
 
     /// Ends the faults, and checks what runs beside the steps. Returns the last steps of every walk, in which all

@@ -189,7 +189,7 @@ pub(crate) fn add_to_spans<R: Rows>(
             // A span that contains the floor must not grow, because the mean size of its entries must not change.
             // One that reached across an outage would hide a rollback of all disks (see `rollback.rs`).
             is_other_kind
-                || span.last_ms < step.group.outage_ended_ms
+                || span.last_ms < step.group.outage_ended_ms && !mutants::is(mutants::SPAN_CROSSES_OUTAGE)
                 || span.first_sequence < room.floor
                 || is_sized && span.count >= SIZED_SPAN_ENTRIES_MAX
                 || is_span_full(span, &policy, segment, *at_ms)
