@@ -224,7 +224,7 @@ impl Log {
         self.index += 1;
         let entry = Entry { group: self.machine.group(), index: self.index, term: 1 };
         let command = Some(Command::Tick(unibus_proto::log::Tick::default()));
-        self.machine.apply(entry, Proposal { at_ms: self.at_ms, command, follows_outage: true, ..Proposal::default() });
+        self.machine.apply(entry, Proposal { at_ms: self.at_ms, command, follows_outage: true });
         self.machine.check().unwrap();
     }
 

@@ -20,7 +20,7 @@ pub type PendingAck = Either<Receipt, AckFuture>;
 /// A benchmark's publisher, for either a plaintext or an encrypted room.
 pub enum Sender {
     Plain(Publisher),
-    Encrypted(RoomPublisher),
+    Encrypted(Box<RoomPublisher>),
 }
 
 impl Sender {
@@ -28,7 +28,7 @@ impl Sender {
     pub async fn open(client: &Client, room: &Subject, is_encrypted: bool) -> Result<Self> {
         Ok(match is_encrypted {
             false => Self::Plain(client.publisher(room).open().await?),
-            true => Self::Encrypted(bus(client.clone())?.publisher(room.as_str()).await?),
+            true => Self::Encrypted(Box::new(bus(client.clone())?.publisher(room.as_str()).await?)),
         })
     }
 
