@@ -59,6 +59,8 @@ pub(super) struct Producer {
     pub no_space_error: Arc<Mutex<Option<Error>>>,
     /// The time for which the room remembers every message id. The task updates it from the nodes' answers.
     pub ids_reach_ms: Arc<AtomicU64>,
+    /// Number of earlier producers that the nodes have lost. The task counts them, and the sealing stage reads it.
+    pub losses: Arc<AtomicU64>,
 }
 
 pub(super) struct PublishTask<P: Platform> {
@@ -175,6 +177,9 @@ impl<P: Platform> PublishTask<P> {
         match command {
             Command::Push(push) => match &self.failure {
                 Some(error) => drop(push.done.send(Err(never_sent_error(error)))),
+                None if push.known_losses.is_some_and(|known| known < self.producer.losses.load(Ordering::Relaxed)) => {
+                    drop(push.done.send(Err(seal_again_error())));
+                }
                 None => {
                     if self.window.is_empty() {
                         let now = self.core.platform.now();
@@ -197,6 +202,14 @@ impl<P: Platform> PublishTask<P> {
         if is_doubted && !self.producer.has_caller_chosen_id && self.window.end_number() > 1 {
             self.replace_producer();
         }
+    }
+
+    /// Continues as a new producer after the nodes have lost this one. Encrypted messages go back to the sealing stage,
+    /// because a rollback of all disks may also have lost the message whose sequence they state.
+    fn replace_lost_producer(&mut self) {
+        self.producer.losses.fetch_add(1, Ordering::Relaxed);
+        self.replace_producer();
+        self.window.refuse_sealed(&seal_again_error());
     }
 
     fn replace_producer(&mut self) {
@@ -408,7 +421,7 @@ impl<P: Platform> PublishTask<P> {
             NextAction::Resend(_) if self.resends_in_a_row < IMMEDIATE_RESENDS_MAX => self.resends_in_a_row += 1,
             NextAction::Resend(error) => self.back_off_or_fail(error),
             NextAction::Retry(error) => self.handle_request_failure(error).await,
-            NextAction::Reopen if !self.producer.has_caller_chosen_id => self.replace_producer(),
+            NextAction::Reopen if !self.producer.has_caller_chosen_id => self.replace_lost_producer(),
             NextAction::Reopen => self.fail_publisher(Error::new(
                 ErrorCode::UnknownProducer,
                 "publish: the named producer has expired in this room; open a new producer",
@@ -519,6 +532,11 @@ impl<P: Platform> PublishTask<P> {
         self.has_unknown_outcome |= self.window.fail_all(&error);
         self.failure = Some(error);
     }
+}
+
+/// Creates the refusal on which the sealing stage encrypts a message again.
+fn seal_again_error() -> Error {
+    Error::new(ErrorCode::EpochStale, "publish: the message was encrypted before the nodes lost its producer")
 }
 
 /// Converts the error that stopped the publisher into the error for a later message, which was never sent.

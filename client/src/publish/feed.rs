@@ -1,6 +1,7 @@
 //! The input side of a publisher's background task. It makes callers wait while too many messages are unanswered.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -26,24 +27,41 @@ pub(super) struct WindowHandle {
     commands: Arc<Outbox>,
     count_permits: Arc<Semaphore>,
     byte_permits: Arc<Semaphore>,
+    /// Number of this publisher's producers that the nodes have lost. The task counts them.
+    losses: Arc<AtomicU64>,
+}
+
+/// Hands encrypted messages to a publisher's background task.
+///
+/// They state the sequence of an earlier message, which the nodes may have lost together with its producer. After such
+/// a loss, the task therefore refuses them with `EPOCH_STALE` until [`SendWindow::note_places_forgotten`] is called.
+pub(super) struct SealedFeed {
+    window: WindowHandle,
+    known_losses: AtomicU64,
 }
 
 impl WindowHandle {
-    pub fn new(commands: Outbox, ttl: Option<Duration>) -> Self {
+    pub fn new(commands: Outbox, ttl: Option<Duration>, losses: Arc<AtomicU64>) -> Self {
         Self {
             ttl,
             commands: Arc::new(commands),
             count_permits: Arc::new(Semaphore::new(PRODUCER_WINDOW as usize)),
             byte_permits: Arc::new(Semaphore::new(WINDOW_BYTES_MAX)),
+            losses,
         }
     }
 
     /// Queues a message for sending, and returns the future of its answer. Waits only while too many messages are
     /// unanswered.
-    pub async fn enqueue(&self, mut message: Outgoing) -> Result<Receipt, Error> {
+    pub async fn enqueue(&self, message: Outgoing) -> Result<Receipt, Error> {
+        self.enqueue_knowing(message, None).await
+    }
+
+    async fn enqueue_knowing(&self, mut message: Outgoing, known_losses: Option<u64>) -> Result<Receipt, Error> {
         let size = message.size();
         let traceparent = message.traceparent.take();
-        self.push(message.into_wire(), size, traceparent).await
+        let permits = self.acquire_permits(size).await?;
+        self.queue_with_permits(message.into_wire(), size, traceparent, known_losses, permits)
     }
 
     pub async fn push(
@@ -52,10 +70,15 @@ impl WindowHandle {
         size: usize,
         traceparent: Option<Arc<str>>,
     ) -> Result<Receipt, Error> {
+        let permits = self.acquire_permits(size).await?;
+        self.queue_with_permits(message, size, traceparent, None, permits)
+    }
+
+    async fn acquire_permits(&self, size: usize) -> Result<(OwnedSemaphorePermit, OwnedSemaphorePermit), Error> {
         let count = self.count_permits.clone().acquire_owned().await.map_err(|_| publisher_ended_error())?;
         let bytes =
             self.byte_permits.clone().acquire_many_owned(size as u32).await.map_err(|_| publisher_ended_error())?;
-        self.queue_with_permits(message, size, traceparent, (count, bytes))
+        Ok((count, bytes))
     }
 
     fn queue_with_permits(
@@ -63,10 +86,11 @@ impl WindowHandle {
         message: OutgoingMessage,
         size: usize,
         traceparent: Option<Arc<str>>,
+        known_losses: Option<u64>,
         permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
     ) -> Result<Receipt, Error> {
         let (done, receipt) = Receipt::pending();
-        self.commands.send(Command::Push(QueuedMessage { message, size, traceparent, done, permits }))?;
+        self.commands.send(Command::Push(QueuedMessage { message, size, traceparent, known_losses, done, permits }))?;
         Ok(receipt)
     }
 
@@ -78,23 +102,42 @@ impl WindowHandle {
     }
 }
 
-impl SendWindow for WindowHandle {
+impl SealedFeed {
+    pub fn new(window: WindowHandle) -> Self {
+        let known_losses = AtomicU64::new(window.losses.load(Ordering::Relaxed));
+        Self { window, known_losses }
+    }
+
+    /// Like [`WindowHandle::enqueue`].
+    pub async fn send(&self, message: Outgoing) -> Result<Receipt, Error> {
+        self.window.enqueue_knowing(message, Some(self.known_losses.load(Ordering::Relaxed))).await
+    }
+}
+
+impl SendWindow for SealedFeed {
     fn enqueue(&self, message: Outgoing) -> BoxFuture<'_, Result<Receipt, Error>> {
-        Box::pin(WindowHandle::enqueue(self, message))
+        Box::pin(self.send(message))
     }
 
     fn try_enqueue(&self, message: &Outgoing) -> Result<Option<Receipt>, Error> {
         let size = message.size();
-        let count = self.count_permits.clone().try_acquire_owned().ok();
-        let permits = count.zip(self.byte_permits.clone().try_acquire_many_owned(size as u32).ok());
+        let window = &self.window;
+        let known_losses = Some(self.known_losses.load(Ordering::Relaxed));
+        let count = window.count_permits.clone().try_acquire_owned().ok();
+        let permits = count.zip(window.byte_permits.clone().try_acquire_many_owned(size as u32).ok());
         permits
             .map(|permits| {
-                self.queue_with_permits(message.clone().into_wire(), size, message.traceparent.clone(), permits)
+                let traceparent = message.traceparent.clone();
+                window.queue_with_permits(message.clone().into_wire(), size, traceparent, known_losses, permits)
             })
             .transpose()
     }
 
     fn has_ttl(&self) -> bool {
-        self.ttl.is_some()
+        self.window.ttl.is_some()
+    }
+
+    fn note_places_forgotten(&self) {
+        self.known_losses.store(self.window.losses.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct QueuedMessage {
     pub size: usize,
     /// The W3C `traceparent` of the call that published the message.
     pub traceparent: Option<Arc<str>>,
+    /// For a message from the sealing stage, the number of lost producers of which that stage knew.
+    pub known_losses: Option<u64>,
     pub done: oneshot::Sender<Result<Ack, Error>>,
     /// The semaphore permits that count this message against the limits on unanswered messages and bytes. They are
     /// released when it is answered.
@@ -196,7 +198,14 @@ mod tests {
         let permit = || Arc::clone(&permits).try_acquire_owned().expect("enough");
         let done = oneshot::channel().0;
         let permits = (permit(), permit());
-        Command::Push(QueuedMessage { message: OutgoingMessage::default(), size, traceparent: None, done, permits })
+        Command::Push(QueuedMessage {
+            message: OutgoingMessage::default(),
+            size,
+            traceparent: None,
+            known_losses: None,
+            done,
+            permits,
+        })
     }
 
     #[test]

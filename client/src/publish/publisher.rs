@@ -181,6 +181,7 @@ impl<P: Platform> PublisherBuilder<P> {
         let shared = Arc::new(Mutex::new(point));
         let no_space_error = Arc::new(Mutex::new(None));
         let ids_reach_ms = Arc::new(AtomicU64::new(room.ids_reach_ms));
+        let losses = Arc::new(AtomicU64::new(0));
         if room.policy.is_some_and(|policy| !policy.persist) {
             if has_caller_chosen_id {
                 return Err(not_resumable_error(&room));
@@ -212,6 +213,7 @@ impl<P: Platform> PublisherBuilder<P> {
                 point: shared.clone(),
                 no_space_error: no_space_error.clone(),
                 ids_reach_ms: ids_reach_ms.clone(),
+                losses: losses.clone(),
             };
             let actor = PublishTask::new(core, room_id, GroupId(room.shard), producer, self.timeout, inbox);
             platform.spawn_io(Box::pin(actor.run()));
@@ -228,7 +230,7 @@ impl<P: Platform> PublisherBuilder<P> {
             no_space_error,
             ids_reach_ms,
             timeout: self.timeout,
-            window: WindowHandle::new(commands, self.ttl),
+            window: WindowHandle::new(commands, self.ttl, losses),
             queue: SealingQueue::default(),
             sealing: None,
             series: Series::default(),

@@ -1,5 +1,5 @@
 //! The sealing stage: a task that encrypts the messages of one publisher in order, and encrypts them again if the room's
-//! readers changed before they were stored.
+//! readers changed, or the nodes lost the publisher's producer, before they were stored.
 //!
 //! With a keyring, the task sends each message at once. If keys travel in letters, it seals all waiting messages
 //! together, so that they share the writes to the key store.
@@ -10,9 +10,11 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::sync::mpsc;
 
-use super::feed::WindowHandle;
+use super::feed::SealedFeed;
 use super::queue::{PendingMessage, SealingStage};
-use crate::e2e::{KeyringSession, RoomSealer, SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, members_changed_error};
+use crate::e2e::{
+    KeyringSession, RoomSealer, SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, SendWindow, members_changed_error,
+};
 use crate::transport::{retries, trace};
 use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
 
@@ -29,7 +31,7 @@ impl SealingStage {
             sealer,
             is_stored: publisher.room().policy.is_some_and(|policy| policy.persist),
             timeout: publisher.timeout,
-            window: publisher.window.clone(),
+            window: SealedFeed::new(publisher.window.clone()),
             waiting: VecDeque::new(),
             in_flight: VecDeque::new(),
             session: None,
@@ -48,7 +50,7 @@ struct SealingTask<P: Platform> {
     is_stored: bool,
     /// The publisher's timeout, which also applies to the calls to the nodes that encryption needs.
     timeout: Duration,
-    window: WindowHandle,
+    window: SealedFeed,
     /// Messages that wait to be encrypted, in order.
     waiting: VecDeque<PendingMessage>,
     /// Encrypted messages that were sent and have no answer yet. All were encrypted in `session`.
@@ -121,7 +123,7 @@ impl<P: Platform> SealingTask<P> {
                 session.forget_stored();
             }
             let (sealed, index) = self.sealer.seal(session, &message.plaintext, now_ms);
-            match self.window.enqueue(sealed).await {
+            match self.window.send(sealed).await {
                 Ok(receipt) => self.in_flight.push_back(InFlightMessage { message, receipt, index, sealed_at }),
                 Err(error) => message.finish(Err(error)),
             }
@@ -191,6 +193,7 @@ impl<P: Platform> SealingTask<P> {
             && let Some(session) = self.session.take()
         {
             self.sealer.retire_session(session);
+            self.window.note_places_forgotten();
         }
         refused.into_iter().rev().for_each(|message| self.waiting.push_front(message));
     }
@@ -198,7 +201,7 @@ impl<P: Platform> SealingTask<P> {
     /// Records the sequence of a stored message in the session, so that later messages can refer to it. Messages with a
     /// time to live are not recorded, because later readers would not find them.
     fn note_stored(&mut self, index: u32, sealed_at: Duration, ack: Option<&Ack>) {
-        let session = self.session.as_mut().filter(|_| self.window.ttl.is_none());
+        let session = self.session.as_mut().filter(|_| !self.window.has_ttl());
         if let Some((session, ack)) = session.zip(ack) {
             session.note_stored(index, ack.sequence);
             self.stored_sealed_at = sealed_at;

@@ -457,6 +457,17 @@ impl Window {
         self.slots.iter_mut().for_each(|slot| slot.attempts = 0);
     }
 
+    /// Fails the messages of the sealing stage with `error`, and gives their numbers to the later ones. No message may
+    /// have been sent under its current number.
+    pub fn refuse_sealed(&mut self, error: &Error) {
+        for slot in std::mem::take(&mut self.slots) {
+            match slot.push.known_losses {
+                Some(_) => drop(slot.push.done.send(Err(error.clone()))),
+                None => self.slots.push_back(slot),
+            }
+        }
+    }
+
     fn set_result(&mut self, number: u64, result: Result<Ack, Error>) {
         if let Some(slot) = self.slot(number) {
             slot.result.get_or_insert(result);

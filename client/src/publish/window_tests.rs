@@ -16,13 +16,19 @@ fn window(messages: usize) -> Window {
 }
 
 fn push(window: &mut Window, messages: usize) {
-    let permits = Arc::new(Semaphore::new(2 * messages));
-    let permit = || Arc::clone(&permits).try_acquire_owned().expect("enough");
     for _ in 0..messages {
-        let done = oneshot::channel().0;
-        let permits = (permit(), permit());
-        window.push(QueuedMessage { message: OutgoingMessage::default(), size: 1, traceparent: None, done, permits });
+        drop(push_one(window, None));
     }
+}
+
+/// Pushes a message, and returns the channel of its answer.
+fn push_one(window: &mut Window, known_losses: Option<u64>) -> oneshot::Receiver<Result<Ack, Error>> {
+    let permit = || Arc::new(Semaphore::new(1)).try_acquire_owned().expect("enough");
+    let permits = (permit(), permit());
+    let (done, answer) = oneshot::channel();
+    let message = OutgoingMessage::default();
+    window.push(QueuedMessage { message, size: 1, traceparent: None, known_losses, done, permits });
+    answer
 }
 
 /// Sends the waiting messages as requests of `each` messages.
@@ -74,6 +80,25 @@ fn the_more_requests_are_on_their_way_the_more_another_one_carries() {
     assert_eq!(carried(9, BATCH_MESSAGES_MAX), None);
     assert_eq!(window.apply_response(1, &stored(2, 1), NOW), NextAction::Continue);
     assert_eq!(window.take_next_batch(NOW).ok().map(|batch| batch.messages.len()), Some(BATCH_MESSAGES_MAX));
+}
+
+#[test]
+fn a_new_producer_sends_no_message_that_was_sealed_for_the_lost_one() {
+    let mut window = answered_after(Duration::ZERO);
+    let mut sealed = push_one(&mut window, Some(0));
+    let mut part = push_one(&mut window, None);
+    send_all(&mut window, 1..=1);
+    assert_eq!(window.apply_response(1, &refused(2, 2, ErrorCode::UnknownProducer, 0), NOW), NextAction::Reopen);
+
+    let error = Error::new(ErrorCode::EpochStale, "seal it again");
+    window.renumber_for_new_producer();
+    window.refuse_sealed(&error);
+    assert_eq!(sealed.try_recv().expect("an answer").err(), Some(error));
+    assert_eq!((window.first_number(), window.end_number()), (1, 2));
+
+    send_all(&mut window, 2..=2);
+    assert_eq!(window.apply_response(2, &stored(1, 1), NOW), NextAction::Continue);
+    assert_eq!(part.try_recv().expect("an answer").map(|ack| ack.sequence), Ok(Sequence(1)));
 }
 
 /// A refused seal uses up a number, and the message has its answer with the next one.

@@ -56,6 +56,8 @@ pub(crate) trait SendWindow: Sync {
     fn try_enqueue(&self, message: &Outgoing) -> Result<Option<Receipt>, Error>;
     /// Returns whether the messages have a time to live.
     fn has_ttl(&self) -> bool;
+    /// Records that no later message states the sequence of one that is stored so far. No message may be in flight.
+    fn note_places_forgotten(&self);
 }
 
 /// The cached result of this program's last verification of a room's readers. It is used when session keys are sent to
@@ -177,9 +179,15 @@ impl<P: Platform> Sealer<P> {
                     Err(_) => {}
                 }
             }
+            let is_all_stored = acks.iter().all(Option::is_some);
+            if !is_all_stored {
+                // The cause may be a rollback of all disks, which has lost that message.
+                state.last_stored.remove(&room);
+                window.note_places_forgotten();
+            }
             result?;
 
-            if acks.iter().all(Option::is_some) {
+            if is_all_stored {
                 // Later readers do not see a message whose time to live is over, so no other message may refer to it.
                 if let (Some((session, index)), Some(Some(ack))) = (state.last_sealed.remove(&room), acks.last())
                     && !window.has_ttl()
