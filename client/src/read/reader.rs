@@ -26,14 +26,15 @@ pub struct Page {
     pub messages: Vec<Opened>,
     /// The sequence at which the next page begins.
     pub next: Sequence,
-    /// The position of the first sequence that the page covers.
+    /// The position of the first sequence that the page covers. Its room and history hold for all messages of the page,
+    /// so it does not reveal a rollback of all disks. The result of [`position_of`](Self::position_of) does.
     pub first: Position,
     /// True if the room had no further message in the direction of reading. If this is false, the next page may still
     /// be empty.
     pub at_end: bool,
+    /// Like `first`, with the time of an adjacent entry.
+    start: Position,
     end: Position,
-    /// The cluster's plain history when the page was read.
-    history: u64,
     feature_level: u32,
 }
 
@@ -49,7 +50,7 @@ impl Page {
     ///
     /// See the example of [`Reader::page`].
     pub fn position_of(&self, message: &Received) -> Position {
-        Position::of(message, self.history, self.feature_level)
+        Position::of(message, self.history(), self.feature_level)
     }
 
     /// Returns the [history](unibus_proto::v1::Room::history) in which the page was read.
@@ -57,7 +58,7 @@ impl Page {
     /// See the example of [`Reader::page`].
     #[doc(hidden)]
     pub fn history(&self) -> u64 {
-        self.history
+        self.first.history
     }
 
     /// The start of the page of later messages.
@@ -71,7 +72,7 @@ impl Page {
     ///
     /// See the example of [`Reader::page`].
     pub fn earlier(&self) -> PageStart {
-        PageStart::Before(self.first.into())
+        PageStart::Before(self.start.at(self.first.sequence).into())
     }
 }
 
@@ -238,11 +239,11 @@ impl<P: Platform> Reader<P> {
     /// ```
     pub async fn page(&self, room: &str, start: PageStart, count: usize) -> Result<Page, Error> {
         let page = self.client.page(&parse_subject(room)?.into(), PageQuery::new(start, count)).await?;
-        let first = page.first_position();
+        let start = page.first_position();
         let end = page.end_position();
-        let StoredPage { room, items, next, at_end, .. } = require_stored_room(page)?;
+        let StoredPage { room, items, first, next, at_end, .. } = require_stored_room(page)?;
         let messages = self.open_items(items.into()).await?;
-        Ok(Page { messages, next, first, at_end, end, history: room.history, feature_level: room.feature_level })
+        Ok(Page { messages, next, first, at_end, start, end, feature_level: room.feature_level })
     }
 
     /// Reads one entry, as [`Unibus::read_one`] does.
