@@ -62,12 +62,17 @@ fn current_revision(group: &GroupRow) -> u64 {
     group.state.map_or(0, |state| state.revision).max(revision_at_last_restore(group))
 }
 
+/// Returns the revision just below those that the shard gives out after its last outage, or 0 if it had none. A watcher may
+/// begin there. If all disks were rolled back during that outage, no lost revision is higher.
+fn revision_at_last_outage(group: &GroupRow) -> u64 {
+    revision_at(group.outage_ended_ms).saturating_sub(1)
+}
+
 /// Before the first change after an outage, records which revisions the outage has left out. If all disks were rolled back
 /// during it, the lost changes had those revisions.
 fn record_skipped_revisions<R: Rows>(step: &mut Step<'_, R>) {
     let after = current_revision(&step.group);
-    // A watcher may begin just before the first new revision.
-    let end = revision_at(step.group.outage_ended_ms).saturating_sub(1);
+    let end = revision_at_last_outage(&step.group);
     if after.saturating_add(1) < end {
         rows::put(step.rows, &Key::SkippedRevisions(end), &SkippedRevisionsRow { after });
     }

@@ -18,7 +18,8 @@ use unibus_proto::v1::{
 
 use super::writers::{WriteResult, Writer};
 use super::{
-    RoomState, check_write, current_revision, entry_size_bytes, keyring_of, orphans, revision_at_last_restore, schedule,
+    RoomState, check_write, current_revision, entry_size_bytes, keyring_of, orphans, revision_at_last_outage,
+    revision_at_last_restore, schedule,
 };
 use crate::e2e::keyring;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
@@ -184,7 +185,8 @@ impl AuthorizedWrite {
             }
             let has_stale_ttl = self.request.keep_expiry && ttl_ms_of(&new) != previous_ttl_ms;
             if has_stale_ttl || is_based_on_stale_revision(step, state, old.as_ref(), &new) {
-                return Ok(answer(step, WriteOutcome::BasisStale));
+                let position = highest_basis(step);
+                return Ok(WriteStateResponse { position, ..answer(step, WriteOutcome::BasisStale) });
             }
             self.check_space(step, state, old.as_ref(), &new)?;
             new.due_ms = match ttl_ms_of(&new) {
@@ -324,9 +326,16 @@ fn is_based_on_stale_revision<R: Rows>(
     new: &StateEntry,
 ) -> bool {
     let is_signed = new.content.as_ref().is_some_and(|content| !content.signature.is_empty());
-    let least = old.map_or(state.row.removed_revision, |old| old.revision).max(revision_at_last_restore(&step.group));
+    // Readers may remember a value that a restore or a rollback has lost.
+    let lost = revision_at_last_restore(&step.group).max(revision_at_last_outage(&step.group));
+    let least = old.map_or(state.row.removed_revision, |old| old.revision).max(lost);
     let basis = new.terms().map_or(0, |terms| terms.basis);
-    is_signed && new.kind() == StateKind::Key && !(least..=current_revision(&step.group)).contains(&basis)
+    is_signed && new.kind() == StateKind::Key && !(least..=highest_basis(step)).contains(&basis)
+}
+
+/// Returns the highest revision that a signed write may state as the last that its writer saw.
+fn highest_basis<R: Rows>(step: &Step<'_, R>) -> u64 {
+    current_revision(&step.group).max(revision_at_last_outage(&step.group))
 }
 
 /// Returns the remaining milliseconds of the period after a restore in which no lock is granted. The restore may have

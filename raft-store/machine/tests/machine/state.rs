@@ -616,6 +616,20 @@ fn an_encrypted_room_takes_values_under_its_current_keyring_with_rising_bases() 
 }
 
 #[test]
+fn a_value_after_an_outage_has_a_higher_basis_than_any_that_a_rollback_may_have_lost() {
+    let mut scene = Scene::with_policy(RoomPolicy { encrypt: true, ..PLAIN });
+    let keyring = scene.keyring(true);
+    let kept = scene.write(sealed(keyring, 0)).revision;
+    let lost = kept + 1_000 * (MINUTE - 1);
+    scene.log.restart_after(MINUTE);
+
+    let refused = scene.write(sealed(keyring, kept));
+    assert_eq!(refused.outcome(), WriteOutcome::BasisStale);
+    assert!(refused.position > lost);
+    assert!(scene.write(sealed(keyring, refused.position)).revision > refused.position);
+}
+
+#[test]
 fn a_reader_who_may_publish_as_a_guest_changes_no_state_and_fires_no_schedule() {
     let policy = RoomPolicy { encrypt: true, ..PLAIN };
     let mut scene = Scene::with_policy(policy);
