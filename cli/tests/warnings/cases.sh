@@ -152,6 +152,8 @@ shared_values() {
   refusable UNTRIMMED_VALUE messages 'echo x | u pub $room'
   refusable UTF16_VALUE "$keys" 'printf "\377\376a\0" | u kv put $room K'
   refusable ASSIGNMENT_AS_KEY "$keys" 'u kv put $room A=B c'
+  refusable ASSIGNMENT_AS_KEY "$keys" 'echo "{\"C=D\":\"$mode\"}" | u kv import $room'
+  refusable EMPTY_VALUE 'q room info $room --json' 'false | u blob put $room - --name dump.sql'
   refusable VARIABLE_NOT_EXPANDED "$keys" 'echo "$mode=\${HOME}" | u kv import $room'
   warns EXPIRY_REMOVED 'u kv put $room ban b' 'q kv put $room ban a --ttl 1h'
   warns EXPIRY_REMOVED 'echo ban=b | u kv import $room' 'q kv put $room ban a --ttl 1h'
@@ -387,6 +389,7 @@ alone_root() {
 
 stopped_outage() {
   warns OUTAGE 'until_warned sub $room'
+  warns OUTAGE 'until_warned kv watch $room'
 }
 
 before_restore() {

@@ -314,7 +314,8 @@ impl<P: Platform> RoomState<P> {
     fn warn_of_removed_expiry(&self, key: &str) {
         self.core().warn(WarningCode::ExpiryRemoved.with(format!(
             "key {key:?} of {} no longer expires, because this put has no time to live; if it should expire, put it \
-             again with one; to change only a value, use keep_expiry (keepExpiry in TypeScript) or --ttl keep",
+             again with one; to change only a value, use keep_expiry (keepExpiry in TypeScript), or `kv put` with \
+             --ttl keep",
             self.subject()
         )));
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
-use tokio::io::AsyncRead;
+use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use unibus_client::{Comparison, ErrorCode, Unibus, internal};
 use unibus_proto::subject::Subject;
 
@@ -17,6 +17,7 @@ use crate::base::parse::MessagePlace;
 use crate::base::parse::is_plain_file_name;
 use crate::base::random::random_hex_id;
 use crate::base::stop::interrupted;
+use crate::base::warning::WarningCode;
 use crate::operations::files::{self, FileUpload, StoredFile};
 use crate::operations::stored;
 use crate::session::{During, Session, bus, publisher};
@@ -74,6 +75,12 @@ async fn upload_file(
         (Box::new(file), Some(metadata.len()).filter(|size| *size > 0))
     };
     let publisher = publisher(bus.client(), subject, |publisher| publisher).await?;
+    let mut file = BufReader::new(file);
+    if is_stdin && file.fill_buf().await.map_err(|error| Failure::local(format!("{step}: {error}")))?.is_empty() {
+        let warning = WarningCode::EmptyValue.with("the file is empty, because standard input was empty");
+        out.warn_or_refuse([warning]).map_err(|failure| failure.during(&step))?;
+    }
+
     let mut bar = TransferProgress::new(size, out);
     let input = FileUpload { subject, name: &name, id, size, step: &step };
     internal::mute_verdict_warnings(bus.client());

@@ -16,7 +16,10 @@ use crate::base::input::assigned_name;
 use crate::base::output::{Output, count, preview};
 use crate::base::time::rfc3339;
 use crate::base::warning::WarningCode;
-use crate::operations::state::{self, StateFailure, StateSource, abbreviated_names, escape_for_display, keys};
+use crate::operations::state::{
+    self, StateFailure, StateSource, abbreviated_names, escape_for_display, keys, state_of,
+};
+use crate::session::waits::OutageReporter;
 use crate::session::{During, Global, Session};
 use crate::terminal::args::{ConditionArgs, KvCommand, KvGetArgs, KvPutArgs};
 use crate::terminal::value;
@@ -33,7 +36,8 @@ pub async fn run(command: &KvCommand, global: &Global, out: Output) -> Result<u8
         KvCommand::Import(args) => Box::pin(kv_file::import(args, global, out)).await?,
         KvCommand::Export(args) => Box::pin(kv_file::export(args, global, out)).await?,
         KvCommand::Watch { subject, range } => {
-            entries::watch(&open(subject, global, out).await?, StateKind::Key, range, out).await?;
+            let (client, _) = OutageReporter::open(global, out)?;
+            entries::watch(&state_of(&client, subject).await?, StateKind::Key, range, out).await?;
         }
         KvCommand::Run(args) => {
             return Box::pin(kv_run::run(&Session::open(global, out)?.client, args, out)).await;

@@ -11,6 +11,7 @@ use crate::base::output::Output;
 use crate::base::time::rfc3339;
 use crate::operations::state::locks::{self, LockPlace};
 use crate::operations::state::{self, StateSource, escape_for_display};
+use crate::session::waits::OutageReporter;
 use crate::session::{Global, Session};
 use crate::terminal::args::{LockArgs, LockCommand};
 use crate::terminal::context;
@@ -27,7 +28,8 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
             list_locks(subject, prefix.as_deref().unwrap_or_default(), global, out).await?;
         }
         Some(LockCommand::Watch { subject, range }) => {
-            entries::watch(&open_lock_room(subject, global, out).await?, StateKind::Lock, range, out).await?;
+            let (client, _) = OutageReporter::open(global, out)?;
+            entries::watch(&locks::open(&client, subject).await?, StateKind::Lock, range, out).await?;
         }
         Some(LockCommand::Break { lock, if_revision }) => break_lock(lock, *if_revision, global, out).await?,
         None => return Box::pin(lock_run::run(args, global, out)).await,

@@ -18,7 +18,7 @@ use unibus_proto::subject::Subject;
 
 use super::open;
 use crate::base::exit::{Failure, Result};
-use crate::base::input::{SizeLimit, read_at_most};
+use crate::base::input::{SizeLimit, assigned_name, read_at_most};
 use crate::base::output::{Output, count, with_schema};
 use crate::base::parse::is_variable_name;
 use crate::base::warning::WarningCode;
@@ -59,7 +59,11 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
     let warning = keys_with_variable_references(&values, subject).map(|keys| {
         WarningCode::VariableNotExpanded.with(format!("${{...}} is not expanded, and stays as text in {keys}"))
     });
-    out.warn_or_refuse(warning).map_err(|failure| failure.during(&step))?;
+    let assignment = values.keys().find_map(|key| assigned_name(key)).map(|name| {
+        let message = format!("the key that begins with {name:?} looks like NAME=VALUE, and keys are never encrypted");
+        WarningCode::AssignmentAsKey.with(message)
+    });
+    out.warn_or_refuse(warning.into_iter().chain(assignment)).map_err(|failure| failure.during(&step))?;
     if !args.dry_run {
         write_values_in_batches(&state, &values).await.map_err(|failure| failure.during(&step))?;
     }
