@@ -174,7 +174,7 @@ pub fn parse_arguments<T: DeserializeOwned + JsonSchema + 'static>(tool: &str, m
 }
 
 /// Coerces `value` to the type that its schema `property` declares. The error describes the expected value. Some MCP
-/// hosts send numbers and lists as strings, or integers with a decimal point, and a model cannot correct that.
+/// hosts send every value as a string, or integers with a decimal point, and a model cannot correct that.
 fn coerce_to_schema(value: &Value, property: &Value) -> std::result::Result<Value, String> {
     let unquoted = || value.as_str().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_else(|| value.clone());
     match (property["type"].as_str(), property["enum"].as_array()) {
@@ -187,6 +187,7 @@ fn coerce_to_schema(value: &Value, property: &Value) -> std::result::Result<Valu
             let is_list = |list: &Value| list.as_array().is_some_and(|items| items.iter().all(Value::is_string));
             Some(unquoted()).filter(is_list).ok_or_else(|| "a list of ids".to_owned())
         }
+        (Some("boolean"), _) => Some(unquoted()).filter(Value::is_boolean).ok_or_else(|| "true or false".to_owned()),
         (_, Some(choices)) if !choices.contains(value) => Err(format!("one of {}", property["enum"])),
         _ if value.is_string() => Ok(value.clone()),
         _ => Err("a string".into()),
