@@ -1,7 +1,7 @@
 //! The `lock` commands, which run a program under a lock, and list, watch and break locks.
 
 use serde_json::json;
-use unibus_client::state::{Entry, RoomState, StateKind};
+use unibus_client::state::{Entry, StateKind};
 use unibus_proto::subject::Subject;
 
 use super::entries::{self, due_text, entry_json_with_value, value_text};
@@ -35,11 +35,6 @@ pub async fn run(args: &LockArgs, global: &Global, out: Output) -> Result<u8> {
         None => return Box::pin(lock_run::run(args, global, out)).await,
     }
     Ok(Exit::Done.number())
-}
-
-/// Signs in, and returns the handle for the keys, locks and schedules of the room `subject`.
-async fn open_lock_room(subject: &Subject, global: &Global, out: Output) -> Result<RoomState> {
-    locks::open(&Session::open(global, out)?.client, subject).await
 }
 
 async fn list_locks(subject: &Subject, prefix: &str, global: &Global, out: Output) -> Result<()> {
