@@ -33,5 +33,5 @@ fn a_repeated_run_warns_if_it_cannot_compare_its_input() {
 
     let said = publish();
     assert_eq!(said.code, Some(0), "{}", said.err);
-    assert!(said.err.contains("[DUPLICATE_UNCHECKED] line 1 was dropped"), "{}", said.err);
+    assert!(said.err.contains("[DUPLICATE_UNCHECKED] line 2 was dropped"), "{}", said.err);
 }

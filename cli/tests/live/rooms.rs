@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::bus::connect;
 use crate::node::{Node, until};
 
 fn publish(node: &Node, room: &str, words: &str) {
@@ -247,12 +248,19 @@ fn a_dead_message_whose_time_is_over_leaves_the_dead_letters() {
 #[test]
 fn a_dead_file_whose_parts_are_gone_holds_up_no_other_move() {
     let node = Node::start();
-    node.ok("room create jobs.a --plaintext && u room create failed.a --plaintext && echo content >file");
-    node.ok("blob put jobs.a file && u pub jobs.a last");
+    node.ok("room create jobs.a --plaintext && u room create failed.a --plaintext");
+    // The nodes do not know that this part belongs to the message, so a purge can cut the file.
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let bus = connect(&node).await;
+        let publisher = bus.publisher("jobs.a").await.unwrap();
+        let mut file = bus.begin_file(&publisher, "file").await.unwrap();
+        file.write(b"content").await.unwrap();
+        publisher.send(file.into_message().await.unwrap()).await.unwrap();
+    });
+    node.ok("pub jobs.a last");
     node.ok("consumer put jobs.a w --deliveries-max 1 --from earliest");
     assert_eq!(node.shell("u consume jobs.a w --until-empty -- false").code, Some(3));
-    // The file's only part has the sequence 1.
-    node.ok("room erase jobs.a 1 --yes");
+    node.ok("room purge jobs.a --before 2 --yes");
 
     let said = node.shell("u consumer dead move jobs.a w --to failed.a");
 

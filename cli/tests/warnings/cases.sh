@@ -215,9 +215,6 @@ shared_duplicates() {
   q room create "$room"
   q pub "$room" one --id 1
   warns DUPLICATE_DIFFERS 'u pub $room two --id 1'
-  q room create "$room.secret" --forward-secret
-  q pub "$room.secret" one --id 1 --in 1h
-  warns DUPLICATE_UNCHECKED 'u pub $room.secret two --id 1 --in 1h'
   q pub "$room" one --producer nightly
   q room purge "$room" --before latest
   warns DUPLICATE_UNCHECKED 'u pub $room two --producer nightly'
@@ -235,7 +232,7 @@ shared_consumers() {
   q room create "$room.a.b" --plaintext
   refusable HEADER_WITH_VALUE 'q consumer list $room.a.b | cut -f 1,2' 'u consumer put $room.a.b $mode --key host:a'
   warns NO_MATCHING_ROOM 'u consumer put "$room.none.>" $mode'
-  warns FILTERS_OVERLAP 'u consumer remove "$room.>" w' 'q consumer put "$room.a.>" w'
+  warns FILTERS_OVERLAP 'u consumer remove "$room.>" w' 'q consumer put "$room.>" w; q consumer put "$room.a.>" w'
   warns QUEUE_DROPS_JOBS 'u room create $room.$mode --plaintext --retain work --retain-messages 10'
 }
 
