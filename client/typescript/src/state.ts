@@ -86,8 +86,9 @@ export class State {
     if (typeof keepExpiry !== "boolean") {
       throw wrong("keepExpiry", "a boolean", keepExpiry);
     }
-    const fields = { op: "state_put", name: text("key", key), ttl_ms: milliseconds("ttl", ttl) };
-    return this.#write("put the key", { ...fields, keep_expiry: keepExpiry }, options, bytes(value, "value"));
+    const name = text("key", key);
+    const fields = { op: "state_put", name, ttl_ms: milliseconds("ttl", ttl), keep_expiry: keepExpiry };
+    return this.#write("put the key", fields, options, bytes(value, "value"));
   }
 
   /** Deletes a key. An absent key is no error. */
