@@ -19,7 +19,7 @@ pub type PendingAck = Either<Receipt, AckFuture>;
 
 /// A benchmark's publisher, for either a plaintext or an encrypted room.
 pub enum Sender {
-    Plain(Publisher),
+    Plain(Box<Publisher>),
     Encrypted(Box<RoomPublisher>),
 }
 
@@ -27,7 +27,7 @@ impl Sender {
     /// Opens a publisher for a room.
     pub async fn open(client: &Client, room: &Subject, is_encrypted: bool) -> Result<Self> {
         Ok(match is_encrypted {
-            false => Self::Plain(client.publisher(room).open().await?),
+            false => Self::Plain(Box::new(client.publisher(room).open().await?)),
             true => Self::Encrypted(Box::new(bus(client.clone())?.publisher(room.as_str()).await?)),
         })
     }
