@@ -137,7 +137,9 @@ export class Room {
 
   /** Stores a file of any size. Readers see it only once it is complete. A failed call uses up a stream. */
   putFile(source: FileSource, options: PutFileOptions = {}): Promise<StoredFile> {
-    const operation = { name: "send", subject: this.subject, id: options?.id } as const;
+    // The options are checked within the span, and JavaScript can pass null.
+    const id = (options as PutFileOptions | null)?.id;
+    const operation = { name: "send", subject: this.subject, id } as const;
     return this.#engine.tracing.span(operation, () => putFile(this.#engine, this.#to, source, options));
   }
 
