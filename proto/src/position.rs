@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn a_dated_history_keeps_its_time_and_recognises_its_history() {
-        let (restore, time_ms) = (1_800_000_000_123, 1_800_000_500_000);
+        let restore = 1_800_000_000_123;
+        let time_ms = 1_800_000_500_000;
         let [first, restored] = [0, restore].map(|history| DatedHistory::new(history, time_ms).unwrap());
 
         assert_eq!([first.number(), restored.number()], [6_198_047_011_104, 551_555_814_388_000]);
