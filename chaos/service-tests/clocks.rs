@@ -1,3 +1,5 @@
+//! Promise P27.
+//!
 //! Timestamps while node 3 is away and the clock of node 2 is wrong.
 
 use std::time::Duration;

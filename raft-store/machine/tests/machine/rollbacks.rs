@@ -1,3 +1,5 @@
+//! Promise P28.
+//!
 //! Rollbacks of all disks: the time of a lost entry gives it away, and an ordinary restart changes nothing.
 
 use unibus_proto::log::proposal::Command;
