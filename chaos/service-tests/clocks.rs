@@ -205,3 +205,50 @@ fn a_scheduled_message_that_could_expire_early_waits_until_the_time_is_certain()
         assert_eq!((room.floor, room.head), (1, 1), "the message is stored once, and still there");
     });
 }
+
+#[test]
+fn a_node_that_has_just_started_plans_no_schedule_by_its_own_clock() {
+    for error_ms in [ERROR_MS, -ERROR_MS] {
+        simulate(async {
+            let mut cluster = Cluster::start(3).await;
+            let mut alice = cluster.user("alice", 1).await;
+            let room = alice.create("ops.ticks").await;
+            sleep::<SimEnv>(WHILE).await;
+            stop(&mut cluster, 3).await;
+            cluster.nodes.truncate(2);
+            cluster.hosts.clock(NodeId(3)).set_error(error_ms);
+            sleep::<SimEnv>(WHILE).await;
+            let unheard = cluster.hosts.start(node_config(NodeId(3), plan(3))).await;
+            cluster.nodes.push(unheard);
+            alice.service = cluster.service(3);
+
+            let timetable = Some(Timetable { times: Some(Times::EveryMs(1_000)) });
+            let terms = Some(StateTerms { timetable, ..StateTerms::default() });
+            let request = WriteStateRequest {
+                room_id: room.room_id.clone(),
+                kind: StateKind::Schedule.into(),
+                name: "tick".into(),
+                content: Some(StateContent { terms, ..StateContent::default() }),
+                ..WriteStateRequest::default()
+            };
+            let write = async {
+                let deadline_ms = now_ms() + 10_000;
+                loop {
+                    match alice.service.write_state(&alice.caller, request.clone()).await {
+                        Ok(written) => break written,
+                        Err(failure) => assert!(now_ms() < deadline_ms, "{failure}"),
+                    }
+                    sleep::<SimEnv>(Duration::from_millis(10)).await;
+                }
+            };
+            let heal = async {
+                sleep::<SimEnv>(Duration::from_millis(100)).await;
+                cluster.firewall.heal(NodeId(3));
+            };
+            let (written, ()) = futures::future::join(write, heal).await;
+
+            let error_ms = written.due_ms.abs_diff(now_ms());
+            assert!(error_ms < 5_000, "the first occurrence is off by {error_ms} ms");
+        });
+    }
+}

@@ -62,6 +62,13 @@ impl<E: Env> Shards<E> {
         self.agreed_ms(GroupId::META).ok().flatten().map_or(own, |agreed| clock::corrected(own, agreed))
     }
 
+    /// Like [`time_ms`](Self::time_ms), for a time that is stored. Fails with a retry hint until this node has heard
+    /// the clocks of most voters since it started, because `time_ms` is its own clock until then.
+    pub(crate) fn checked_time_ms(&self) -> Result<u64, Failure> {
+        let agreed = self.agreed_ms(GroupId::META)?.ok_or_else(|| self.unheard_clocks_failure(GroupId::META))?;
+        Ok(clock::corrected(self.inner.env.clock().now_ms(), agreed))
+    }
+
     /// Returns an upper bound of the current time, in Unix milliseconds. It can exceed `time_ms` while this node is not
     /// certain of the time, because the node then follows the slower clock, although the faster one may be right.
     pub(crate) fn time_upper_bound_ms(&self) -> u64 {
@@ -110,13 +117,7 @@ impl<E: Env> Shards<E> {
         }
         let clocks = self.voter_clocks_ms(group, Peers::clock_of)?;
         if clock::ceiling(&clocks).is_none() {
-            let message = format!(
-                "group {group}: node {} has not heard the clocks of a majority: {}; nothing was written; try again in a \
-                 moment, or at another node",
-                self.node(),
-                self.describe_quorum(group)
-            );
-            return Err(Failure::new(ErrorCode::NoLeader, message).after(UNKNOWN_CLOCKS_RETRY_DELAY));
+            return Err(self.unheard_clocks_failure(group));
         }
         let earliest_ms = clocks.iter().flatten().copied().min().unwrap_or(0);
         let latest_ms = clocks.iter().flatten().copied().max().unwrap_or(0);
@@ -161,6 +162,16 @@ impl<E: Env> Shards<E> {
             true => vec![own],
             false => slot.group.status().voters.into_iter().map(of).collect(),
         })
+    }
+
+    fn unheard_clocks_failure(&self, group: GroupId) -> Failure {
+        let message = format!(
+            "group {group}: node {} has not heard the clocks of a majority: {}; nothing was written; try again in a \
+             moment, or at another node",
+            self.node(),
+            self.describe_quorum(group)
+        );
+        Failure::new(ErrorCode::NoLeader, message).after(UNKNOWN_CLOCKS_RETRY_DELAY)
     }
 
     fn unknown_time_failure(&self, group: GroupId) -> Failure {

@@ -93,7 +93,7 @@ impl<E: Env> Service<E> {
         self.shards().barrier(GroupId::META).await?;
         self.check_may_back_up(caller)?;
         if self.shards().feature_level() >= BACKUP_TIMES_LEVEL {
-            let stored = BackupStored { time_ms: request.time_ms, now_ms: self.now_ms() };
+            let stored = BackupStored { time_ms: request.time_ms, now_ms: self.shards().checked_time_ms()? };
             self.shards().propose_and_see(GroupId::META, Command::BackupStored(stored)).await?;
         }
         Ok(RecordBackupResponse {})
@@ -123,7 +123,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<()> {
         let Some(_begin) = next_request::<E, _>(&mut wanted).await? else { return Ok(()) };
         tracing::info!(actor = caller.actor(), "a backup begins");
-        send_part::<E>(parts, Part::Source(self.backup_source())).await?;
+        send_part::<E>(parts, Part::Source(self.backup_source(self.shards().checked_time_ms()?))).await?;
         let shards = self.shards().ids().filter(|group| !group.is_meta());
         let rewritten = join_all(shards.map(|shard| self.wait_for_wipe(shard)));
         if timeout::<E, _>(WIPE_TIMEOUT, rewritten).await.is_none_or(|all| all.iter().any(Result::is_err)) {
@@ -166,13 +166,13 @@ impl<E: Env> Service<E> {
         self.shards().ids().filter_map(|id| Some(self.shards().group(id).ok()?.applied_index())).sum()
     }
 
-    fn backup_source(&self) -> BackupSource {
+    fn backup_source(&self, time_ms: u64) -> BackupSource {
         let identity = self.inner.parts.identity;
         let agreed = identity.agreed;
         let cluster = self.shards().meta().view(|machine| machine.cluster()).unwrap_or_default();
         BackupSource {
             cluster_id: identity.cluster.to_bytes(),
-            time_ms: self.now_ms(),
+            time_ms,
             shards: cluster.shards,
             segment_bytes: agreed.map_or(0, |agreed| agreed.segment_bytes),
             node: self.name_of(self.node()),

@@ -68,7 +68,7 @@ impl<E: Env> Service<E> {
         }
 
         let room = RoomId::from_bytes(&request.room_id)?;
-        let agreed_ms = if request.kind() == StateKind::Schedule { self.now_ms() } else { 0 };
+        let agreed_ms = if request.kind() == StateKind::Schedule { self.shards().checked_time_ms()? } else { 0 };
         let write = StateWrite {
             request: Some(request),
             user: user.to_string(),
