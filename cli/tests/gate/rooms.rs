@@ -333,6 +333,44 @@ fn a_killed_gate_remembers_its_old_keys() {
 }
 
 #[test]
+fn a_message_that_a_rollback_of_all_disks_has_lost_is_no_duplicate() {
+    let mut node = Node::start();
+    node.ok("room create log --plaintext");
+    let mut gate = Gate::start(&node, "");
+    let post =
+        |gate: &Gate, key: &str| gate.send("POST", "/rooms/log", &[("idempotency-key", key)], key.as_bytes()).json(200);
+    let restart = |node: &mut Node, gate: &mut Gate, script: &str| {
+        // A killed gate loses the outcome of its last key.
+        post(gate, script);
+        gate.kill();
+        node.stop();
+        assert_eq!(node.shell(script).code, Some(0), "{script}");
+        node.resume();
+        gate.restart(node);
+    };
+    let kept = post(&gate, "kept");
+    restart(&mut node, &mut gate, "cp -a dev/n1 copy");
+    for (key, sequence) in [("deleted", 3), ("replaced", 4), ("filler", 5), ("unused", 6)] {
+        assert_eq!(post(&gate, key)["sequence"], sequence);
+    }
+    restart(&mut node, &mut gate, "rm -r dev/n1 && mv copy dev/n1");
+    node.ok("pub log third && u room purge log --before latest --yes && u pub log fourth");
+
+    // Each key is named after the state of its former sequence.
+    for (key, sequence) in [("unused", 5), ("replaced", 6), ("deleted", 7)] {
+        for is_duplicate in [false, true] {
+            let answer = post(&gate, key);
+            assert_eq!(answer["duplicate"], is_duplicate, "{answer}");
+            assert_eq!(answer["sequence"], sequence, "{answer}");
+        }
+    }
+    let again = post(&gate, "kept");
+    assert_eq!(again["duplicate"], true);
+    assert_eq!([&again["sequence"], &again["time"]], [&kept["sequence"], &kept["time"]]);
+    assert_eq!(node.ok("sub log --from earliest --until-end --lines"), "fourth\nunused\nreplaced\ndeleted\n");
+}
+
+#[test]
 fn repeated_lines_are_not_stored_again_after_retention_has_deleted_the_first() {
     let node = Node::start();
     node.ok("room create ops.jobs --plaintext --retain-messages 2");

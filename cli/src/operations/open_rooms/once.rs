@@ -1,7 +1,8 @@
 //! Publishing under an idempotency key: messages that are sent again are stored once.
 //!
 //! The key becomes the id of the message, batch or file, so the nodes detect duplicates. A room that gets too many ids
-//! forgets them within minutes, and the gate then answers from its own database, [`IdempotencyKeys`].
+//! forgets them within minutes, and the gate then answers from its own database, [`IdempotencyKeys`]. A rollback of
+//! all disks loses messages that this database still lists, so the gate checks each record against the room.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use futures::FutureExt;
 use unibus_client::{Ack, Comparison, ErrorCode, FileWriter, Message, MessageId, RoomPublisher};
 use unibus_proto::code::Outcome;
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
-use unibus_proto::v1::Header;
+use unibus_proto::v1::{self, Header, delivery};
 
 use super::keys::{IdempotencyKeys, KeyId, KeyRecord, PENDING_WITH_MESSAGE_ID, digest_messages, hash_idempotency_key};
 use super::room::Room;
@@ -22,6 +23,9 @@ use crate::session::During;
 /// Safety margin, in milliseconds, when the gate estimates whether the nodes still remember an idempotency key. They
 /// remember every key for at least a minute.
 const KEY_MEMORY_MARGIN_MS: u64 = 30_000;
+/// Time in milliseconds by which a key's last message may be newer than its record. The record of a batch has the time
+/// of its first message, and that of a file has the time of the gate's clock.
+const RECORDED_TIME_MARGIN_MS: u64 = 30_000;
 
 /// A key that the caller chooses so that a repeated publish is stored only once.
 pub struct IdempotencyKey {
@@ -48,6 +52,32 @@ struct RecordedKey {
     used: KeyRecord,
     /// True if the key is recent enough that the nodes still remember it, and would detect a duplicate.
     is_remembered_by_nodes: bool,
+    /// True if the recorded result must not answer a request, because the room may have lost its messages.
+    is_in_doubt: bool,
+}
+
+/// The state of a room at the sequence of a key's last message.
+#[derive(Clone, Copy)]
+enum Evidence {
+    /// The room has a message there, which was stored at this time in milliseconds since the Unix epoch.
+    StoredAt(u64),
+    /// The room has not given out that sequence.
+    Unused,
+    /// The entry is deleted, or the gate may not read it.
+    Unavailable,
+}
+
+impl Evidence {
+    /// Returns whether a result that was recorded at `recorded_ms` is in doubt. While the nodes remember the key, a
+    /// second attempt is harmless, so any doubt counts. Afterwards, only clear evidence of a loss does.
+    fn casts_doubt(self, recorded_ms: u64, is_remembered_by_nodes: bool) -> bool {
+        match self {
+            Self::StoredAt(time_ms) if is_remembered_by_nodes => time_ms > recorded_ms,
+            Self::StoredAt(time_ms) => time_ms > recorded_ms + RECORDED_TIME_MARGIN_MS,
+            Self::Unused => true,
+            Self::Unavailable => is_remembered_by_nodes,
+        }
+    }
 }
 
 impl Published {
@@ -188,11 +218,12 @@ impl Room {
     }
 
     /// Looks up an idempotency key in the gate's database. Returns the id under which it is stored, and its record if
-    /// it has one.
+    /// it has one. `has_id` says whether the cluster supports message ids.
     async fn find_recorded(
         &self,
         keys: &IdempotencyKeys,
         key: &str,
+        has_id: bool,
         now_ms: u64,
     ) -> Result<(KeyId, Option<RecordedKey>)> {
         loop {
@@ -202,19 +233,42 @@ impl Room {
             let room = self.bus.room_by_id(self.id).await.during(format!("publish to {}", self.subject))?;
             if room.history == history {
                 let age_ms = now_ms.saturating_sub(used.time_ms);
-                let is_remembered_by_nodes = if used.last == PENDING_WITH_MESSAGE_ID {
+                let is_confirmed = used.published().is_some();
+                let is_message_id = if is_confirmed { has_id } else { used.last == PENDING_WITH_MESSAGE_ID };
+                let is_remembered_by_nodes = if is_message_id {
                     age_ms + KEY_MEMORY_MARGIN_MS < room.ids_reach_ms
                 } else {
                     age_ms <= KEY_MEMORY_MARGIN_MS
                 };
-                return Ok((id, Some(RecordedKey { used, is_remembered_by_nodes })));
+                let is_in_doubt = is_confirmed
+                    && self.find_evidence(&room, used.last).await?.casts_doubt(used.time_ms, is_remembered_by_nodes);
+                return Ok((id, Some(RecordedKey { used, is_remembered_by_nodes, is_in_doubt })));
             }
             self.history.store(room.history, Ordering::Relaxed);
         }
     }
 
+    /// Reads the entry at `sequence` without decrypting it. `room` must come from a fresh lookup.
+    async fn find_evidence(&self, room: &v1::Room, sequence: u64) -> Result<Evidence> {
+        if sequence > room.head {
+            return Ok(Evidence::Unused);
+        }
+        let deliveries = match Box::pin(self.bus.client().fetch(self.id, sequence, 1)).await {
+            Err(error)
+                if matches!(error.code, ErrorCode::OutOfRange | ErrorCode::Forbidden | ErrorCode::RoomNotFound) =>
+            {
+                Vec::new()
+            }
+            fetched => fetched.during(format!("publish to {}", self.subject))?.deliveries,
+        };
+        let message = deliveries
+            .iter()
+            .find(|found| found.sequence == sequence && matches!(found.entry, Some(delivery::Entry::Message(_))));
+        Ok(message.map_or(Evidence::Unavailable, |found| Evidence::StoredAt(found.time_ms)))
+    }
+
     /// Publishes with `send` and records the result under the idempotency key `key`. If the gate's database already has
-    /// a result for that key, it is returned and nothing is sent.
+    /// a result for that key that is not in doubt, it is returned and nothing is sent.
     ///
     /// The argument of `send` is the time for which an older cluster, which has no message ids, should remember the
     /// key. `digest` is the hash of the messages, or 0 if there is none.
@@ -232,7 +286,7 @@ impl Room {
         let step = format!("publish to {}", self.subject);
         let begun_ms = now_ms();
         let has_id = publisher.knows_ids().await.during(&step)?;
-        let (id, noted) = self.find_recorded(keys, &key.name, begun_ms).await?;
+        let (id, noted) = self.find_recorded(keys, &key.name, has_id, begun_ms).await?;
         match &noted {
             Some(RecordedKey { used, .. }) if digest != 0 && used.digest != digest => {
                 let message = format!(
@@ -240,7 +294,8 @@ impl Room {
                 );
                 return Err(Failure::of_code(ErrorCode::IdReused, message));
             }
-            Some(RecordedKey { used, is_remembered_by_nodes }) => match used.published() {
+            Some(RecordedKey { is_in_doubt: true, .. }) => {}
+            Some(RecordedKey { used, is_remembered_by_nodes, .. }) => match used.published() {
                 Some(published) => return Ok(published),
                 None if !is_remembered_by_nodes => return Err(self.forgotten_key_error()),
                 None => {}
@@ -259,6 +314,15 @@ impl Room {
             keys.record(id, begun, begun_ms).await?;
         }
         let sent = send(PRODUCER_OPENING + 2 * self.patience.min(Duration::from_secs(600))).await;
+        // A record that the nodes confirm stays, so that the answer keeps the time of the first attempt.
+        if let Some(recorded) = noted.as_ref().and_then(|noted| noted.used.published())
+            && let Ok(published) = &sent
+            && published.last.duplicate
+            && published.last.sequence == recorded.last.sequence
+        {
+            return Ok(Published { content: published.content, ..recorded });
+        }
+
         let outcome = sent.as_ref().ok().filter(|published| published.can_be_recorded_for_key());
         let may_be_stored = sent
             .as_ref()
@@ -281,5 +345,24 @@ impl Room {
         );
         Failure::of_code(ErrorCode::IdReused, message)
             .remedy("look for the message in the room, and post it under a new key if it is missing")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_that_the_nodes_have_forgotten_is_sent_again_only_if_its_message_is_clearly_lost() {
+        // Each case has the doubt while the nodes remember the key, and the doubt afterwards.
+        for (evidence, doubts) in [
+            (Evidence::StoredAt(1_000), [false, false]),
+            (Evidence::StoredAt(1_001), [true, false]),
+            (Evidence::StoredAt(600_000), [true, true]),
+            (Evidence::Unused, [true, true]),
+            (Evidence::Unavailable, [true, false]),
+        ] {
+            assert_eq!([true, false].map(|is_remembered| evidence.casts_doubt(1_000, is_remembered)), doubts);
+        }
     }
 }
