@@ -149,10 +149,7 @@ impl ValueInput<'_> {
             )),
             Source::Argument(_) if has_unread_input() => WarningCode::StdinIgnored
                 .with(format!("standard input is ignored, because the {noun} is given as an argument")),
-            // A file such as /dev/stdin is standard input.
-            Source::File(path) if !path.starts_with("/dev") && has_unread_input() => {
-                WarningCode::StdinIgnored.with("standard input is ignored, because --file is given")
-            }
+            Source::File(path) => return ignored_stdin_warning(path),
             _ => return None,
         })
     }
@@ -185,6 +182,16 @@ impl ValueInput<'_> {
 
 fn read_error_to_failure(error: io::Error) -> Failure {
     Failure::local(error.to_string())
+}
+
+/// Returns a warning if standard input has data, although the command reads the file `path` instead.
+pub fn ignored_stdin_warning(path: &Path) -> Option<Warning> {
+    // A file such as /dev/stdin or /proc/self/fd/0 is standard input.
+    let may_be_stdin = path.starts_with("/dev") || path.starts_with("/proc");
+    (!may_be_stdin && has_unread_input()).then(|| {
+        WarningCode::StdinIgnored
+            .with(format!("standard input is ignored, because the file {} is given", path.display()))
+    })
 }
 
 /// Returns whether standard input has unread data for this command. Input that the command seems to share with an

@@ -157,6 +157,9 @@ shared_values() {
   refusable VARIABLE_NOT_EXPANDED "$keys" 'echo "$mode=\${HOME}" | u kv import $room'
   warns EXPIRY_REMOVED 'u kv put $room ban b' 'q kv put $room ban a --ttl 1h'
   warns EXPIRY_REMOVED 'echo ban=b | u kv import $room' 'q kv put $room ban a --ttl 1h'
+  warns EXPIRY_REMOVED 'echo ban=b | u kv import $room --dry-run' 'q kv put $room ban a --ttl 1h'
+  refusable STDIN_IGNORED "$keys" 'echo "MODE=$mode" >mode.env; u kv import $room mode.env <job.json'
+  refusable STDIN_IGNORED 'q room info $room --json' 'u blob put $room mode.env <job.json'
 
   # The option does what the variable does, in any place.
   modes='' refusable EMPTY_VALUE "$keys" 'unibusctl kv put $room K - --strict </dev/null'

@@ -23,6 +23,7 @@ use crate::operations::stored;
 use crate::session::{During, Session, bus, publisher};
 use crate::terminal::args::{BlobCommand, Global};
 use crate::terminal::reader::{self, Reader};
+use crate::terminal::value::ignored_stdin_warning;
 
 /// Time after which a progress bar appears.
 const PROGRESS_BAR_DELAY: Duration = Duration::from_millis(500);
@@ -76,10 +77,13 @@ async fn upload_file(
     };
     let publisher = publisher(bus.client(), subject, |publisher| publisher).await?;
     let mut file = BufReader::new(file);
-    if is_stdin && file.fill_buf().await.map_err(|error| Failure::local(format!("{step}: {error}")))?.is_empty() {
-        let warning = WarningCode::EmptyValue.with("the file is empty, because standard input was empty");
-        out.warn_or_refuse([warning]).map_err(|failure| failure.during(&step))?;
-    }
+    let warning = if is_stdin {
+        let is_empty = file.fill_buf().await.map_err(|error| Failure::local(format!("{step}: {error}")))?.is_empty();
+        is_empty.then(|| WarningCode::EmptyValue.with("the file is empty, because standard input was empty"))
+    } else {
+        ignored_stdin_warning(path)
+    };
+    out.warn_or_refuse(warning).map_err(|failure| failure.during(&step))?;
 
     let mut bar = TransferProgress::new(size, out);
     let input = FileUpload { subject, name: &name, id, size, step: &step };

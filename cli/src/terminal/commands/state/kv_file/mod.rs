@@ -25,7 +25,7 @@ use crate::base::warning::WarningCode;
 use crate::operations::state::{abbreviated_names, escape_for_display, failure};
 use crate::session::{During, Global};
 use crate::terminal::args::{ExportFormat, KvExportArgs, KvImportArgs};
-use crate::terminal::value::is_stdin_redirected;
+use crate::terminal::value::{ignored_stdin_warning, is_stdin_redirected};
 
 /// Maximum size of an imported file, which is parsed in memory.
 const FILE_BYTES_MAX: usize = 16 << 20;
@@ -56,15 +56,25 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
     let snapshot = state.list(prefix).await.during(&step)?;
     let stored: BTreeMap<_, _> = snapshot.entries.iter().map(|entry| (&entry.name, entry)).collect();
     values.retain(|key, value| !stored.get(key).is_some_and(|entry| has_value(entry, value)));
-    let warning = keys_with_variable_references(&values, subject).map(|keys| {
+    let reference = keys_with_variable_references(&values, subject).map(|keys| {
         WarningCode::VariableNotExpanded.with(format!("${{...}} is not expanded, and stays as text in {keys}"))
     });
     let assignment = values.keys().find_map(|key| assigned_name(key)).map(|name| {
         let message = format!("the key that begins with {name:?} looks like NAME=VALUE, and keys are never encrypted");
         WarningCode::AssignmentAsKey.with(message)
     });
-    out.warn_or_refuse(warning.into_iter().chain(assignment)).map_err(|failure| failure.during(&step))?;
-    if !args.dry_run {
+    let warnings = [path.and_then(ignored_stdin_warning), reference, assignment];
+    out.warn_or_refuse(warnings.into_iter().flatten()).map_err(|failure| failure.during(&step))?;
+    if args.dry_run {
+        // In a real import, the SDK warns of each put that removes an expiry.
+        let expiring = values.keys().filter(|key| stored.get(*key).is_some_and(|entry| entry.due_ms.is_some()));
+        let keys = abbreviated_names(expiring, &format!("unibusctl kv list {subject}"));
+        if !keys.is_empty() {
+            out.warn(WarningCode::ExpiryRemoved.with(format!(
+                "the import would remove the expiry of {keys}; to change only a value, use `kv put` with --ttl keep"
+            )));
+        }
+    } else {
         write_values_in_batches(&state, &values).await.map_err(|failure| failure.during(&step))?;
     }
 
