@@ -15,8 +15,9 @@ use super::ui::Tone;
 use crate::base::exit::{Exit, Failure};
 use crate::base::time::now_ms;
 use crate::operations::cluster::attention::Attention;
-use crate::operations::cluster::status::{fetch_status, has_quorum, is_healthy};
+use crate::operations::cluster::status::{has_quorum, is_healthy};
 use crate::operations::cluster::top::{Frame, Sample, TopOrder, rate, waiting_messages};
+use crate::session::During;
 
 /// Pause between two polls of the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -148,8 +149,8 @@ impl Monitor {
     async fn observe_status(&self, client: &Client) {
         let mut measured = Instant::now();
         loop {
-            let answer = match tokio::time::timeout(STATUS_TIMEOUT, fetch_status(client)).await {
-                Ok(answer) => answer,
+            let answer = match tokio::time::timeout(STATUS_TIMEOUT, client.status(None)).await {
+                Ok(answer) => answer.during("status"),
                 Err(_) => Err(Failure::of_code(ErrorCode::Unreachable, "no node of the cluster answers")),
             };
             let elapsed = std::mem::replace(&mut measured, Instant::now()).elapsed();

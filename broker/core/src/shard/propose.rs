@@ -21,7 +21,7 @@ use super::deadline::Deadline;
 use super::space::DISK_FULL_RETRY_DELAY;
 use super::{Shards, clock};
 use crate::cluster::peer::link::LinkError;
-use crate::cluster::peer::{BROKEN_LINK_SILENCE, describe_broken_link};
+use crate::cluster::peer::{BROKEN_LINK_SILENCE, describe_broken_link, describe_older_copies};
 use crate::failure::Failure;
 
 /// Pause between two attempts to commit a proposal. It is short compared to an election, which takes about 300 ms.
@@ -393,6 +393,10 @@ impl<E: Env> Shards<E> {
             .filter(|&&voter| voter != self.node() && !self.peers().is_reachable(voter))
             .copied()
             .collect();
+        let peers: Vec<_> = voters.iter().filter_map(|&voter| self.peers().status_of(voter)).collect();
+        if let Some(cause) = describe_older_copies(&peers, all) {
+            return cause;
+        }
         match (all, lost.is_empty()) {
             (0, _) => "this node does not know the group's voters yet".into(),
             (_, true) if self.describe_full_voters(group).is_some() => {

@@ -3,52 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use unibus_client::Client;
 use unibus_proto::id::GroupId;
 use unibus_proto::v1::{GetStatusResponse, LinkStatus, NodeCertificate, NodeStatus};
 
-use crate::base::exit::Result;
 use crate::base::output::{count, hex};
 use crate::base::time::{format_duration, now_ms};
-use crate::session::During;
 
 const DAY_MS: u64 = 24 * 3600 * 1_000;
-/// The first words of the report of a node that stays out of the cluster because its directory is an old copy.
-const OLDER_COPY: &str = "older copy";
-/// The words after which a node gives the cause for its groups without a leader.
-const NO_MAJORITY: &str = "no leader with a majority: ";
-
-/// Asks the cluster for its status, and [explains](explain_older_copies) an outage that old copies have caused.
-pub async fn fetch_status(client: &Client) -> Result<GetStatusResponse> {
-    client.status(None).await.during("status").map(explain_older_copies)
-}
-
-/// Names the cause and the remedy if so many nodes report `older copy` that the others are no majority. Such nodes
-/// still answer, so the others take them for voters, and expect an election that cannot succeed.
-pub fn explain_older_copies(mut status: GetStatusResponse) -> GetStatusResponse {
-    let is_old = |node: &&NodeStatus| node.reachable && node.not_ready.iter().any(|why| why.starts_with(OLDER_COPY));
-    let (old, others): (Vec<&NodeStatus>, Vec<&NodeStatus>) = status.nodes.iter().partition(is_old);
-    if old.is_empty() || others.is_empty() || others.len() > old.len() {
-        return status;
-    }
-    let names = |nodes: &[&NodeStatus]| nodes.iter().map(|node| node.name.clone()).collect::<Vec<_>>();
-    let cause = format!("too many nodes report `{OLDER_COPY}` and stay out of the cluster: {}", names(&old).join(", "));
-    let problem = format!(
-        "no leader can be elected, because {cause}; start them with their newest directories. If those are lost, stop \
-         all nodes, and run `unibus-node recover` on {}, as described in docs/operating/failures.md, \"A majority is \
-         lost\"",
-        names(&others).join(" or ")
-    );
-
-    for why in status.nodes.iter_mut().flat_map(|node| &mut node.not_ready) {
-        if let Some(at) = why.find(NO_MAJORITY) {
-            why.replace_range(at + NO_MAJORITY.len().., &cause);
-        }
-    }
-    status.problems.retain(|found| !found.contains(": no leader"));
-    status.problems.insert(0, problem);
-    status
-}
 
 /// True if all nodes are ready and nothing is wrong with the cluster.
 pub fn is_healthy(status: &GetStatusResponse) -> bool {

@@ -8,7 +8,7 @@ use unibus_proto::limits::CLOCK_SKEW_MAX;
 use unibus_proto::v1::{NodeStatus, ReplicaStatus};
 use unibus_raft_store::obstacle::Refusal;
 
-use crate::cluster::peer::{BROKEN_LINK_SILENCE, describe_broken_link};
+use crate::cluster::peer::{BROKEN_LINK_SILENCE, describe_broken_link, describe_older_copies};
 use crate::node::replica_health::name_groups;
 
 /// A replica is reported as a problem once it lags by more than this many entries. A busy group writes as many in a
@@ -56,7 +56,9 @@ fn report_leaderless_groups(nodes: &[NodeStatus], groups: &[GroupId], problems: 
     let without: Vec<GroupId> = groups.iter().copied().filter(has_none).collect();
     if !without.is_empty() {
         let found = name_groups(&without, groups.len());
-        let text = format!("{found}: no leader, so no messages are accepted; start the nodes that are down");
+        let remedy =
+            describe_older_copies(nodes, nodes.len()).unwrap_or_else(|| "start the nodes that are down".into());
+        let text = format!("{found}: no leader, so no messages are accepted; {remedy}");
         problems.insert((Severity::NoService, text));
     }
 }
@@ -214,7 +216,9 @@ fn report_node_problems(node: &NodeStatus, problems: &mut Problems) {
 
 #[cfg(test)]
 mod tests {
+    use unibus_proto::id::NodeId;
     use unibus_proto::v1::{FollowerStatus, LinkStatus};
+    use unibus_raft_store::error::Barred;
 
     use super::*;
 
@@ -231,6 +235,20 @@ mod tests {
     #[test]
     fn a_healthy_cluster_has_none() {
         assert_eq!(problems(&[node(1, 1), node(2, 1), node(3, 1)]), Vec::<String>::new());
+    }
+
+    #[test]
+    fn older_copies_are_the_cause_of_a_missing_leader_once_they_leave_no_majority() {
+        let older_copy = Barred::OlderCopy { by: NodeId(3), known: 9, found: 7 }.to_string();
+        let mut nodes = [node(1, 0), node(2, 0), node(3, 0)];
+        let no_leader = |nodes: &[NodeStatus]| problems(nodes).into_iter().find(|it| it.contains("no leader")).unwrap();
+
+        nodes[0].not_ready = vec![older_copy.clone()];
+        assert!(no_leader(&nodes).ends_with("start the nodes that are down"));
+
+        nodes[1].not_ready = vec![older_copy];
+        let found = no_leader(&nodes);
+        assert!(found.contains("n1, n2 stay out") && found.contains("`unibus-node recover`"), "{found}");
     }
 
     #[test]

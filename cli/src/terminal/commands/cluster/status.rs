@@ -15,10 +15,9 @@ use crate::base::time::{format_duration, now_ms, rfc3339};
 use crate::operations::cluster::attention::Attention;
 use crate::operations::cluster::policy;
 use crate::operations::cluster::status::{
-    Group, HashAgreement, count_led_groups, fetch_status, group_rows, groups, headline, is_healthy, is_ready, lag,
-    link_rows,
+    Group, HashAgreement, count_led_groups, group_rows, groups, headline, is_healthy, is_ready, lag, link_rows,
 };
-use crate::session::Session;
+use crate::session::{During, Session};
 use crate::terminal::args::{Global, StatusArgs};
 
 /// Interval at which `--wait` polls the cluster's status.
@@ -50,6 +49,10 @@ pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> 
         ended = watch_status(&client, args, out) => ended,
         () = interrupted() => Err(Failure::interrupted()),
     }
+}
+
+async fn fetch_status(client: &Client) -> Result<GetStatusResponse> {
+    client.status(None).await.during("status")
 }
 
 /// Prints the plaintext rooms that were created before the cluster's policy forbade them. Prints nothing unless the

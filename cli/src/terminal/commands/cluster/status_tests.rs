@@ -1,7 +1,6 @@
 use unibus_proto::v1::ReplicaStatus;
 
 use super::*;
-use crate::operations::cluster::status::explain_older_copies;
 
 fn replica(group: u32, role: &str, applied: u64, hash: &str) -> ReplicaStatus {
     ReplicaStatus {
@@ -88,31 +87,6 @@ fn problems_come_first() {
     assert!(lines.next().is_some_and(|line| line.starts_with("  ! n3 is unreachable")), "{screen}");
     assert_eq!(node_rows(&status)[2][1], "UNREACHABLE");
     assert_eq!(node_rows(&status)[2].len(), NODE_COLUMNS.len());
-}
-
-#[test]
-fn older_copies_that_leave_no_majority_are_named_with_the_node_to_recover() {
-    let old = "older copy: this node's log has 7 frames, but node 3 knows that it once had 9";
-    let waiting = "all groups: no leader with a majority: all 3 voters are reachable from node 3, and an election is \
-                   under way to choose a new leader";
-    let mut status = healthy();
-    status.nodes[0].not_ready = vec![old.into()];
-    status.nodes[2].not_ready = vec![waiting.into()];
-    status.problems = vec![
-        "all groups: no leader, so no messages are accepted; start the nodes that are down".into(),
-        format!("n1 is not ready: {old}"),
-        format!("n3 is not ready: {waiting}"),
-    ];
-    assert_eq!(explain_older_copies(status.clone()), status, "two of three nodes can elect a leader");
-
-    status.nodes[1].not_ready = vec![old.into()];
-    let status = explain_older_copies(status);
-
-    let first = unhealthy_reason(&status);
-    assert!(first.contains("the cluster: n1, n2;") && first.contains("`unibus-node recover` on n3,"), "{first}");
-    assert_eq!(status.problems[1..], [format!("n1 is not ready: {old}")]);
-    let screen = render_status_screen(&status, &Attention::Unsupported, false, None);
-    assert!(!screen.contains("under way") && screen.contains("with a majority: too many nodes report"), "{screen}");
 }
 
 #[test]
