@@ -1,11 +1,12 @@
 //! Letters between devices. Each device has an ordered mailbox. A letter stays until its device confirms that it has
 //! taken the letter. A full mailbox refuses new letters, and never drops old ones.
 //!
-//! A device reads the letters after the last sequence that it has seen, and a restore may have lost that sequence.
-//! After a restore, sequences therefore jump ahead of all earlier ones.
+//! A device reads the letters after the last sequence that it has seen, and a restore or a rollback of all disks may
+//! have lost that sequence. Sequences therefore follow the time, and jump ahead of all earlier ones after a restore.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::ROLLBACKS_LEVEL;
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::{DEVICES_PER_REQUEST_MAX, MAIL_BYTES_MAX, MAILBOX_BYTES_MAX, MAILBOX_LETTERS_MAX};
 use unibus_proto::log::{MailSend, MailTaken};
@@ -54,7 +55,7 @@ fn store_letter<R: Rows>(
     if mailbox.letters >= MAILBOX_LETTERS_MAX || bytes > MAILBOX_BYTES_MAX {
         return Err(ErrorCode::QuotaExceeded);
     }
-    let lost_up_to = recovery::last_restore_ms(&step.group).saturating_mul(SEQUENCES_PER_MS);
+    let lost_up_to = highest_lost_sequence(step);
     if mailbox.last_sequence < lost_up_to && !mutants::is(mutants::LETTER_SEQUENCES_REUSED) {
         mailbox.taken = Some(last_taken_sequence_in(&mailbox));
         mailbox.last_sequence = lost_up_to;
@@ -70,6 +71,15 @@ fn store_letter<R: Rows>(
     rows::put(step.rows, &Key::Letter(user.as_str(), device, letter.sequence), &letter);
     rows::put(step.rows, &place, &mailbox);
     Ok(())
+}
+
+/// Returns an upper bound of the sequences that a restore or a rollback may have lost.
+fn highest_lost_sequence<R: Rows>(step: &Step<'_, R>) -> u64 {
+    let restore_ms = recovery::last_restore_ms(&step.group);
+    // A millisecond counts only once here, so that the next restore jumps further even if log time was ahead.
+    let elapsed_ms =
+        if step.group.feature_level >= ROLLBACKS_LEVEL { step.now().saturating_sub(restore_ms) } else { 0 };
+    restore_ms.saturating_mul(SEQUENCES_PER_MS).saturating_add(elapsed_ms)
 }
 
 pub(crate) fn delete_taken_letters<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result<CommandReply, Reject> {

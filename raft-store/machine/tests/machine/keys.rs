@@ -8,11 +8,12 @@ use ed25519_dalek::SigningKey;
 use proptest::prelude::*;
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::ROLLBACKS_LEVEL;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply as CommandReply;
 use unibus_proto::log::{
-    AccessChanged, BackupBegin, BackupPut, DeviceListPut, EpochBumps, KeysClaim, KeysPublish, MailSend, MailTaken,
-    PublishGroup, Recovery, RevocationSettled, RoomCreate, UserAttach,
+    AccessChanged, BackupBegin, BackupPut, DeviceListPut, EpochBumps, FeatureLevel, KeysClaim, KeysPublish, MailSend,
+    MailTaken, PublishGroup, Recovery, RevocationSettled, RoomCreate, UserAttach,
 };
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
@@ -185,6 +186,25 @@ fn two_restores_of_a_backup_whose_log_time_is_ahead_share_no_letter_sequence_and
     assert_eq!(after(&[7]), (7_001, 7));
     assert_eq!(after(&[8]), (8_001, 8));
     assert!(after(&[8, 7]).0 > 8_001, "the clock of the second restore was behind");
+}
+
+#[test]
+fn a_device_that_has_read_letters_which_a_rollback_has_lost_gets_the_new_ones() {
+    let alice = Person::new("alice");
+    let mut log = Log::with_devices(&[&alice]);
+    log.answer(Command::FeatureLevel(FeatureLevel { level: ROLLBACKS_LEVEL }));
+    let copy = log.machine.clone();
+    log.answer(send(1, &alice, vec![letter(&alice, "lost"), letter(&alice, "lost too")]));
+    let read = log.machine.mail(&alice.handle, alice.device(), 0)[1].sequence;
+
+    log.machine = copy;
+    log.restart_after(100);
+    log.answer(send(2, &alice, vec![letter(&alice, "new")]));
+
+    let unread = log.machine.mail(&alice.handle, alice.device(), read);
+    assert_eq!(unread.iter().map(|mail| &mail.ciphertext).collect::<Vec<_>>(), ["new"]);
+    let CommandReply::Keys(pool) = log.answer(publish(&alice, 1..=1, false)) else { panic!("keys") };
+    assert_eq!(pool.letters_taken, 0, "the device would take its key store for an outdated one");
 }
 
 #[test]
