@@ -12,7 +12,7 @@ use unibus_proto::id::{ClusterId, DeviceId};
 use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{DeviceLetter, DeviceName, Mail, OneTimeKey, PublishKeysRequest, PublishKeysResponse, Signed};
 use vodozemac::Curve25519PublicKey;
-use vodozemac::olm::{Account, AccountPickle, OlmMessage, SessionConfig};
+use vodozemac::olm::{Account, AccountPickle, InboundCreationResult, OlmMessage, PreKeyMessage, SessionConfig};
 
 use super::sessions::OlmSessions;
 use crate::e2e::store::Records;
@@ -23,10 +23,14 @@ use crate::{Error, ErrorCode};
 /// [`ONE_TIME_KEYS_MIN`] remain.
 const ONE_TIME_KEYS_WANTED: u32 = 50;
 const ONE_TIME_KEYS_MIN: u32 = 25;
-/// The maximum number of old one-time keys that are kept when the Olm account is rebuilt after a rollback of the key
-/// store. It covers four uploads. Each kept key makes loading the account slower.
-const INHERITED_ONE_TIME_KEYS_MAX: usize = 4 * ONE_TIME_KEYS_WANTED as usize;
+/// The maximum number of old one-time keys that are kept: of those that were used, and when the Olm account is rebuilt
+/// after a rollback of the key store. It covers four uploads. Each kept key makes loading them slower.
+const OLD_ONE_TIME_KEYS_MAX: usize = 4 * ONE_TIME_KEYS_WANTED as usize;
 const ACCOUNT_RECORD_NAME: &str = "account";
+const USED_KEYS_RECORD_NAME: &str = "used-one-time-keys";
+
+/// Private one-time keys by their ids, in the form of vodozemac's pickles.
+type PrivateKeys = Map<String, Value>;
 
 /// This device's Olm account, and its read position in the device's mailbox.
 pub(in crate::e2e) struct OlmAccount {
@@ -101,12 +105,7 @@ impl OlmAccount {
         let next_key_id = pool.highest_id.min(u64::MAX / 2);
 
         let earlier = serde_json::to_value(self.account.pickle()).expect("a pickle is data");
-        let mut one_time_keys = earlier["one_time_keys"]["private_keys"].as_object().cloned().unwrap_or_default();
-        let mut ids: Vec<String> = one_time_keys.keys().cloned().collect();
-        ids.sort_by_key(|id| id.parse::<u64>().ok());
-        for id in ids.iter().rev().skip(INHERITED_ONE_TIME_KEYS_MAX) {
-            one_time_keys.remove(id);
-        }
+        let one_time_keys = newest_keys(private_one_time_keys(&self.account));
         let fallback_keys = ["fallback_key", "previous_fallback_key"].map(|name| &earlier["fallback_keys"][name]);
         let fallback_key = fallback_keys.into_iter().find(|key| key["published"] == true).cloned().unwrap_or_default();
 
@@ -245,11 +244,9 @@ impl OlmAccount {
 
         let (session_id, plaintext, begun_by) = match (sessions.decrypt(&message), &message) {
             (Some((session_id, plaintext)), _) => (session_id, plaintext, None),
-            // A fallback key is not used up: the same letter would begin the same session again.
+            // The key that began a session is kept: the same letter would begin the same session again.
             (None, OlmMessage::PreKey(first)) if !sessions.contains(&first.session_id()) => {
-                let begun =
-                    self.account.create_inbound_session(SessionConfig::version_1(), first.identity_key(), first);
-                let Ok(begun) = begun else { return Ok(None) };
+                let Some(begun) = self.begin_inbound_session(records, identity, first)? else { return Ok(None) };
                 sessions.live.push(begun.session);
                 (first.session_id(), begun.plaintext, Some(first.identity_key()))
             }
@@ -266,6 +263,43 @@ impl OlmAccount {
         sessions.save(records);
         Ok(Some(letter))
     }
+
+    /// Begins an Olm session from its first message. Returns `None` if the message is not for a key of this device.
+    ///
+    /// Used one-time keys are kept for a while, because nodes whose disks were rolled back hand them out again. A thief
+    /// of the key store gains little by them, since it also holds the keys that the letters carried.
+    fn begin_inbound_session<P: Platform>(
+        &mut self,
+        records: &mut Records<'_, P>,
+        identity: &Identity,
+        first: &PreKeyMessage,
+    ) -> Result<Option<InboundCreationResult>, Error> {
+        let begin = |account: &mut Account| {
+            account.create_inbound_session(SessionConfig::version_1(), first.identity_key(), first).ok()
+        };
+        let mut used: PrivateKeys = records.get(USED_KEYS_RECORD_NAME)?.unwrap_or_default();
+        let before = private_one_time_keys(&self.account);
+        let Some(begun) = begin(&mut self.account) else {
+            return Ok(begin(&mut account_from_keys(identity, identity.curve25519_secret(), 0, used, Value::Null)));
+        };
+
+        let unused = private_one_time_keys(&self.account);
+        used.extend(before.into_iter().filter(|(id, _)| !unused.contains_key(id)));
+        records.put(USED_KEYS_RECORD_NAME, &newest_keys(used));
+        Ok(Some(begun))
+    }
+}
+
+fn private_one_time_keys(account: &Account) -> PrivateKeys {
+    let pickle = serde_json::to_value(account.pickle()).expect("a pickle is data");
+    pickle["one_time_keys"]["private_keys"].as_object().cloned().unwrap_or_default()
+}
+
+/// Keeps the [`OLD_ONE_TIME_KEYS_MAX`] keys with the highest ids.
+fn newest_keys(keys: PrivateKeys) -> PrivateKeys {
+    let mut keys: Vec<_> = keys.into_iter().collect();
+    keys.sort_by_key(|(id, _)| id.parse::<u64>().ok());
+    keys.into_iter().rev().take(OLD_ONE_TIME_KEYS_MAX).collect()
 }
 
 fn carries_session_key(letter: &DeviceLetter) -> bool {
@@ -308,7 +342,7 @@ fn account_from_keys(
     identity: &Identity,
     secret: &[u8; 32],
     next_key_id: u64,
-    one_time_keys: Map<String, Value>,
+    one_time_keys: PrivateKeys,
     fallback_key: Value,
 ) -> Account {
     let pickle = json!({

@@ -114,6 +114,22 @@ async fn p7_a_letter_to_a_fallback_key_opens_once() {
 }
 
 #[tokio::test]
+async fn a_one_time_key_that_rolled_back_nodes_hand_out_again_opens_the_second_letter_too() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let dir = dir.path();
+    let [alice, bob, carol] = ["alice", "bob", "carol"].map(identity);
+    let keys = publish(dir, &bob).await;
+    let key = keys.one_time_keys[0].decode_unverified::<OneTimeKey>().expect("a key").key;
+
+    for sender in [&alice, &carol] {
+        let first = letter(sender, &bob, "one");
+        let mail = seal(dir, sender, &bob, Some(&key), &first).await;
+        assert_eq!(open(dir, &bob, &mail).await, Some(first));
+        assert_eq!(open(dir, &bob, &mail).await, None, "a replay");
+    }
+}
+
+#[tokio::test]
 async fn p7_a_one_time_key_of_low_order_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     let [alice, bob] = ["alice", "bob"].map(identity);

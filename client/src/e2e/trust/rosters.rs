@@ -245,8 +245,8 @@ impl<P: Platform> Sealer<P> {
                 "{subject}: the room's membership history (roster) on the node lacks a change that this device has \
                  seen before, such as a member's removal, so nothing was sent. Either {NODE_LIES} (it is faulty or \
                  compromised), or the cluster has lost data and no signed notice says so. Ask an admin of the cluster. \
-                 If they confirm a restore, they can sign its notice with `unibusctl cert sign-restore`, or you can \
-                 run: unibusctl room accept-restore {subject}"
+                 If they confirm a restore, they can sign its notice with `unibusctl cert sign-restore`. After a restore \
+                 or a rollback of all disks, you can also run: unibusctl room accept-restore {subject}"
             );
             Error::new(ErrorCode::Corrupt, message)
         })

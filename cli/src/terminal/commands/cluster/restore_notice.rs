@@ -35,7 +35,7 @@ pub async fn sign_restore_notice(args: &CertSignRestoreArgs, global: &Global, ou
     let client = Session::open(global, out)?.client;
     let Some(history) = client.last_restore_ms().await.during(STEP)? else {
         return Err(Failure::local(format!("{STEP}: the cluster has recorded no restore and no recovery"))
-            .remedy("if version 0.1.0 has recovered it, run on each device that refuses a room: unibusctl room accept-restore SUBJECT"));
+            .remedy("if all disks were rolled back, or version 0.1.0 has recovered it, run on each device that refuses a room: unibusctl room accept-restore SUBJECT"));
     };
     let from = rfc3339(lost_from_ms);
     let restored = rfc3339(history);
