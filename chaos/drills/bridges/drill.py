@@ -12,8 +12,9 @@ from pathlib import Path
 import unibus.sync
 from bucket import Bucket
 from dev_cluster import DevCluster
-from sources import PRIVATE, JetStream, Mqtt, Outbox, Source
-from stage import GUIDE, ROOT, SERVICE_HOME, TIMEOUT, Process, cleanup, shell, until
+from restored import RestoredCluster
+from sources import PRIVATE, JetStream, Mqtt, Outbox, Source, WorkQueue
+from stage import GUIDE, ROOT, SERVICE_HOME, TIMEOUT, Process, blocks, cleanup, shell, until
 
 BURST = 60
 STARTED = time.monotonic()
@@ -65,7 +66,7 @@ def start_staging() -> str:
     select = f"export HOME={home} XDG_CONFIG_HOME={home}/config XDG_DATA_HOME={home}/data"
     dev = Process("staging", f"{select}; cd; unibus-node dev --nodes 1 --shards 1")
     until("the staging cluster is ready", lambda: "ready after" in dev.log.read_text())
-    for room in ("home.events", "home.commands", "nats.orders", "shop.events"):
+    for room in ("bridges", "home.events", "home.commands", "nats.orders", "nats.jobs", "shop.events"):
         shell(f"{select}; unibusctl room create {room}")
     return select
 
@@ -77,6 +78,8 @@ def drill() -> None:
     cluster = DevCluster(Path(os.environ["BIN"]), Path.cwd(), os.environ, "--shards", "1", "--root")
     cleanup.callback(cluster.close)
     bus = cleanup.enter_context(unibus.sync.connect(timeout=TIMEOUT))
+    [setup] = blocks("Run a bridge")
+    shell(setup)
     mqtt = Mqtt(bus)
     sources = [mqtt, JetStream(bus), Outbox(bus)]
     bucket = Bucket()
@@ -102,6 +105,8 @@ def drill() -> None:
     compare("bridges killed")
     each(kill_server)
     compare("sources killed")
+    # It joins only now, because it has no server of its own to kill.
+    sources.append(WorkQueue(bus))
 
     each(begin_burst)
     cluster.do("kill n1 n2")
@@ -126,8 +131,14 @@ def drill() -> None:
     bucket.check()
     report("only the complete backup counts as verified")
 
+    restored = RestoredCluster(cluster.state["identity"])
+    each(lambda source: source.check_rehearsal(restored))
+    compare("a rehearsed restore runs the bridges with the live keys")
+
     bus.close()
     cluster.close()
+    each(lambda source: source.check_takeover(restored))
+    report("the restored cluster has replaced the live one, and has the messages that waited")
     assert not list(SERVICE_HOME.iterdir()), "a service has written to its disk"
     files = [file for node in cluster.state["nodes"] for file in Path(node["dir"]).rglob("*") if file.is_file()]
     assert any(b"home.events" in file.read_bytes() for file in files), "found none of the nodes' data"

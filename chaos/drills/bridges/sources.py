@@ -18,7 +18,9 @@ import nats
 import psycopg
 import unibus.sync
 from nats.js import JetStreamContext
+from nats.js.api import RetentionPolicy
 from paho.mqtt import publish
+from restored import RestoredCluster
 from stage import TIMEOUT, Process, blocks, cleanup, expect_output, free_port, listens, service, shell, until
 
 # Part of topics, subjects and payloads. It must be on no node's disk.
@@ -38,6 +40,7 @@ class Source(ABC):
         self.acknowledged: list[bytes] = []
         self.arrived: list[bytes] = []
         self.origins: dict[bytes, object] = {}
+        self.subject = subject
         self.command = command
         self.bridge = service(f"{self.name}-bridge", command)
         threading.Thread(target=self._read, args=[bus.room(subject)], daemon=True).start()
@@ -78,7 +81,9 @@ class Source(ABC):
         until(f"{self.name}: {expectation}", supervised)
 
     def drain(self) -> None:
-        self.until("all acknowledged payloads have arrived", lambda: set(self.acknowledged) <= set(self.arrived))
+        """Waits for all acknowledged payloads. The timeout applies to each, because a busy machine copies slowly."""
+        while missing := set(self.acknowledged) - set(self.arrived):
+            self.until(f"one of {len(missing)} missing payloads arrives", lambda: not missing.isdisjoint(self.arrived))
 
     def compare(self) -> None:
         assert self.arrived == self.acknowledged, f"{self.name}: expected each payload once, in order"
@@ -92,6 +97,35 @@ class Source(ABC):
         # The first word names the service's credentials, in whose place the other cluster's admin runs the bridge.
         program = self.command.split(maxsplit=1)[1]
         return Process(f"{self.name}-staging", f"{staging}; {program}")
+
+    def check_rehearsal(self, restored: RestoredCluster) -> None:
+        """Runs this bridge in a restored cluster while a live message waits. It must refuse to start."""
+        self.bridge.kill()
+        self.send([b"during the rehearsal"])
+        copy = self._start_in(restored)
+        assert copy.child.wait(TIMEOUT) != 0 and "was restored" in copy.log.read_text(), copy.log.read_text()
+        assert b"during the rehearsal" not in restored.bodies(self.subject), f"{self.name}: the rehearsal has a message"
+
+    def check_takeover(self, restored: RestoredCluster) -> None:
+        """The restored cluster replaces the lost one, and gets the messages that have waited at the source."""
+        self.bridge.kill()
+        waiting = [b"after the loss %d." % number for number in range(3)]
+        self.send(waiting)
+        self._claim_again(restored)
+        self.bridge = self._start_in(restored)
+        self.until("the restored room has the messages", lambda: waiting[-1] in restored.bodies(self.subject))
+        bodies = restored.bodies(self.subject)
+        assert [bodies.count(payload) for payload in waiting] == [1, 1, 1], f"{self.name}: expected each payload once"
+        self.bridge.kill()
+
+    def _claim_again(self, restored: RestoredCluster) -> None:
+        """Runs the command that the bridge prints."""
+        refused = self._start_in(restored)
+        assert refused.child.wait(TIMEOUT) != 0
+        shell(f"{restored.admin}; {refused.log.read_text().rpartition('run as an admin: ')[2]}")
+
+    def _start_in(self, restored: RestoredCluster) -> Process:
+        return service(f"{self.name}-restored", f"{restored.service}; {self.command}")
 
     def kill_server(self) -> None:
         self.server.kill()
@@ -211,40 +245,41 @@ class Mqtt(Source):
             assert dead_letters.count(reason) == count, dead_letters
 
 
+def call_nats(action: Callable[[JetStreamContext], Awaitable[object]]) -> None:
+    async def connected() -> None:
+        async with await nats.connect(os.environ["NATS_URL"], connect_timeout=TIMEOUT) as connection:
+            await action(connection.jetstream(timeout=TIMEOUT))
+
+    asyncio.run(connected())
+
+
 class JetStream(Source):
     SUBJECT = f"orders.{PRIVATE}"
 
     def __init__(self, bus: unibus.sync.Bus) -> None:
-        setup, command, trial, output = blocks("From NATS JetStream")
+        setup, command, trial, output, _ = blocks("From NATS JetStream")
         self.port = free_port()
         os.environ["NATS_URL"] = f"nats://127.0.0.1:{self.port}"
         Path("nats.conf").write_text(f"listen: 127.0.0.1:{self.port}\nmax_payload: 8MB\njetstream {{store_dir: js}}\n")
         self.server = Process("nats-server", "nats-server -c nats.conf")
         self.await_server()
         self._create_stream()
-        self._call(lambda streams: streams.publish("orders.new", b"order 17"))
+        call_nats(lambda streams: streams.publish("orders.new", b"order 17"))
 
         shell(setup)
         super().__init__(bus, "nats.orders", command)
         expect_output(trial, output)
         self.acknowledged.append(b"order 17")
 
-    def _call(self, action: Callable[[JetStreamContext], Awaitable[object]]) -> None:
-        async def connected() -> None:
-            async with await nats.connect(os.environ["NATS_URL"], connect_timeout=TIMEOUT) as connection:
-                await action(connection.jetstream(timeout=TIMEOUT))
-
-        asyncio.run(connected())
-
     def _create_stream(self) -> None:
-        self._call(lambda streams: streams.add_stream(name="ORDERS", subjects=["orders.>"]))
+        call_nats(lambda streams: streams.add_stream(name="ORDERS", subjects=["orders.>"]))
 
     def _write(self, payloads: list[bytes]) -> None:
         async def write(streams: JetStreamContext) -> None:
             for payload in payloads:
                 await streams.publish(self.SUBJECT, payload, headers={"Status": "paid"})
 
-        self._call(write)
+        call_nats(write)
 
     def check_copy_of_deployment(self, staging: str) -> None:
         """The other cluster gets messages that the stopped live bridge has yet to copy, and so must the live room."""
@@ -255,9 +290,20 @@ class JetStream(Source):
         until("the staging room has the message", lambda: "while staging runs" in shell(last))
         copy.kill()
 
+    def check_rehearsal(self, restored: RestoredCluster) -> None:
+        """The stream keeps its messages, so both clusters get them."""
+        self.bridge.kill()
+        self.send([b"during the rehearsal"])
+        copy = self._start_in(restored)
+        until("the restored room has the message", lambda: b"during the rehearsal" in restored.bodies(self.subject))
+        copy.kill()
+
+    def _claim_again(self, restored: RestoredCluster) -> None:
+        """This bridge has no claim, and continues without a step of the operator."""
+
     def _check_upgrade(self) -> None:
         """A room without a place continues where the durable consumer of an earlier version has stopped."""
-        setup, command, trial, _ = (
+        setup, command, trial, *_ = (
             block.replace("nats.orders", "nats.old").replace("nats-bridge", "old-bridge").replace("ORDERS", "OLD")
             for block in blocks("From NATS JetStream")
         )
@@ -269,7 +315,7 @@ class JetStream(Source):
             [first] = await (await streams.pull_subscribe("old", durable="unibus-nats~old")).fetch(1)
             await first.ack_sync()
 
-        self._call(copy_first_as_before)
+        call_nats(copy_first_as_before)
         shell(setup)
         upgraded = service("old-bridge", command)
         expect_output(trial, '{"subject": "old", "headers": {}}\nwaiting')
@@ -279,7 +325,7 @@ class JetStream(Source):
         self._check_upgrade()
 
         # A room whose subject differs only in punctuation gets the messages that the first bridge has acknowledged.
-        setup, command, trial, output = (
+        setup, command, trial, output, _ = (
             block.replace("nats.orders", "nats-orders").replace("nats-bridge", "second-bridge")
             for block in blocks("From NATS JetStream")
         )
@@ -297,16 +343,45 @@ class JetStream(Source):
 
         # This message looks like a heartbeat of the server.
         headers = {"Status": "100", "Description": "Continue"}
-        self._call(lambda streams: streams.publish(self.SUBJECT, b"", headers=headers))
+        call_nats(lambda streams: streams.publish(self.SUBJECT, b"", headers=headers))
         self.acknowledged.append(b"")
         self.send_numbered(1)
         self.drain()
         assert self.origins[b""] == {"subject": self.SUBJECT, "headers": headers}
 
         # A new stream uses the same sequences for other messages.
-        self._call(lambda streams: streams.delete_stream("ORDERS"))
+        call_nats(lambda streams: streams.delete_stream("ORDERS"))
         self._create_stream()
         self.send_numbered(3)
+
+
+class WorkQueue(Source):
+    """A stream that deletes acknowledged messages, on the server of `JetStream`."""
+
+    def __init__(self, bus: unibus.sync.Bus) -> None:
+        setup, command, _, _, claim = (
+            block.replace("nats.orders", "nats.jobs").replace("nats-bridge", "jobs-bridge").replace("ORDERS", "JOBS")
+            for block in blocks("From NATS JetStream")
+        )
+        retention = RetentionPolicy.WORK_QUEUE
+        call_nats(lambda streams: streams.add_stream(name="JOBS", subjects=["jobs"], retention=retention))
+        shell(setup + claim)
+        super().__init__(bus, "nats.jobs", command)
+
+    def _write(self, payloads: list[bytes]) -> None:
+        async def write(streams: JetStreamContext) -> None:
+            for payload in payloads:
+                await streams.publish("jobs", payload)
+
+        call_nats(write)
+
+    def check_traps(self) -> None:
+        # A key that was set by hand has no position, so a restore could not be noticed.
+        self.bridge.kill()
+        shell("unibusctl kv put nats.jobs NATS_CONSUMER unibus-live")
+        self.bridge.start()
+        assert self.bridge.child.wait(TIMEOUT) != 0 and "not written by claim.py" in self.bridge.log.read_text()
+        shell("python claim.py nats.jobs NATS_CONSUMER unibus-live")
 
 
 class Outbox(Source):

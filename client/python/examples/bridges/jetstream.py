@@ -85,7 +85,7 @@ async def main(stream: str, subject: str) -> None:
             config = await place.start(streams, subject)
         else:
             place = None
-            config = ConsumerConfig(durable_name=await own_setting(room, "NATS_CONSUMER"))
+            config = ConsumerConfig(durable_name=await own_setting(bus, room, "NATS_CONSUMER"))
 
         inbox = await source.subscribe(source.new_inbox())
         # With one unacknowledged message at a time, no message overtakes one that is delivered again.

@@ -130,7 +130,7 @@ async def main(topic_filter: str, event_room: str, command_room: str, *topics: s
     async with unibus.connect() as bus:
         events = await bus.room(event_room)
         commands = await bus.room(command_room)
-        broker = Broker(await own_setting(events, "MQTT_CLIENT_ID"))
+        broker = Broker(await own_setting(bus, events, "MQTT_CLIENT_ID"))
 
         async def copy() -> None:
             await broker.subscribe(topic_filter)

@@ -12,7 +12,8 @@ import unibus
 async def main(subject: str) -> None:
     async with unibus.connect() as bus:
         room = await bus.room(subject)
-        database = await psycopg.AsyncConnection.connect(await own_setting(room, "OUTBOX_DATABASE"), autocommit=True)
+        address = await own_setting(bus, room, "OUTBOX_DATABASE")
+        database = await psycopg.AsyncConnection.connect(address, autocommit=True)
         while True:
             rows = await database.execute("SELECT position, id, payload FROM outbox ORDER BY position LIMIT 100")
             async for position, id, payload in rows:
