@@ -125,6 +125,9 @@ pub const KEYRING_QUOTAS_LEVEL: u32 = 14;
 pub const LEASES_LEVEL: u32 = 14;
 /// The feature level from which positions and watches notice that all disks were rolled back.
 pub const ROLLBACKS_LEVEL: u32 = 14;
+/// The feature level that enables the policy on the oldest client, and the level of the clients that can read runs:
+/// encrypted messages that share one signature.
+pub const RUNS_LEVEL: u32 = 14;
 /// The feature level from which the nodes know which parts make a file.
 pub const UPLOADS_LEVEL: u32 = 14;
 

@@ -154,7 +154,9 @@ type TokenClaims struct {
 	// End of the token's validity; at most 15 minutes later.
 	ExpiresMs uint64 `protobuf:"varint,5,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
 	// The node that issued the nonce.
-	NodeId        uint64 `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	NodeId uint64 `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The newest feature level whose encrypted messages the client can read: 14 if it opens runs, and otherwise 0.
+	ClientLevel   uint32 `protobuf:"varint,7,opt,name=client_level,json=clientLevel,proto3" json:"client_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -227,6 +229,13 @@ func (x *TokenClaims) GetExpiresMs() uint64 {
 func (x *TokenClaims) GetNodeId() uint64 {
 	if x != nil {
 		return x.NodeId
+	}
+	return 0
+}
+
+func (x *TokenClaims) GetClientLevel() uint32 {
+	if x != nil {
+		return x.ClientLevel
 	}
 	return 0
 }
@@ -351,9 +360,11 @@ type SignInResponse struct {
 	// clients need not generate code for cluster.proto.
 	Topology []byte `protobuf:"bytes,2,opt,name=topology,proto3" json:"topology,omitempty"`
 	// The cluster's feature level; 0 from nodes that know no level above 13.
-	FeatureLevel  uint32 `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	FeatureLevel uint32 `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
+	// The lowest TokenClaims.client_level for which publishers must encrypt, by the cluster's policy; 0 = every client.
+	OldestClientLevel uint32 `protobuf:"varint,4,opt,name=oldest_client_level,json=oldestClientLevel,proto3" json:"oldest_client_level,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *SignInResponse) Reset() {
@@ -403,6 +414,13 @@ func (x *SignInResponse) GetTopology() []byte {
 func (x *SignInResponse) GetFeatureLevel() uint32 {
 	if x != nil {
 		return x.FeatureLevel
+	}
+	return 0
+}
+
+func (x *SignInResponse) GetOldestClientLevel() uint32 {
+	if x != nil {
+		return x.OldestClientLevel
 	}
 	return 0
 }
@@ -538,7 +556,7 @@ const file_unibus_v1_auth_proto_rawDesc = "" +
 	"cluster_id\x18\x02 \x01(\fR\tclusterId\x12\x17\n" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12\x15\n" +
 	"\x06now_ms\x18\x04 \x01(\x04R\x05nowMs\x121\n" +
-	"\x15token_lifetime_ms_max\x18\x05 \x01(\x04R\x12tokenLifetimeMsMax\"\xa9\x01\n" +
+	"\x15token_lifetime_ms_max\x18\x05 \x01(\x04R\x12tokenLifetimeMsMax\"\xcc\x01\n" +
 	"\vTokenClaims\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1b\n" +
 	"\tdevice_id\x18\x02 \x01(\fR\bdeviceId\x12\x14\n" +
@@ -546,18 +564,20 @@ const file_unibus_v1_auth_proto_rawDesc = "" +
 	"\tissued_ms\x18\x04 \x01(\x04R\bissuedMs\x12\x1d\n" +
 	"\n" +
 	"expires_ms\x18\x05 \x01(\x04R\texpiresMs\x12\x17\n" +
-	"\anode_id\x18\x06 \x01(\x04R\x06nodeId\"2\n" +
+	"\anode_id\x18\x06 \x01(\x04R\x06nodeId\x12!\n" +
+	"\fclient_level\x18\a \x01(\rR\vclientLevel\"2\n" +
 	"\x05Token\x12)\n" +
 	"\x06claims\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\x06claims\"\x9b\x01\n" +
 	"\rSignInRequest\x12)\n" +
 	"\x06claims\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\x06claims\x122\n" +
 	"\vdevice_list\x18\x02 \x01(\v2\x11.unibus.v1.SignedR\n" +
 	"deviceList\x12+\n" +
-	"\abundles\x18\x03 \x03(\v2\x11.unibus.v1.SignedR\abundles\"y\n" +
+	"\abundles\x18\x03 \x03(\v2\x11.unibus.v1.SignedR\abundles\"\xa9\x01\n" +
 	"\x0eSignInResponse\x12&\n" +
 	"\x05token\x18\x01 \x01(\v2\x10.unibus.v1.TokenR\x05token\x12\x1a\n" +
 	"\btopology\x18\x02 \x01(\fR\btopology\x12#\n" +
-	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\"\x0f\n" +
+	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\x12.\n" +
+	"\x13oldest_client_level\x18\x04 \x01(\rR\x11oldestClientLevel\"\x0f\n" +
 	"\rWhoAmIRequest\"\x8d\x01\n" +
 	"\x0eWhoAmIResponse\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1b\n" +

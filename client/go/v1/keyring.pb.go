@@ -138,7 +138,10 @@ type Keyring struct {
 	// The terms.
 	Terms *KeyringTerms `protobuf:"bytes,1,opt,name=terms,proto3" json:"terms,omitempty"`
 	// Derived from the secret, so that a reader recognises the right one (32 bytes).
-	Check         []byte `protobuf:"bytes,2,opt,name=check,proto3" json:"check,omitempty"`
+	Check []byte `protobuf:"bytes,2,opt,name=check,proto3" json:"check,omitempty"`
+	// The lowest TokenClaims.client_level that can read the messages under this keyring; 0 = every client. Nodes give the
+	// keyring to no older client in GetKeyring.
+	ClientLevel   uint32 `protobuf:"varint,3,opt,name=client_level,json=clientLevel,proto3" json:"client_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -185,6 +188,13 @@ func (x *Keyring) GetCheck() []byte {
 		return x.Check
 	}
 	return nil
+}
+
+func (x *Keyring) GetClientLevel() uint32 {
+	if x != nil {
+		return x.ClientLevel
+	}
+	return 0
 }
 
 // The plaintext of a wrap.
@@ -1065,10 +1075,11 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\frecovered_ms\x18\x06 \x01(\x04R\vrecoveredMs\x12#\n" +
 	"\raudience_hash\x18\a \x01(\fR\faudienceHash\x12 \n" +
 	"\fis_for_state\x18\b \x01(\bR\n" +
-	"isForState\"N\n" +
+	"isForState\"q\n" +
 	"\aKeyring\x12-\n" +
 	"\x05terms\x18\x01 \x01(\v2\x17.unibus.v1.KeyringTermsR\x05terms\x12\x14\n" +
-	"\x05check\x18\x02 \x01(\fR\x05check\"e\n" +
+	"\x05check\x18\x02 \x01(\fR\x05check\x12!\n" +
+	"\fclient_level\x18\x03 \x01(\rR\vclientLevel\"e\n" +
 	"\rWrappedSecret\x12\x1d\n" +
 	"\n" +
 	"keyring_id\x18\x01 \x01(\fR\tkeyringId\x12\x1d\n" +

@@ -776,7 +776,7 @@ func (x *SendMailResponse) GetUndelivered() []*Undelivered {
 // A letter in a mailbox.
 type Mail struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its sequence, from 1 on, without gaps.
+	// Its sequence, which is higher than that of every earlier letter. Sequences have gaps.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// The sending device, as signed in.
 	From *DeviceName `protobuf:"bytes,2,opt,name=from,proto3" json:"from,omitempty"`

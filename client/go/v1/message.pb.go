@@ -802,7 +802,10 @@ type SealedBody struct {
 	History *uint64 `protobuf:"fixed64,9,opt,name=history,proto3,oneof" json:"history,omitempty"`
 	// For a session whose key travels in letters: the height of the roster whose members were sent the key. From feature
 	// level 13 on, another one than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
-	RosterHeight  *uint64 `protobuf:"varint,10,opt,name=roster_height,json=rosterHeight,proto3,oneof" json:"roster_height,omitempty"`
+	RosterHeight *uint64 `protobuf:"varint,10,opt,name=roster_height,json=rosterHeight,proto3,oneof" json:"roster_height,omitempty"`
+	// Set if the message belongs to a run: `ciphertext` then is the head that all messages of the run share, and
+	// `attached` is this message's body. See docs/internals/encryption.md.
+	Run           *RunPlace `protobuf:"bytes,11,opt,name=run,proto3" json:"run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -907,6 +910,141 @@ func (x *SealedBody) GetRosterHeight() uint64 {
 	return 0
 }
 
+func (x *SealedBody) GetRun() *RunPlace {
+	if x != nil {
+		return x.Run
+	}
+	return nil
+}
+
+// The place of one message in a run, with the proof that the run's head signs for it.
+type RunPlace struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of messages before it in the run.
+	Position uint32 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
+	// Random bytes that only this message carries (16 bytes).
+	Salt []byte `protobuf:"bytes,2,opt,name=salt,proto3" json:"salt,omitempty"`
+	// The hashes that lead from the message's leaf to the run's root, from the bottom up (32 bytes each).
+	Path          []byte `protobuf:"bytes,3,opt,name=path,proto3" json:"path,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RunPlace) Reset() {
+	*x = RunPlace{}
+	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RunPlace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RunPlace) ProtoMessage() {}
+
+func (x *RunPlace) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RunPlace.ProtoReflect.Descriptor instead.
+func (*RunPlace) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *RunPlace) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *RunPlace) GetSalt() []byte {
+	if x != nil {
+		return x.Salt
+	}
+	return nil
+}
+
+func (x *RunPlace) GetPath() []byte {
+	if x != nil {
+		return x.Path
+	}
+	return nil
+}
+
+// The key and the hashes of the messages that one Megolm message signs for.
+type Run struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key of their bodies (32 bytes).
+	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The root of the hash tree over them (32 bytes).
+	Root []byte `protobuf:"bytes,2,opt,name=root,proto3" json:"root,omitempty"`
+	// Their number, from 2 to 32.
+	Count         uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Run) Reset() {
+	*x = Run{}
+	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Run) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Run) ProtoMessage() {}
+
+func (x *Run) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Run.ProtoReflect.Descriptor instead.
+func (*Run) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *Run) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *Run) GetRoot() []byte {
+	if x != nil {
+		return x.Root
+	}
+	return nil
+}
+
+func (x *Run) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 // The content of a sealed body. It repeats what nodes say around it, as Megolm covers only its own ciphertext.
 type SealedContent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -927,19 +1065,23 @@ type SealedContent struct {
 	StoredSequence uint64 `protobuf:"varint,7,opt,name=stored_sequence,json=storedSequence,proto3" json:"stored_sequence,omitempty"`
 	// The Megolm index of that message.
 	StoredIndex uint32 `protobuf:"varint,8,opt,name=stored_index,json=storedIndex,proto3" json:"stored_index,omitempty"`
+	// The position of that message in its run; 0 if it belongs to none.
+	StoredPosition uint32 `protobuf:"varint,9,opt,name=stored_position,json=storedPosition,proto3" json:"stored_position,omitempty"`
 	// The message; empty if it is attached.
 	Body []byte `protobuf:"bytes,10,opt,name=body,proto3" json:"body,omitempty"`
 	// The key of the attached body (32 bytes); empty if there is none.
 	AttachedKey []byte `protobuf:"bytes,11,opt,name=attached_key,json=attachedKey,proto3" json:"attached_key,omitempty"`
 	// SHA-256 of the attached body, as every member has its key (32 bytes).
-	AttachedHash  []byte `protobuf:"bytes,12,opt,name=attached_hash,json=attachedHash,proto3" json:"attached_hash,omitempty"`
+	AttachedHash []byte `protobuf:"bytes,12,opt,name=attached_hash,json=attachedHash,proto3" json:"attached_hash,omitempty"`
+	// Set in the head of a run, which has no `headers_hash`, `body` or attached body of its own.
+	Run           *Run `protobuf:"bytes,13,opt,name=run,proto3" json:"run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SealedContent) Reset() {
 	*x = SealedContent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	mi := &file_unibus_v1_message_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -951,7 +1093,7 @@ func (x *SealedContent) String() string {
 func (*SealedContent) ProtoMessage() {}
 
 func (x *SealedContent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	mi := &file_unibus_v1_message_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -964,7 +1106,7 @@ func (x *SealedContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealedContent.ProtoReflect.Descriptor instead.
 func (*SealedContent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{10}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SealedContent) GetRoomId() []byte {
@@ -1023,6 +1165,13 @@ func (x *SealedContent) GetStoredIndex() uint32 {
 	return 0
 }
 
+func (x *SealedContent) GetStoredPosition() uint32 {
+	if x != nil {
+		return x.StoredPosition
+	}
+	return 0
+}
+
 func (x *SealedContent) GetBody() []byte {
 	if x != nil {
 		return x.Body
@@ -1040,6 +1189,13 @@ func (x *SealedContent) GetAttachedKey() []byte {
 func (x *SealedContent) GetAttachedHash() []byte {
 	if x != nil {
 		return x.AttachedHash
+	}
+	return nil
+}
+
+func (x *SealedContent) GetRun() *Run {
+	if x != nil {
+		return x.Run
 	}
 	return nil
 }
@@ -1095,7 +1251,7 @@ type PublishRequest struct {
 
 func (x *PublishRequest) Reset() {
 	*x = PublishRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	mi := &file_unibus_v1_message_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1107,7 +1263,7 @@ func (x *PublishRequest) String() string {
 func (*PublishRequest) ProtoMessage() {}
 
 func (x *PublishRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	mi := &file_unibus_v1_message_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1120,7 +1276,7 @@ func (x *PublishRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishRequest.ProtoReflect.Descriptor instead.
 func (*PublishRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{11}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PublishRequest) GetRequest() uint64 {
@@ -1229,7 +1385,7 @@ type PublishOutcome struct {
 
 func (x *PublishOutcome) Reset() {
 	*x = PublishOutcome{}
-	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	mi := &file_unibus_v1_message_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1241,7 +1397,7 @@ func (x *PublishOutcome) String() string {
 func (*PublishOutcome) ProtoMessage() {}
 
 func (x *PublishOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	mi := &file_unibus_v1_message_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1254,7 +1410,7 @@ func (x *PublishOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishOutcome.ProtoReflect.Descriptor instead.
 func (*PublishOutcome) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{12}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PublishOutcome) GetFirstNumber() uint64 {
@@ -1357,7 +1513,7 @@ type Stored struct {
 
 func (x *Stored) Reset() {
 	*x = Stored{}
-	mi := &file_unibus_v1_message_proto_msgTypes[13]
+	mi := &file_unibus_v1_message_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1369,7 +1525,7 @@ func (x *Stored) String() string {
 func (*Stored) ProtoMessage() {}
 
 func (x *Stored) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[13]
+	mi := &file_unibus_v1_message_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1382,7 +1538,7 @@ func (x *Stored) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stored.ProtoReflect.Descriptor instead.
 func (*Stored) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{13}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Stored) GetFirstSequence() uint64 {
@@ -1403,7 +1559,7 @@ type Accepted struct {
 
 func (x *Accepted) Reset() {
 	*x = Accepted{}
-	mi := &file_unibus_v1_message_proto_msgTypes[14]
+	mi := &file_unibus_v1_message_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1415,7 +1571,7 @@ func (x *Accepted) String() string {
 func (*Accepted) ProtoMessage() {}
 
 func (x *Accepted) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[14]
+	mi := &file_unibus_v1_message_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1428,7 +1584,7 @@ func (x *Accepted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Accepted.ProtoReflect.Descriptor instead.
 func (*Accepted) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{14}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Accepted) GetNodes() uint32 {
@@ -1458,7 +1614,7 @@ type Reject struct {
 
 func (x *Reject) Reset() {
 	*x = Reject{}
-	mi := &file_unibus_v1_message_proto_msgTypes[15]
+	mi := &file_unibus_v1_message_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1470,7 +1626,7 @@ func (x *Reject) String() string {
 func (*Reject) ProtoMessage() {}
 
 func (x *Reject) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[15]
+	mi := &file_unibus_v1_message_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1483,7 +1639,7 @@ func (x *Reject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reject.ProtoReflect.Descriptor instead.
 func (*Reject) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{15}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Reject) GetCode() string {
@@ -1553,7 +1709,7 @@ type PublishResponse struct {
 
 func (x *PublishResponse) Reset() {
 	*x = PublishResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[16]
+	mi := &file_unibus_v1_message_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1565,7 +1721,7 @@ func (x *PublishResponse) String() string {
 func (*PublishResponse) ProtoMessage() {}
 
 func (x *PublishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[16]
+	mi := &file_unibus_v1_message_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1578,7 +1734,7 @@ func (x *PublishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishResponse.ProtoReflect.Descriptor instead.
 func (*PublishResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{16}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PublishResponse) GetRequest() uint64 {
@@ -1667,7 +1823,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_unibus_v1_message_proto_msgTypes[17]
+	mi := &file_unibus_v1_message_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1679,7 +1835,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[17]
+	mi := &file_unibus_v1_message_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1692,7 +1848,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{17}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Failure) GetCode() string {
@@ -1760,7 +1916,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	mi := &file_unibus_v1_message_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1772,7 +1928,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	mi := &file_unibus_v1_message_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1785,7 +1941,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{18}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Delivery) GetSequence() uint64 {
@@ -1883,7 +2039,7 @@ type StoredMessage struct {
 
 func (x *StoredMessage) Reset() {
 	*x = StoredMessage{}
-	mi := &file_unibus_v1_message_proto_msgTypes[19]
+	mi := &file_unibus_v1_message_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1895,7 +2051,7 @@ func (x *StoredMessage) String() string {
 func (*StoredMessage) ProtoMessage() {}
 
 func (x *StoredMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[19]
+	mi := &file_unibus_v1_message_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1908,7 +2064,7 @@ func (x *StoredMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMessage.ProtoReflect.Descriptor instead.
 func (*StoredMessage) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{19}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *StoredMessage) GetUser() string {
@@ -1971,7 +2127,7 @@ type Position struct {
 
 func (x *Position) Reset() {
 	*x = Position{}
-	mi := &file_unibus_v1_message_proto_msgTypes[20]
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1983,7 +2139,7 @@ func (x *Position) String() string {
 func (*Position) ProtoMessage() {}
 
 func (x *Position) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[20]
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1996,7 +2152,7 @@ func (x *Position) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Position.ProtoReflect.Descriptor instead.
 func (*Position) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{20}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Position) GetRoomId() []byte {
@@ -2036,7 +2192,7 @@ type RoomPosition struct {
 
 func (x *RoomPosition) Reset() {
 	*x = RoomPosition{}
-	mi := &file_unibus_v1_message_proto_msgTypes[21]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2048,7 +2204,7 @@ func (x *RoomPosition) String() string {
 func (*RoomPosition) ProtoMessage() {}
 
 func (x *RoomPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[21]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2061,7 +2217,7 @@ func (x *RoomPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoomPosition.ProtoReflect.Descriptor instead.
 func (*RoomPosition) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{21}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RoomPosition) GetRoomId() []byte {
@@ -2103,7 +2259,7 @@ type StartFrom struct {
 
 func (x *StartFrom) Reset() {
 	*x = StartFrom{}
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2115,7 +2271,7 @@ func (x *StartFrom) String() string {
 func (*StartFrom) ProtoMessage() {}
 
 func (x *StartFrom) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2128,7 +2284,7 @@ func (x *StartFrom) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartFrom.ProtoReflect.Descriptor instead.
 func (*StartFrom) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *StartFrom) GetFrom() isStartFrom_From {
@@ -2215,7 +2371,7 @@ type Latest struct {
 
 func (x *Latest) Reset() {
 	*x = Latest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2227,7 +2383,7 @@ func (x *Latest) String() string {
 func (*Latest) ProtoMessage() {}
 
 func (x *Latest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2240,7 +2396,7 @@ func (x *Latest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Latest.ProtoReflect.Descriptor instead.
 func (*Latest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
 }
 
 // Starts at the lowest sequence that can be read.
@@ -2252,7 +2408,7 @@ type Earliest struct {
 
 func (x *Earliest) Reset() {
 	*x = Earliest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2264,7 +2420,7 @@ func (x *Earliest) String() string {
 func (*Earliest) ProtoMessage() {}
 
 func (x *Earliest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2277,7 +2433,7 @@ func (x *Earliest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Earliest.ProtoReflect.Descriptor instead.
 func (*Earliest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
 }
 
 // Opens a subscription.
@@ -2319,7 +2475,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2331,7 +2487,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2344,7 +2500,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SubscribeRequest) GetFilter() string {
@@ -2424,7 +2580,7 @@ type RequestSelector struct {
 
 func (x *RequestSelector) Reset() {
 	*x = RequestSelector{}
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2436,7 +2592,7 @@ func (x *RequestSelector) String() string {
 func (*RequestSelector) ProtoMessage() {}
 
 func (x *RequestSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2449,7 +2605,7 @@ func (x *RequestSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestSelector.ProtoReflect.Descriptor instead.
 func (*RequestSelector) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RequestSelector) GetRequester() []byte {
@@ -2484,7 +2640,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2496,7 +2652,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2509,7 +2665,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SubscribeResponse) GetItem() isSubscribeResponse_Item {
@@ -2606,7 +2762,7 @@ type DeliveryBatch struct {
 
 func (x *DeliveryBatch) Reset() {
 	*x = DeliveryBatch{}
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2618,7 +2774,7 @@ func (x *DeliveryBatch) String() string {
 func (*DeliveryBatch) ProtoMessage() {}
 
 func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2631,7 +2787,7 @@ func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryBatch.ProtoReflect.Descriptor instead.
 func (*DeliveryBatch) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DeliveryBatch) GetRoomId() []byte {
@@ -2666,7 +2822,7 @@ type CaughtUp struct {
 
 func (x *CaughtUp) Reset() {
 	*x = CaughtUp{}
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2678,7 +2834,7 @@ func (x *CaughtUp) String() string {
 func (*CaughtUp) ProtoMessage() {}
 
 func (x *CaughtUp) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2691,7 +2847,7 @@ func (x *CaughtUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CaughtUp.ProtoReflect.Descriptor instead.
 func (*CaughtUp) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CaughtUp) GetPositions() []*RoomPosition {
@@ -2713,7 +2869,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2725,7 +2881,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2738,7 +2894,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Heartbeat) GetRestore() *Restore {
@@ -2765,7 +2921,7 @@ type Restore struct {
 
 func (x *Restore) Reset() {
 	*x = Restore{}
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2777,7 +2933,7 @@ func (x *Restore) String() string {
 func (*Restore) ProtoMessage() {}
 
 func (x *Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2790,7 +2946,7 @@ func (x *Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restore.ProtoReflect.Descriptor instead.
 func (*Restore) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Restore) GetHistory() uint64 {
@@ -2833,7 +2989,7 @@ type FetchRangeRequest struct {
 
 func (x *FetchRangeRequest) Reset() {
 	*x = FetchRangeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2845,7 +3001,7 @@ func (x *FetchRangeRequest) String() string {
 func (*FetchRangeRequest) ProtoMessage() {}
 
 func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2858,7 +3014,7 @@ func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeRequest.ProtoReflect.Descriptor instead.
 func (*FetchRangeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FetchRangeRequest) GetRoom() *RoomRef {
@@ -2915,7 +3071,7 @@ type PageRequest struct {
 
 func (x *PageRequest) Reset() {
 	*x = PageRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2927,7 +3083,7 @@ func (x *PageRequest) String() string {
 func (*PageRequest) ProtoMessage() {}
 
 func (x *PageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2940,7 +3096,7 @@ func (x *PageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
 func (*PageRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PageRequest) GetStart() isPageRequest_Start {
@@ -3036,7 +3192,7 @@ type PageExtent struct {
 
 func (x *PageExtent) Reset() {
 	*x = PageExtent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3048,7 +3204,7 @@ func (x *PageExtent) String() string {
 func (*PageExtent) ProtoMessage() {}
 
 func (x *PageExtent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3061,7 +3217,7 @@ func (x *PageExtent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageExtent.ProtoReflect.Descriptor instead.
 func (*PageExtent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PageExtent) GetRoom() *Room {
@@ -3123,7 +3279,7 @@ type FetchRangeResponse struct {
 
 func (x *FetchRangeResponse) Reset() {
 	*x = FetchRangeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3135,7 +3291,7 @@ func (x *FetchRangeResponse) String() string {
 func (*FetchRangeResponse) ProtoMessage() {}
 
 func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3148,7 +3304,7 @@ func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeResponse.ProtoReflect.Descriptor instead.
 func (*FetchRangeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *FetchRangeResponse) GetDeliveries() []*Delivery {
@@ -3232,7 +3388,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04hash\x18\x06 \x01(\fR\x04hash\"F\n" +
 	"\aPartRun\x12%\n" +
 	"\x0efirst_sequence\x18\x01 \x01(\x04R\rfirstSequence\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\rR\x05count\"\xdb\x02\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"\x82\x03\n" +
 	"\n" +
 	"SealedBody\x12\x1d\n" +
 	"\n" +
@@ -3249,10 +3405,19 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\tin_memory\x18\b \x01(\bR\binMemory\x12\x1d\n" +
 	"\ahistory\x18\t \x01(\x06H\x00R\ahistory\x88\x01\x01\x12(\n" +
 	"\rroster_height\x18\n" +
-	" \x01(\x04H\x01R\frosterHeight\x88\x01\x01B\n" +
+	" \x01(\x04H\x01R\frosterHeight\x88\x01\x01\x12%\n" +
+	"\x03run\x18\v \x01(\v2\x13.unibus.v1.RunPlaceR\x03runB\n" +
 	"\n" +
 	"\b_historyB\x10\n" +
-	"\x0e_roster_height\"\xd7\x02\n" +
+	"\x0e_roster_height\"N\n" +
+	"\bRunPlace\x12\x1a\n" +
+	"\bposition\x18\x01 \x01(\rR\bposition\x12\x12\n" +
+	"\x04salt\x18\x02 \x01(\fR\x04salt\x12\x12\n" +
+	"\x04path\x18\x03 \x01(\fR\x04path\"A\n" +
+	"\x03Run\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x12\n" +
+	"\x04root\x18\x02 \x01(\fR\x04root\x12\x14\n" +
+	"\x05count\x18\x03 \x01(\rR\x05count\"\xa2\x03\n" +
 	"\rSealedContent\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1b\n" +
@@ -3261,11 +3426,13 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\fheaders_hash\x18\x05 \x01(\fR\vheadersHash\x12\x1b\n" +
 	"\tsealed_ms\x18\x06 \x01(\x04R\bsealedMs\x12'\n" +
 	"\x0fstored_sequence\x18\a \x01(\x04R\x0estoredSequence\x12!\n" +
-	"\fstored_index\x18\b \x01(\rR\vstoredIndex\x12\x12\n" +
+	"\fstored_index\x18\b \x01(\rR\vstoredIndex\x12'\n" +
+	"\x0fstored_position\x18\t \x01(\rR\x0estoredPosition\x12\x12\n" +
 	"\x04body\x18\n" +
 	" \x01(\fR\x04body\x12!\n" +
 	"\fattached_key\x18\v \x01(\fR\vattachedKey\x12#\n" +
-	"\rattached_hash\x18\f \x01(\fR\fattachedHash\"\xb5\x03\n" +
+	"\rattached_hash\x18\f \x01(\fR\fattachedHash\x12 \n" +
+	"\x03run\x18\r \x01(\v2\x0e.unibus.v1.RunR\x03run\"\xb5\x03\n" +
 	"\x0ePublishRequest\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\x04R\arequest\x12\x17\n" +
 	"\aroom_id\x18\x02 \x01(\fR\x06roomId\x12\x1f\n" +
@@ -3440,7 +3607,7 @@ func file_unibus_v1_message_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_unibus_v1_message_proto_goTypes = []any{
 	(ContentMatch)(0),          // 0: unibus.v1.ContentMatch
 	(UploadChange_Action)(0),   // 1: unibus.v1.UploadChange.Action
@@ -3454,40 +3621,42 @@ var file_unibus_v1_message_proto_goTypes = []any{
 	(*Blob)(nil),               // 9: unibus.v1.Blob
 	(*PartRun)(nil),            // 10: unibus.v1.PartRun
 	(*SealedBody)(nil),         // 11: unibus.v1.SealedBody
-	(*SealedContent)(nil),      // 12: unibus.v1.SealedContent
-	(*PublishRequest)(nil),     // 13: unibus.v1.PublishRequest
-	(*PublishOutcome)(nil),     // 14: unibus.v1.PublishOutcome
-	(*Stored)(nil),             // 15: unibus.v1.Stored
-	(*Accepted)(nil),           // 16: unibus.v1.Accepted
-	(*Reject)(nil),             // 17: unibus.v1.Reject
-	(*PublishResponse)(nil),    // 18: unibus.v1.PublishResponse
-	(*Failure)(nil),            // 19: unibus.v1.Failure
-	(*Delivery)(nil),           // 20: unibus.v1.Delivery
-	(*StoredMessage)(nil),      // 21: unibus.v1.StoredMessage
-	(*Position)(nil),           // 22: unibus.v1.Position
-	(*RoomPosition)(nil),       // 23: unibus.v1.RoomPosition
-	(*StartFrom)(nil),          // 24: unibus.v1.StartFrom
-	(*Latest)(nil),             // 25: unibus.v1.Latest
-	(*Earliest)(nil),           // 26: unibus.v1.Earliest
-	(*SubscribeRequest)(nil),   // 27: unibus.v1.SubscribeRequest
-	(*RequestSelector)(nil),    // 28: unibus.v1.RequestSelector
-	(*SubscribeResponse)(nil),  // 29: unibus.v1.SubscribeResponse
-	(*DeliveryBatch)(nil),      // 30: unibus.v1.DeliveryBatch
-	(*CaughtUp)(nil),           // 31: unibus.v1.CaughtUp
-	(*Heartbeat)(nil),          // 32: unibus.v1.Heartbeat
-	(*Restore)(nil),            // 33: unibus.v1.Restore
-	(*FetchRangeRequest)(nil),  // 34: unibus.v1.FetchRangeRequest
-	(*PageRequest)(nil),        // 35: unibus.v1.PageRequest
-	(*PageExtent)(nil),         // 36: unibus.v1.PageExtent
-	(*FetchRangeResponse)(nil), // 37: unibus.v1.FetchRangeResponse
-	(*RosterEntry)(nil),        // 38: unibus.v1.RosterEntry
-	(*RoomRef)(nil),            // 39: unibus.v1.RoomRef
-	(*Room)(nil),               // 40: unibus.v1.Room
+	(*RunPlace)(nil),           // 12: unibus.v1.RunPlace
+	(*Run)(nil),                // 13: unibus.v1.Run
+	(*SealedContent)(nil),      // 14: unibus.v1.SealedContent
+	(*PublishRequest)(nil),     // 15: unibus.v1.PublishRequest
+	(*PublishOutcome)(nil),     // 16: unibus.v1.PublishOutcome
+	(*Stored)(nil),             // 17: unibus.v1.Stored
+	(*Accepted)(nil),           // 18: unibus.v1.Accepted
+	(*Reject)(nil),             // 19: unibus.v1.Reject
+	(*PublishResponse)(nil),    // 20: unibus.v1.PublishResponse
+	(*Failure)(nil),            // 21: unibus.v1.Failure
+	(*Delivery)(nil),           // 22: unibus.v1.Delivery
+	(*StoredMessage)(nil),      // 23: unibus.v1.StoredMessage
+	(*Position)(nil),           // 24: unibus.v1.Position
+	(*RoomPosition)(nil),       // 25: unibus.v1.RoomPosition
+	(*StartFrom)(nil),          // 26: unibus.v1.StartFrom
+	(*Latest)(nil),             // 27: unibus.v1.Latest
+	(*Earliest)(nil),           // 28: unibus.v1.Earliest
+	(*SubscribeRequest)(nil),   // 29: unibus.v1.SubscribeRequest
+	(*RequestSelector)(nil),    // 30: unibus.v1.RequestSelector
+	(*SubscribeResponse)(nil),  // 31: unibus.v1.SubscribeResponse
+	(*DeliveryBatch)(nil),      // 32: unibus.v1.DeliveryBatch
+	(*CaughtUp)(nil),           // 33: unibus.v1.CaughtUp
+	(*Heartbeat)(nil),          // 34: unibus.v1.Heartbeat
+	(*Restore)(nil),            // 35: unibus.v1.Restore
+	(*FetchRangeRequest)(nil),  // 36: unibus.v1.FetchRangeRequest
+	(*PageRequest)(nil),        // 37: unibus.v1.PageRequest
+	(*PageExtent)(nil),         // 38: unibus.v1.PageExtent
+	(*FetchRangeResponse)(nil), // 39: unibus.v1.FetchRangeResponse
+	(*RosterEntry)(nil),        // 40: unibus.v1.RosterEntry
+	(*RoomRef)(nil),            // 41: unibus.v1.RoomRef
+	(*Room)(nil),               // 42: unibus.v1.Room
 }
 var file_unibus_v1_message_proto_depIdxs = []int32{
 	2,  // 0: unibus.v1.OutgoingMessage.headers:type_name -> unibus.v1.Header
 	6,  // 1: unibus.v1.OutgoingMessage.id:type_name -> unibus.v1.MessageId
-	22, // 2: unibus.v1.OutgoingMessage.reply_to:type_name -> unibus.v1.Position
+	24, // 2: unibus.v1.OutgoingMessage.reply_to:type_name -> unibus.v1.Position
 	4,  // 3: unibus.v1.OutgoingMessage.upload:type_name -> unibus.v1.Upload
 	4,  // 4: unibus.v1.UploadChange.upload:type_name -> unibus.v1.Upload
 	1,  // 5: unibus.v1.UploadChange.action:type_name -> unibus.v1.UploadChange.Action
@@ -3495,54 +3664,56 @@ var file_unibus_v1_message_proto_depIdxs = []int32{
 	10, // 7: unibus.v1.FoundId.runs:type_name -> unibus.v1.PartRun
 	0,  // 8: unibus.v1.FoundId.content:type_name -> unibus.v1.ContentMatch
 	10, // 9: unibus.v1.Blob.parts:type_name -> unibus.v1.PartRun
-	3,  // 10: unibus.v1.PublishRequest.messages:type_name -> unibus.v1.OutgoingMessage
-	6,  // 11: unibus.v1.PublishRequest.find_ids:type_name -> unibus.v1.MessageId
-	5,  // 12: unibus.v1.PublishRequest.upload_change:type_name -> unibus.v1.UploadChange
-	15, // 13: unibus.v1.PublishOutcome.stored:type_name -> unibus.v1.Stored
-	15, // 14: unibus.v1.PublishOutcome.duplicate:type_name -> unibus.v1.Stored
-	17, // 15: unibus.v1.PublishOutcome.reject:type_name -> unibus.v1.Reject
-	16, // 16: unibus.v1.PublishOutcome.accepted:type_name -> unibus.v1.Accepted
-	14, // 17: unibus.v1.PublishResponse.outcomes:type_name -> unibus.v1.PublishOutcome
-	19, // 18: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
-	8,  // 19: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
-	21, // 20: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
-	38, // 21: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
-	21, // 22: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
-	2,  // 23: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
-	25, // 24: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
-	26, // 25: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
-	24, // 26: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
-	23, // 27: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
-	22, // 28: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
-	28, // 29: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
-	30, // 30: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
-	31, // 31: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
-	32, // 32: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
-	30, // 33: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
-	20, // 34: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
-	23, // 35: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
-	33, // 36: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
-	23, // 37: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
-	39, // 38: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
-	35, // 39: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
-	24, // 40: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
-	22, // 41: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
-	40, // 42: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
-	20, // 43: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
-	36, // 44: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
-	13, // 45: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
-	13, // 46: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
-	27, // 47: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
-	34, // 48: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
-	18, // 49: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
-	18, // 50: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
-	29, // 51: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
-	37, // 52: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
-	49, // [49:53] is the sub-list for method output_type
-	45, // [45:49] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	12, // 10: unibus.v1.SealedBody.run:type_name -> unibus.v1.RunPlace
+	13, // 11: unibus.v1.SealedContent.run:type_name -> unibus.v1.Run
+	3,  // 12: unibus.v1.PublishRequest.messages:type_name -> unibus.v1.OutgoingMessage
+	6,  // 13: unibus.v1.PublishRequest.find_ids:type_name -> unibus.v1.MessageId
+	5,  // 14: unibus.v1.PublishRequest.upload_change:type_name -> unibus.v1.UploadChange
+	17, // 15: unibus.v1.PublishOutcome.stored:type_name -> unibus.v1.Stored
+	17, // 16: unibus.v1.PublishOutcome.duplicate:type_name -> unibus.v1.Stored
+	19, // 17: unibus.v1.PublishOutcome.reject:type_name -> unibus.v1.Reject
+	18, // 18: unibus.v1.PublishOutcome.accepted:type_name -> unibus.v1.Accepted
+	16, // 19: unibus.v1.PublishResponse.outcomes:type_name -> unibus.v1.PublishOutcome
+	21, // 20: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
+	8,  // 21: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
+	23, // 22: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
+	40, // 23: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
+	23, // 24: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
+	2,  // 25: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
+	27, // 26: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
+	28, // 27: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
+	26, // 28: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
+	25, // 29: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
+	24, // 30: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
+	30, // 31: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
+	32, // 32: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
+	33, // 33: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
+	34, // 34: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
+	32, // 35: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
+	22, // 36: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
+	25, // 37: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
+	35, // 38: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
+	25, // 39: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
+	41, // 40: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
+	37, // 41: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
+	26, // 42: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
+	24, // 43: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
+	42, // 44: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
+	22, // 45: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
+	38, // 46: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
+	15, // 47: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
+	15, // 48: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
+	29, // 49: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
+	36, // 50: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
+	20, // 51: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
+	20, // 52: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
+	31, // 53: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
+	39, // 54: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
+	51, // [51:55] is the sub-list for method output_type
+	47, // [47:51] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_message_proto_init() }
@@ -3552,31 +3723,31 @@ func file_unibus_v1_message_proto_init() {
 	}
 	file_unibus_v1_room_proto_init()
 	file_unibus_v1_message_proto_msgTypes[9].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[12].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[14].OneofWrappers = []any{
 		(*PublishOutcome_Stored)(nil),
 		(*PublishOutcome_Duplicate)(nil),
 		(*PublishOutcome_Reject)(nil),
 		(*PublishOutcome_Accepted)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[18].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[20].OneofWrappers = []any{
 		(*Delivery_Message)(nil),
 		(*Delivery_Roster)(nil),
 		(*Delivery_Part)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[22].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[24].OneofWrappers = []any{
 		(*StartFrom_Latest)(nil),
 		(*StartFrom_Earliest)(nil),
 		(*StartFrom_Sequence)(nil),
 		(*StartFrom_TimeMs)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[25].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[27].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[27].OneofWrappers = []any{}
+	file_unibus_v1_message_proto_msgTypes[29].OneofWrappers = []any{
 		(*SubscribeResponse_Batch)(nil),
 		(*SubscribeResponse_CaughtUp)(nil),
 		(*SubscribeResponse_Heartbeat)(nil),
 		(*SubscribeResponse_Ephemeral)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[33].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[35].OneofWrappers = []any{
 		(*PageRequest_From)(nil),
 		(*PageRequest_Position)(nil),
 	}
@@ -3586,7 +3757,7 @@ func file_unibus_v1_message_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_message_proto_rawDesc), len(file_unibus_v1_message_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   36,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -558,6 +558,9 @@ pub struct TokenClaims {
     /// The node that issued the nonce.
     #[prost(uint64, tag = "6")]
     pub node_id: u64,
+    /// The newest feature level whose encrypted messages the client can read: 14 if it opens runs, and otherwise 0.
+    #[prost(uint32, tag = "7")]
+    pub client_level: u32,
 }
 /// A token, for the `authorization` metadata.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -593,6 +596,9 @@ pub struct SignInResponse {
     /// The cluster's feature level; 0 from nodes that know no level above 13.
     #[prost(uint32, tag = "3")]
     pub feature_level: u32,
+    /// The lowest TokenClaims.client_level for which publishers must encrypt, by the cluster's policy; 0 = every client.
+    #[prost(uint32, tag = "4")]
+    pub oldest_client_level: u32,
 }
 /// Asks for the caller's identity.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5019,6 +5025,36 @@ pub struct SealedBody {
     /// level 13 on, another one than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
     #[prost(uint64, optional, tag = "10")]
     pub roster_height: ::core::option::Option<u64>,
+    /// Set if the message belongs to a run: `ciphertext` then is the head that all messages of the run share, and
+    /// `attached` is this message's body. See docs/internals/encryption.md.
+    #[prost(message, optional, tag = "11")]
+    pub run: ::core::option::Option<RunPlace>,
+}
+/// The place of one message in a run, with the proof that the run's head signs for it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunPlace {
+    /// The number of messages before it in the run.
+    #[prost(uint32, tag = "1")]
+    pub position: u32,
+    /// Random bytes that only this message carries (16 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub salt: ::prost::bytes::Bytes,
+    /// The hashes that lead from the message's leaf to the run's root, from the bottom up (32 bytes each).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub path: ::prost::bytes::Bytes,
+}
+/// The key and the hashes of the messages that one Megolm message signs for.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Run {
+    /// The key of their bodies (32 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The root of the hash tree over them (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub root: ::prost::bytes::Bytes,
+    /// Their number, from 2 to 32.
+    #[prost(uint32, tag = "3")]
+    pub count: u32,
 }
 /// The content of a sealed body. It repeats what nodes say around it, as Megolm covers only its own ciphertext.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5048,6 +5084,9 @@ pub struct SealedContent {
     /// The Megolm index of that message.
     #[prost(uint32, tag = "8")]
     pub stored_index: u32,
+    /// The position of that message in its run; 0 if it belongs to none.
+    #[prost(uint32, tag = "9")]
+    pub stored_position: u32,
     /// The message; empty if it is attached.
     #[prost(bytes = "bytes", tag = "10")]
     pub body: ::prost::bytes::Bytes,
@@ -5057,6 +5096,9 @@ pub struct SealedContent {
     /// SHA-256 of the attached body, as every member has its key (32 bytes).
     #[prost(bytes = "bytes", tag = "12")]
     pub attached_hash: ::prost::bytes::Bytes,
+    /// Set in the head of a run, which has no `headers_hash`, `body` or attached body of its own.
+    #[prost(message, optional, tag = "13")]
+    pub run: ::core::option::Option<Run>,
 }
 /// Messages of one producer for one room, with consecutive numbers.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -8380,7 +8422,7 @@ pub struct SendMailResponse {
 /// A letter in a mailbox.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Mail {
-    /// Its sequence, from 1 on, without gaps.
+    /// Its sequence, which is higher than that of every earlier letter. Sequences have gaps.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
     /// The sending device, as signed in.
@@ -9615,6 +9657,10 @@ pub struct Keyring {
     /// Derived from the secret, so that a reader recognises the right one (32 bytes).
     #[prost(bytes = "bytes", tag = "2")]
     pub check: ::prost::bytes::Bytes,
+    /// The lowest TokenClaims.client_level that can read the messages under this keyring; 0 = every client. Nodes give the
+    /// keyring to no older client in GetKeyring.
+    #[prost(uint32, tag = "3")]
+    pub client_level: u32,
 }
 /// The plaintext of a wrap.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
