@@ -174,6 +174,12 @@ impl<E: Env> Group<E> {
         members.into_iter()
     }
 
+    /// Returns the voters in the newest membership that this node knows, in ascending order.
+    pub fn voters(&self) -> Vec<NodeId> {
+        let membership = self.0.raft.server_metrics().borrow_watched().membership_config.clone();
+        membership.voter_ids().collect()
+    }
+
     /// Number of voters in the newest membership that this node knows.
     pub fn voter_count(&self) -> usize {
         let membership = self.0.raft.server_metrics().borrow_watched().membership_config.clone();

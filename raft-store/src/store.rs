@@ -498,12 +498,13 @@ async fn trigger_heartbeats<E: Env>(groups: Vec<Group<E>>, interval: Duration, m
 
 /// Reports a fatal error if the group's Raft instance stops for any reason other than a shutdown.
 async fn report_raft_failure<E: Env>(group: Group<E>, faults: Faults, mut stop: WatchReceiverOf<E, bool>) {
-    let mut watch = group.watch();
+    // Every watch closes when Raft ends. The vote changes only in elections, and the metrics with each append.
+    let mut votes = group.0.raft.watch_vote_progress();
     loop {
         tokio::select! {
             biased;
             _ = stop.changed() => return,
-            goes_on = watch.changed() => if goes_on { continue },
+            changed = votes.changed() => if changed.is_ok() { continue },
         }
         let state = group.0.raft.metrics().borrow_watched().running_state.clone();
         let stopping = *stop.borrow_watched();
