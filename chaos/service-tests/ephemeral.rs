@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_broker_core::service::{Caller, Failure};
+use unibus_broker_core::service::{Caller, Failure, StreamRights};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{GroupId, NodeId};
+use unibus_proto::id::{GroupId, NodeId, ProducerId, RequestId};
 use unibus_proto::limits::{LEASE, SUBSCRIBER_QUEUE_BYTES_MAX};
+use unibus_proto::request::{DIRECT, REQUEST, Selector, TO};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep, timeout};
@@ -16,6 +17,7 @@ use unibus_sim::sim::env::SimEnv;
 use crate::cluster::{
     CLUSTER, Cluster, PATIENCE, RETRY_PAUSE, Reader, User, earliest, eventually, id_of, latest, shard_of, unique,
 };
+use crate::grants::{give, take};
 use crate::simulation::simulate;
 
 const EPHEMERAL: RoomPolicy =
@@ -412,5 +414,120 @@ fn a_slow_subscriber_misses_the_oldest_which_is_counted() {
         assert!(dropped > count / 2, "{dropped} of {count} were dropped");
         let numbers: Vec<_> = reader.bursts((count - dropped) as usize).await.into_iter().map(|(_, n, _)| n).collect();
         assert_eq!(numbers, (dropped + 1..=count).collect::<Vec<_>>(), "the newest are there, in order");
+    });
+}
+
+/// Publishes a message as the next request of a stream does.
+async fn send_on_stream(user: &User, rights: &StreamRights, room: &Room, number: u64) -> Result<(), Failure> {
+    user.service.reauthenticate_publisher(&user.caller, rights, Some(id_of(room))).await?;
+    let request = user.publish_request(room, number, &["x"]);
+    let response = user.service.admit_publish(&user.caller, rights, request).await?.await?;
+    assert!(matches!(response.outcomes[0].outcome, Some(Outcome::Accepted(_))), "{response:?}");
+    Ok(())
+}
+
+#[test]
+fn p6_a_lost_right_stops_the_very_next_message_of_an_open_stream() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create_with("live.cpu", EPHEMERAL).await;
+        let cases = [
+            ("removed", ErrorCode::RoomNotFound),
+            ("revoked", ErrorCode::Forbidden),
+            ("stolen", ErrorCode::Unauthenticated),
+            ("granted", ErrorCode::RoomNotFound),
+        ];
+        for (name, expected) in cases {
+            let user = cluster.user(name, 1).await;
+            if name == "granted" {
+                give(&cluster, name, "live.*", &[Right::Publish]).await;
+            } else {
+                alice.change(&room, &user.identity, Some(RoomRole::Member)).await;
+            }
+            let rights = StreamRights::default();
+            for number in 1..=3 {
+                send_on_stream(&user, &rights, &room, number).await.unwrap();
+            }
+
+            match name {
+                "removed" => {
+                    alice.change(&room, &user.identity, None).await;
+                }
+                "revoked" => {
+                    let revoke = RevokeUserRequest { request_id: unique(16), handle: name.into() };
+                    cluster.service(1).revoke_user(&Caller::Local, revoke).await.unwrap();
+                }
+                "stolen" => {
+                    user.service.publish_device_list(&user.caller, revoke_device(&user)).await.unwrap();
+                }
+                _ => take(&cluster, name, "live.*", &[Right::Publish]).await,
+            }
+            let refused = send_on_stream(&user, &rights, &room, 4).await.expect_err(name);
+            assert_eq!(refused.code, expected, "{name}: {refused}");
+        }
+    });
+}
+
+#[test]
+fn an_open_stream_publishes_no_longer_than_its_node_holds_the_leases() {
+    simulate(async {
+        let cluster = cluster().await;
+        let alice = cluster.user("alice", 3).await;
+        let room = alice.create_with("live.cpu", EPHEMERAL).await;
+        let rights = StreamRights::default();
+        send_on_stream(&alice, &rights, &room, 1).await.unwrap();
+        cluster.firewall.cut(NodeId(3));
+        sleep::<SimEnv>(Duration::from_millis(100)).await;
+        // Entries that were on their way are applied by now, so this decision stands.
+        send_on_stream(&alice, &rights, &room, 2).await.unwrap();
+        sleep::<SimEnv>(LEASE).await;
+        assert_eq!(send_on_stream(&alice, &rights, &room, 3).await.expect_err("no lease").code, ErrorCode::NoLeader);
+    });
+}
+
+#[test]
+fn a_direct_question_is_rejected_on_every_node_once_its_replier_is_gone() {
+    simulate(async {
+        let cluster = cluster().await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create_with("rpc.upper", EPHEMERAL).await;
+        let there = alice.at(cluster.service(3)).await;
+        let (leaving, staying) = (ProducerId([1; 8]), ProducerId([2; 8]));
+        let mut repliers = Vec::new();
+        for producer in [staying, leaving] {
+            let request = SubscribeRequest {
+                filter: "rpc.upper".into(),
+                start: Some(StartFrom { from: Some(latest()) }),
+                selector: Some(Selector::Replier(producer).to_wire()),
+                ..SubscribeRequest::default()
+            };
+            let mut reader = there.subscribe_with(request).await.unwrap();
+            reader.until_caught_up().await;
+            repliers.push(reader);
+        }
+        let ask = async |user: &User, replier: ProducerId| {
+            let id = RequestId([7; 16]).to_string();
+            let headers = [(REQUEST, id.clone()), (DIRECT, id), (TO, replier.to_string())];
+            let mut request = user.publish_request(&room, 1, &["question"]);
+            request.messages[0].headers = headers.map(|(name, value)| Header { name: name.into(), value }).to_vec();
+            let response = user.service.publish(&user.caller, request).await.unwrap();
+            match &response.outcomes[0].outcome {
+                Some(Outcome::Accepted(_)) => None,
+                Some(Outcome::Reject(reject)) => Some(reject.error_code()),
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(ask(&alice, leaving).await, None);
+
+        drop(repliers.pop());
+        sleep::<SimEnv>(Duration::from_millis(500)).await;
+        for user in [&alice, &there] {
+            assert_eq!(ask(user, leaving).await, Some(ErrorCode::Overloaded));
+            assert_eq!(ask(user, staying).await, None);
+        }
+
+        let _observer = listen(&there, "rpc.upper").await;
+        assert_eq!(ask(&alice, leaving).await, None, "a subscriber without a selector may be the replier");
     });
 }

@@ -25,7 +25,7 @@ pub async fn give(cluster: &Cluster, to: &str, filter: &str, rights: &[Right]) {
     assert_eq!(given.missing, Vec::<String>::new());
 }
 
-async fn take(cluster: &Cluster, from: &str, filter: &str, rights: &[Right]) {
+pub async fn take(cluster: &Cluster, from: &str, filter: &str, rights: &[Right]) {
     let request = RemoveGrantRequest { request_id: unique(16), principal: from.into(), grant: grant(filter, rights) };
     let taken = cluster.service(1).remove_grant(&Caller::Local, request).await.unwrap();
     assert_eq!(taken.missing, Vec::<String>::new());

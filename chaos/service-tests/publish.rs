@@ -105,7 +105,7 @@ fn many_publishers_share_entries_and_each_gets_its_own_answer() {
         let requests = (1..=200).map(|number| alice.publish_request(&room, number, &["m"]));
         let mut waiting = Vec::new();
         for request in requests {
-            waiting.push(alice.service.admit_publish(&alice.caller, request).await.unwrap());
+            waiting.push(alice.service.admit_publish(&alice.caller, &Default::default(), request).await.unwrap());
         }
         for (number, response) in (1..).zip(futures::future::join_all(waiting).await) {
             let response = response.unwrap();

@@ -350,6 +350,11 @@ func (r *Room) request(ctx context.Context, body []byte, o publishOptions) (*Mes
 // errRefused means that the addressed service will never handle the question, so another one may.
 var errRefused = errors.New("refused")
 
+// isTurnedAway reports whether a message was certainly sent nowhere, as is a direct question whose service is gone.
+func isTurnedAway(err error) bool {
+	return err != nil && fault.Of(err).Code == fault.Overloaded && fault.Of(err).Happened == fault.No
+}
+
 // attempt chooses a service, and sends it the question under a new id.
 func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySkipSearch bool) (*Message, error) {
 	c := &call{heard: make(chan *Message, 2)}
@@ -383,11 +388,18 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 	begun := time.Now()
 	wasSent := false
 	reply, err := l.repeat(ctx, c, time.Second, 30*time.Second, func() error {
-		err := r.say(ctx, requestHeader, c.id, body, o.headers...)
+		err := r.sendStep(ctx, requestHeader, c.id, body, o.headers...)
+		if isDirect && !wasSent && isTurnedAway(err) {
+			return errRefused
+		}
+		err = ignoreTransient(err)
 		wasSent = wasSent || err == nil || fault.Of(err).Happened == fault.Unknown
 		return err
 	})
 	switch {
+	case err == errRefused:
+		l.dropInvitations(*c.to)
+		return nil, err
 	case err != nil && !wasSent:
 		return nil, failure(err)
 	case errors.Is(err, context.DeadlineExceeded) && isDirect:

@@ -127,6 +127,8 @@ func TestSilenceNeverSendsAQuestionToAnotherService(t *testing.T) {
 	crashing := s.bob.connect(t)
 	go ok(crashing.Room(s.ctx, s.room.Subject())).Serve(s.ctx, echo)
 	first := ok(s.room.Request(s.ctx, nil))
+	// For the nodes, a subscriber of all messages may be the service, so they pass the question on.
+	s.overhear()
 	crashing.Close(s.ctx)
 	go s.room.Serve(s.ctx, echo)
 
@@ -137,6 +139,32 @@ func TestSilenceNeverSendsAQuestionToAnotherService(t *testing.T) {
 	err := errorOf(s.room.Request(brief, nil))
 	fails(t, err, ErrOutcomeUnknown, s.bob.name)
 	fails(t, err, ErrOutcomeUnknown, "asked directly")
+}
+
+func TestADirectQuestionToAServiceThatHasEndedFindsAnother(t *testing.T) {
+	t.Parallel()
+	s := newScene(t, Ephemeral())
+	ending := s.bob.connect(t)
+	go ok(ending.Room(s.ctx, s.room.Subject())).Serve(s.ctx, echo)
+	first := ok(s.room.Request(s.ctx, nil))
+	ending.Close(s.ctx)
+	probe := requestID(1, 1)
+	to := &v1.Header{Name: toHeader, Value: hex.EncodeToString(first.producer)}
+	direct := &v1.Header{Name: directHeader, Value: probe}
+	for !isTurnedAway(s.room.sendStep(s.ctx, requestHeader, probe, nil, to, direct)) {
+		done(s.ctx.Err())
+		time.Sleep(10 * time.Millisecond)
+	}
+	var runs atomic.Int64
+	go s.room.Serve(s.ctx, func(context.Context, *Message) ([]byte, error) {
+		runs.Add(1)
+		return nil, nil
+	})
+
+	invite(s.room, first)
+
+	same(t, "replier", ok(s.room.Request(s.ctx, nil)).User, s.alice.name)
+	same(t, "runs", runs.Load(), 1)
 }
 
 func TestEachOfManyCompetingRequestsRunsOnce(t *testing.T) {

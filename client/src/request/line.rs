@@ -17,13 +17,15 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::Room;
 
 use super::protocol::{
-    Invitations, ProtocolMessage, RequestTransport, ignore_transient, parse_protocol_message, perform_request,
+    Invitations, ProtocolMessage, RequestTransport, is_mere_loss, parse_protocol_message, perform_request,
 };
 use crate::bus::{Unibus, parse_room_id, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
 use crate::transport::link::CallWatchdog;
 use crate::transport::platform::{Platform, random, timeout};
-use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace};
+use crate::{
+    Ack, Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace,
+};
 
 /// Time without a request after which a requester closes its publisher and subscription for a room. In a stored room,
 /// an open subscription receives all messages.
@@ -380,15 +382,13 @@ impl<P: Platform> RequestTransport for RunningRequest<P> {
         id
     }
 
-    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
+    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<Ack, Error> {
         let sent = self.channel.publisher.send_uncounted(message.header(kind, id.to_string())).await;
-        let has_failed = sent.is_err();
-        let said = ignore_transient(sent);
         // Only the publisher of an ephemeral room outlives a lost answer.
-        if said.is_err() || has_failed && self.channel.is_stored() {
+        if sent.as_ref().is_err_and(|error| self.channel.is_stored() || !is_mere_loss(error)) {
             self.channel.state.lock().is_retired = true;
         }
-        said
+        sent
     }
 
     async fn receive_message(&mut self, until: Duration) -> Result<Option<ProtocolMessage>, Error> {

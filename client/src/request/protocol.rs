@@ -12,7 +12,8 @@
 //!    so far. `unibus-offset` gives the byte at which each part begins.
 //!
 //! A reply with `unibus-invite` lets the requester skip steps 1 and 2 once, with `unibus-direct` on its next question.
-//! If the replier refuses a question with `unibus-busy`, the requester searches again under a new id. All ids of a
+//! If the replier refuses a question with `unibus-busy`, the requester searches again under a new id. It also does so
+//! if a node rejects the first copy of a direct question, because the replier is no longer subscribed. All ids of a
 //! requester begin with the same eight bytes, by which nodes select its messages in an ephemeral room. The other
 //! eight count its requests: see [`super::forgotten`].
 //!
@@ -167,10 +168,20 @@ pub(crate) fn parse_protocol_message(message: Received) -> Option<ProtocolMessag
     Some((kind, id, message))
 }
 
+/// Returns true if a publish error is transient or has an unknown outcome.
+pub(crate) fn is_mere_loss(error: &Error) -> bool {
+    error.is_transient() || error.outcome == Outcome::Unknown
+}
+
+/// Returns true if a message was certainly sent nowhere, as is a direct question whose replier is gone.
+fn is_turned_away(error: &Error) -> bool {
+    error.code == ErrorCode::Overloaded && error.outcome == Outcome::None
+}
+
 /// Ignores a publish error that is transient or has an unknown outcome, because the protocol repeats lost messages.
 pub(crate) fn ignore_transient(sent: Result<Ack, Error>) -> Result<(), Error> {
     match sent {
-        Err(error) if error.is_transient() || error.outcome == Outcome::Unknown => Ok(()),
+        Err(error) if is_mere_loss(&error) => Ok(()),
         answer => answer.map(drop),
     }
 }
@@ -228,7 +239,7 @@ pub(crate) trait RequestTransport {
     /// Returns a new request id, and listens for it in place of the previous one.
     fn begin_attempt(&mut self) -> RequestId;
     /// Publishes a message of a request.
-    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error>;
+    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<Ack, Error>;
     /// Returns the next message of the protocol, or `None` if none arrives by `until`.
     async fn receive_message(&mut self, until: Duration) -> Result<Option<ProtocolMessage>, Error>;
     /// Returns whether a message is still being downloaded.
@@ -238,7 +249,7 @@ pub(crate) trait RequestTransport {
 }
 
 /// Sends a message at growing intervals until `wants` accepts an answer to the same request, and returns that answer.
-/// Returns `None` if none arrives by the deadline `ends`.
+/// Returns `None` if none arrives by the deadline `ends`. Fails if the first copy of a direct question is turned away.
 async fn send_until_answered(
     exchange: &mut impl RequestTransport,
     (kind, id, message): (&'static str, RequestId, Message),
@@ -247,6 +258,7 @@ async fn send_until_answered(
     mut wants: impl FnMut(&str, &Received) -> bool,
 ) -> Result<Option<ProtocolMessage>, Error> {
     let platform = exchange.platform().clone();
+    let is_direct = is_marked(&message.headers, DIRECT, id);
     let mut is_due = true;
     let mut may_have_run = false;
     let failure = |error: Error, may_have_run: bool| if may_have_run { error.unanswered() } else { error };
@@ -254,8 +266,11 @@ async fn send_until_answered(
         let begun = platform.now();
         if is_due {
             let said = exchange.send_message(kind, id, message.clone());
-            let said = timeout(&platform, ends.saturating_sub(begun), said).await;
-            said.transpose().map_err(|error| failure(error, may_have_run))?;
+            match timeout(&platform, ends.saturating_sub(begun), said).await {
+                Some(Err(error)) if is_direct && !may_have_run && is_turned_away(&error) => return Err(error),
+                Some(Err(error)) if !is_mere_loss(&error) => return Err(failure(error, may_have_run)),
+                _ => {}
+            }
             may_have_run = kind == REQUEST;
         }
         let latency = platform.now() - begun;
@@ -294,9 +309,11 @@ pub(crate) async fn perform_request(
             None => find_replier(exchange, id, ends, patience).await?,
         };
         let is_direct = replier.has_invited;
+        let producer = replier.producer;
         match send_question(exchange, (id, replier), question.clone(), ends, patience, &mut show).await {
             Ok(Some(reply)) => return Ok(reply),
             Ok(None) => {}
+            Err(error) if is_direct && is_turned_away(&error) => exchange.invitations().forget(producer),
             // The question may fit the limits without the header of a direct one.
             Err(error) if is_direct && error.code == ErrorCode::Invalid && error.outcome == Outcome::None => {}
             Err(error) => return Err(error),

@@ -109,7 +109,8 @@ impl<P: Platform> Service<P> {
     /// [limit](Self::limit). With `false`, every request first searches for a free replier.
     ///
     /// If the process ends within that second, without [stopping](Self::run_until) the service or
-    /// [closing](Unibus::close) the bus, a direct request ends with `OUTCOME_UNKNOWN`.
+    /// [closing](Unibus::close) the bus, a direct request may end with `OUTCOME_UNKNOWN`. It finds another replier
+    /// once the nodes have seen the connection close, unless the room has a subscriber that reads all messages.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {

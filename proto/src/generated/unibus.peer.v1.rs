@@ -1305,7 +1305,7 @@ pub struct EphemeralBatch {
     pub entries: ::prost::bytes::Bytes,
 }
 /// The ephemeral rooms that the subscribers of a node listen to; sent at least every 2 s, as a heartbeat.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InterestFrame {
     /// Increases with each frame of a stream.
     #[prost(uint64, tag = "1")]
@@ -1319,6 +1319,20 @@ pub struct InterestFrame {
     /// Rooms that no longer have subscribers (16 bytes each).
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub remove: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The repliers of rooms in `add`. In a room that is added without an entry here, any direct question may have a
+    /// receiver. A room is added again when its repliers change.
+    #[prost(message, repeated, tag = "5")]
+    pub repliers: ::prost::alloc::vec::Vec<RoomRepliers>,
+}
+/// All subscribers of a room on one node that receive direct questions (see unibus.v1.RequestSelector).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomRepliers {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The producers of the repliers (8 bytes each).
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub producers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Asks how far a node has removed deleted bytes from its files.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{self, FuturesUnordered, Stream};
@@ -20,7 +21,7 @@ use super::order::{ProducerOrder, UnansweredRequest};
 use super::progress::CallActivity;
 use super::status::with_api_error_details;
 use super::{Api, answer, caller, to_status};
-use crate::service::{Caller, Failure, Outcome, Service};
+use crate::service::{Caller, Failure, Outcome, Service, StreamRights};
 
 /// Maximum number of unanswered requests on a publish stream. At the limit, the node stops reading the stream.
 const UNANSWERED_REQUESTS_MAX: usize = 256;
@@ -79,6 +80,7 @@ struct AdmittedRequest {
 struct PublishStream<E: Env> {
     service: Service<E>,
     caller: Caller,
+    rights: Arc<StreamRights>,
     activity: CallActivity,
     requests: Streaming<PublishRequest>,
     has_ended: bool,
@@ -103,6 +105,7 @@ impl<E: Env> PublishStream<E> {
         Self {
             service,
             caller,
+            rights: Arc::default(),
             activity,
             requests,
             has_ended: false,
@@ -143,8 +146,8 @@ impl<E: Env> PublishStream<E> {
                     match request {
                         Some(Ok(request)) => {
                             let sent = self.order.record_request(&request);
-                            let admitted =
-                                admit_publish_request(self.service.clone(), self.caller.clone(), sent, request);
+                            let (caller, rights) = (self.caller.clone(), Arc::clone(&self.rights));
+                            let admitted = admit_publish_request(self.service.clone(), caller, rights, sent, request);
                             self.request_in_admission = Some(admitted.boxed());
                         }
                         Some(Err(status)) => {
@@ -190,7 +193,8 @@ impl<E: Env> Drop for PublishStream<E> {
             && request.first_number == PRODUCER_QUESTION
         {
             let sent = self.order.record_request(&request);
-            drop(admit_publish_request(self.service.clone(), self.caller.clone(), sent, request).now_or_never());
+            let (caller, rights) = (self.caller.clone(), Arc::clone(&self.rights));
+            drop(admit_publish_request(self.service.clone(), caller, rights, sent, request).now_or_never());
         }
     }
 }
@@ -200,12 +204,13 @@ impl<E: Env> Drop for PublishStream<E> {
 async fn admit_publish_request<E: Env>(
     service: Service<E>,
     caller: Caller,
+    rights: Arc<StreamRights>,
     sent: UnansweredRequest,
     request: PublishRequest,
 ) -> AdmittedRequest {
     let (tag, room) = (request.request, RoomId::from_bytes(&request.room_id).ok());
     let renewed_caller = match &request.token[..] {
-        [] => service.reauthenticate(&caller).await.map(|()| None),
+        [] => service.reauthenticate_publisher(&caller, &rights, room).await.map(|()| None),
         token => service.renewed(&caller, token).await.map(Some),
     };
     let (renewed_caller, outcome) = match renewed_caller {
@@ -214,7 +219,7 @@ async fn admit_publish_request<E: Env>(
             (Some(renewed_caller), Ok(std::future::ready(Ok(PublishResponse::default())).boxed()))
         }
         Ok(renewed_caller) => {
-            let published = service.admit_publish(renewed_caller.as_ref().unwrap_or(&caller), request).await;
+            let published = service.admit_publish(renewed_caller.as_ref().unwrap_or(&caller), &rights, request).await;
             (renewed_caller, published.map(FutureExt::boxed))
         }
     };

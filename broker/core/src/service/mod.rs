@@ -49,6 +49,7 @@ use people::sign_in;
 pub use rooms::quota::Quota;
 use rooms::quota::RateLimiter;
 use rooms::space::CachedQuotas;
+pub use rooms::stream_rights::StreamRights;
 pub use rooms::subscribe::Subscription;
 pub use rooms::workers::Presence;
 use rooms::workers::WorkerConnections;

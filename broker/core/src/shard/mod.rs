@@ -23,9 +23,11 @@ mod time;
 mod transfer;
 mod window;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use parking_lot::Mutex;
 use unibus_proto::id::{GroupId, Handle, NodeId, RoomId};
 use unibus_raft_store::Group;
 use unibus_raft_store::env::{Env, InstantOf, now, spawn};
@@ -42,6 +44,9 @@ use fitness::LeaderFitness;
 use geography::OwnPlacement;
 use outage::Uptime;
 use staleness::Staleness;
+
+/// Maximum number of users whose shard a node remembers.
+const USER_SHARDS_MAX: usize = 10_000;
 
 /// The Raft groups of this node, and the connections to their leaders. Clones share all state.
 pub struct Shards<E: Env> {
@@ -65,6 +70,8 @@ struct ShardsInner<E: Env> {
     fitness: LeaderFitness<E>,
     placement: OwnPlacement<E>,
     started: InstantOf<E>,
+    /// The shards of recent users. Computing one takes a hash for each shard.
+    user_shards: Mutex<BTreeMap<Handle, GroupId>>,
 }
 
 /// The state that this node keeps for one Raft group.
@@ -119,6 +126,7 @@ impl<E: Env> Shards<E> {
             fitness,
             placement: OwnPlacement::new(),
             started,
+            user_shards: Mutex::default(),
         };
         let shards = Self { inner: Arc::new(inner) };
         for (index, (publishes, lanes)) in (0..).zip(runs) {
@@ -171,7 +179,16 @@ impl<E: Env> Shards<E> {
 
     /// Returns the shard that stores a user's devices.
     pub fn of_user(&self, user: &Handle) -> GroupId {
-        placement::of_user(user, self.count())
+        let mut known = self.inner.user_shards.lock();
+        if let Some(&shard) = known.get(user) {
+            return shard;
+        }
+        if known.len() >= USER_SHARDS_MAX {
+            known.clear();
+        }
+        let shard = placement::of_user(user, self.count());
+        known.insert(user.clone(), shard);
+        shard
     }
 
     /// Returns the links to the other nodes, and their last known status.

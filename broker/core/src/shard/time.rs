@@ -142,7 +142,7 @@ impl<E: Env> Shards<E> {
         let is_certain = |node| !self.peers().is_uncertain_of_time(node);
         let are_leaders_certain = match slot.group.leader() {
             Some(leader) => is_certain(leader),
-            None => slot.group.status().voters.into_iter().all(is_certain),
+            None => slot.group.voters().into_iter().all(is_certain),
         };
         Ok(are_leaders_certain
             && slot.clock.certain_agreed_ms(self.since_boot()).or_else(|| self.certain_agreed_time_ms(group)).is_some())
@@ -160,7 +160,7 @@ impl<E: Env> Shards<E> {
         let of = |voter| if voter == self.node() { own } else { read(self.peers(), voter) };
         Ok(match mutants::is("one-clock-decides") {
             true => vec![own],
-            false => slot.group.status().voters.into_iter().map(of).collect(),
+            false => slot.group.voters().into_iter().map(of).collect(),
         })
     }
 

@@ -146,7 +146,7 @@ async fn refused_for_good(run: &Run) -> Checked {
     Ok(())
 }
 
-/// Only the crash of a replier that has invited the requester costs a request.
+/// A request is lost only if the replier that has invited the requester crashes, and the nodes cannot tell.
 async fn endings(run: &Run) -> Checked {
     let room = Room::create(run, "rpc.endings", false).await?;
     let bus = connect(run).await;
@@ -175,6 +175,13 @@ async fn endings(run: &Run) -> Checked {
         room.ask(&bus).await?;
     }
 
+    run.handle.kill(replier.process);
+    replier = futures::join!(room.serve(QUICK, true), SimRuntime::sleep(2 * SLOW)).0?;
+    room.ask(&bus).await?;
+
+    // For the nodes, a subscriber of all messages may be the replier.
+    let _subscriber = bus.subscribe(room.subject).await?;
+    room.ask(&bus).await?;
     run.handle.kill(replier.process);
     let error = room.ask(&bus).await.err().ok_or("a crashed replier has answered")?;
     let is_explained = error.code == ErrorCode::OutcomeUnknown && error.to_string().contains("went directly");

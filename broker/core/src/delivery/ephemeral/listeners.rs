@@ -10,9 +10,9 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::entry_at;
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::limits::EPHEMERAL_ROOMS_PER_NODE_MAX;
-use unibus_proto::peer::InterestFrame;
+use unibus_proto::peer::{InterestFrame, RoomRepliers};
 use unibus_proto::request::{Audience, Selector, audiences};
 use unibus_proto::v1::Delivery;
 use unibus_proto::v1::delivery::Entry;
@@ -22,8 +22,10 @@ use crate::delivery::fanout::{Burst, Mailbox};
 use crate::failure::Failure;
 
 /// Maximum number of room ids in one update that tells a peer which rooms have subscribers here. A full update has 180
-/// KiB.
+/// KiB, without its repliers.
 const ROOMS_PER_FRAME: usize = 10_000;
+/// Maximum number of repliers that one such update names. Rooms whose repliers do not fit are sent without them.
+const REPLIERS_PER_FRAME: usize = 10_000;
 /// Timeout for the other nodes to confirm which rooms have subscribers on this node.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// Retry delay suggested to a subscriber when the node has reached its limit of ephemeral rooms with subscribers.
@@ -97,11 +99,15 @@ impl Listeners {
                 );
                 return Err(Failure::new(ErrorCode::Overloaded, message).after(FULL_RETRY_DELAY));
             }
-            state.queue_room_change(room, true);
         }
         state.last_id += 1;
         let id = state.last_id;
-        state.rooms.entry(room).or_default().insert(id, selector, mailbox);
+        let mailboxes = state.rooms.entry(room).or_default();
+        let is_news = mailboxes.is_empty() || mailboxes.changes_repliers(selector);
+        mailboxes.insert(id, selector, mailbox);
+        if is_news {
+            state.queue_room_change(room, true);
+        }
         Ok(Listener { listeners: Arc::clone(self), room, selector, id })
     }
 
@@ -109,6 +115,14 @@ impl Listeners {
     /// space, or `None` if the room has no listener.
     pub fn deliver(&self, burst: &Burst) -> Option<u64> {
         self.state().rooms.get(&burst.room).map(|room| room.deliver(burst))
+    }
+
+    /// Returns true if a listener of the room would receive a direct question for `replier`.
+    pub fn reaches(&self, room: RoomId, replier: ProducerId) -> bool {
+        let audience = Audience::Replier(replier);
+        self.state().rooms.get(&room).is_some_and(|room| {
+            !room.unfiltered.is_empty() || room.by_audience.range((audience, 0)..=(audience, u64::MAX)).next().is_some()
+        })
     }
 
     /// Starts the updates that tell another node which rooms have listeners here. The returned receiver is signalled
@@ -171,6 +185,20 @@ impl RoomListeners {
 
     fn is_empty(&self) -> bool {
         self.unfiltered.is_empty() && self.by_audience.is_empty()
+    }
+
+    /// Returns true if a further listener with this selector may change the result of [`Self::repliers`].
+    fn changes_repliers(&self, selector: Option<Selector>) -> bool {
+        self.unfiltered.is_empty() && !matches!(selector, Some(Selector::Requester(_)))
+    }
+
+    /// Returns the producers whose direct questions have a listener; `None` if a listener receives all messages.
+    fn repliers(&self) -> Option<Vec<Bytes>> {
+        let producer = |(audience, _): &(Audience, u64)| match *audience {
+            Audience::Replier(producer) => Some(producer.to_bytes()),
+            Audience::Requester(_) | Audience::Repliers => None,
+        };
+        self.unfiltered.is_empty().then(|| self.by_audience.keys().filter_map(producer).collect())
     }
 
     /// Puts a batch of ephemeral messages into the queues of the listeners that want them. Returns the number of older
@@ -277,6 +305,8 @@ impl Drop for Listener {
         if mailboxes.is_empty() {
             state.rooms.remove(&self.room);
             state.queue_room_change(self.room, false);
+        } else if mailboxes.changes_repliers(self.selector) {
+            state.queue_room_change(self.room, true);
         }
     }
 }
@@ -284,7 +314,17 @@ impl Drop for Listener {
 impl Feed {
     /// Returns the next frame to send to the other node. A frame without changes serves as a heartbeat.
     pub fn frame(&self) -> InterestFrame {
-        self.listeners.state().peer_updates.get_mut(&self.id).map(PeerUpdates::frame).unwrap_or_default()
+        let mut state = self.listeners.state();
+        let mut frame = state.peer_updates.get_mut(&self.id).map(PeerUpdates::frame).unwrap_or_default();
+        let mut space = REPLIERS_PER_FRAME;
+        for room_id in &frame.add {
+            let room = RoomId::from_bytes(room_id).ok().and_then(|room| state.rooms.get(&room));
+            let Some(producers) = room.and_then(RoomListeners::repliers) else { continue };
+            let Some(left) = space.checked_sub(producers.len().max(1)) else { continue };
+            space = left;
+            frame.repliers.push(RoomRepliers { room_id: room_id.clone(), producers });
+        }
+        frame
     }
 
     /// Records that the other node has processed all updates about rooms with listeners, up to `version`.
@@ -317,13 +357,18 @@ mod tests {
         let first = feed.frame();
         assert_eq!((first.version, first.anew, first.add.len()), (1, true, 1));
         let one = listeners.listen(ROOM, None, &mailbox).expect("there is room");
-        let replier = Selector::Replier(unibus_proto::id::ProducerId([2; 8]));
+        let replier = Selector::Replier(ProducerId([2; 8]));
         let two = listeners.listen(ROOM, Some(replier), &mailbox).expect("there is room");
         assert!(woken.try_recv().is_ok());
         let added = feed.frame();
         assert_eq!((added.version, added.anew, added.add, added.remove), (2, false, vec![ROOM.to_bytes()], vec![]));
+        assert!(added.repliers.is_empty(), "one listener receives every question");
         drop(one);
-        assert!(woken.try_recv().is_err(), "somebody listens still");
+        assert!(woken.try_recv().is_ok());
+        let narrowed = feed.frame();
+        assert!(narrowed.remove.is_empty(), "somebody listens still");
+        let producers = vec![ProducerId([2; 8]).to_bytes()];
+        assert_eq!(narrowed.repliers, [RoomRepliers { room_id: ROOM.to_bytes(), producers }]);
         drop(two);
         assert!(woken.try_recv().is_ok());
         assert_eq!(feed.frame().remove, [ROOM.to_bytes()]);

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::Semaphore;
-use unibus_proto::id::{GroupId, Handle, NodeId, RoomId};
+use unibus_proto::id::{GroupId, Handle, NodeId, ProducerId, RoomId};
 use unibus_proto::peer::{EphemeralBatch, EphemeralFrame, ephemeral_frame::Frame};
 use unibus_proto::request::Selector;
 use unibus_raft_store::Identity;
@@ -147,6 +147,12 @@ impl<E: Env> Ephemeral<E> {
         self.inner.listeners.told_nodes()
     }
 
+    /// Returns true if a subscriber on any node may receive a direct question for `replier`, as far as this node knows.
+    pub fn reaches(&self, room: RoomId, replier: ProducerId) -> bool {
+        self.inner.listeners.reaches(room, replier)
+            || self.outboxes().values().any(|outbox| outbox.reaches(room, replier))
+    }
+
     /// Sends messages to all nodes with subscribers of their room; returns the number of nodes.
     pub fn send(&self, burst: &Burst) -> u32 {
         let mut nodes = u32::from(self.deliver_locally(burst));
@@ -168,7 +174,7 @@ impl<E: Env> Ephemeral<E> {
 
     /// Returns the Raft groups that decide a user's access to the rooms of `shard`: that shard stores the members, the
     /// metadata group the users, and the user's own shard the devices. The result may name a group twice.
-    fn groups_deciding_access(&self, shard: GroupId, user: &Handle) -> [GroupId; 3] {
+    pub fn groups_deciding_access(&self, shard: GroupId, user: &Handle) -> [GroupId; 3] {
         [shard, GroupId::META, self.inner.shards.of_user(user)]
     }
 

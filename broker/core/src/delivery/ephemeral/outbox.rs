@@ -1,13 +1,13 @@
 //! A bounded queue of messages for another node. Adding to it never waits.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::limits::{EPHEMERAL_QUEUE_BYTES_MAX, EPHEMERAL_ROOMS_PER_NODE_MAX};
 use unibus_proto::peer::{EphemeralFrame, InterestFrame, ephemeral_frame::Frame};
 
@@ -24,8 +24,9 @@ pub struct Outbox {
 
 #[derive(Default)]
 struct OutboxState {
-    /// Rooms that the peer's subscribers listen to; empty while there is no stream.
-    rooms: BTreeSet<RoomId>,
+    /// Rooms that the peer's subscribers listen to; empty while there is no stream. Each has the repliers among
+    /// those subscribers, or `None` if any direct question may have a receiver.
+    rooms: BTreeMap<RoomId, Option<BTreeSet<ProducerId>>>,
     queue: VecDeque<(Bytes, u32)>,
     bytes: usize,
     /// Version of the peer's newest update about its rooms, until this node has sent the confirmation.
@@ -41,14 +42,19 @@ impl Outbox {
 
     /// Returns true if the peer has subscribers of the room.
     pub fn listens_to(&self, room: RoomId) -> bool {
-        self.state().rooms.contains(&room)
+        self.state().rooms.contains_key(&room)
+    }
+
+    /// Returns true if a subscriber on the peer may receive a direct question for `replier`.
+    pub fn reaches(&self, room: RoomId, replier: ProducerId) -> bool {
+        self.state().rooms.get(&room).is_some_and(|known| known.as_ref().is_none_or(|known| known.contains(&replier)))
     }
 
     /// Queues a frame with `count` messages if the peer listens to their room. Returns the number of older messages
     /// that were dropped to make space; `None` if the peer does not listen.
     pub fn offer(&self, room: RoomId, frame: &Bytes, count: u32) -> Option<u64> {
         let mut state = self.state();
-        if !state.rooms.contains(&room) {
+        if !state.rooms.contains_key(&room) {
             return None;
         }
         let size = frame.len() + FRAME_OVERHEAD_BYTES;
@@ -75,7 +81,14 @@ impl Outbox {
         for room in said.remove.iter().filter_map(|room| RoomId::from_bytes(room).ok()) {
             state.rooms.remove(&room);
         }
-        state.rooms.extend(said.add.iter().filter_map(|room| RoomId::from_bytes(room).ok()));
+        state.rooms.extend(said.add.iter().filter_map(|room| RoomId::from_bytes(room).ok()).map(|room| (room, None)));
+        for room in &said.repliers {
+            if let Ok(id) = RoomId::from_bytes(&room.room_id)
+                && let Some(known) = state.rooms.get_mut(&id)
+            {
+                *known = Some(room.producers.iter().filter_map(|id| ProducerId::from_bytes(id).ok()).collect());
+            }
+        }
         state.version_to_confirm = Some(said.version);
         let is_within = state.rooms.len() <= EPHEMERAL_ROOMS_PER_NODE_MAX;
         drop(state);
@@ -127,7 +140,12 @@ mod tests {
     const ROOM: RoomId = RoomId([1; 16]);
 
     fn interest(version: u64, anew: bool, add: &[RoomId]) -> InterestFrame {
-        InterestFrame { version, anew, add: add.iter().map(|room| room.to_bytes()).collect(), remove: vec![] }
+        InterestFrame {
+            version,
+            anew,
+            add: add.iter().map(|room| room.to_bytes()).collect(),
+            ..InterestFrame::default()
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@ use unibus_machine::is_ephemeral;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::ChunkWriter;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
+use unibus_proto::request::{Audience, audiences};
 use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{
     Accepted, Delivery, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse, Reject, StoredMessage,
@@ -13,6 +14,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
+use super::stream_rights::StreamRights;
 use crate::delivery::fanout::{Burst, CHUNK_BYTES};
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Outcome, Service};
@@ -23,19 +25,19 @@ impl<E: Env> Service<E> {
     pub(in crate::service) async fn publish_ephemeral(
         &self,
         caller: &Caller,
+        rights: &StreamRights,
         request: PublishRequest,
         found: &Permit,
     ) -> Outcome<PublishResponse> {
         let (user, device) = caller.user()?;
-        self.inner.ephemeral.obtain(found.shard, user).await?;
-        // The earlier checks of user, device and membership may be older than the leases.
-        self.reauthenticate_stream(caller).await?;
-        let (permit, refusals) = self.check_ephemeral_messages(caller, found.room, &request.messages).await?;
+        let decision = self.decide_under_leases(caller, rights, found).await?;
+        let permit = &decision.permit;
+        let refusals = self.check_ephemeral_messages(caller, permit, &request.messages).await?;
         let (time_ms, tag) = (self.now_ms(), request.request);
         let mut writer = BurstWriter { room: permit.room, chunk: ChunkWriter::default(), count: 0, nodes_reached: 0 };
         let mut outcomes = Vec::new();
         for ((number, message), refusal) in (request.first_number..).zip(request.messages).zip(refusals) {
-            if let Some(reject) = refusal {
+            if let Some(reject) = refusal.or_else(|| self.reject_if_replier_is_gone(permit, &message)) {
                 outcomes.push(PublishOutcome { first_number: number, count: 1, outcome: Some(Became::Reject(reject)) });
                 continue;
             }
@@ -58,27 +60,40 @@ impl<E: Env> Service<E> {
         Ok(PublishResponse { request: tag, outcomes, time_ms, ..PublishResponse::default() })
     }
 
-    /// Checks the messages for an ephemeral room. Returns the permit to publish, and for each message the reason to
-    /// reject it, if any.
+    /// Checks the messages for an ephemeral room. Returns for each message the reason to reject it, if any.
     ///
     /// If a message was encrypted for a different generation of the room's keys (epoch), this node catches up with the
     /// leader and checks again, because it may not yet know the members and keys that the sender used.
     async fn check_ephemeral_messages(
         &self,
         caller: &Caller,
-        room: RoomId,
+        permit: &Permit,
         messages: &[OutgoingMessage],
-    ) -> Outcome<(Permit, Vec<Option<Reject>>)> {
+    ) -> Outcome<Vec<Option<Reject>>> {
         let (_, device) = caller.user()?;
-        let permit = self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
+        let room = permit.room;
         let replica = self.shards().group(permit.shard)?;
         let refusals = replica.view(|machine| machine.refusals(room, device, messages));
         if !refusals.iter().flatten().any(|reject| reject.error_code() == ErrorCode::EpochStale) {
-            return Ok((permit, refusals));
+            return Ok(refusals);
         }
         self.shards().barrier(permit.shard).await?;
-        let permit = self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
-        Ok((permit, replica.view(|machine| machine.refusals(room, device, messages))))
+        self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
+        Ok(replica.view(|machine| machine.refusals(room, device, messages)))
+    }
+
+    /// Rejects a direct question that no known subscriber would receive. The question is then sent nowhere, so its
+    /// requester may ask another replier even if this node's knowledge is out of date.
+    fn reject_if_replier_is_gone(&self, permit: &Permit, message: &OutgoingMessage) -> Option<Reject> {
+        let Audience::Replier(replier) = audiences(&message.headers).next()? else { return None };
+        if self.inner.ephemeral.reaches(permit.room, replier) {
+            return None;
+        }
+        let message = format!(
+            "request to {}: replier {replier} is no longer subscribed, so nothing was sent; search for another replier",
+            permit.row.subject
+        );
+        Some(Reject::new(ErrorCode::Overloaded, message))
     }
 
     /// Returns the number of nodes that have confirmed which ephemeral rooms have subscribers on this node.

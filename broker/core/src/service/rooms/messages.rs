@@ -24,6 +24,7 @@ use unibus_proto::v1::{
 use unibus_raft_store::TimelineError;
 use unibus_raft_store::env::Env;
 
+use super::stream_rights::StreamRights;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 use crate::spans::{Spans, TARGET};
@@ -41,7 +42,9 @@ impl<E: Env> Service<E> {
         if request.messages.is_empty() && request.upload_change.is_some() {
             return self.change_upload(caller, request).await;
         }
-        self.admit_publish(caller, request).await?.await
+        let rights = StreamRights::default();
+        let queued = self.admit_publish(caller, &rights, request).await?;
+        queued.await
     }
 
     /// Renews, abandons or detaches one of the caller's uploads.
@@ -81,10 +84,11 @@ impl<E: Env> Service<E> {
     }
 
     /// Checks a publish and queues it; the returned future waits for its outcome. Requests that are admitted in
-    /// sequence enter the log in that order.
+    /// sequence enter the log in that order. The requests of one stream share their `rights`.
     pub async fn admit_publish(
         &self,
         caller: &Caller,
+        rights: &StreamRights,
         request: PublishRequest,
     ) -> Outcome<impl Future<Output = Outcome<PublishResponse>> + Send + 'static + use<E>> {
         let spans = Spans::join(&request.traceparents, |traceparent| {
@@ -93,13 +97,15 @@ impl<E: Env> Service<E> {
                 otel.status_code = Empty, error.type = Empty
             )
         });
-        let queued = self.queue_publish(caller, request, &spans).await.inspect_err(|failure| spans.fail(failure))?;
+        let queued =
+            self.queue_publish(caller, rights, request, &spans).await.inspect_err(|failure| spans.fail(failure))?;
         Ok(queued.inspect_err(move |failure| spans.fail(failure)))
     }
 
     async fn queue_publish(
         &self,
         caller: &Caller,
+        rights: &StreamRights,
         request: PublishRequest,
         spans: &Spans,
     ) -> Outcome<impl Future<Output = Outcome<PublishResponse>> + Send + 'static + use<E>> {
@@ -108,7 +114,10 @@ impl<E: Env> Service<E> {
         ProducerId::from_bytes(&request.producer_id)?;
         check::validate_publish_size(&request)?;
         self.apply_rate_limit(user, &request.messages).await?;
-        let permit = self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
+        let permit = match self.standing_decision(caller, rights, room) {
+            Some(decision) => decision.permit.clone(),
+            None => self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?,
+        };
         self.check_signatures(caller, &permit, &request)?;
         if request.ttl_ms > 0 {
             self.require_feature_level("messages with a time to live", TTL_LEVEL).await?;
@@ -128,7 +137,7 @@ impl<E: Env> Service<E> {
                     "publish: the room is ephemeral and cannot store files; use another room",
                 ));
             }
-            let sent = self.publish_ephemeral(caller, request, &permit).await?;
+            let sent = self.publish_ephemeral(caller, rights, request, &permit).await?;
             return Ok(std::future::ready(Ok(sent)).left_future());
         }
         let is_loose_part =

@@ -16,6 +16,7 @@ mod restores;
 mod signatures;
 pub(super) mod space;
 mod state;
+pub(super) mod stream_rights;
 pub(super) mod subscribe;
 mod succession;
 mod usage;
