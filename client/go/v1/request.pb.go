@@ -54,8 +54,8 @@ const (
 //  2. A replier that is full or stopping refuses with `unibus-busy`, and never works on that id. This refusal, from the
 //     addressed device and producer, lets the requester search again, with a new id.
 //  3. A stopping replier keeps refusing for at least 1.5 s after its last invitation.
-//  4. A node rejects a direct question with OVERLOADED, and sends it nowhere, if it knows no subscriber that would receive
-//     it. If that was the first copy of the question, the requester may search again too. Silence never allows that.
+//  4. A node rejects a direct question with OVERLOADED, and sends it nowhere, if it knows no subscriber that would
+//     receive it. If that was the question's first copy, the requester may search again too. Silence never allows that.
 type RequestHeaders struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Asks for a free replier. The id of the request (32 digits).
