@@ -12,7 +12,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 111, 95, 96, 140, 141, 142, 150"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 111, 95, 96, 140, 141, 142, 150, 160, 161"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -226,6 +226,12 @@ pub mod proposal {
         /// shard, level 14: renews, abandons or detaches an upload.
         #[prost(message, tag = "150")]
         UploadChange(super::UploadChange),
+        /// meta, level 14: changes the policy on the oldest client.
+        #[prost(message, tag = "160")]
+        OldestClientSet(super::OldestClientSet),
+        /// meta, level 14: records a sign-in with an older client.
+        #[prost(message, tag = "161")]
+        OlderClientSeen(super::OlderClientSeen),
     }
 }
 /// A node of the plan.
@@ -338,6 +344,32 @@ pub struct PolicySet {
     /// The node and device of the request, or the local socket; not part of the request's identity.
     #[prost(string, tag = "4")]
     pub origin: ::prost::alloc::string::String,
+}
+/// Changes the policy on the oldest client.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OldestClientSet {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// The level of the oldest client; 0 = any client.
+    #[prost(uint32, tag = "2")]
+    pub level: u32,
+    /// The requesting user.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    /// The node and device of the request, or the local socket; not part of the request's identity.
+    #[prost(string, tag = "4")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// Records that a device has signed in with a client below level 14.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OlderClientSeen {
+    /// The handle of the device's user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub device_id: ::prost::bytes::Bytes,
 }
 /// Stores an invitation.
 #[derive(Clone, PartialEq, ::prost::Message)]

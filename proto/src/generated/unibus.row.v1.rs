@@ -129,6 +129,12 @@ pub struct ClusterRow {
     /// Time at which the newest complete backup began; 0 = none was recorded.
     #[prost(uint64, tag = "30")]
     pub backup_ms: u64,
+    /// The level of the oldest client that can read new encrypted messages; 0 = any client.
+    #[prost(uint32, tag = "40")]
+    pub oldest_client_level: u32,
+    /// Log time since which sign-ins with older clients are recorded; 0 below feature level 14.
+    #[prost(uint64, tag = "41")]
+    pub older_clients_since_ms: u64,
 }
 /// meta: a node.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -219,6 +225,23 @@ pub struct RoomCountRow {
     /// Their number, at least 1.
     #[prost(uint64, tag = "1")]
     pub count: u64,
+}
+/// meta: the devices of one user that have signed in with an older client.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OlderClientsRow {
+    /// The latest comes last.
+    #[prost(message, repeated, tag = "1")]
+    pub sign_ins: ::prost::alloc::vec::Vec<OlderSignIn>,
+}
+/// The last recorded sign-in of a device with an older client.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OlderSignIn {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub device_id: ::prost::bytes::Bytes,
+    /// Log time.
+    #[prost(uint64, tag = "2")]
+    pub seen_ms: u64,
 }
 /// meta: subject -> room.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

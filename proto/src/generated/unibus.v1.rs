@@ -15094,6 +15094,9 @@ pub struct GetPolicyResponse {
     /// The policy.
     #[prost(message, optional, tag = "1")]
     pub policy: ::core::option::Option<ClusterPolicy>,
+    /// The level of the oldest client that can read new encrypted messages; 0 = any client.
+    #[prost(uint32, tag = "2")]
+    pub oldest_client_level: u32,
 }
 /// Replaces the policy.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15134,6 +15137,52 @@ pub struct ListPlaintextRoomsResponse {
     /// For the next page; empty after the last.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
+}
+/// Changes the policy on the oldest client.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetOldestClientRequest {
+    /// 16 random bytes; a repeated id gets the same answer.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// 14 for clients from version 0.4 on, or 0 for any client.
+    #[prost(uint32, tag = "2")]
+    pub level: u32,
+}
+/// The policy is in force. Each client learns it at its next sign-in.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetOldestClientResponse {}
+/// Requests a page of older clients.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListOlderClientsRequest {
+    /// From the previous page; empty for the first.
+    #[prost(string, tag = "1")]
+    pub page_token: ::prost::alloc::string::String,
+}
+/// An active device that has signed in with an older client.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OlderClient {
+    /// The handle of its user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub device_id: ::prost::bytes::Bytes,
+    /// The time of such a sign-in, in Unix milliseconds. Later ones within a day are not recorded.
+    #[prost(uint64, tag = "3")]
+    pub seen_ms: u64,
+}
+/// A page of older clients, which may be empty although more follow.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListOlderClientsResponse {
+    /// In ascending order of user, with at most the 16 latest devices of each.
+    #[prost(message, repeated, tag = "1")]
+    pub clients: ::prost::alloc::vec::Vec<OlderClient>,
+    /// For the next page; empty after the last.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+    /// The list covers the sign-ins since this time, in Unix milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
@@ -15585,6 +15634,392 @@ pub mod policy_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "unibus.v1.PolicyService";
     impl<T> tonic::server::NamedService for PolicyServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod oldest_client_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The policy on the oldest client that can read encrypted rooms. A client states its level when it signs in
+    /// (TokenClaims.client_level). All calls need feature level 14.
+    #[derive(Debug, Clone)]
+    pub struct OldestClientServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> OldestClientServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> OldestClientServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            OldestClientServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Raises or lowers the policy, for later messages only. Admins only.
+        pub async fn set_oldest_client(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetOldestClientRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetOldestClientResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.OldestClientService/SetOldestClient",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("unibus.v1.OldestClientService", "SetOldestClient"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the devices that have signed in with a client below level 14 during the last 30 days. Admins only.
+        pub async fn list_older_clients(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListOlderClientsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListOlderClientsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.OldestClientService/ListOlderClients",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("unibus.v1.OldestClientService", "ListOlderClients"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod oldest_client_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with OldestClientServiceServer.
+    #[async_trait]
+    pub trait OldestClientService: std::marker::Send + std::marker::Sync + 'static {
+        /// Raises or lowers the policy, for later messages only. Admins only.
+        async fn set_oldest_client(
+            &self,
+            request: tonic::Request<super::SetOldestClientRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetOldestClientResponse>,
+            tonic::Status,
+        >;
+        /// Returns the devices that have signed in with a client below level 14 during the last 30 days. Admins only.
+        async fn list_older_clients(
+            &self,
+            request: tonic::Request<super::ListOlderClientsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListOlderClientsResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The policy on the oldest client that can read encrypted rooms. A client states its level when it signs in
+    /// (TokenClaims.client_level). All calls need feature level 14.
+    #[derive(Debug)]
+    pub struct OldestClientServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> OldestClientServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for OldestClientServiceServer<T>
+    where
+        T: OldestClientService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.OldestClientService/SetOldestClient" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetOldestClientSvc<T: OldestClientService>(pub Arc<T>);
+                    impl<
+                        T: OldestClientService,
+                    > tonic::server::UnaryService<super::SetOldestClientRequest>
+                    for SetOldestClientSvc<T> {
+                        type Response = super::SetOldestClientResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetOldestClientRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OldestClientService>::set_oldest_client(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetOldestClientSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.OldestClientService/ListOlderClients" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListOlderClientsSvc<T: OldestClientService>(pub Arc<T>);
+                    impl<
+                        T: OldestClientService,
+                    > tonic::server::UnaryService<super::ListOlderClientsRequest>
+                    for ListOlderClientsSvc<T> {
+                        type Response = super::ListOlderClientsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListOlderClientsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OldestClientService>::list_older_clients(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListOlderClientsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for OldestClientServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.OldestClientService";
+    impl<T> tonic::server::NamedService for OldestClientServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -39,6 +39,8 @@ pub enum Caller {
         role: UserRole,
         /// The token's expiry, in milliseconds since the Unix epoch.
         expires_ms: u64,
+        /// The level that the client stated in its token; 0 if it stated none.
+        client_level: u32,
     },
     /// A caller on the node's Unix socket. It manages users, and is not a member of any room.
     Local,
@@ -64,6 +66,14 @@ impl Caller {
         }
     }
 
+    /// Returns the level that the caller's client stated in its token; 0 if there is no token.
+    pub fn client_level(&self) -> u32 {
+        match self {
+            Self::User { client_level, .. } => *client_level,
+            Self::Local => 0,
+        }
+    }
+
     /// Returns the caller's name for the audit log and log messages: the user's handle, or "local".
     pub fn actor(&self) -> String {
         match self {
@@ -80,6 +90,7 @@ struct VerifiedToken {
     device: DeviceId,
     device_expires_ms: u64,
     expires_ms: u64,
+    client_level: u32,
     /// The node that countersigned the token.
     issuer: NodeId,
     issuer_key: Bytes,
@@ -125,8 +136,8 @@ impl<E: Env> Service<E> {
             return Err(expired_failure("device", signed_in.device_expires_ms, now_ms));
         }
         let role = self.require_active_device(&signed_in.user, signed_in.device).await?;
-        let VerifiedToken { user, device, expires_ms, .. } = &*signed_in;
-        Ok(Caller::User { handle: user.clone(), device: *device, role, expires_ms: *expires_ms })
+        let VerifiedToken { device, expires_ms, client_level, .. } = *signed_in;
+        Ok(Caller::User { handle: signed_in.user.clone(), device, role, expires_ms, client_level })
     }
 
     /// Checks that a caller's sign-in is still valid, for operations on open streams.
@@ -166,7 +177,7 @@ impl<E: Env> Service<E> {
     pub fn who_am_i(&self, caller: &Caller) -> Outcome<WhoAmIResponse> {
         let node_id = self.node().0;
         Ok(match caller {
-            Caller::User { handle, device, role, expires_ms } => WhoAmIResponse {
+            Caller::User { handle, device, role, expires_ms, .. } => WhoAmIResponse {
                 user: handle.to_string(),
                 device_id: device.to_bytes(),
                 role: if *role == UserRole::Admin { "admin" } else { "member" }.into(),
@@ -250,7 +261,15 @@ impl<E: Env> Service<E> {
         // The bound holds even if a node has countersigned a longer lifetime.
         super::sign_in::check_token_lifetime(claims.issued_ms, claims.expires_ms)?;
         let expires_ms = claims.expires_ms;
-        Ok(VerifiedToken { user, device, device_expires_ms: bundle.expires_ms, expires_ms, issuer, issuer_key })
+        Ok(VerifiedToken {
+            user,
+            device,
+            device_expires_ms: bundle.expires_ms,
+            expires_ms,
+            client_level: claims.client_level,
+            issuer,
+            issuer_key,
+        })
     }
 
     /// Checks that a token has not expired, and that its expiry is not further away than the maximum lifetime of a
