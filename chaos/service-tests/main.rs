@@ -22,6 +22,7 @@ mod health;
 mod keys;
 mod leaders;
 mod members;
+mod oldest_client;
 mod orphan;
 mod publish;
 mod quotas;

@@ -133,3 +133,20 @@ pub const UPLOADS_LEVEL: u32 = 14;
 
 /// The newest feature level that this version knows.
 pub const FEATURE_LEVEL: u32 = 14;
+
+/// Returns the name by which people know a client's level: a version such as `0.4`, or `any` for level 0.
+#[doc(hidden)]
+pub fn client_version(level: u32) -> String {
+    match level {
+        0 => "any".into(),
+        RUNS_LEVEL => "0.4".into(),
+        _ => format!("level {level}"),
+    }
+}
+
+/// Parses a value of the policy on the oldest client into a level.
+#[doc(hidden)]
+pub fn parse_client_version(text: &str) -> Result<u32, String> {
+    let level = [0, RUNS_LEVEL].into_iter().find(|level| client_version(*level) == text);
+    level.ok_or_else(|| format!("found {text:?}, expected 0.4 or any"))
+}

@@ -45,6 +45,8 @@ fn every_kind_of_command() {
             Command::UserChange(_) => "user-change",
             Command::UserRekey(_) => "user-rekey",
             Command::PolicySet(_) => "policy-set",
+            Command::OldestClientSet(_) => "oldest-client-set",
+            Command::OlderClientSeen(_) => "older-client-seen",
             Command::CertificatePut(_) => "certificate-put",
             Command::BackupStored(_) => "backup-stored",
             Command::QuotaSet(_) => "quota-set",
@@ -113,7 +115,7 @@ fn every_kind_of_command() {
             &log::Proposal { at_ms: ex::AT, command: Some(command), ..log::Proposal::default() },
         );
     }
-    assert_eq!(ex::commands().len(), 67, "one of each kind");
+    assert_eq!(ex::commands().len(), 69, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }
@@ -138,6 +140,14 @@ fn fields_of_succession() {
     check("state-tick-devices", &log::StateTick { valid_devices, lists_all_devices: true, ..Default::default() });
     check("room-forget-actor", &log::RoomForget { actor: "bob".into(), origin: "device".into(), ..Default::default() });
     check("roster-event-returning", &v1::RosterEvent { returning_key: vec![2; 32].into(), ..Default::default() });
+}
+
+#[test]
+fn rows_of_the_oldest_client() {
+    let cluster = row::ClusterRow { oldest_client_level: 14, older_clients_since_ms: 7, ..Default::default() };
+    check("row-cluster-oldest-client", &cluster);
+    let sign_ins = vec![row::OlderSignIn { device_id: vec![2; 16].into(), seen_ms: 7 }];
+    check("row-older-clients", &row::OlderClientsRow { sign_ins });
 }
 
 #[test]

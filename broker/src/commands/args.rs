@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::builder::ArgPredicate::IsPresent;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
+use unibus_proto::feature::parse_client_version;
 use unibus_proto::limits::SHARDS_MAX;
 use unibus_proto::version::VERSION;
 
@@ -167,6 +168,10 @@ pub(super) struct DevOptions {
     /// init --yes`, which writes recovery.credentials into the cluster's directory
     #[arg(long)]
     pub root: bool,
+    /// Set the oldest client that can read encrypted rooms, as `unibusctl policy oldest-client` does: 0.4, with which
+    /// publishers encrypt faster, or any. Without this option, the cluster keeps its policy, which is any at first
+    #[arg(long, value_name = "VERSION", value_parser = parse_client_version)]
+    pub oldest_client: Option<u32>,
 }
 
 /// Returns the arguments that `T` defines, to be added to a command. They have no display order, so the help page lists

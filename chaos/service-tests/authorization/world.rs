@@ -123,6 +123,7 @@ impl World {
             issued_ms,
             expires_ms: issued_ms + 60_000,
             node_id: 1,
+            client_level: unibus_proto::feature::RUNS_LEVEL,
         }
     }
 
@@ -193,7 +194,10 @@ impl World {
             "SpaceService" if method == "SetQuota" => {
                 SetQuotaRequest { request_id: unique(16), change: Some(QuotaChange::rooms_per_user(0)) }.encode_to_vec()
             }
-            "PolicyService" | "SpaceService" | "AttentionService" => vec![],
+            "OldestClientService" if method == "SetOldestClient" => {
+                SetOldestClientRequest { request_id: unique(16), level: 0 }.encode_to_vec()
+            }
+            "PolicyService" | "OldestClientService" | "SpaceService" | "AttentionService" => vec![],
             "SuccessionService" => self.succession_request(method, caller, object),
             "InvitationService" => invitation_request(method, Self::handle(caller, object)),
             _ => panic!("{rpc}: no request is known for it"),
@@ -232,7 +236,7 @@ impl World {
                 let DeviceName { user, device_id } = writer.device_name();
                 let Room { room_id, epoch, roster_hash, .. } = self.host.get(self.room(object)).await.unwrap();
                 let terms = KeyringTerms { room_id, user, device_id, epoch, roster_hash, ..Default::default() };
-                let keyring = Keyring { terms: Some(terms), check: unique(32) };
+                let keyring = Keyring { terms: Some(terms), check: unique(32), client_level: 0 };
                 let keyring = Some(Signed::sign(CLUSTER, &keyring, &[&writer.device_key]));
                 PutKeyringRequest { keyring, actor: Some(writer.actor_proof(CLUSTER)), ..Default::default() }
                     .encode_to_vec()

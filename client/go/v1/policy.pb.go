@@ -566,7 +566,7 @@ func (x *OlderClient) GetSeenMs() uint64 {
 // A page of older clients, which may be empty although more follow.
 type ListOlderClientsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// In ascending order of user, with at most the 16 latest devices of each.
+	// In ascending order of user.
 	Clients []*OlderClient `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"`
 	// For the next page; empty after the last.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`

@@ -15174,7 +15174,7 @@ pub struct OlderClient {
 /// A page of older clients, which may be empty although more follow.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListOlderClientsResponse {
-    /// In ascending order of user, with at most the 16 latest devices of each.
+    /// In ascending order of user.
     #[prost(message, repeated, tag = "1")]
     pub clients: ::prost::alloc::vec::Vec<OlderClient>,
     /// For the next page; empty after the last.

@@ -107,7 +107,7 @@ pub fn keyring() -> Keyring {
         audience_hash: hash(5),
         is_for_state: false,
     };
-    Keyring { terms: Some(terms), check: hash(7) }
+    Keyring { terms: Some(terms), check: hash(7), client_level: 0 }
 }
 
 pub fn keyring_row() -> row::KeyringRow {

@@ -100,7 +100,15 @@ pub fn roster_event() -> RosterEvent {
 
 pub fn claims() -> TokenClaims {
     let (issued_ms, expires_ms) = (AT, AT + 900_000);
-    TokenClaims { user: "alice".into(), device_id: id(1), nonce: hash(2), issued_ms, expires_ms, node_id: 3 }
+    TokenClaims {
+        user: "alice".into(),
+        device_id: id(1),
+        nonce: hash(2),
+        issued_ms,
+        expires_ms,
+        node_id: 3,
+        client_level: 0,
+    }
 }
 
 pub fn node() -> log::PlannedNode {
@@ -286,6 +294,13 @@ pub fn commands() -> Vec<Command> {
             actor: "alice".into(),
             origin: "n1".into(),
         }),
+        Command::OldestClientSet(log::OldestClientSet {
+            request_id: vec![1; 16].into(),
+            level: 14,
+            actor: "alice".into(),
+            origin: "n1".into(),
+        }),
+        Command::OlderClientSeen(log::OlderClientSeen { user: "alice".into(), device_id: vec![2; 16].into() }),
         Command::BackupStored(log::BackupStored { time_ms: 7, now_ms: 9 }),
         Command::QuotaSet(log::QuotaSet {
             request_id: id(1),

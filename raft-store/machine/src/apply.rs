@@ -25,6 +25,7 @@ use crate::meta::directory;
 use crate::meta::grant;
 use crate::meta::invitation;
 use crate::meta::node;
+use crate::meta::oldest_client;
 use crate::meta::policy;
 use crate::meta::quota;
 use crate::meta::recovery;
@@ -129,6 +130,8 @@ pub(crate) fn dispatch_command<R: Rows>(
         Command::UserChange(change) => user::change_user(step, change),
         Command::UserRekey(rekey) => user::rekey_user(step, rekey),
         Command::PolicySet(set) => policy::set_policy(step, &set),
+        Command::OldestClientSet(set) => oldest_client::set_oldest_client(step, &set),
+        Command::OlderClientSeen(seen) => oldest_client::record_older_client(step, &seen),
         Command::CertificatePut(put) => certificate::put_certificate(step, &put),
         Command::BackupStored(stored) => cluster::record_backup(step, stored),
         Command::QuotaSet(set) => quota::set_quota(step, &set),
@@ -209,6 +212,8 @@ fn check_command_fits_group(group: GroupId, command: &Command) -> Result<(), Rej
         Command::UserChange(_) => ("UserChange", GroupKind::Meta),
         Command::UserRekey(_) => ("UserRekey", GroupKind::Meta),
         Command::PolicySet(_) => ("PolicySet", GroupKind::Meta),
+        Command::OldestClientSet(_) => ("OldestClientSet", GroupKind::Meta),
+        Command::OlderClientSeen(_) => ("OlderClientSeen", GroupKind::Meta),
         Command::CertificatePut(_) => ("CertificatePut", GroupKind::Meta),
         Command::BackupStored(_) => ("BackupStored", GroupKind::Meta),
         Command::QuotaSet(_) => ("QuotaSet", GroupKind::Meta),

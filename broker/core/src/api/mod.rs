@@ -51,6 +51,7 @@ use unibus_proto::v1::invitation_service_server::InvitationServiceServer;
 use unibus_proto::v1::key_service_server::KeyServiceServer;
 use unibus_proto::v1::keyring_service_server::KeyringServiceServer;
 use unibus_proto::v1::message_service_server::MessageServiceServer;
+use unibus_proto::v1::oldest_client_service_server::OldestClientServiceServer;
 use unibus_proto::v1::policy_service_server::PolicyServiceServer;
 use unibus_proto::v1::restore_service_server::RestoreServiceServer;
 use unibus_proto::v1::room_service_server::RoomServiceServer;
@@ -88,6 +89,7 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         .add_service(limited!(EnrollmentServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
         .add_service(limited!(InvitationServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
         .add_service(limited!(PolicyServiceServer))
+        .add_service(limited!(OldestClientServiceServer))
         .add_service(limited!(SpaceServiceServer))
         .add_service(limited!(SpareServiceServer))
         .add_service(limited!(AttentionServiceServer))

@@ -18,13 +18,14 @@ mod permit;
 pub mod rooms;
 mod saga;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{GroupId, NodeId};
+use unibus_proto::id::{DeviceId, GroupId, NodeId};
 use unibus_proto::peer::{Exchange, NodeError, node_request::Request, node_response::Response};
 use unibus_proto::v1::ConfigValue;
 use unibus_raft_store::env::{Clock, Duplex, Env, InstantOf, now, spawn};
@@ -72,6 +73,8 @@ struct ServiceInner<E: Env> {
     ephemeral: Ephemeral<E>,
     challenges: Mutex<Challenges<E>>,
     forwarded_sign_in_permits: Semaphore,
+    /// The devices whose sign-in with an older client this node is recording.
+    older_clients_in_flight: Mutex<BTreeSet<DeviceId>>,
     enrollments: Mutex<Enrollments<E>>,
     tokens: Mutex<TokenCache>,
     counters: Arc<Counters>,
@@ -114,6 +117,7 @@ impl<E: Env> Service<E> {
                 ephemeral,
                 challenges: Mutex::default(),
                 forwarded_sign_in_permits: Semaphore::new(sign_in::FORWARDED_SIGN_INS_MAX),
+                older_clients_in_flight: Mutex::default(),
                 enrollments: Mutex::default(),
                 tokens: Mutex::default(),
                 counters,

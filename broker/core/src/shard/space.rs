@@ -140,6 +140,8 @@ pub(super) fn is_allowed_on_full_disk(command: &Command) -> bool {
         | Command::UserChange(_)
         | Command::UserRekey(_)
         | Command::PolicySet(_)
+        | Command::OldestClientSet(_)
+        | Command::OlderClientSeen(_)
         | Command::QuotaSet(_)
         | Command::BackupStored(_)
         | Command::CertificatePut(_)

@@ -23,6 +23,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::Instant;
 use unibus_proto::limits::SHARDS_DEFAULT;
 
+use super::admin_add;
 use super::args::{Dev, DevOptions};
 use crate::api::admin::STARTING_REASON;
 use crate::env::SystemRng;
@@ -89,12 +90,13 @@ async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) 
     }
 
     let (sender, commands) = unbounded_channel();
+    let commands = options.json.then_some(commands);
     let mut stop = StopSignals::new().map_err(|error| format!("listen for signals: {error}"))?;
     let outcome = tokio::select! {
         biased;
         () = stop.wait() => Ok(()),
         () = script::read_commands(sender), if options.control => Ok(()),
-        outcome = Box::pin(set_up_and_supervise(&dir, &mut children, demo, root, options.json.then_some(commands))) => {
+        outcome = Box::pin(set_up_and_supervise(&dir, &mut children, demo, root, options.oldest_client, commands)) => {
             outcome
         }
     };
@@ -110,6 +112,7 @@ async fn set_up_and_supervise(
     children: &mut [Child],
     demo: Option<Unibusctl>,
     root: Option<Unibusctl>,
+    oldest_client: Option<u32>,
     commands: Option<UnboundedReceiver<String>>,
 ) -> Result<(), String> {
     let begun = Instant::now();
@@ -118,6 +121,10 @@ async fn set_up_and_supervise(
     let ready = begun.elapsed();
     let inside: Vec<&Child> = children.iter().filter(|child| !outside.contains_key(child.name())).collect();
     let admin = admin::ensure_admin_and_profile(dir, &inside).await?;
+    if let Some(level) = oldest_client {
+        let sockets: Vec<PathBuf> = inside.iter().map(|child| child.socket()).collect();
+        admin_add::set_oldest_client(&sockets, level).await?;
+    }
     if let Some(unibusctl) = root {
         unibusctl.ensure_root(&admin, dir).await?;
     }

@@ -141,6 +141,7 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("policy show", Read, "member of the cluster", "policy"),
     ("policy plaintext allow", Write, "admin of the cluster", "policy"),
     ("policy plaintext forbid", Write, "admin of the cluster", "policy"),
+    ("policy oldest-client", Write, "admin of the cluster", "oldest_client"),
     ("policy quota", Write, "admin of the cluster", "quotas"),
     ("audit tail", Read, "admin of the cluster", "audit"),
     ("audit verify", Read, "admin of the cluster", "audit_verify"),

@@ -125,6 +125,7 @@ impl v1::auth_service_server::AuthService for Server {
             token: Some(v1::Token { claims: Some(signed) }),
             topology: Default::default(),
             feature_level: 0,
+            oldest_client_level: 0,
         }))
     }
 

@@ -30,6 +30,7 @@ use crate::meta::certificate;
 use crate::meta::grant;
 use crate::meta::invitation;
 use crate::meta::node;
+use crate::meta::oldest_client;
 use crate::meta::quota;
 use crate::meta::spare::{is_superseded, spare_holder};
 use crate::meta::user;
@@ -55,6 +56,7 @@ pub(crate) fn check_all_invariants<R: Rows>(machine: &Machine<R>) -> Result {
     check_audit_chain(machine)?;
     invitation::check_invariants(rows)?;
     certificate::check_invariants(rows)?;
+    oldest_client::check_invariants(rows)?;
     quota::check_invariants(rows)?;
     check_each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| match key {
         Key::Room(id) => check_room(rows, id, &room),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{FEATURE_LEVEL, FIRST_LEVEL, KEYRINGS_LEVEL};
+use unibus_proto::feature::{FEATURE_LEVEL, FIRST_LEVEL, KEYRINGS_LEVEL, RUNS_LEVEL};
 use unibus_proto::id::{ClusterId, DirectoryId, NodeId};
 use unibus_proto::limits::{NODES_MAX, SHARDS_MAX};
 use unibus_proto::log::{BackupStored, ClusterInit, FeatureLevel, PlannedNode};
@@ -62,7 +62,9 @@ pub(crate) fn raise_feature_level<R: Rows>(
     }
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).ok_or_else(|| invalid("there is no cluster yet"))?;
     let feature_level = cluster.feature_level.max(raise.level);
-    rows::put(step.rows, &Key::Cluster, &ClusterRow { feature_level, ..cluster });
+    let begins_record = cluster.feature_level < RUNS_LEVEL && feature_level >= RUNS_LEVEL;
+    let older_clients_since_ms = if begins_record { step.now() } else { cluster.older_clients_since_ms };
+    rows::put(step.rows, &Key::Cluster, &ClusterRow { feature_level, older_clients_since_ms, ..cluster });
     Ok(done())
 }
 

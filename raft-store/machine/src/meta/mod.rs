@@ -8,6 +8,7 @@ pub(crate) mod directory;
 pub(crate) mod grant;
 pub(crate) mod invitation;
 pub(crate) mod node;
+pub(crate) mod oldest_client;
 pub(crate) mod policy;
 pub(crate) mod quota;
 pub(crate) mod recovery;

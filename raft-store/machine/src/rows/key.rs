@@ -74,6 +74,7 @@
 //! | 77 | SkippedRevisions: their end | `SkippedRevisionsRow`: the revisions that an outage has left out | shard |
 //! | 128 | Root | `ClusterRoot`; none until there is one | meta |
 //! | 129 | Certificates: fingerprints of key and root | `CertificatesRow` | meta |
+//! | 130 | OlderClients: handle | `OlderClientsRow` | meta |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -236,6 +237,8 @@ pub enum Key<'a> {
     Root,
     /// The certificates of a user key under one root of trust. The fields are the fingerprints of the key and the root.
     Certificates([u8; 32], [u8; 32]),
+    /// The devices of a user that have signed in with an older client.
+    OlderClients(&'a str),
 }
 
 /// The first byte of each kind of key.
@@ -312,6 +315,7 @@ pub mod ordinal {
     pub const SKIPPED_REVISIONS: u8 = 77;
     pub const ROOT: u8 = 128;
     pub const CERTIFICATES: u8 = 129;
+    pub const OLDER_CLIENTS: u8 = 130;
 }
 
 impl<'a> Key<'a> {
@@ -334,6 +338,7 @@ impl<'a> Key<'a> {
             Self::Quotas => ordinal::QUOTAS,
             Self::Root => ordinal::ROOT,
             Self::Certificates(..) => ordinal::CERTIFICATES,
+            Self::OlderClients(_) => ordinal::OLDER_CLIENTS,
             Self::RoomCount(_) => ordinal::ROOM_COUNT,
             Self::Room(_) => ordinal::ROOM,
             Self::Member(..) => ordinal::MEMBER,
@@ -403,6 +408,7 @@ impl<'a> Key<'a> {
             Self::User(name)
             | Self::Invitation(name)
             | Self::RoomCount(name)
+            | Self::OlderClients(name)
             | Self::Subject(name)
             | Self::LockPauses(name)
             | Self::DeviceList(name)
@@ -501,6 +507,7 @@ impl<'a> Key<'a> {
             ordinal::QUOTAS => Self::Quotas,
             ordinal::ROOT => Self::Root,
             ordinal::CERTIFICATES => Self::Certificates(rest.array()?, rest.array()?),
+            ordinal::OLDER_CLIENTS => Self::OlderClients(rest.name()?),
             ordinal::ROOM_COUNT => Self::RoomCount(rest.name()?),
             ordinal::ROOM => Self::Room(RoomId(rest.array()?)),
             ordinal::MEMBER => Self::Member(RoomId(rest.array()?), rest.name()?),

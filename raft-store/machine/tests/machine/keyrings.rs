@@ -79,8 +79,11 @@ impl Scene {
             audience_hash: derive::<32>(audience).to_vec().into(),
             is_for_state: false,
         };
-        let signed =
-            Signed::sign(CLUSTER, &Keyring { terms: Some(terms), check: vec![1; 32].into() }, &[&writer.device_key]);
+        let signed = Signed::sign(
+            CLUSTER,
+            &Keyring { terms: Some(terms), check: vec![1; 32].into(), client_level: 0 },
+            &[&writer.device_key],
+        );
         let id = signed.payload_hash();
         let wraps = vec![wrap(id, &self.bob, "good")];
         (id, PutKeyringRequest { keyring: Some(signed), actor: Some(writer.proof()), wraps, ..Default::default() })

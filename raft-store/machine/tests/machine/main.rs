@@ -21,6 +21,7 @@ mod jobs;
 mod keyrings;
 mod keys;
 mod leases;
+mod oldest_client;
 mod plaintext;
 mod publish;
 mod quotas;

@@ -174,8 +174,11 @@ impl Scene {
             is_for_state,
             ..Default::default()
         };
-        let signed =
-            Signed::sign(CLUSTER, &Keyring { terms: Some(terms), check: vec![1; 32].into() }, &[&self.bob.device_key]);
+        let signed = Signed::sign(
+            CLUSTER,
+            &Keyring { terms: Some(terms), check: vec![1; 32].into(), client_level: 0 },
+            &[&self.bob.device_key],
+        );
         let id = signed.payload_hash();
         let put = PutKeyringRequest { keyring: Some(signed), actor: Some(self.bob.proof()), ..Default::default() };
         assert!(matches!(self.log.answer(Command::KeyringPut(put)), Reply::Done(_)));

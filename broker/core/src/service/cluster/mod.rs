@@ -5,6 +5,7 @@ pub(super) mod backup;
 pub(super) mod feature_level;
 pub(super) mod groups;
 pub(super) mod nodes;
+pub(super) mod oldest_client;
 mod pace;
 mod policy;
 pub(super) mod problems;

@@ -18,7 +18,8 @@ impl<E: Env> Service<E> {
     /// Returns the cluster's policy, after a read barrier.
     pub async fn get_policy(&self) -> Outcome<GetPolicyResponse> {
         self.shards().barrier(GroupId::META).await?;
-        Ok(GetPolicyResponse { policy: self.shards().meta().view(|machine| machine.cluster()?.policy) })
+        let policy = self.shards().meta().view(|machine| machine.cluster()?.policy);
+        Ok(GetPolicyResponse { policy, oldest_client_level: self.oldest_client_level() })
     }
 
     /// Replaces the cluster's policy. Only admins may call this.

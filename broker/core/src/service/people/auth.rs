@@ -201,7 +201,12 @@ impl<E: Env> Service<E> {
         self.require_active_device_locally(user, device)
     }
 
-    fn require_active_device_locally(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
+    /// Like [`require_active_device`](Self::require_active_device), but reads only this node's replicas.
+    pub(in crate::service) fn require_active_device_locally(
+        &self,
+        user: &Handle,
+        device: DeviceId,
+    ) -> Outcome<UserRole> {
         let row = self.shards().meta().view(|machine| machine.user(user));
         let row =
             row.ok_or_else(|| Failure::unauthenticated(format!("user {user} is unknown; ask an admin to add it")))?;

@@ -143,7 +143,9 @@ impl<E: Env> Service<E> {
             self.store_first_device_list(&user, &request).await?;
         }
         let bundle = self.find_device_bundle(&user, device).await?;
-        self.countersign_token(signed, &bundle).await
+        let signed_in = self.countersign_token(signed, &bundle).await?;
+        self.note_sign_in(&user, device, claims.client_level);
+        Ok(signed_in)
     }
 
     fn validate_token_claims(&self, claims: &TokenClaims) -> Outcome<(Handle, DeviceId)> {
@@ -246,6 +248,7 @@ impl<E: Env> Service<E> {
             token: Some(Token { claims: Some(claims) }),
             topology: self.topology().encode_to_vec().into(),
             feature_level: self.shards().feature_level(),
+            oldest_client_level: self.oldest_client_level(),
         })
     }
 

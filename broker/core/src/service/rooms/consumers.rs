@@ -446,6 +446,7 @@ impl<E: Env> Service<E> {
             return Err(Failure::invalid(why));
         }
         let target = self.authorize_consumer(caller, room.as_ref(), &name, ConsumerAction::Work).await?;
+        self.check_worker_level(caller, &target.permit.row)?;
         let ends = now::<E>() + Duration::from_millis(wait_ms).min(FETCH_WAIT_MAX);
         if wait_ms == 0 {
             // A caller that does not wait gets everything committed before its request.

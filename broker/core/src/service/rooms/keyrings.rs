@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use unibus_machine::verify_keyring;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::KEYRINGS_LEVEL;
+use unibus_proto::feature::{KEYRINGS_LEVEL, RUNS_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::{PAGE_DEFAULT, PAGE_MAX, WRAPS_PER_REQUEST_MAX};
 use unibus_proto::log::{WrapsAdd, proposal::Command};
@@ -19,6 +19,7 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::Env;
 
 use super::require_actor_proof;
+use crate::service::cluster::oldest_client::require_client_level;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
@@ -174,7 +175,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns a keyring, the copies of its secret that are encrypted for the caller (wraps), and a session key that is
-    /// encrypted with that secret (a ticket).
+    /// encrypted with that secret (a ticket). Refuses a client that is too old for the keyring's messages.
     pub async fn get_keyring(&self, caller: &Caller, request: GetKeyringRequest) -> Outcome<GetKeyringResponse> {
         let readers = self.wrap_recipient_ids(caller)?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
@@ -197,14 +198,14 @@ impl<E: Env> Service<E> {
             let found = read(permit)?;
             let can_open = found.keyring.as_ref().is_some_and(|keyring| !keyring.wraps.is_empty() || is_own(keyring));
             if can_open && (session.is_none() || !found.ticket.is_empty()) {
-                return Ok(found);
+                return refuse_older_client(caller, found);
             }
         }
         let permit = self.linearizable_permit(caller, &wanted, Action::SeeAudience).await?;
         let is_guest = self.decide_action(caller.user()?.0, &permit, Action::Read).is_err();
         let found = read(permit)?;
         let is_hidden = is_guest && !found.keyring.as_ref().is_some_and(is_own);
-        Ok(if is_hidden { GetKeyringResponse::default() } else { found })
+        if is_hidden { Ok(GetKeyringResponse::default()) } else { refuse_older_client(caller, found) }
     }
 
     /// Lists a page of a room's keyrings, each with the copies of its secret that are encrypted for the caller (wraps).
@@ -241,6 +242,15 @@ impl<E: Env> Service<E> {
         let (user, device) = caller.user()?;
         Ok([device, stand_in_device(&self.require_local_user(user)?.user_key)])
     }
+}
+
+/// Returns `found`, unless its keyring asks for a newer client than the caller's. A level that no policy can name
+/// counts as the highest one that it can, so that a writer cannot stop current readers.
+fn refuse_older_client(caller: &Caller, found: GetKeyringResponse) -> Outcome<GetKeyringResponse> {
+    let signed = found.keyring.as_ref().and_then(|stored| stored.keyring.as_ref());
+    let level = signed.and_then(|signed| signed.decode_unverified::<Keyring>().ok()).map_or(0, |it| it.client_level);
+    require_client_level(caller, level.min(RUNS_LEVEL))?;
+    Ok(found)
 }
 
 pub(super) fn parse_optional_id(what: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {

@@ -77,6 +77,7 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::SkippedRevisions(7), 77),
         (Key::Root, 128),
         (Key::Certificates([1; 32], [2; 32]), 129),
+        (Key::OlderClients("alice"), 130),
     ]
 }
 

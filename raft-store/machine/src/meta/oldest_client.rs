@@ -1,0 +1,132 @@
+//! The policy on the oldest client, and the record of the devices that still sign in with an older one.
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::RUNS_LEVEL;
+use unibus_proto::id::{DeviceId, Handle};
+use unibus_proto::limits::DEVICES_MAX;
+use unibus_proto::log::{OlderClientSeen, OldestClientSet};
+use unibus_proto::row::{ClusterRow, OlderClientsRow, OlderSignIn};
+use unibus_proto::v1::Reject;
+
+use crate::apply::Machine;
+use crate::fields::{invalid, reject, require};
+use crate::invariants::{self, check_each_row, ensure};
+use crate::key::{self, Key, ordinal};
+use crate::meta::user;
+use crate::request::run_audited_once;
+use crate::rows::{self, Rows};
+use crate::step::{CommandReply, Step, done};
+
+/// A device is recorded at most once in this time, although its client signs in every few minutes.
+const RECORD_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
+/// Time for which a recorded sign-in counts. It is long enough to include a job that runs every few weeks.
+const RECORD_KEPT_MS: u64 = 30 * RECORD_INTERVAL_MS;
+
+impl<R: Rows> Machine<R> {
+    /// Returns the level of the oldest client that can read new encrypted messages; 0 stands for any client. Call it
+    /// only on the cluster's metadata group.
+    pub fn oldest_client_level(&self) -> u32 {
+        self.cluster().map_or(0, |cluster| cluster.oldest_client_level)
+    }
+
+    /// Returns whether a sign-in of this device with an older client should be recorded now. Call it only on the
+    /// cluster's metadata group.
+    pub fn is_older_client_due(&self, user: &Handle, device: DeviceId, now_ms: u64) -> bool {
+        let is_recent =
+            |it: &OlderSignIn| it.device_id == device.0[..] && now_ms.saturating_sub(it.seen_ms) < RECORD_INTERVAL_MS;
+        self.cluster().is_some_and(|cluster| cluster.feature_level >= RUNS_LEVEL)
+            && !load_sign_ins(&self.rows, user.as_str()).iter().any(is_recent)
+    }
+
+    /// Lists up to `limit` users in ascending order, starting after `after`, each with the sign-ins of older clients
+    /// that still count. Call it only on the cluster's metadata group.
+    pub fn older_clients(&self, after: Option<&Handle>, limit: usize, now_ms: u64) -> Vec<(Handle, Vec<OlderSignIn>)> {
+        let (first, to) = key::range_of_kind(ordinal::OLDER_CLIENTS);
+        let from = after.map_or(first, |user| key::after(&Key::OlderClients(user.as_str())));
+        let mut users = Vec::new();
+        for (place, value) in self.rows.scan(&from, &to, limit) {
+            let Some(Key::OlderClients(user)) = Key::parse(&place) else { continue };
+            let Ok(user) = user.parse::<Handle>() else { continue };
+            let mut sign_ins = rows::decode::<OlderClientsRow>(&place, value).sign_ins;
+            sign_ins.retain(|it| still_counts(it, now_ms));
+            users.push((user, sign_ins));
+        }
+        users
+    }
+
+    /// Returns the time since which [`older_clients`](Self::older_clients) covers the sign-ins. A recovery or a restore
+    /// may have lost some. Call it only on the cluster's metadata group.
+    pub fn older_clients_since_ms(&self, now_ms: u64) -> u64 {
+        let began_ms = self.cluster().map_or(now_ms, |cluster| cluster.older_clients_since_ms);
+        began_ms.max(self.group_row().recovered_ms).max(now_ms.saturating_sub(RECORD_KEPT_MS))
+    }
+}
+
+fn load_sign_ins<R: Rows>(rows: &R, user: &str) -> Vec<OlderSignIn> {
+    rows::get::<OlderClientsRow>(rows, &Key::OlderClients(user)).unwrap_or_default().sign_ins
+}
+
+fn still_counts(sign_in: &OlderSignIn, now_ms: u64) -> bool {
+    now_ms.saturating_sub(sign_in.seen_ms) < RECORD_KEPT_MS
+}
+
+fn require_runs_level<R: Rows>(rows: &R) -> Result<ClusterRow, Reject> {
+    let cluster: ClusterRow = rows::get(rows, &Key::Cluster).ok_or_else(|| invalid("there is no cluster yet"))?;
+    let found = cluster.feature_level;
+    require(found >= RUNS_LEVEL, || {
+        let message = format!("oldest client: found feature level {found}, expected {RUNS_LEVEL}; upgrade all nodes");
+        reject(ErrorCode::VersionSkew, message)
+    })?;
+    Ok(cluster)
+}
+
+pub(crate) fn set_oldest_client<R: Rows>(
+    step: &mut Step<'_, R>,
+    set: &OldestClientSet,
+) -> Result<CommandReply, Reject> {
+    require_runs_level(step.rows)?;
+    run_audited_once(step, set, |step| {
+        user::require_admin_actor(step.rows, &set.actor)?;
+        let level = set.level;
+        require(level == 0 || level == RUNS_LEVEL, || {
+            invalid(format!("oldest client: found level {level}, expected {RUNS_LEVEL} for version 0.4, or 0 for any"))
+        })?;
+        let cluster = require_runs_level(step.rows)?;
+        rows::put(step.rows, &Key::Cluster, &ClusterRow { oldest_client_level: level, ..cluster });
+        Ok(done())
+    })
+}
+
+/// Records a sign-in with an older client, and deletes the user's records that no longer count.
+pub(crate) fn record_older_client<R: Rows>(
+    step: &mut Step<'_, R>,
+    seen: &OlderClientSeen,
+) -> Result<CommandReply, Reject> {
+    require_runs_level(step.rows)?;
+    let device = DeviceId::from_bytes(&seen.device_id).map_err(invalid)?;
+    require(user::find_user(step.rows, &seen.user).is_some(), || {
+        reject(ErrorCode::UserNotFound, format!("older client: user {:?} is unknown", seen.user))
+    })?;
+
+    let now_ms = step.now();
+    let mut sign_ins = load_sign_ins(step.rows, &seen.user);
+    sign_ins.retain(|it| it.device_id != seen.device_id && still_counts(it, now_ms));
+    // Only the latest are kept, so that a user who replaces devices takes no more space.
+    if sign_ins.len() >= DEVICES_MAX {
+        sign_ins.remove(0);
+    }
+    sign_ins.push(OlderSignIn { device_id: device.to_bytes(), seen_ms: now_ms });
+    rows::put(step.rows, &Key::OlderClients(&seen.user), &OlderClientsRow { sign_ins });
+    Ok(done())
+}
+
+/// Checks that each record belongs to a user, and has a bounded number of sign-ins in the order of their times.
+pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
+    check_each_row::<_, OlderClientsRow>(rows, &[ordinal::OLDER_CLIENTS], |key, row| {
+        let Key::OlderClients(handle) = key else { return Ok(()) };
+        let count = row.sign_ins.len();
+        ensure(user::find_user(rows, handle).is_some(), || "its user is unknown".into())?;
+        ensure((1..=DEVICES_MAX).contains(&count), || format!("{count} sign-ins"))?;
+        ensure(row.sign_ins.is_sorted_by_key(|it| it.seen_ms), || "the sign-ins are out of order".into())
+    })
+}
