@@ -11,6 +11,7 @@ use unibus_proto::v1::{Room, Upload};
 use unibus_proto::warning::Warning;
 
 use crate::e2e::AckFuture;
+pub use crate::e2e::run::{open_run_message, seal_run_messages};
 pub use crate::error::doubt::allows_unknown_outcome;
 pub use crate::publish::checking::CheckedFuture;
 pub use crate::publish::verdict::RepeatKey;

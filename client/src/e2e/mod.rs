@@ -36,6 +36,8 @@ pub use keyrings::succession::Replacement;
 pub use letters::history::GivenHistory;
 pub(crate) use letters::publishing::{SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, SendWindow, members_changed_error};
 pub use messages::reading::Opened;
+pub(crate) use messages::run::{self, RUN_MESSAGES_MAX};
+pub(crate) use messages::seen::SessionPlace;
 pub use opener::Opener;
 pub(crate) use room_sealer::RoomSealer;
 pub use sealer::Sealer;

@@ -1,8 +1,8 @@
 //! The sealing stage: a task that encrypts the messages of one publisher in order, and encrypts them again if the room's
 //! readers changed, or the nodes lost the publisher's producer, before they were stored.
 //!
-//! With a keyring, the task sends each message at once. If keys travel in letters, it seals all waiting messages
-//! together, so that they share the writes to the key store.
+//! With a keyring, the task sends each message at once, and those that already wait as a run if the readers allow it.
+//! If keys travel in letters, it seals all waiting messages together, so that they share the writes to the key store.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use tokio::sync::mpsc;
 use super::feed::SealedFeed;
 use super::queue::{PendingMessage, SealingStage};
 use crate::e2e::{
-    KeyringSession, RoomSealer, SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, SendWindow, members_changed_error,
+    KeyringSession, RUN_MESSAGES_MAX, RoomSealer, SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, SendWindow, SessionPlace,
+    members_changed_error,
 };
 use crate::transport::{retries, trace};
 use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
@@ -21,6 +22,9 @@ use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
 /// Maximum number of messages that are encrypted in a row before the task passes arrived acknowledgements to the
 /// callers.
 const SEAL_BATCH_SIZE: usize = 64;
+/// A run ends once its bodies have this many bytes. Its first message waits while the others are encrypted, and the
+/// signature is a negligible part of that much work.
+const RUN_BYTES_TARGET: usize = 256 << 10;
 
 impl SealingStage {
     /// Spawns the task that encrypts messages and passes them on to the send queue of `publisher`.
@@ -63,8 +67,7 @@ struct SealingTask<P: Platform> {
 struct InFlightMessage {
     message: PendingMessage,
     receipt: Receipt,
-    /// The message's index in its encryption session.
-    index: u32,
+    place: SessionPlace,
     sealed_at: Duration,
 }
 
@@ -115,20 +118,54 @@ impl<P: Platform> SealingTask<P> {
             return Ok(());
         }
 
-        for _ in 0..SEAL_BATCH_SIZE {
-            let Some(message) = self.next_message() else { break };
-            let session = self.session.as_mut().expect("there is a session");
-            let sealed_at = self.platform.now();
-            if sealed_at > self.stored_sealed_at + STATED_PLACE_AGE_MAX {
-                session.forget_stored();
+        let mut sealed_count = 0;
+        while sealed_count < SEAL_BATCH_SIZE {
+            let messages = self.next_messages_to_seal_together();
+            if messages.is_empty() {
+                break;
             }
-            let (sealed, index) = self.sealer.seal(session, &message.plaintext, now_ms);
-            match self.window.send(sealed).await {
-                Ok(receipt) => self.in_flight.push_back(InFlightMessage { message, receipt, index, sealed_at }),
+            sealed_count += messages.len();
+            self.seal_and_send(messages, now_ms).await;
+        }
+        Ok(())
+    }
+
+    /// Takes the waiting messages that form the next run, or only the next message if the session allows no runs.
+    fn next_messages_to_seal_together(&mut self) -> Vec<PendingMessage> {
+        let allows_runs = self.session.as_ref().is_some_and(KeyringSession::allows_runs);
+        let count_max = if allows_runs { RUN_MESSAGES_MAX } else { 1 };
+        let mut messages = Vec::with_capacity(count_max.min(self.waiting.len()));
+        let mut bytes = 0;
+        while messages.len() < count_max
+            && bytes < RUN_BYTES_TARGET
+            && let Some(message) = self.next_message()
+        {
+            bytes += message.plaintext.message.body.len();
+            messages.push(message);
+        }
+        messages
+    }
+
+    async fn seal_and_send(&mut self, messages: Vec<PendingMessage>, now_ms: u64) {
+        let session = self.session.as_mut().expect("there is a session");
+        let sealed_at = self.platform.now();
+        if sealed_at > self.stored_sealed_at + STATED_PLACE_AGE_MAX {
+            session.forget_stored();
+        }
+        let plaintexts: Vec<_> = messages.iter().map(|message| &message.plaintext).collect();
+        let sealed = self.sealer.seal(session, &plaintexts, now_ms);
+
+        for (message, (sealed, place)) in messages.into_iter().zip(sealed) {
+            // An earlier message of the run may have failed since this one was taken.
+            let sent = match message.series.error() {
+                Some(error) => Err(error),
+                None => self.window.send(sealed).await,
+            };
+            match sent {
+                Ok(receipt) => self.in_flight.push_back(InFlightMessage { message, receipt, place, sealed_at }),
                 Err(error) => message.finish(Err(error)),
             }
         }
-        Ok(())
     }
 
     fn retries_end(&self) -> Duration {
@@ -170,7 +207,7 @@ impl<P: Platform> SealingTask<P> {
     /// were refused for that reason to be encrypted again.
     async fn handle_answer(&mut self, mut answer: Result<Ack, Error>) {
         let mut refused = Vec::new();
-        while let Some(InFlightMessage { mut message, index, sealed_at, .. }) = self.in_flight.pop_front() {
+        while let Some(InFlightMessage { mut message, place, sealed_at, .. }) = self.in_flight.pop_front() {
             match answer {
                 Err(error) if error.code == ErrorCode::EpochStale => {
                     message.refusals += 1;
@@ -178,7 +215,7 @@ impl<P: Platform> SealingTask<P> {
                 }
                 answer => {
                     self.note_stored(
-                        index,
+                        place,
                         sealed_at,
                         answer.as_ref().ok().filter(|ack| !message.plaintext.is_duplicate_by_id(ack)),
                     );
@@ -200,10 +237,10 @@ impl<P: Platform> SealingTask<P> {
 
     /// Records the sequence of a stored message in the session, so that later messages can refer to it. Messages with a
     /// time to live are not recorded, because later readers would not find them.
-    fn note_stored(&mut self, index: u32, sealed_at: Duration, ack: Option<&Ack>) {
+    fn note_stored(&mut self, place: SessionPlace, sealed_at: Duration, ack: Option<&Ack>) {
         let session = self.session.as_mut().filter(|_| !self.window.has_ttl());
         if let Some((session, ack)) = session.zip(ack) {
-            session.note_stored(index, ack.sequence);
+            session.note_stored(place, ack.sequence);
             self.stored_sealed_at = sealed_at;
         }
     }

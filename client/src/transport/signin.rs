@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use tonic::metadata::{Ascii, MetadataValue};
+use unibus_proto::feature::RUNS_LEVEL;
 use unibus_proto::id::ClusterId;
 use unibus_proto::limits::TOKEN_LIFETIME_MAX;
 use unibus_proto::signed::Document;
@@ -78,6 +79,8 @@ pub(crate) struct TokenCache {
     current: tokio::sync::Mutex<(u64, Option<CurrentToken>)>,
     /// The highest feature level that a node has reported for the cluster.
     feature_level: AtomicU32,
+    /// The cluster's policy on the oldest client, as of the last sign-in.
+    oldest_client_level: AtomicU32,
 }
 
 impl<P: Platform> Core<P> {
@@ -89,6 +92,16 @@ impl<P: Platform> Core<P> {
     /// Records a feature level that a node has reported.
     pub fn note_feature_level(&self, level: u32) {
         self.tokens.feature_level.fetch_max(level, Ordering::Relaxed);
+    }
+
+    /// Returns the level of the oldest clients that must be able to read what this one encrypts; 0 for all.
+    pub fn oldest_client_level(&self) -> u32 {
+        self.tokens.oldest_client_level.load(Ordering::Relaxed)
+    }
+
+    /// Records the cluster's policy on the oldest client.
+    pub fn note_oldest_client_level(&self, level: u32) {
+        self.tokens.oldest_client_level.store(level, Ordering::Relaxed);
     }
 
     /// Returns the current token. Signs in at `node` first if there is no token, or if the token is about to expire.
@@ -197,8 +210,9 @@ impl<P: Platform> Core<P> {
             request = SignInRequest { claims: Some(self.sign_claims(&challenge)?), device_list: Some(list), bundles };
             answer = auth.sign_in(request).await.map_err(Error::from);
         }
-        let SignInResponse { token, topology, feature_level } = answer?.into_inner();
+        let SignInResponse { token, topology, feature_level, oldest_client_level } = answer?.into_inner();
         self.note_feature_level(feature_level);
+        self.note_oldest_client_level(oldest_client_level);
         let topology = Some(topology).filter(|it| !it.is_empty()).and_then(|it| GetTopologyResponse::decode(it).ok());
         let token = token.unwrap_or_default();
         let lifetime = token_lifetime(&token)?;
@@ -234,6 +248,7 @@ impl<P: Platform> Core<P> {
             issued_ms: challenge.now_ms,
             expires_ms: challenge.now_ms.saturating_add(lifetime_ms),
             node_id: challenge.node_id,
+            client_level: RUNS_LEVEL,
         };
         Ok(Signed::sign(self.check_cluster_id(challenge)?, &claims, &[&self.identity.device_key]))
     }

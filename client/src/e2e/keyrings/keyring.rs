@@ -193,9 +193,12 @@ impl KeyringWrapper {
 impl Keyring {
     /// Derives and signs this device's keyring for the room and the readers that `terms` describe. Returns `None` if
     /// the device's signed public keys (its bundle) are not valid in this cluster.
-    pub fn derive(identity: &Identity, cluster: ClusterId, terms: KeyringTerms) -> Option<Self> {
+    ///
+    /// The secret does not depend on `client_level`, so an older program of this device can still derive and share it.
+    pub fn derive(identity: &Identity, cluster: ClusterId, terms: KeyringTerms, client_level: u32) -> Option<Self> {
         let secret = derive_own_secret(identity, cluster, &terms);
-        let keyring = v1::Keyring { terms: Some(terms), check: Bytes::copy_from_slice(&secret_check_value(&secret)) };
+        let check = Bytes::copy_from_slice(&secret_check_value(&secret));
+        let keyring = v1::Keyring { terms: Some(terms), check, client_level };
         let stored = StoredKeyring {
             keyring: Some(Signed::sign(cluster, &keyring, &[&identity.device_key])),
             actor: Some(identity.actor_proof(cluster)),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use unibus_proto::feature::RUNS_LEVEL;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{DeviceName, SealedBody};
 
@@ -13,6 +14,8 @@ use super::writer::WritingKeyring;
 use crate::e2e::RoomSealer;
 use crate::e2e::messages::attached::SplitBody;
 use crate::e2e::messages::outbound::OutboundSession;
+use crate::e2e::messages::run::{RUN_MESSAGES_MIN, seal_run_messages};
+use crate::e2e::messages::seen::SessionPlace;
 use crate::message::outgoing::Outgoing;
 use crate::transport::platform::{Platform, random};
 use crate::{Error, Message};
@@ -39,6 +42,8 @@ pub(crate) struct KeyringSession {
     ticket: Bytes,
     /// Whether the room stores its messages. If not, the nodes do not store the session's encrypted key either.
     is_stored: bool,
+    /// The number of messages that were encrypted. A run has several under one Megolm index.
+    sealed_count: u32,
 }
 
 impl<P: Platform> RoomSealer<P> {
@@ -62,11 +67,12 @@ impl<P: Platform> RoomSealer<P> {
             author: client.identity().device_name(),
             ticket,
             is_stored,
+            sealed_count: 0,
         }))
     }
 
-    /// Makes the session unusable if another program of this device has seen a newer roster. Reads the key store at
-    /// most once per [`STORE_CHECK_INTERVAL`].
+    /// Makes the session unusable if another program of this device has seen a newer roster, or if the cluster's policy
+    /// on the oldest client has changed. Checks at most once per [`STORE_CHECK_INTERVAL`].
     pub async fn recheck_session(&self, session: &mut KeyringSession) -> Result<(), Error> {
         let now = self.sealer.client.core.platform.now();
         if now - session.store_checked_at >= STORE_CHECK_INTERVAL {
@@ -82,37 +88,69 @@ impl<P: Platform> RoomSealer<P> {
         self.sealer.retire_writing_keyring(self.room, &session.writer);
     }
 
-    /// Encrypts a message, and returns the encrypted message with its index in the session.
-    pub fn seal(&self, session: &mut KeyringSession, plaintext: &Outgoing, now_ms: u64) -> (Outgoing, u32) {
+    /// Encrypts one message, or several as a run if the session [allows that](KeyringSession::allows_runs). Returns the
+    /// encrypted messages with their places in the session.
+    pub fn seal(
+        &self,
+        session: &mut KeyringSession,
+        plaintexts: &[&Outgoing],
+        now_ms: u64,
+    ) -> Vec<(Outgoing, SessionPlace)> {
+        let platform = &self.sealer.client.core.platform;
         let index = session.outbound.next_index();
-        let Message { headers, body } = &plaintext.message;
-        let body = SplitBody::of(&self.sealer.client.core.platform, body.clone());
-        let sealed = session.outbound.seal(&session.author, self.room, headers, body, now_ms);
-
-        let carries_ticket = !session.is_stored || index < MESSAGES_WITH_TICKET;
-        let sealed = SealedBody {
-            keyring_id: session.keyring_id.clone(),
-            ticket: if carries_ticket { session.ticket.clone() } else { Bytes::new() },
-            keeps_ticket: session.is_stored && index == MESSAGES_WITH_TICKET - 1,
-            in_memory: true,
-            ..sealed
+        let bodies = if plaintexts.len() < RUN_MESSAGES_MIN {
+            let Message { headers, body } = &plaintexts[0].message;
+            let body = SplitBody::of(platform, body.clone());
+            vec![session.outbound.seal(&session.author, self.room, headers, body, now_ms)]
+        } else {
+            let mut salts = vec![[0; 16]; plaintexts.len()];
+            platform.fill_random(salts.as_flattened_mut());
+            let salted: Vec<_> = plaintexts.iter().map(|plaintext| &plaintext.message).zip(salts).collect();
+            let (run, bodies) = seal_run_messages(random(platform), &salted);
+            let head = session.outbound.seal_head(&session.author, self.room, run, now_ms);
+            bodies
+                .into_iter()
+                .map(|body| SealedBody { attached: body.attached, run: body.run, ..head.clone() })
+                .collect()
         };
-        (plaintext.with_body(sealed.encode_to_vec()), index)
+
+        let finish = |(position, (plaintext, body)): (u32, (&&Outgoing, SealedBody))| {
+            (plaintext.with_body(session.add_keys(body).encode_to_vec()), SessionPlace { index, position })
+        };
+        (0..).zip(plaintexts.iter().zip(bodies)).map(finish).collect()
     }
 }
 
 impl KeyringSession {
+    /// Adds the fields with which readers find the session's key to its next message.
+    fn add_keys(&mut self, sealed: SealedBody) -> SealedBody {
+        self.sealed_count += 1;
+        let carries_ticket = !self.is_stored || self.sealed_count <= MESSAGES_WITH_TICKET;
+        SealedBody {
+            keyring_id: self.keyring_id.clone(),
+            ticket: if carries_ticket { self.ticket.clone() } else { Bytes::new() },
+            keeps_ticket: self.is_stored && self.sealed_count == MESSAGES_WITH_TICKET,
+            in_memory: true,
+            ..sealed
+        }
+    }
+
+    /// Returns whether the session's keyring is given only to readers that can open runs.
+    pub fn allows_runs(&self) -> bool {
+        self.writer.client_level >= RUNS_LEVEL
+    }
+
     /// Returns whether the session may seal more messages.
     pub fn is_usable(&self, now_ms: u64) -> bool {
-        self.outbound.next_index() < SESSION_MESSAGES_MAX
+        self.sealed_count < SESSION_MESSAGES_MAX
             && self.outbound.is_recent(now_ms)
             && self.writer.allows_in_memory_session(now_ms)
     }
 
-    /// Records that the session's message number `index` was stored at `sequence` in the room. Later messages carry
+    /// Records that the session's message at `place` was stored at `sequence` in the room. Later messages carry
     /// this pair, so that readers notice if a node reorders messages.
-    pub fn note_stored(&mut self, index: u32, sequence: Sequence) {
-        self.outbound.stored = Some((index, sequence.0));
+    pub fn note_stored(&mut self, place: SessionPlace, sequence: Sequence) {
+        self.outbound.stored = Some((place, sequence.0));
     }
 
     /// Keeps later messages from carrying the pair that [`note_stored`](Self::note_stored) has recorded.

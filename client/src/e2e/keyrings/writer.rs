@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use unibus_proto::feature::RUNS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
@@ -34,6 +35,8 @@ pub(in crate::e2e) struct WritingKeyring {
     /// The devices that run an older client without keyrings, and so must be sent each session key in a
     /// device-to-device message (a letter).
     pub letter_readers: Vec<Recipient>,
+    /// The level of the oldest clients to which the nodes give the keyring; 0 for all.
+    pub client_level: u32,
     /// The time at which the first of the keyring's readers expires, in milliseconds since the Unix epoch.
     first_expiry_ms: u64,
     /// The hash of the newest membership event that may have taken a right away (the [anchor](Roster::anchor)), at the
@@ -86,15 +89,25 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
+    /// Returns the level of the oldest clients for which a new keyring must encrypt, by the cluster's policy.
+    fn client_level_for(&self, letter_readers: &[Recipient]) -> u32 {
+        let uses_runs = letter_readers.is_empty() && self.client.core.oldest_client_level() >= RUNS_LEVEL;
+        if uses_runs { RUNS_LEVEL } else { 0 }
+    }
+
+    fn follows_policy(&self, writer: &WritingKeyring) -> bool {
+        writer.client_level == self.client_level_for(&writer.letter_readers)
+    }
+
     /// Retires a keyring if the key store shows that another program of this device has since seen a roster change that
-    /// may remove a reader.
+    /// may remove a reader, or if the cluster's policy on the oldest client has changed.
     pub(in crate::e2e) async fn retire_keyring_if_outdated(
         &self,
         room: RoomId,
         writer: &Arc<WritingKeyring>,
     ) -> Result<(), Error> {
         let seen = self.read(|records| rosters::load_anchor(records, room)).await?;
-        if seen.is_some() && seen != writer.anchor {
+        if (seen.is_some() && seen != writer.anchor) || !self.follows_policy(writer) {
             self.retire_writing_keyring(room, writer);
         }
         Ok(())
@@ -111,8 +124,9 @@ impl<P: Platform> Sealer<P> {
             self.read_roster(&mut state, room).await?;
         }
         let now_ms = self.client.core.platform.wall_ms();
-        let is_usable =
-            |known: &Arc<WritingKeyring>| known.is_made_for(&state.rosters[&room]) && now_ms < known.first_expiry_ms;
+        let is_usable = |known: &Arc<WritingKeyring>| {
+            known.is_made_for(&state.rosters[&room]) && now_ms < known.first_expiry_ms && self.follows_policy(known)
+        };
         let known = self.cached_writing_keyring(room).filter(is_usable);
         match known {
             Some(known) => {
@@ -154,7 +168,8 @@ impl<P: Platform> Sealer<P> {
 
     async fn store_keyring(&self, audience: Audience, anchor: Option<[u8; 32]>) -> Result<Arc<WritingKeyring>, Error> {
         let Audience { room, terms, readers, letter_readers, stored_keyring_id, .. } = audience;
-        let keyring = self.derive_keyring(room, terms)?;
+        let client_level = self.client_level_for(&letter_readers);
+        let keyring = self.derive_keyring(room, terms, client_level)?;
         if stored_keyring_id != keyring.id()[..] {
             self.put_keyring(&keyring, &readers).await?;
         }
@@ -165,14 +180,27 @@ impl<P: Platform> Sealer<P> {
         let readers = readers.iter().map(|reader| reader.device.to_string()).collect();
         Ok(self.cache_writing_keyring(
             room,
-            WritingKeyring { keyring, readers, letter_readers, first_expiry_ms, anchor, is_retired: false.into() },
+            WritingKeyring {
+                keyring,
+                readers,
+                letter_readers,
+                client_level,
+                first_expiry_ms,
+                anchor,
+                is_retired: false.into(),
+            },
         ))
     }
 
-    /// Derives this device's keyring for the room and the readers that `terms` describe. Fails if the device belongs to
-    /// another cluster.
-    pub(in crate::e2e) fn derive_keyring(&self, room: RoomId, terms: KeyringTerms) -> Result<Keyring, Error> {
-        Keyring::derive(self.client.identity(), self.client.cluster_id(), terms).ok_or_else(|| {
+    /// Derives this device's keyring for the room and the readers that `terms` describe, and for clients of
+    /// `client_level` or newer. Fails if the device belongs to another cluster.
+    pub(in crate::e2e) fn derive_keyring(
+        &self,
+        room: RoomId,
+        terms: KeyringTerms,
+        client_level: u32,
+    ) -> Result<Keyring, Error> {
+        Keyring::derive(self.client.identity(), self.client.cluster_id(), terms, client_level).ok_or_else(|| {
             let message =
                 format!("room {room}: this device was added in another cluster; use an identity file of this one");
             Error::new(ErrorCode::Invalid, message)

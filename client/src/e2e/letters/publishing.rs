@@ -25,6 +25,7 @@ use crate::e2e::keyrings::writer::WritingKeyring;
 use crate::e2e::messages::attached::SplitBody;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
+use crate::e2e::messages::seen::SessionPlace;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
@@ -421,7 +422,7 @@ impl<P: Platform> Sealer<P> {
         let now_ms = platform.wall_ms();
         let stored = state.last_stored.get(&room).filter(|(session, ..)| *session == sealing.last_sealed().0);
         let recent = stored.filter(|(.., begun_at)| platform.now() < *begun_at + STATED_PLACE_AGE_MAX);
-        sealing.stored = recent.map(|(_, index, place, _)| (*index, *place));
+        sealing.stored = recent.map(|(_, index, sequence, _)| (SessionPlace { index: *index, position: 0 }, *sequence));
 
         let (chunk, rest) = attempt.unsealed.split_at(attempt.unsealed.len().min(MESSAGES_PER_COMMIT_MAX));
         attempt.unsealed = rest;

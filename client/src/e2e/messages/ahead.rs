@@ -9,9 +9,8 @@ use std::thread;
 use bytes::Bytes;
 use prost::Message as _;
 use unibus_proto::v1::SealedBody;
-use vodozemac::megolm::DecryptedMessage;
 
-use super::inbound::SessionCopy;
+use super::inbound::{Decrypted, SessionCopy};
 use super::reading::session_cache_key;
 use crate::Received;
 use crate::e2e::sealer::Sealer;
@@ -30,9 +29,8 @@ pub(crate) struct ParallelDecryption {
     threads: Vec<thread::JoinHandle<Vec<DecryptedItem>>>,
 }
 
-/// A message that a thread has decrypted: the index of its session in the batch, the short hash of its ciphertext, and
-/// its content.
-type DecryptedItem = (usize, [u8; 16], DecryptedMessage);
+/// A message that a thread has decrypted: the index of its session in the batch, its ciphertext, and its content.
+type DecryptedItem = (usize, Bytes, Decrypted);
 
 /// The ciphertexts of a batch, each with the index of its session. Each thread takes the next one, so a delayed thread
 /// leaves its share to the others.
@@ -45,7 +43,9 @@ impl CiphertextQueue {
     fn decrypt_remaining(&self, mut helpers: Vec<SessionCopy>) -> Vec<DecryptedItem> {
         let mut found = Vec::new();
         while let Some((session, ciphertext)) = self.sealed.get(self.next_index.fetch_add(1, Ordering::Relaxed)) {
-            found.extend(helpers[*session].open(ciphertext).map(|(hash, message)| (*session, hash, message)));
+            found.extend(
+                helpers[*session].open(ciphertext).map(|(ciphertext, content)| (*session, ciphertext, content)),
+            );
         }
         found
     }
@@ -80,6 +80,8 @@ impl<P: Platform> Sealer<P> {
                 sealed.push((number, body.ciphertext));
             }
         }
+        // The messages of a run share their ciphertext.
+        sealed.dedup();
         if sealed.len() < 2 * MESSAGES_PER_THREAD_MIN {
             return ParallelDecryption::default();
         }
@@ -110,8 +112,8 @@ impl<P: Platform> Sealer<P> {
             return;
         }
         let mut opened: Vec<_> = sessions.iter().map(|_| BTreeMap::new()).collect();
-        for (session, hash, message) in threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()) {
-            opened[session].insert(hash, message);
+        for (session, ciphertext, content) in threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()) {
+            opened[session].insert(ciphertext, content);
         }
         let mut state = self.state.lock().await;
         for (name, opened) in sessions.iter().zip(opened) {

@@ -47,9 +47,9 @@ impl SplitBody {
 
 /// Returns the plaintext body of a message. A short body is part of the decrypted `content`. A long one is decrypted
 /// from `attached` with the key in `content`. Returns `None` if `attached` was altered.
-pub(in crate::e2e) fn open_body(content: SealedContent, attached: &[u8]) -> Option<Bytes> {
+pub(in crate::e2e) fn open_body(content: &SealedContent, attached: &[u8]) -> Option<Bytes> {
     if content.attached_key.is_empty() {
-        return attached.is_empty().then_some(content.body);
+        return attached.is_empty().then(|| content.body.clone());
     }
     let key: [u8; 32] = content.attached_key[..].try_into().ok()?;
     if sha256(attached)[..] != content.attached_hash[..] {
@@ -85,6 +85,6 @@ mod tests {
         assert_eq!(attached, other.encrypt(&chacha20poly1305::Nonce::default(), &*plain).unwrap());
         let attached_hash = sha256(&attached).to_vec().into();
         let content = SealedContent { attached_key: key, attached_hash, ..SealedContent::default() };
-        assert_eq!(open_body(content, &attached), Some(plain));
+        assert_eq!(open_body(&content, &attached), Some(plain));
     }
 }

@@ -17,7 +17,8 @@ use vodozemac::megolm::{
     MegolmMessage, SessionConfig, SessionKey as MegolmKey,
 };
 
-use super::attached;
+use super::seen::{SeenMessages, SessionPlace, ShortHash, Sighting};
+use super::{attached, run};
 use crate::e2e::Refusal;
 use crate::e2e::trust::roster::Roster;
 
@@ -44,26 +45,46 @@ pub(in crate::e2e) struct InboundSession {
     /// True if the key came from another member instead of the session's owner. That member may have altered it.
     #[serde(default)]
     is_passed_on: bool,
-    /// For each message index that was decrypted: the message's sequence, and the short hash of its ciphertext.
-    seen: BTreeMap<u32, (u64, [u8; 16])>,
+    seen: SeenMessages,
     /// The sequence from which on every decrypted message of this session is recorded in `seen`. Earlier records may
     /// have been lost when the session was evicted from memory.
     #[serde(skip)]
     pub seen_from: u64,
-    /// Messages that other threads have decrypted in advance, by the short hash of their ciphertext.
+    /// Megolm messages that other threads have decrypted in advance, by their ciphertext.
     #[serde(skip)]
-    ahead: BTreeMap<[u8; 16], DecryptedMessage>,
+    ahead: BTreeMap<Bytes, Decrypted>,
+    /// The head of the run that was read last, with its ciphertext. The run's other messages carry the same bytes.
+    #[serde(skip)]
+    last_head: Option<Box<(Vec<u8>, Decrypted)>>,
+}
+
+/// A Megolm message whose signature was verified.
+#[derive(Clone)]
+pub(in crate::e2e) struct Decrypted {
+    index: u32,
+    hash: ShortHash,
+    content: SealedContent,
+}
+
+fn decrypt_with(session: &mut InboundGroupSession, ciphertext: &[u8]) -> Result<Decrypted, Refusal> {
+    let message = MegolmMessage::from_bytes(ciphertext).map_err(|_| Refusal::Forged)?;
+    let DecryptedMessage { plaintext, message_index } = session.decrypt(&message).map_err(|error| match error {
+        DecryptionError::UnknownMessageIndex(..) => Refusal::KeyPending,
+        _ => Refusal::Forged,
+    })?;
+    let content = SealedContent::decode(Bytes::from(plaintext)).map_err(|_| Refusal::Misbound)?;
+    Ok(Decrypted { index: message_index, hash: short_hash(ciphertext), content })
 }
 
 /// A copy of an inbound session, with which another thread decrypts messages.
 pub(in crate::e2e) struct SessionCopy(InboundGroupSession);
 
 impl SessionCopy {
-    /// Decrypts a ciphertext, and returns its short hash and its content. Returns `None` on failure, whose reason the
-    /// original session determines later.
-    pub fn open(&mut self, ciphertext: &[u8]) -> Option<([u8; 16], DecryptedMessage)> {
-        let opened = self.0.decrypt(&MegolmMessage::from_bytes(ciphertext).ok()?).ok()?;
-        Some((short_hash(ciphertext), opened))
+    /// Decrypts a ciphertext, and returns it with its content. Returns `None` on failure, whose reason the original
+    /// session determines later.
+    pub fn open(&mut self, ciphertext: &[u8]) -> Option<(Bytes, Decrypted)> {
+        // A copy, because a slice would keep a whole batch of deliveries in memory.
+        Some((Bytes::copy_from_slice(ciphertext), decrypt_with(&mut self.0, ciphertext).ok()?))
     }
 }
 
@@ -126,9 +147,10 @@ impl InboundSession {
             epoch: cert.epoch,
             roster: cert.roster_hash[..].try_into().ok()?,
             is_passed_on: false,
-            seen: BTreeMap::new(),
+            seen: SeenMessages::default(),
             seen_from: 0,
             ahead: BTreeMap::new(),
+            last_head: None,
         };
         is_its_own.then(|| (cert.session_id.to_vec(), opening))
     }
@@ -207,9 +229,10 @@ impl InboundSession {
             epoch: key.epoch,
             roster: key.roster_hash[..].try_into().ok()?,
             is_passed_on: false,
-            seen: BTreeMap::new(),
+            seen: SeenMessages::default(),
             seen_from: 0,
             ahead: BTreeMap::new(),
+            last_head: None,
         };
         Some((session_id, opening))
     }
@@ -221,7 +244,7 @@ impl InboundSession {
 
     /// Returns the number of messages that the session remembers in order to detect replays.
     pub fn seen_count(&self) -> usize {
-        self.seen.len()
+        self.seen.count()
     }
 
     /// Returns whether the session's key starts early enough to decrypt `ciphertext`. Returns true for a malformed
@@ -252,19 +275,22 @@ impl InboundSession {
     }
 
     /// Caches the messages that a [`SessionCopy`] has decrypted, and discards those of the previous batch.
-    pub fn cache_decrypted_messages(&mut self, opened: BTreeMap<[u8; 16], DecryptedMessage>) {
+    pub fn cache_decrypted_messages(&mut self, opened: BTreeMap<Bytes, Decrypted>) {
         self.ahead = opened;
     }
 
-    fn decrypt(&mut self, ciphertext: &[u8], hash: &[u8; 16]) -> Result<DecryptedMessage, Refusal> {
-        if let Some(opened) = self.ahead.remove(hash) {
-            return Ok(opened);
+    fn decrypt(&mut self, ciphertext: &[u8]) -> Result<Decrypted, Refusal> {
+        if let Some((_, head)) = self.last_head.as_deref().filter(|(known, _)| known == ciphertext) {
+            return Ok(head.clone());
         }
-        let message = MegolmMessage::from_bytes(ciphertext).map_err(|_| Refusal::Forged)?;
-        self.session.decrypt(&message).map_err(|error| match error {
-            DecryptionError::UnknownMessageIndex(..) => Refusal::KeyPending,
-            _ => Refusal::Forged,
-        })
+        let decrypted = match self.ahead.remove(ciphertext) {
+            Some(decrypted) => decrypted,
+            None => decrypt_with(&mut self.session, ciphertext)?,
+        };
+        if decrypted.content.run.is_some() {
+            self.last_head = Some(Box::new((ciphertext.to_vec(), decrypted.clone())));
+        }
+        Ok(decrypted)
     }
 
     /// Decrypts and verifies a message, and returns its body. The refusal is that of the first check that fails.
@@ -275,33 +301,27 @@ impl InboundSession {
         roster: &Roster,
     ) -> Result<Bytes, Refusal> {
         self.check_sender(shown, sealed, roster)?;
-        let hash = short_hash(&sealed.ciphertext);
-        let opened = self.decrypt(&sealed.ciphertext, &hash)?;
-        let content = SealedContent::decode(&*opened.plaintext).map_err(|_| Refusal::Misbound)?;
+        let Decrypted { index, hash, content } = self.decrypt(&sealed.ciphertext)?;
         let is_bound = content.room_id == shown.room.0[..]
             && content.user == shown.user
             && content.device_id == shown.device
-            && content.epoch == sealed.epoch
-            && content.headers_hash == headers_hash(shown.headers);
-        if !is_bound {
-            return Err(Refusal::Misbound);
-        }
+            && content.epoch == sealed.epoch;
+        let body = is_bound.then(|| open_body(&content, sealed, shown.headers)).flatten().ok_or(Refusal::Misbound)?;
         if self.reveals_fork(&content, shown) {
             return Err(Refusal::Forked);
         }
         if shown.ephemeral_now_ms.is_some_and(|now| now.abs_diff(content.sealed_ms) > EPHEMERAL_SKEW_MAX_MS) {
             return Err(Refusal::Stale);
         }
-        match self.seen.insert(opened.message_index, (shown.sequence, hash)) {
-            Some(before) if before.1 != hash => {
-                Err(self.undo_seen_entry_and_refuse(opened.message_index, before, Refusal::Rollback))
-            }
-            // A message that is not stored has no place at which it could be read again.
-            Some(before) if before.0 != shown.sequence || shown.ephemeral_now_ms.is_some() => {
-                Err(self.undo_seen_entry_and_refuse(opened.message_index, before, Refusal::Replay))
-            }
-            _ => attached::open_body(content, &sealed.attached).ok_or(Refusal::Misbound),
+
+        let place = SessionPlace { index, position: sealed.run.as_ref().map_or(0, |place| place.position) };
+        let is_ephemeral = shown.ephemeral_now_ms.is_some();
+        let sighting = Sighting { place, megolm_hash: hash, sequence: shown.sequence, is_ephemeral };
+        match &content.run {
+            Some(run) => self.seen.record_in_run(sighting, run.count)?,
+            None => self.seen.record_single(sighting)?,
         }
+        Ok(body)
     }
 
     /// Checks that the session belongs to the device that the nodes name as the sender, and that its user could publish
@@ -331,16 +351,23 @@ impl InboundSession {
     /// message names a sequence for an earlier message of its session, and this reader saw that message at another
     /// sequence.
     fn reveals_fork(&self, content: &SealedContent, shown: &ReportedMessage<'_>) -> bool {
-        let (index, sequence) = (content.stored_index, content.stored_sequence);
-        let was_read = sequence >= shown.read_from.max(self.seen_from) && index >= self.first_index();
-        let is_there = || self.seen.get(&index).is_some_and(|(at, _)| *at == sequence);
+        let place = SessionPlace { index: content.stored_index, position: content.stored_position };
+        let sequence = content.stored_sequence;
+        let was_read = sequence >= shown.read_from.max(self.seen_from) && place.index >= self.first_index();
+        let is_there = || self.seen.sequence_of(place) == Some(sequence);
         sequence > 0 && (sequence >= shown.sequence || (was_read && !is_there()))
     }
+}
 
-    fn undo_seen_entry_and_refuse(&mut self, index: u32, before: (u64, [u8; 16]), refusal: Refusal) -> Refusal {
-        self.seen.insert(index, before);
-        refusal
-    }
+/// Returns the plaintext body of a message, or `None` unless the signed `content` covers its body and its headers.
+fn open_body(content: &SealedContent, sealed: &SealedBody, headers: &[Header]) -> Option<Bytes> {
+    let Some(run) = &content.run else {
+        let is_single = sealed.run.is_none() && content.headers_hash == headers_hash(headers);
+        return is_single.then(|| attached::open_body(content, &sealed.attached))?;
+    };
+    // Or else a client that does not know runs could open the same message to another body.
+    let single_fields = [&content.headers_hash, &content.body, &content.attached_key, &content.attached_hash];
+    single_fields.iter().all(|field| field.is_empty()).then(|| run::open_run_message(run, sealed, headers))?
 }
 
 /// Decodes the id of a Megolm session, which is its public key, from vodozemac's base64 text.
@@ -348,7 +375,7 @@ pub(in crate::e2e) fn decode_session_id(text: &str) -> Option<[u8; 32]> {
     vodozemac::base64_decode(text).ok()?.try_into().ok()
 }
 
-fn short_hash(ciphertext: &[u8]) -> [u8; 16] {
+fn short_hash(ciphertext: &[u8]) -> ShortHash {
     sha256(ciphertext)[..16].try_into().expect("half of it")
 }
 

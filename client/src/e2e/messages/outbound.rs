@@ -9,11 +9,12 @@ use serde::{Deserialize, Serialize};
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{DeviceName, Header, SealedBody, SealedContent, SessionCert, SessionKey, Signed};
+use unibus_proto::v1::{DeviceName, Header, Run, SealedBody, SealedContent, SessionCert, SessionKey, Signed};
 use vodozemac::megolm::{GroupSession, GroupSessionPickle, SessionConfig};
 
 use super::attached::SplitBody;
 use super::inbound::{ALGORITHM, Hex, decode_session_id, headers_hash};
+use super::seen::SessionPlace;
 use crate::Error;
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
@@ -89,11 +90,11 @@ pub(in crate::e2e) struct OutboundSession {
     /// and may be long.
     #[serde(skip)]
     pub given: KeyRecipients,
-    /// A stored message of this session, as its index in the session and its sequence in the room. Later messages carry
+    /// A stored message of this session, as its place in the session and its sequence in the room. Later messages carry
     /// this pair, so that readers notice if the nodes show them a different history. `None` if another program used the
     /// session last.
     #[serde(skip)]
-    pub stored: Option<(u32, u64)>,
+    pub stored: Option<(SessionPlace, u64)>,
 }
 
 impl OutboundSession {
@@ -215,22 +216,40 @@ impl OutboundSession {
     ) -> SealedBody {
         let SplitBody { inside, attached, key } = body.into();
         let content = SealedContent {
+            headers_hash: headers_hash(headers),
+            body: inside,
+            attached_hash: if attached.is_empty() { Bytes::new() } else { sha256(&attached).to_vec().into() },
+            attached_key: key,
+            ..self.content_without_body(author, room, now_ms)
+        };
+        SealedBody { attached, ..self.encrypt(&content) }
+    }
+
+    /// Encrypts the head of a run, and returns the fields that all messages of the run share.
+    pub fn seal_head(&mut self, author: &DeviceName, room: RoomId, run: Run, now_ms: u64) -> SealedBody {
+        self.encrypt(&SealedContent { run: Some(run), ..self.content_without_body(author, room, now_ms) })
+    }
+
+    fn content_without_body(&self, author: &DeviceName, room: RoomId, now_ms: u64) -> SealedContent {
+        let (stored_place, stored_sequence) = self.stored.unwrap_or_default();
+        SealedContent {
             room_id: room.to_bytes(),
             user: author.user.clone(),
             device_id: author.device_id.clone(),
             epoch: self.epoch,
-            headers_hash: headers_hash(headers),
             sealed_ms: now_ms,
-            stored_sequence: self.stored.map_or(0, |(_, sequence)| sequence),
-            stored_index: self.stored.map_or(0, |(index, _)| index),
-            body: inside,
-            attached_hash: if attached.is_empty() { Bytes::new() } else { sha256(&attached).to_vec().into() },
-            attached_key: key,
-        };
+            stored_sequence,
+            stored_index: stored_place.index,
+            stored_position: stored_place.position,
+            ..SealedContent::default()
+        }
+    }
+
+    fn encrypt(&mut self, content: &SealedContent) -> SealedBody {
         let ciphertext = self.session.encrypt(content.encode_to_vec()).to_bytes().into();
         let session_id = self.id.get_or_init(|| self.id().into()).clone();
         self.sealed += 1;
-        SealedBody { session_id, epoch: self.epoch, ciphertext, attached, ..SealedBody::default() }
+        SealedBody { session_id, epoch: self.epoch, ciphertext, ..SealedBody::default() }
     }
 }
 

@@ -127,7 +127,7 @@ impl<P: Platform> StateSealer<P> {
     /// published before they joined.
     async fn store_schedule_keyring(&self, writer: &StateWriter, name: &str, body: &[u8]) -> Result<Keyring, Error> {
         let terms = derive_schedule_terms(self.sealer.client.identity(), writer.keyring.terms(), name, body);
-        let keyring = self.sealer.derive_keyring(self.room, terms)?;
+        let keyring = self.sealer.derive_keyring(self.room, terms, 0)?;
         self.sealer.put_keyring(&keyring, &writer.readers).await.map_err(|error| {
             if error.code != ErrorCode::QuotaExceeded {
                 return error;
@@ -191,7 +191,8 @@ impl<P: Platform> StateSealer<P> {
         if !state.rosters[&self.room].uses_keyrings() {
             return Err(no_keyrings());
         }
-        let keyring = self.sealer.derive_keyring(self.room, KeyringTerms { is_for_state: true, ..audience.terms })?;
+        let keyring =
+            self.sealer.derive_keyring(self.room, KeyringTerms { is_for_state: true, ..audience.terms }, 0)?;
         let shares_history = state.rosters[&self.room].policy().share_history;
         Ok(Arc::new(StateWriter { keyring, readers: audience.state_readers, shares_history }))
     }

@@ -30,7 +30,7 @@ fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
 }
 
 fn keyring(scene: &Scene, writer: &Identity) -> Keyring {
-    Keyring::derive(writer, CLUSTER, terms(scene, writer)).expect("a device of this cluster")
+    Keyring::derive(writer, CLUSTER, terms(scene, writer), 0).expect("a device of this cluster")
 }
 
 fn device_of(person: &Identity) -> ReaderKey {
@@ -63,7 +63,7 @@ fn replicas_derive_the_same_keyring_and_other_terms_another() {
         KeyringTerms { recovered_ms: NOW, ..same() },
         KeyringTerms { audience_hash: vec![2; 32].into(), ..same() },
     ] {
-        assert!(Keyring::derive(alice, CLUSTER, other).expect("hers").secret != first.secret);
+        assert!(Keyring::derive(alice, CLUSTER, other, 0).expect("hers").secret != first.secret);
     }
 }
 

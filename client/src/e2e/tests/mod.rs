@@ -27,6 +27,7 @@
 //!   `p7_a_device_list_is_never_set_back`
 //! - each is shown another history: `p7_a_change_of_members_that_is_hidden_from_somebody_is_noticed`,
 //!   `p7_a_message_that_is_kept_from_a_member_is_noticed_with_the_next_one`
+//! - a message of a run is forged with the run's key, altered, moved or repeated: `runs.rs`, `keyring-lies`
 //! - a weaker algorithm, plaintext: `p7_a_session_of_another_algorithm_is_refused`, `lying-nodes`
 //! - points of low order: `p7_a_one_time_key_of_low_order_is_refused`
 //! - a stolen, copied or restored store: `records_open_for_their_device_and_under_their_name_only`,
@@ -37,6 +38,7 @@ mod guests;
 mod keyrings;
 mod letters;
 mod live;
+mod runs;
 mod schedules;
 
 use std::collections::BTreeSet;
@@ -52,6 +54,7 @@ use super::Refusal;
 use super::messages::attached::SplitBody;
 use super::messages::inbound::{InboundSession, ReportedMessage};
 use super::messages::outbound::OutboundSession;
+use super::messages::seen::SessionPlace;
 use super::trust::roster::Roster;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -145,6 +148,7 @@ pub fn opening(sender: &Identity, key: &SessionKey) -> Option<InboundSession> {
 }
 
 /// A message at a place, as nodes show it.
+#[derive(Clone)]
 pub struct Message {
     sequence: u64,
     user: String,
@@ -431,7 +435,7 @@ fn p7_a_change_of_members_that_is_hidden_from_somebody_is_noticed() {
 fn p7_a_message_that_is_kept_from_a_member_is_noticed_with_the_next_one() {
     let mut scene = Scene::new();
     let (one, two) = (scene.say("one", 5), scene.say("two", 6));
-    scene.sealing.stored = Some((1, 6));
+    scene.sealing.stored = Some((SessionPlace { index: 1, position: 0 }, 6));
     let three = scene.say("three", 7);
     scene.read(&one).expect("the first");
     let moved = Message { sequence: 6, sealed: three.sealed.clone(), ..scene.say("", 6) };
