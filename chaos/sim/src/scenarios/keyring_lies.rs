@@ -23,6 +23,7 @@ use unibus_proto::v1::{
 };
 
 use super::lies::invent_roster;
+use super::run_lies;
 use crate::clients::keyrings::create_encrypted;
 use crate::invariants::Violation;
 use crate::plan::Plan;
@@ -35,7 +36,7 @@ const INVARIANT: &str = "P7 a node's lies about keyrings are detected";
 const LIE: &str = "keyring-lie-found-out";
 const HONEST: &str = "honest-change-accepted";
 
-/// Plays all lies, one after another, and then the honest changes.
+/// Plays all lies about keyrings, the honest changes, and then the lies about runs.
 pub fn keyring_lies(seed: u64, trace: Option<&Path>) -> Report {
     let plan = Plan { nodes: 3, rooms: 1, faults: Vec::new(), ..Plan::of_seed(seed) };
     scripted(&plan, trace, script)
@@ -62,7 +63,8 @@ async fn play(run: &Run, plan: &Plan) -> Played {
     Box::pin(scene.about_pins()).await?;
     Box::pin(scene.about_a_recreated_room()).await?;
     Box::pin(scene.about_a_released_reader()).await?;
-    Box::pin(scene.about_a_wrap_as_a_letter()).await
+    Box::pin(scene.about_a_wrap_as_a_letter()).await?;
+    Box::pin(run_lies::play(run, &scene.admin)).await
 }
 
 /// The description of a step that went wrong.
@@ -486,7 +488,7 @@ impl<'a> Scene<'a> {
         self.count(HONEST, found.is_ok(), || format!("a reader of keyrings beside one of letters: {found:?}"))
     }
 
-    /// This lie comes last, because it makes a store of alice count a letter that her mailbox never had.
+    /// This lie is the last about keyrings, because it makes a store of alice count a letter that her mailbox never had.
     async fn about_a_wrap_as_a_letter(&self) -> Played {
         let message = self.said(&self.bob, &self.subject, "under a keyring").await?;
         let ciphertext = self.keyring_of(&message).await?.wraps.swap_remove(0);
@@ -506,16 +508,21 @@ impl<'a> Scene<'a> {
 
 /// The newest message of a room.
 pub(super) async fn newest(client: &Client<SimPlatform>, of: &Subject) -> Played<Received> {
+    messages(client, of).await?.pop().ok_or_else(|| Failure(format!("{of} has no message")))
+}
+
+/// All messages of a room, as nodes deliver them.
+pub(super) async fn messages(client: &Client<SimPlatform>, of: &Subject) -> Played<Vec<Received>> {
     let filter = of.as_str().parse().expect("a subject is a filter");
     let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
     let mut items = client.subscribe(&filter, Start::Earliest, options).await?;
-    let mut last = None;
+    let mut all = Vec::new();
     while let Some(item) = items.next().await {
         if let Item::Message(message) = item? {
-            last = Some(message);
+            all.push(message);
         }
     }
-    last.ok_or_else(|| Failure(format!("{of} has no message")))
+    Ok(all)
 }
 
 pub(super) fn subject(text: &str) -> Subject {
@@ -563,11 +570,11 @@ pub(super) async fn text<P: Platform>(
     Ok(opened.refusal.map_or_else(|| Ok(String::from_utf8_lossy(&opened.message.body).into_owned()), Err))
 }
 
-fn seal_of(message: &Received) -> SealedBody {
+pub(super) fn seal_of(message: &Received) -> SealedBody {
     SealedBody::decode(message.body.clone()).expect("it is sealed")
 }
 
-fn resealed(message: &Received, sealed: &SealedBody) -> Received {
+pub(super) fn resealed(message: &Received, sealed: &SealedBody) -> Received {
     Received { body: sealed.encode_to_vec().into(), ..message.clone() }
 }
 

@@ -4,6 +4,7 @@ pub mod distance;
 pub mod keyring_lies;
 pub mod lies;
 pub mod requests;
+mod run_lies;
 mod scene;
 pub mod secrets;
 pub mod set_back;

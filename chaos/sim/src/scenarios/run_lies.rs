@@ -1,0 +1,163 @@
+//! Nodes that lie about a run, whose messages share one signature (P7). The real SDK must refuse every false message,
+//! and still read the true ones, also after others of the run are erased.
+
+use unibus_client::e2e::{Refusal, Sealer};
+use unibus_client::{Client, Message, Received};
+use unibus_proto::feature::RUNS_LEVEL;
+use unibus_proto::position::Sequence;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{RoomPolicy, RoomRole, RunPlace, SealedBody};
+
+use super::keyring_lies::{Failure, Played, diskless, messages, resealed, say, seal_of, sign_up, subject, text};
+use crate::clients::keyrings::create_encrypted;
+use crate::run::{Run, locked};
+use crate::sim::grpc::SimPlatform;
+
+const LIE: &str = "run-lie-found-out";
+const ERASURE: &str = "run-erasure-complete";
+/// The number of messages in a run. It is odd, so that the last leaf has no partner.
+const COUNT: usize = 5;
+
+/// Raises the cluster's policy on the oldest client, stores two runs and a single message, and plays all lies.
+pub(super) async fn play(run: &Run, admin: &Client<SimPlatform>) -> Played {
+    admin.set_oldest_client(RUNS_LEVEL).await?;
+    let writer = sign_up(run, admin, "dave", 624).await?;
+    let subject = subject("team.runs");
+    create_encrypted(admin, &subject, RoomPolicy { persist: true, ..RoomPolicy::default() }, true).await?;
+    admin.add_member(&subject, &writer.identity().handle, RoomRole::Member).await?;
+    Box::pin(publish_runs(&writer, &subject)).await?;
+    say(&writer, diskless(&writer), &subject, "alone").await?;
+
+    let stored = messages(admin, &subject).await?;
+    let positions: Vec<_> = stored.iter().map(|message| seal_of(message).run.map(|place| place.position)).collect();
+    let expected: Vec<_> = (0..2 * COUNT).map(|number| Some((number % COUNT) as u32)).chain([None]).collect();
+    if positions != expected {
+        return Err(Failure(format!("the stored messages have the positions {positions:?}, expected {expected:?}")));
+    }
+
+    let scene = Scene { run, admin, subject, stored };
+    Box::pin(scene.about_content()).await?;
+    Box::pin(scene.about_order()).await?;
+    Box::pin(scene.after_erasures()).await
+}
+
+/// Publishes two runs in one session. Each message has its number as its body and in a header.
+async fn publish_runs(writer: &Client<SimPlatform>, to: &Subject) -> Played {
+    let program = diskless(writer);
+    let room = program.resolve(to).await?.ok_or_else(|| Failure(format!("{to} is not encrypted")))?;
+    let publisher = writer.publisher(to).open().await?;
+    let numbered = |number: usize| Message::new(number.to_string()).header("number", number.to_string());
+    for first in [0, COUNT] {
+        let batch: Vec<_> = (first..first + COUNT).map(numbered).collect();
+        program.publish(&publisher, room, &batch).await?;
+    }
+    Ok(())
+}
+
+struct Scene<'a> {
+    run: &'a Run,
+    admin: &'a Client<SimPlatform>,
+    subject: Subject,
+    /// The two runs and the single message, as honest nodes show them.
+    stored: Vec<Received>,
+}
+
+impl Scene<'_> {
+    fn count(&self, kind: &'static str) {
+        *locked(&self.run.fired).entry(kind).or_default() += 1;
+    }
+
+    /// Checks that a program reads true messages, each with its own body.
+    async fn reads(&self, program: &Sealer<SimPlatform>, messages: &[Received]) -> Played {
+        for message in messages {
+            let expected = message.header("number").unwrap_or("alone");
+            let found = text(program, message.clone()).await?;
+            if found.as_deref() != Ok(expected) {
+                return Err(Failure(format!("a true message: found {found:?}, expected {expected:?}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a new program, which has read `before`, refuses a false message and then reads all true ones.
+    async fn rejects(&self, lie: &str, before: &[Received], shown: Received, reason: Refusal) -> Played {
+        let program = diskless(self.admin);
+        self.reads(&program, before).await?;
+        let found = text(&program, shown).await?;
+        if found != Err(reason) {
+            let read = before.len();
+            return Err(Failure(format!("{lie}, after {read} messages: found {found:?}, expected {reason:?}")));
+        }
+        self.count(LIE);
+        self.reads(&program, &self.stored).await
+    }
+
+    /// Nodes put parts of other messages into the second message of the first run.
+    async fn about_content(&self) -> Played {
+        let [target, sibling, foreign, single] = [1, 2, COUNT + 1, 2 * COUNT].map(|at| &self.stored[at]);
+        let with_place = |place| resealed(target, &SealedBody { run: Some(place), ..seal_of(target) });
+        let with_body = resealed(target, &SealedBody { attached: seal_of(sibling).attached, ..seal_of(target) });
+        let with_head = resealed(foreign, &SealedBody { ciphertext: seal_of(target).ciphertext, ..seal_of(foreign) });
+        let placed = resealed(single, &SealedBody { run: seal_of(target).run, ..seal_of(single) });
+        let lies = [
+            ("a sibling's body", with_body),
+            ("a sibling's headers", Received { headers: sibling.headers.clone(), ..target.clone() }),
+            ("a sibling's salt", with_place(RunPlace { salt: place_of(sibling).salt, ..place_of(target) })),
+            ("a sibling's path", with_place(RunPlace { path: place_of(sibling).path, ..place_of(target) })),
+            ("a sibling's position", with_place(RunPlace { position: place_of(sibling).position, ..place_of(target) })),
+            ("a sibling's place", with_place(place_of(sibling))),
+            ("a sibling's body and place", Received { body: sibling.body.clone(), ..target.clone() }),
+            ("no place", resealed(target, &SealedBody { run: None, ..seal_of(target) })),
+            ("a place in another run", with_place(place_of(foreign))),
+            ("a message of another run under this head", with_head),
+            ("a place for a single message", placed),
+        ];
+        for (lie, shown) in lies {
+            // A program that has read the first message has the head in its cache.
+            for before in [&self.stored[..0], &self.stored[..1]] {
+                self.rejects(lie, before, shown.clone(), Refusal::Misbound).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Nodes show true messages at other sequences.
+    async fn about_order(&self) -> Played {
+        let moved = |from: usize, to: Sequence| Received { sequence: to, ..self.stored[from].clone() };
+        let repeated = moved(1, self.stored[2].sequence);
+        self.rejects("a repeated message", &self.stored[..2], repeated, Refusal::Replay).await?;
+
+        let late = moved(1, self.stored[3].sequence);
+        self.rejects("a message after a later one", &self.stored[2..3], late, Refusal::Forked).await?;
+
+        let early = moved(3, self.stored[1].sequence);
+        self.rejects("a message before an earlier one", &self.stored[2..3], early, Refusal::Forked).await
+    }
+
+    /// Erases a middle message of a run, the first one, and the last one, which the next run names.
+    async fn after_erasures(&self) -> Played {
+        let mut left = self.stored.clone();
+        for position in [2, 0, COUNT - 1] {
+            let erased = &self.stored[position];
+            self.admin.erase_message(self.subject.clone(), erased.sequence).await?;
+            left.retain(|message| message.sequence != erased.sequence);
+
+            let shown = messages(self.admin, &self.subject).await?;
+            if !shown.iter().map(|message| message.sequence).eq(left.iter().map(|message| message.sequence)) {
+                return Err(Failure(format!("erasing position {position} has left {shown:?}")));
+            }
+            for (what, secret) in [("salt", place_of(erased).salt), ("ciphertext", seal_of(erased).attached)] {
+                if shown.iter().any(|message| message.body.windows(secret.len()).any(|part| part == &secret[..])) {
+                    return Err(Failure(format!("nodes still deliver the {what} of the erased position {position}")));
+                }
+            }
+            self.reads(&diskless(self.admin), &shown).await?;
+            self.count(ERASURE);
+        }
+        Ok(())
+    }
+}
+
+fn place_of(message: &Received) -> RunPlace {
+    seal_of(message).run.expect("it belongs to a run")
+}
