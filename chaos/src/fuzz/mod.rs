@@ -3,6 +3,7 @@
 //! replays the corpus in `chaos/corpus/TARGET/`.
 
 mod codecs;
+mod runs;
 mod texts;
 
 use prost::Message;
@@ -17,7 +18,7 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub type Target = fn(&[u8]);
 
 /// Every target, by name.
-pub const TARGETS: [(&str, Target); 12] = [
+pub const TARGETS: [(&str, Target); 13] = [
     ("certificate", texts::certificate),
     ("certificate-paths", codecs::certificate_paths),
     ("config", texts::config),
@@ -27,6 +28,7 @@ pub const TARGETS: [(&str, Target); 12] = [
     ("peer-frame", codecs::peer_frame),
     ("policy", texts::policy),
     ("raft-codec", codecs::raft_codec),
+    ("run-message", runs::run_message),
     ("signed", codecs::signed),
     ("subject", texts::subject),
     ("wal-frame", codecs::wal_frame),

@@ -12,6 +12,7 @@ use unibus_client::e2e::Sealer;
 use unibus_client::proto::files::Identity;
 use unibus_client::state::{RoomState, StateError, When};
 use unibus_client::{Client, Item, Message, Publisher, RoomSettings, Start, SubscribeOptions, TokioPlatform};
+use unibus_proto::feature::RUNS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
@@ -120,6 +121,8 @@ async fn play(config: &CanaryConfig, stage: &mut Stage, report: &mut CanaryRepor
     let mut random = Random::stream(config.seed, "canary", 0);
     let [sealed, plain] = [(); 2].map(|()| word(&mut random));
     let keys = tempfile::tempdir_in(&config.floor.dir).map_err(|error| format!("make a directory: {error}"))?;
+    // The members learn this policy when they sign in, and then publish runs in the room with keyrings.
+    stage.client().set_oldest_client(RUNS_LEVEL).await.map_err(|error| format!("raise the oldest client: {error}"))?;
     let (alice, bob) = (Member::join(stage, "alice", &keys).await?, Member::join(stage, "bob", &keys).await?);
     let rooms = Rooms::make(&alice, &bob).await?;
     for at in 0..stage.floor.nodes.len() {
