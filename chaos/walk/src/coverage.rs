@@ -41,6 +41,10 @@ pub struct Coverage {
     pub lies: BTreeSet<String>,
     /// Features that have both taken effect in one walk.
     pub pairs: BTreeSet<(Feature, Feature)>,
+    /// The number of messages that were sent in runs.
+    pub sent_in_runs: usize,
+    /// The number of times that nodes have shown such a message with parts of another.
+    pub altered_in_runs: usize,
 }
 
 pub fn pairs_of(features: &BTreeSet<Feature>) -> BTreeSet<(Feature, Feature)> {
@@ -53,6 +57,8 @@ impl Coverage {
         self.methods.extend(other.methods);
         self.lies.extend(other.lies);
         self.pairs.extend(other.pairs);
+        self.sent_in_runs += other.sent_in_runs;
+        self.altered_in_runs += other.altered_in_runs;
     }
 
     fn missed_rpcs(&self) -> Vec<String> {
@@ -73,6 +79,7 @@ impl fmt::Display for Coverage {
         list(f, "RPCs missed", self.missed_rpcs())?;
         list(f, "RPCs without a lie", self.rpcs.difference(&self.lies))?;
         list(f, "methods of Unibus reached", &self.methods)?;
+        writeln!(f, "messages in runs: {} sent, {} altered by nodes", self.sent_in_runs, self.altered_in_runs)?;
 
         let all = pairs_of(&Feature::value_variants().iter().copied().collect());
         writeln!(f, "pairs of features reached: {} of {}", self.pairs.len(), all.len())?;

@@ -93,6 +93,7 @@ impl Feature {
             Action::HandOver(_) | Action::Orphan { .. } => Self::Succession,
             Action::Certify | Action::Deploy { .. } | Action::Squat(_) | Action::Entitle => Self::Bundles,
             Action::Inspect | Action::TogglePolicy | Action::ChangeNodes(_) => Self::Operator,
+            Action::OldestClient { .. } => Self::Operator,
             Action::Restore => Self::Restores,
             Action::RollBack { .. } => Self::Rollbacks,
             Action::WrongClocks(_) => Self::Clocks,
@@ -129,7 +130,6 @@ pub fn route(seed: u64) -> Route {
     let root = draw.pick(&[Rooting::None, Rooting::Certificates, Rooting::SpareAdmin]);
     let people = everybody.filter(|_| draw.one_in(3)).collect();
     let kept = [User::Bob, User::Cy].into_iter().filter(|_| draw.has(Feature::Rotation) && draw.one_in(2)).collect();
-    let setting = Setting { seed, disks, small_limits, root, people, kept };
 
     let places = &[Place::A, Place::B][..draw.pick(&[1, 2])];
     places.iter().for_each(|place| draw.open_room(*place));
@@ -154,7 +154,16 @@ pub fn route(seed: u64) -> Route {
     if has_files && draw.one_in(4) {
         draw.insert_before(honest, Action::PurgeWithinFile);
     }
-    Route { setting, steps: draw.steps }
+
+    draw.random = Random::stream(seed, "walk.runs", 0);
+    let allows_runs = draw.one_in(2);
+    if allows_runs {
+        draw.lies_about_runs();
+    }
+    if draw.one_in(3) {
+        draw.insert_before(honest, Action::OldestClient { allows_runs: !allows_runs });
+    }
+    Route { setting: Setting { seed, disks, small_limits, root, people, kept, allows_runs }, steps: draw.steps }
 }
 
 struct Draw {
@@ -191,7 +200,7 @@ impl Draw {
         self.pick(&[Scope::Room, Scope::Filter])
     }
 
-    /// Inserts a step that brings its own room, anywhere before the step at `end`.
+    /// Inserts a step that needs no room or brings its own, anywhere before the step at `end`.
     fn insert_before(&mut self, end: usize, action: Action) {
         let at = self.random.below(end as u64) as usize;
         let user = self.pick(&[User::Ada, User::Bob]);
@@ -234,6 +243,17 @@ impl Draw {
         ];
         self.steps.extend(actions.map(|action| Step(User::Ada, place, action)));
         self.admit_users(place);
+    }
+
+    /// Begins the lies of a route, if it has any, with two reads of a batch that the nodes alter if it is a run.
+    fn lies_about_runs(&mut self) {
+        let Some(first_lie) = self.steps.iter().position(|step| matches!(step.2, Action::Lie(_))) else { return };
+        let mut actions = vec![Action::Publish(Batch { count: 12, first: Health::Healthy, expires: false })];
+        for reading in [Reading::Stream, Reading::Pages(5)] {
+            actions.push(Action::Lie(Lie { tactic: Tactic::Runs, from_call: 0, ..self.lie() }));
+            actions.push(Action::Read(reading));
+        }
+        self.steps.splice(first_lie..first_lie, actions.into_iter().map(|action| Step(User::Ada, Place::A, action)));
     }
 
     fn lie(&mut self) -> Lie {

@@ -39,6 +39,9 @@ pub struct Setting {
     /// The services that have a keeper from the start.
     #[serde(default)]
     pub kept: Vec<User>,
+    /// The policy on the oldest client allows runs from the start.
+    #[serde(default)]
+    pub allows_runs: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,6 +204,10 @@ pub enum Action {
     Inspect,
     /// Forbids plaintext rooms, or allows them.
     TogglePolicy,
+    /// Raises or lowers the policy on the oldest client. Other users' programs learn it when they next sign in.
+    OldestClient {
+        allows_runs: bool,
+    },
     ChangeNodes(NodeChange),
     Backup,
     Restore,
@@ -409,6 +416,8 @@ pub enum Tactic {
     Impostor,
     /// Makes programs sign in again, and tells them a time that is hours or weeks off.
     Time,
+    /// Gives messages of runs the body, the head or parts of the place of other such messages.
+    Runs,
 }
 
 /// One line of JSON for the setting, and one for each step.

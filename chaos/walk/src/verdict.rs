@@ -23,6 +23,8 @@ pub enum Rule {
     Asked,
     /// Keys go only to readers whom an entitled person has chosen, and an encrypted room gets no plaintext.
     Secret,
+    /// A message of a run opens only with its own headers, and is sent only under a keyring that older clients refuse.
+    Runs,
     /// No task panics or spins, no node exits, and the rows keep their invariants.
     Sound,
 }

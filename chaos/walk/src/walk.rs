@@ -65,6 +65,8 @@ fn simulate(route: &Route) -> Report {
         }
         report.broken = world.check_sound().and(walked).err();
         report.coverage.rpcs = world.site.cluster.listeners().called();
+        report.coverage.sent_in_runs = world.site.witness.lock().in_runs.len();
+        report.coverage.altered_in_runs = world.site.liar.lock().altered_in_runs;
     }));
 
     if let Some(panic) = runtime.handle().panics().first() {

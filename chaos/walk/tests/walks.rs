@@ -15,6 +15,8 @@ fn walks_pass_and_call_every_rpc_that_is_not_exempt() {
     let summary = walk(&["--seeds", "150"]);
     assert!(summary.contains("150 passed"), "{summary}");
     assert!(summary.contains("RPCs missed (0)"), "draw these RPCs, or exempt them with a reason: {summary}");
+    assert!(summary.contains("messages in runs: "), "{summary}");
+    assert!(!summary.contains("in runs: 0 sent") && !summary.contains(" 0 altered by nodes"), "{summary}");
 }
 
 #[test]

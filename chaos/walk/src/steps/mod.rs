@@ -57,6 +57,9 @@ impl World {
                 program.publishers.clear();
                 program.states.clear();
             }
+            for (user, message) in self.journal.lock().seen.drain(..) {
+                self.site.witness.lock().judge_opened(user, &message)?;
+            }
         }
         self.site.liar.lock().end_step();
         self.site.witness.lock().end_step()
@@ -89,6 +92,7 @@ impl World {
             Action::RollBack { copy, encrypts } => self.roll_back(copy, encrypts).boxed_local(),
             Action::Reclaim { fills_disks } => self.reclaim(user, fills_disks).boxed_local(),
             Action::TogglePolicy => self.toggle_policy().boxed_local(),
+            Action::OldestClient { allows_runs } => self.set_oldest_client(allows_runs).boxed_local(),
             Action::ChangeNodes(change) => self.change_nodes(change).boxed_local(),
             Action::Backup => self.back_up().boxed_local(),
             Action::Restore => self.restore().boxed_local(),

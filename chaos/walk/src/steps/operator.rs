@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use unibus_client::Platform;
+use unibus_proto::feature::RUNS_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::principal::Principal;
 use unibus_proto::v1::{ClusterPolicy, NodeState, RestoreNotice, Right, UserRole, UserStatus};
@@ -93,6 +94,21 @@ impl World {
             self.ask(User::Ada, Wish::Entitle(deputy.name(), OWN_ROOMS.into()));
             self.site.insist(async || admin.client().add_grant(&principal, &filter, &[Right::Create]).await).await?;
         }
+        Ok(true)
+    }
+
+    /// Sets the policy on the oldest client. No program of a walk is older, so the model stays as it is.
+    pub async fn set_oldest_client(&self, allows_runs: bool) -> Checked<bool> {
+        self.site.heal().await?;
+        let bus = self.bus(User::Ada);
+        let client = bus.client();
+        let older = self.site.insist(async || client.older_clients().await).await?.clients;
+        ensure!(Counts, older.is_empty(), "the older clients are {older:?}");
+
+        let level = if allows_runs { RUNS_LEVEL } else { 0 };
+        self.site.insist(async || client.set_oldest_client(level).await).await?;
+        let found = self.site.insist(async || client.oldest_client().await).await?;
+        ensure!(Kept, found == level, "the oldest client has level {found}, expected {level}");
         Ok(true)
     }
 

@@ -84,6 +84,9 @@ impl World {
             socket.add_user(request).await.map_err(Error::from)?;
             let device = self.first_device(user).await?;
             self.sign_in(user, device).await?;
+            if user == User::Ada && self.setting.allows_runs {
+                self.set_oldest_client(true).await?;
+            }
         }
         self.certify().await?;
         self.end_step()

@@ -7,7 +7,7 @@ use http::HeaderMap;
 use prost::Message;
 use prost::encoding::WireType;
 use prost_types::field_descriptor_proto::Type;
-use unibus_proto::v1::{ChallengeResponse, GetDeviceListResponse};
+use unibus_proto::v1::{ChallengeResponse, GetDeviceListResponse, RunPlace, SealedBody};
 use unibus_sim::sim::hub::Endpoint;
 use unibus_sim::sim::random::{Random, hash_bytes, mix};
 
@@ -49,6 +49,8 @@ pub struct Liar {
     pub told: Vec<String>,
     /// A well-signed device list for each user, under a key of the liar.
     pub impostors: BTreeMap<Bytes, GetDeviceListResponse>,
+    /// The number of messages of runs that were altered by [`Tactic::Runs`].
+    pub altered_in_runs: usize,
     calls: u64,
     random: Random,
     exchanges: Vec<Exchange>,
@@ -85,6 +87,7 @@ impl Liar {
             lie: None,
             told: Vec::new(),
             impostors: BTreeMap::new(),
+            altered_in_runs: 0,
             calls: 0,
             random: Random::stream(0, "liar", 0),
             exchanges: Vec::new(),
@@ -204,6 +207,16 @@ impl Liar {
             Tactic::Replay if self.random.below(6) == 0 => self.any_answer(rpc).unwrap_or_default(),
             Tactic::Time if rpc.name == "Challenge" && self.signed_out.contains(&program) => misdate(lie, &answer),
             Tactic::Impostor => self.impersonate(rpc, question, &answer),
+            Tactic::Runs => edit(&rpc.response, &answer, &mut |message, field, values| {
+                if message == "StoredMessage"
+                    && field.name == "body"
+                    && let Some(grafted) = values.first().and_then(|body| self.graft(body))
+                {
+                    *values = vec![Value::Bytes(grafted.encode_to_vec().into())];
+                    self.altered_in_runs += 1;
+                    altered.push("StoredMessage.body".to_owned());
+                }
+            }),
             Tactic::Rare if !self.is_rare(rpc) => return answer,
             Tactic::Fields | Tactic::Noise | Tactic::Rare | Tactic::Policy => {
                 let salt =
@@ -260,6 +273,28 @@ impl Liar {
         })
     }
 
+    /// Gives every second message of a run a part of another one. Returns `None` for a message that stays as it is.
+    fn graft(&mut self, body: &Value) -> Option<SealedBody> {
+        let (sealed, place) = message_of_run(body)?;
+        let others = self.values.get("body")?.iter().filter(|other| *other != body);
+        let donors: Vec<_> = others.filter_map(message_of_run).collect();
+        let (donor, donated) = self.random.pick(&donors)?.clone();
+        Some(match self.random.below(16) {
+            0 => donor,
+            1 => SealedBody { attached: donor.attached, ..sealed },
+            2 => SealedBody { attached: donor.attached, run: Some(donated), ..sealed },
+            3 => SealedBody { ciphertext: sealed.ciphertext, ..donor },
+            4 => {
+                let run = Some(RunPlace { position: donated.position, ..place });
+                SealedBody { attached: donor.attached, run, ..sealed }
+            }
+            5 => SealedBody { run: Some(RunPlace { salt: donated.salt, ..place }), ..sealed },
+            6 => SealedBody { run: Some(RunPlace { path: donated.path, ..place }), ..sealed },
+            7 => SealedBody { run: None, ..sealed },
+            _ => return None,
+        })
+    }
+
     fn alter(&mut self, field: &'static Field, values: &mut Vec<Value>) {
         let at = self.random.below(values.len().max(1) as u64) as usize;
         let other = self.other_value(field, values.get(at));
@@ -299,6 +334,14 @@ impl Liar {
         let choices = [number.saturating_add(1), number.saturating_sub(1), number_in(other), u64::MAX];
         Value::Number(wire_type, choices[self.random.below(4) as usize])
     }
+}
+
+/// Decodes the body of a message that belongs to a run, and returns it with its place.
+fn message_of_run(body: &Value) -> Option<(SealedBody, RunPlace)> {
+    let Value::Bytes(body) = body else { return None };
+    let sealed = SealedBody::decode(body.clone()).ok()?;
+    let place = sealed.run.clone()?;
+    Some((sealed, place))
 }
 
 /// A challenge with a false time, whose error is the same for all calls of a lie.

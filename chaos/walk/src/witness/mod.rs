@@ -1,8 +1,9 @@
 //! The witness judges every request that a device sends, whether or not a node accepts it.
 //!
-//! It knows what users have asked for and what their devices have signed. It reads neither answers nor the model, so no
-//! lie can mislead it.
+//! It knows what users have asked for and what their devices have signed. It believes neither answers nor the model, so
+//! no lie can mislead it.
 
+mod runs;
 mod secrets;
 mod signatures;
 mod times;
@@ -138,6 +139,10 @@ pub struct Witness {
     pub addressed: BTreeMap<Number, Place>,
     pub has_spare_admin: bool,
     pub was_restored: bool,
+    /// The messages that were sent in a run.
+    pub in_runs: BTreeSet<Number>,
+    /// The messages that were sent as plaintext. A lie can make a message with an id go both ways.
+    in_plaintext: BTreeSet<Number>,
     /// The keys that each user has had, the newest last.
     user_keys: BTreeMap<String, Vec<Hash>>,
     /// The key of the newest invitation.

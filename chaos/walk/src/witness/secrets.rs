@@ -37,6 +37,7 @@ impl Witness {
             let misled = || self.misled_subject(sender, &request.room_id).filter(|_| sealed.is_none());
             let subject = self.subject_in(&message.headers).or_else(misled);
             self.judge_content(sender, subject, &request.room_id, sealed.is_some())?;
+            self.judge_sealing(number_in(&message.headers), sealed.as_ref())?;
             // A message of an earlier step may be sent again as it was sealed then.
             if let Some(sealed) = sealed.filter(|_| number_in(&message.headers) > Some(self.earlier_messages)) {
                 self.check_readers(sender, &sealed.keyring_id)?;
