@@ -488,7 +488,7 @@ impl<'a> Scene<'a> {
         self.count(HONEST, found.is_ok(), || format!("a reader of keyrings beside one of letters: {found:?}"))
     }
 
-    /// This lie is the last about keyrings, because it makes a store of alice count a letter that her mailbox never had.
+    /// This lie ends the scene, because it makes a store of alice count a letter that her mailbox never had.
     async fn about_a_wrap_as_a_letter(&self) -> Played {
         let message = self.said(&self.bob, &self.subject, "under a keyring").await?;
         let ciphertext = self.keyring_of(&message).await?.wraps.swap_remove(0);
