@@ -90,15 +90,12 @@ impl Listeners {
         mailbox: &Arc<Mailbox>,
     ) -> Result<Listener, Failure> {
         let mut state = self.state();
-        if !state.rooms.contains_key(&room) {
-            if state.rooms.len() >= EPHEMERAL_ROOMS_PER_NODE_MAX {
-                let most = EPHEMERAL_ROOMS_PER_NODE_MAX;
-                let message = format!(
-                    "subscribe: this node has reached its limit of {most} ephemeral rooms with \
-                                       subscribers; use another node"
-                );
-                return Err(Failure::new(ErrorCode::Overloaded, message).after(FULL_RETRY_DELAY));
-            }
+        if !state.rooms.contains_key(&room) && state.rooms.len() >= EPHEMERAL_ROOMS_PER_NODE_MAX {
+            let message = format!(
+                "subscribe: this node has reached its limit of {EPHEMERAL_ROOMS_PER_NODE_MAX} ephemeral rooms with \
+                 subscribers; use another node"
+            );
+            return Err(Failure::new(ErrorCode::Overloaded, message).after(FULL_RETRY_DELAY));
         }
         state.last_id += 1;
         let id = state.last_id;
