@@ -27,6 +27,9 @@ pub(in crate::e2e) const ALGORITHM: &str = "megolm1";
 /// The maximum difference between the timestamp of an ephemeral message and this device's clock, in milliseconds. The
 /// clocks of hosts should be closer than this.
 pub(in crate::e2e) const EPHEMERAL_SKEW_MAX_MS: u64 = 5 * 60 * 1_000;
+/// The largest head of a run that a session keeps. An honest one is far smaller, and a sender must not fill the memory
+/// of readers.
+const CACHED_HEAD_BYTES_MAX: usize = 1 << 10;
 
 /// The key and the state for decrypting the messages that one device has encrypted in one Megolm session. It also
 /// detects replays of those messages.
@@ -287,7 +290,7 @@ impl InboundSession {
             Some(decrypted) => decrypted,
             None => decrypt_with(&mut self.session, ciphertext)?,
         };
-        if decrypted.content.run.is_some() {
+        if decrypted.content.run.is_some() && ciphertext.len() <= CACHED_HEAD_BYTES_MAX {
             self.last_head = Some(Box::new((ciphertext.to_vec(), decrypted.clone())));
         }
         Ok(decrypted)
@@ -317,8 +320,8 @@ impl InboundSession {
         let place = SessionPlace { index, position: sealed.run.as_ref().map_or(0, |place| place.position) };
         let is_ephemeral = shown.ephemeral_now_ms.is_some();
         let sighting = Sighting { place, megolm_hash: hash, sequence: shown.sequence, is_ephemeral };
-        match &content.run {
-            Some(run) => self.seen.record_in_run(sighting, run.count)?,
+        match content.run {
+            Some(_) => self.seen.record_in_run(sighting)?,
             None => self.seen.record_single(sighting)?,
         }
         Ok(body)

@@ -35,7 +35,7 @@ pub fn seal_run_messages(key: [u8; 32], messages: &[(&Message, [u8; 16])]) -> (R
     let mut leaves = Vec::with_capacity(messages.len());
     let mut ciphertexts = Vec::with_capacity(messages.len());
     for (position, (message, salt)) in (0..).zip(messages) {
-        let padded_len = (message.body.len() + 1).next_multiple_of(PADDING_BLOCK_BYTES);
+        let padded_len = padded_length(message.body.len());
         let mut ciphertext = Vec::with_capacity(padded_len + CHACHA20_POLY1305.tag_len());
         ciphertext.extend_from_slice(&message.body);
         ciphertext.push(PADDING_MARK);
@@ -67,9 +67,14 @@ pub fn open_run_message(run: &Run, sealed: &SealedBody, headers: &[Header]) -> O
 
     let mut body = sealed.attached.to_vec();
     let padded = run_cipher(&run.key)?.open_in_place(nonce_at(*position), Aad::empty(), &mut body).ok()?;
-    let length = padded.iter().rposition(|byte| *byte != 0).filter(|at| padded[*at] == PADDING_MARK)?;
+    let is_end = |at: &usize| padded[*at] == PADDING_MARK && padded.len() == padded_length(*at);
+    let length = padded.iter().rposition(|byte| *byte != 0).filter(is_end)?;
     body.truncate(length);
     Some(body.into())
+}
+
+fn padded_length(body_bytes: usize) -> usize {
+    (body_bytes + 1).next_multiple_of(PADDING_BLOCK_BYTES)
 }
 
 /// The levels of a hash tree, from the leaves to the root.

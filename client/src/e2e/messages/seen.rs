@@ -1,6 +1,7 @@
 //! The messages of one Megolm session that a reader has accepted, with which it detects replays and forks.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,7 @@ use crate::e2e::Refusal;
 pub(in crate::e2e) type ShortHash = [u8; 16];
 
 /// Names a message within its Megolm session.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SessionPlace {
     /// The index of its Megolm message.
     pub index: u32,
@@ -33,37 +34,24 @@ pub(in crate::e2e) struct Sighting {
 pub(in crate::e2e) struct SeenMessages {
     /// For the index of each message outside of a run: its sequence and its hash.
     singles: BTreeMap<u32, (u64, ShortHash)>,
-    /// The runs by the index of their head. They occur under keyrings, whose sessions are never saved.
+    /// The hash of each run's head, by its index. Runs occur under keyrings, whose sessions are never saved.
     #[serde(skip)]
-    runs: BTreeMap<u32, SeenRun>,
-}
-
-struct SeenRun {
-    head_hash: ShortHash,
-    /// The sequence of each position that was read.
-    sequences: Vec<Option<u64>>,
-}
-
-impl Sighting {
-    /// Fails if this message was seen before, at `earlier`, and this is not the same delivery again.
-    fn check_no_replay(&self, earlier: Option<u64>) -> Result<(), Refusal> {
-        let is_replay = earlier.is_some_and(|sequence| sequence != self.sequence || self.is_ephemeral);
-        if is_replay { Err(Refusal::Replay) } else { Ok(()) }
-    }
+    heads: BTreeMap<u32, ShortHash>,
+    /// The sequence of each message of a run.
+    #[serde(skip)]
+    in_runs: BTreeMap<SessionPlace, u64>,
 }
 
 impl SeenMessages {
-    /// Returns the number of messages for which memory is kept.
+    /// Returns the number of messages that are remembered.
     pub fn count(&self) -> usize {
-        self.singles.len() + self.runs.values().map(|run| run.sequences.len()).sum::<usize>()
+        self.singles.len() + self.in_runs.len()
     }
 
     /// Returns the sequence at which a message was seen.
     pub fn sequence_of(&self, place: SessionPlace) -> Option<u64> {
-        match self.runs.get(&place.index) {
-            Some(run) => *run.sequences.get(place.position as usize)?,
-            None => self.singles.get(&place.index).filter(|_| place.position == 0).map(|(sequence, _)| *sequence),
-        }
+        let single = self.singles.get(&place.index).filter(|_| place.position == 0);
+        single.map(|(sequence, _)| sequence).or_else(|| self.in_runs.get(&place)).copied()
     }
 
     /// Records a message outside of a run, unless it contradicts an earlier one.
@@ -73,32 +61,32 @@ impl SeenMessages {
         Ok(())
     }
 
-    /// Records a message of a run of `count`, unless it contradicts an earlier one. Its position must be verified.
-    pub fn record_in_run(&mut self, seen: Sighting, count: u32) -> Result<(), Refusal> {
+    /// Records a message of a run, unless it contradicts an earlier one.
+    pub fn record_in_run(&mut self, seen: Sighting) -> Result<(), Refusal> {
         self.check_index(&seen)?;
-        let new_run = || SeenRun { head_hash: seen.megolm_hash, sequences: vec![None; count as usize] };
-        let sequences = &mut self.runs.entry(seen.place.index).or_insert_with(new_run).sequences;
-        let position = seen.place.position as usize;
-
-        let before = sequences[..position].iter().rev().flatten().next();
-        let after = sequences[position + 1..].iter().flatten().next();
-        let is_in_order =
-            before.is_none_or(|before| *before < seen.sequence) && after.is_none_or(|after| *after > seen.sequence);
+        let is_sibling = |(place, _): &(&SessionPlace, &u64)| place.index == seen.place.index;
+        let before = self.in_runs.range(..seen.place).next_back().filter(is_sibling);
+        let after = self.in_runs.range((Excluded(seen.place), Unbounded)).next().filter(is_sibling);
+        let is_in_order = before.is_none_or(|(_, sequence)| *sequence < seen.sequence)
+            && after.is_none_or(|(_, sequence)| *sequence > seen.sequence);
         if !is_in_order && !seen.is_ephemeral {
             return Err(Refusal::Forked);
         }
-        sequences[position] = Some(seen.sequence);
+
+        self.heads.insert(seen.place.index, seen.megolm_hash);
+        self.in_runs.insert(seen.place, seen.sequence);
         Ok(())
     }
 
     /// Fails if another Megolm message had the same index, or if this message is a replay.
     fn check_index(&self, seen: &Sighting) -> Result<(), Refusal> {
         let index = seen.place.index;
-        let single_hash = self.singles.get(&index).map(|(_, hash)| *hash);
-        let known_hash = single_hash.or_else(|| self.runs.get(&index).map(|run| run.head_hash));
-        if known_hash.is_some_and(|hash| hash != seen.megolm_hash) {
+        let known_hash = self.singles.get(&index).map(|(_, hash)| hash).or_else(|| self.heads.get(&index));
+        if known_hash.is_some_and(|hash| *hash != seen.megolm_hash) {
             return Err(Refusal::Rollback);
         }
-        seen.check_no_replay(self.sequence_of(seen.place))
+        let is_replay =
+            self.sequence_of(seen.place).is_some_and(|earlier| earlier != seen.sequence || seen.is_ephemeral);
+        if is_replay { Err(Refusal::Replay) } else { Ok(()) }
     }
 }
