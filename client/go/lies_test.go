@@ -524,8 +524,7 @@ func TestAReaderOfLettersIsSentOne(t *testing.T) {
 
 	// Without its keyring, as an older client decodes it, a message opens only with the key from the letter.
 	writer := ok(s.room.bus.keys.NewWriter(s.ctx, s.room.id))
-	body, _, err := writer.Seal(nil, []byte("by letter"))
-	message.Message.Body = ok(body, err)
+	message.Message.Body = ok(writer.Seal(e2e.Draft{Body: []byte("by letter")}))[0].Body
 	stripped := resealed(message, func(b *v1.SealedBody) {
 		b.KeyringId = nil
 		b.Ticket = nil

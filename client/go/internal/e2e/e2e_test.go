@@ -38,14 +38,15 @@ var cluster = signed.Cluster("a cluster's id..")
 type world struct {
 	grpc.ClientConnInterface
 	*testing.T
-	authority *ecdsa.PrivateKey
-	users     map[string]*Keys
-	policy    *v1.RoomPolicy
-	entries   []*v1.RosterEntry
-	epoch     uint64
-	history   uint64
-	notices   []*v1.RestoreNotice
-	keyrings  map[hash]*v1.StoredKeyring
+	authority    *ecdsa.PrivateKey
+	users        map[string]*Keys
+	policy       *v1.RoomPolicy
+	entries      []*v1.RosterEntry
+	epoch        uint64
+	history      uint64
+	oldestClient uint32
+	notices      []*v1.RestoreNotice
+	keyrings     map[hash]*v1.StoredKeyring
 
 	alice, bob, eve *Keys
 }
@@ -155,13 +156,18 @@ func (w *world) Invoke(_ context.Context, _ string, request, answer any, _ ...gr
 	return nil
 }
 
+func (w *world) OldestClientLevel() uint32 { return w.oldestClient }
+
 func (w *world) writer(keys *Keys) *Writer { return must(keys.NewWriter(w.Context(), roomID)) }
 
 // seal returns a message as a node shows it. The sequence 0 stands for an ephemeral message.
 func seal(writer *Writer, sequence uint64, text string) Entry {
-	body, _, err := writer.Seal(nil, []byte(text))
+	return shown(writer, sequence, must(writer.Seal(Draft{Body: []byte(text)}))[0].Body)
+}
+
+func shown(writer *Writer, sequence uint64, body []byte) Entry {
 	device := writer.keys.identity.Device
-	message := &v1.StoredMessage{User: device.User, DeviceId: device.DeviceId, Body: must(body, err)}
+	message := &v1.StoredMessage{User: device.User, DeviceId: device.DeviceId, Body: body}
 	return Entry{Room: roomID, Subject: subject, Sequence: sequence, IsEphemeral: sequence == 0, Message: message}
 }
 
@@ -287,7 +293,7 @@ func TestForksAndRollbacksAreDetected(t *testing.T) {
 	writer := w.writer(w.bob)
 	first := seal(writer, 11, "first")
 	seal(writer, 12, "hidden")
-	writer.NoteStored(1, 12)
+	writer.NoteStored(Slot{index: 1}, 12)
 	w.reads(reader, first, "first")
 	w.reads(reader, seal(w.writer(w.alice), 12, "in its place"), "in its place")
 	w.reads(reader, seal(writer, 13, "third"), "FORKED")
@@ -297,7 +303,7 @@ func TestForksAndRollbacksAreDetected(t *testing.T) {
 
 	// Two messages with one index need a copy of the sender's session. The reader's memory stands in for the other one.
 	for _, s := range reader.sessions {
-		s.seen[0] = sighting{place: 11}
+		s.seen.byIndex[0] = seenIndex{sightings: []sighting{{place: 11}}}
 	}
 	w.reads(reader, first, "ROLLBACK")
 }

@@ -52,8 +52,9 @@ func (k *Keys) ownSecret(terms *v1.KeyringTerms) []byte {
 }
 
 // deriveKeyring returns this device's keyring. A writer never encrypts with a secret that it has received.
-func (k *Keys) deriveKeyring(terms *v1.KeyringTerms) (*keyring, error) {
-	document := k.cluster.Sign(&v1.Keyring{Terms: terms, Check: derive(k.ownSecret(terms), "check")}, k.identity.Signer)
+func (k *Keys) deriveKeyring(terms *v1.KeyringTerms, clientLevel uint32) (*keyring, error) {
+	content := &v1.Keyring{Terms: terms, Check: derive(k.ownSecret(terms), "check"), ClientLevel: clientLevel}
+	document := k.cluster.Sign(content, k.identity.Signer)
 	ring, _ := k.unlock(&v1.StoredKeyring{Keyring: document, Actor: k.proof})
 	if ring == nil {
 		err := fault.New(fault.Invalid, "derive a keyring: this device was added in another cluster")

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -23,6 +24,10 @@ type ownKeyring struct {
 	state    *roomState
 	audience *audience
 	ring     *keyring
+	// hasLetters is set if some reader runs a client without keyrings.
+	hasLetters bool
+	// clientLevel is the level that a client needs to be given the keyring.
+	clientLevel uint32
 
 	// untilMs is the time at which the first reader expires.
 	untilMs    uint64
@@ -43,7 +48,9 @@ func (k *Keys) newOwnKeyring(ctx context.Context, room string, isForState bool) 
 		return nil, NoKeyrings(o.audience.roster.subject)
 	}
 	o.audience.terms.IsForState = isForState
-	if o.ring, err = k.deriveKeyring(o.audience.terms); err != nil {
+	o.hasLetters = slices.ContainsFunc(o.audience.recipients, func(to recipient) bool { return to.needsLetters })
+	o.clientLevel = o.allowedLevel()
+	if o.ring, err = k.deriveKeyring(o.audience.terms, o.clientLevel); err != nil {
 		return nil, err
 	}
 
@@ -53,6 +60,14 @@ func (k *Keys) newOwnKeyring(ctx context.Context, room string, isForState bool) 
 		}
 	}
 	return o, nil
+}
+
+// allowedLevel returns the client level that the cluster's policy now allows for this keyring.
+func (o *ownKeyring) allowedLevel() uint32 {
+	if o.audience.terms.IsForState || o.hasLetters || o.keys.conn.OldestClientLevel() < feature.Runs {
+		return 0
+	}
+	return feature.Runs
 }
 
 // storeForSchedule stores a keyring for one schedule with one body. Later members are given the keyrings of current
@@ -66,7 +81,7 @@ func (o *ownKeyring) storeForSchedule(ctx context.Context, name string, body []b
 	terms.AudienceHash = derive(key, string(slices.Concat(nameSum[:], bodySum[:], signed.Encode(o.ring.terms))))
 	// The nodes count the keyrings of schedules apart, and recognise them by this start.
 	copy(terms.AudienceHash, "schedule")
-	ring, err := o.keys.deriveKeyring(terms)
+	ring, err := o.keys.deriveKeyring(terms, 0)
 	if err != nil {
 		return nil, err
 	}

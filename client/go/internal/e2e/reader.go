@@ -24,6 +24,9 @@ const (
 	seenMax     = 250_000
 )
 
+// A true head has less than half of this size. A reader keeps no larger one, so that senders cannot fill its memory.
+const headBytesMax = 1 << 10
+
 const (
 	// An admin shares the history right after adding a member, which takes a few round trips. A reader waits this long
 	// for it, once for each membership, and looks for it at this interval.
@@ -106,7 +109,9 @@ type session struct {
 	*olm.Inbound
 	terms       *v1.KeyringTerms
 	fingerprint hash
-	seen        map[uint32]sighting
+	// head is the latest head of a run, or nil.
+	head *decrypted
+	seen seenMessages
 	// seen is complete from the sequence seenFrom on. An earlier copy of the session may have been dropped.
 	seenFrom uint64
 	// certifiedAs is the name in the certificate of a guest's key, as of lookedUpAt.
@@ -114,9 +119,11 @@ type session struct {
 	lookedUpAt  time.Time
 }
 
-type sighting struct {
-	place      uint64
-	ciphertext [16]byte
+// decrypted is a Megolm message whose signature was verified.
+type decrypted struct {
+	ciphertext []byte
+	index      uint32
+	content    *v1.SealedContent
 }
 
 // NewReader returns a reader that has seen no message yet.
@@ -371,55 +378,82 @@ func (s *session) checkSender(r *roster, e Entry, sealed *v1.SealedBody) Refusal
 	return ""
 }
 
-func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedBody) ([]byte, Refusal) {
-	plaintext, index, err := s.Decrypt(sealed.Ciphertext)
+// open decrypts a Megolm message, unless it is the head that the previous message of a run has carried.
+func (s *session) open(ciphertext []byte) (*decrypted, Refusal) {
+	if s.head != nil && bytes.Equal(s.head.ciphertext, ciphertext) {
+		return s.head, ""
+	}
+	plaintext, index, err := s.Decrypt(ciphertext)
 	if errors.Is(err, olm.ErrEarlier) {
 		return nil, KeyPending
 	} else if err != nil {
 		return nil, Forged
 	}
-	content := &v1.SealedContent{}
-	isBound := proto.Unmarshal(plaintext, content) == nil && string(content.RoomId) == e.Room &&
-		content.User == e.Message.User && bytes.Equal(content.DeviceId, e.Message.DeviceId) &&
-		content.Epoch == sealed.Epoch && signed.HashOf(content.HeadersHash) == hashHeaders(e.Message.Headers)
+	opened := &decrypted{ciphertext, index, &v1.SealedContent{}}
+	if proto.Unmarshal(plaintext, opened.content) != nil {
+		return nil, Misbound
+	}
+	if opened.content.Run != nil && len(ciphertext) <= headBytesMax {
+		s.head = opened
+	}
+	return opened, ""
+}
+
+func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedBody) ([]byte, Refusal) {
+	opened, refusal := s.open(sealed.Ciphertext)
+	if refusal != "" {
+		return nil, refusal
+	}
+	content := opened.content
+	body, isBound := bodyOf(content, sealed, e.Message.Headers)
+	isBound = isBound && string(content.RoomId) == e.Room && content.User == e.Message.User &&
+		bytes.Equal(content.DeviceId, e.Message.DeviceId) && content.Epoch == sealed.Epoch
 
 	stated := content.StoredSequence
 	wasRead := stated >= max(room.readFrom, s.seenFrom) && content.StoredIndex >= s.FirstIndex()
-	sum := signed.Sum(sealed.Ciphertext)
-	now := sighting{e.place(), [16]byte(sum[:])}
-	before, wasSeen := s.seen[index]
+	readAt, _ := s.seen.placeOf(Slot{content.StoredIndex, content.StoredPosition})
 	switch {
 	case !isBound:
 		return nil, Misbound
-	case stated > 0 && (stated >= e.place() || wasRead && s.seen[content.StoredIndex].place != stated):
+	case stated > 0 && (stated >= e.place() || wasRead && readAt != stated):
 		return nil, Forked
 	case e.IsEphemeral && max(nowMs(), content.SealedMs)-min(nowMs(), content.SealedMs) > skewMs:
 		return nil, Stale
-	case wasSeen && before.ciphertext != now.ciphertext:
-		return nil, Rollback
-	case wasSeen && (before.place != now.place || e.IsEphemeral):
-		return nil, Replay
-	case !wasSeen:
-		s.seen[index] = now
-		r.seen++
 	}
-	return bodyOf(content, sealed.Attached)
+
+	// This comes last, or a false message could block the true one.
+	before := s.seen.count
+	slot := Slot{opened.index, sealed.Run.GetPosition()}
+	if refusal := s.seen.admit(slot, olm.Mark(sealed.Ciphertext), e); refusal != "" {
+		return nil, refusal
+	}
+	r.seen += s.seen.count - before
+	return body, ""
 }
 
-// bodyOf checks the hash of an attached body, because every member has its key.
-func bodyOf(content *v1.SealedContent, attached []byte) ([]byte, Refusal) {
-	if len(content.AttachedKey) == 0 && len(attached) == 0 {
-		return content.Body, ""
+// bodyOf returns the body of a message, if the signed content vouches for that body and for the headers.
+func bodyOf(content *v1.SealedContent, sealed *v1.SealedBody, headers []*v1.Header) (body []byte, isBound bool) {
+	if content.Run != nil || sealed.Run != nil {
+		ownBytes := len(content.HeadersHash) + len(content.Body) + len(content.AttachedKey) + len(content.AttachedHash)
+		if content.Run == nil || sealed.Run == nil || ownBytes > 0 {
+			return nil, false
+		}
+		return openRunMessage(content.Run, sealed, headers)
 	}
+
+	if signed.HashOf(content.HeadersHash) != hashHeaders(headers) {
+		return nil, false
+	}
+	if len(content.AttachedKey) == 0 && len(sealed.Attached) == 0 {
+		return content.Body, true
+	}
+	// Every member has the key of an attached body, so only its hash proves the sender.
 	cipher, err := chacha20poly1305.New(content.AttachedKey)
-	if err != nil || signed.Sum(attached) != signed.HashOf(content.AttachedHash) {
-		return nil, Misbound
+	if err != nil || signed.Sum(sealed.Attached) != signed.HashOf(content.AttachedHash) {
+		return nil, false
 	}
-	body, err := cipher.Open(nil, zeroNonce[:], attached, nil)
-	if err != nil {
-		return nil, Misbound
-	}
-	return body, ""
+	body, err = cipher.Open(nil, zeroNonce[:], sealed.Attached, nil)
+	return body, err == nil
 }
 
 // loadSession takes the key of a message's session from its ticket.
@@ -453,7 +487,8 @@ func (r *Reader) loadSession(
 		}
 		return "", nil
 	}
-	s := &session{Inbound: inbound, terms: ring.terms, fingerprint: ring.fingerprint, seen: map[uint32]sighting{}}
+	s := &session{Inbound: inbound, terms: ring.terms, fingerprint: ring.fingerprint}
+	s.seen.byIndex = map[uint32]seenIndex{}
 	if r.hasDropped {
 		s.seenFrom = e.Sequence
 	}
@@ -494,7 +529,7 @@ func (r *Reader) awaitsHistory(ctx context.Context, room *readRoom, e Entry, sea
 
 func (r *Reader) forgetOldest() {
 	for len(r.order) > sessionsMax || r.seen > seenMax {
-		r.seen -= len(r.sessions[r.order[0]].seen)
+		r.seen -= r.sessions[r.order[0]].seen.count
 		delete(r.sessions, r.order[0])
 		r.order = r.order[1:]
 		r.hasDropped = true

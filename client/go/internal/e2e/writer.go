@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/olm"
 	"unibus/internal/signed"
@@ -33,11 +34,23 @@ type Writer struct {
 
 	session *olm.Outbound
 	ticket  []byte
-	// hasLetters is set if some reader runs a client without keyrings.
-	hasLetters bool
+	// count is the number of encrypted messages. A run takes only one Megolm index for all of its messages.
+	count int
 
-	storedIndex    uint32
+	storedSlot     Slot
 	storedSequence uint64
+}
+
+// Draft is a message before its encryption.
+type Draft struct {
+	Headers []*v1.Header
+	Body    []byte
+}
+
+// SealedMessage is an encrypted body with its place in the session.
+type SealedMessage struct {
+	Body []byte
+	Slot Slot
 }
 
 // NewWriter verifies the readers of a room, stores this device's keyring for them, and starts a session.
@@ -81,7 +94,6 @@ func (w *Writer) startSession(ctx context.Context) (err error) {
 			byLetter = append(byLetter, to)
 		}
 	}
-	w.hasLetters = len(byLetter) > 0
 	for part := range slices.Chunk(byLetter, devicesPerRequest) {
 		if err := w.sendLetters(ctx, part, key); err != nil {
 			return err
@@ -134,51 +146,92 @@ func (w *Writer) sendLetters(ctx context.Context, recipients []recipient, key *v
 	return err
 }
 
-// IsCurrent reports whether the writer may encrypt more messages.
-func (w *Writer) IsCurrent() bool { return w.isCurrent() && w.session.Index() < sessionMessagesMax }
+// IsCurrent reports whether the writer may encrypt more messages. A change of the policy on the oldest client ends it.
+func (w *Writer) IsCurrent() bool {
+	return w.isCurrent() && w.count < sessionMessagesMax && w.clientLevel == w.allowedLevel()
+}
 
-// Seal encrypts a body, and returns it with its index in the session.
-func (w *Writer) Seal(headers []*v1.Header, body []byte) ([]byte, uint32, error) {
+// Seal encrypts messages, as runs if the keyring allows it. The caller must publish them in this order.
+func (w *Writer) Seal(drafts ...Draft) ([]SealedMessage, error) {
+	perIndex := 1
+	if w.clientLevel >= feature.Runs {
+		perIndex = runMessagesMax
+	}
+	all := make([]SealedMessage, 0, len(drafts))
+	for group := range slices.Chunk(drafts, perIndex) {
+		content := w.newContent()
+		var bodies []*v1.SealedBody
+		if len(group) < runMessagesMin {
+			bodies = []*v1.SealedBody{sealAlone(content, group[0])}
+		} else {
+			key := signed.Random(chacha20poly1305.KeySize)
+			content.Run, bodies = sealRun(key, signed.Random(len(group)*saltBytes), group)
+		}
+
+		index := w.session.Index()
+		ciphertext, err := w.session.Encrypt(signed.Encode(content))
+		if err != nil {
+			return nil, err
+		}
+		for _, sealed := range bodies {
+			sealed.Ciphertext = ciphertext
+			all = append(all, SealedMessage{w.encodeNext(sealed), Slot{index, sealed.Run.GetPosition()}})
+		}
+	}
+	return all, nil
+}
+
+func (w *Writer) newContent() *v1.SealedContent {
 	terms := w.ring.terms
-	headersHash := hashHeaders(headers)
-	content := &v1.SealedContent{
+	return &v1.SealedContent{
 		RoomId:         terms.RoomId,
 		User:           terms.User,
 		DeviceId:       terms.DeviceId,
 		Epoch:          terms.Epoch,
-		HeadersHash:    headersHash[:],
 		SealedMs:       nowMs(),
 		StoredSequence: w.storedSequence,
-		StoredIndex:    w.storedIndex,
+		StoredIndex:    w.storedSlot.index,
+		StoredPosition: w.storedSlot.position,
 	}
-	sealed := &v1.SealedBody{SessionId: w.session.ID, Epoch: terms.Epoch, KeyringId: w.ring.id[:], InMemory: true}
-	if len(body) < attachedBytesMin {
-		content.Body = body
-	} else {
-		content.AttachedKey = signed.Random(chacha20poly1305.KeySize)
-		sealed.Attached = must(chacha20poly1305.New(content.AttachedKey)).Seal(nil, zeroNonce[:], body, nil)
-		attachedHash := signed.Sum(sealed.Attached)
-		content.AttachedHash = attachedHash[:]
-	}
+}
 
-	index := w.session.Index()
+// sealAlone puts a message that belongs to no run into its content, or attaches it to the returned body.
+func sealAlone(content *v1.SealedContent, draft Draft) *v1.SealedBody {
+	headersHash := hashHeaders(draft.Headers)
+	content.HeadersHash = headersHash[:]
+	if len(draft.Body) < attachedBytesMin {
+		content.Body = draft.Body
+		return &v1.SealedBody{}
+	}
+	content.AttachedKey = signed.Random(chacha20poly1305.KeySize)
+	attached := must(chacha20poly1305.New(content.AttachedKey)).Seal(nil, zeroNonce[:], draft.Body, nil)
+	attachedHash := signed.Sum(attached)
+	content.AttachedHash = attachedHash[:]
+	return &v1.SealedBody{Attached: attached}
+}
+
+// encodeNext counts a message, and encodes it with the fields that lead a reader to the session's key.
+func (w *Writer) encodeNext(sealed *v1.SealedBody) []byte {
+	w.count++
+	sealed.SessionId = w.session.ID
+	sealed.Epoch = w.ring.terms.Epoch
+	sealed.KeyringId = w.ring.id[:]
+	sealed.InMemory = true
+
 	alwaysCarries := w.hasLetters || !w.audience.roster.policy.Persist
-	if alwaysCarries || index < ticketCarriers {
+	if alwaysCarries || w.count <= ticketCarriers {
 		sealed.Ticket = w.ticket
-		sealed.KeepsTicket = !alwaysCarries && index == ticketCarriers-1
+		sealed.KeepsTicket = !alwaysCarries && w.count == ticketCarriers
 	}
 	if w.hasLetters {
 		sealed.History = &w.audience.roster.history
 	}
-
-	var err error
-	sealed.Ciphertext, err = w.session.Encrypt(signed.Encode(content))
-	return signed.Encode(sealed), index, err
+	return signed.Encode(sealed)
 }
 
 // NoteStored records the sequence of a message. Later messages state it, so that readers detect a forked history.
-func (w *Writer) NoteStored(index uint32, sequence uint64) {
-	w.storedIndex = index
+func (w *Writer) NoteStored(slot Slot, sequence uint64) {
+	w.storedSlot = slot
 	w.storedSequence = sequence
 }
 

@@ -20,4 +20,6 @@ const (
 	Rollbacks = 14
 	// Uploads is the level from which the nodes know which parts make a file.
 	Uploads = 14
+	// Runs is the level of the clients that read runs of messages.
+	Runs = 14
 )

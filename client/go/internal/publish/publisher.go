@@ -44,9 +44,9 @@ type Message struct {
 	IsDuplicate bool
 
 	size int
-	// wire is the encrypted or signed form, and index its place in the writer's session.
+	// wire is the encrypted or signed form, and slot its place in the writer's session.
 	wire  *v1.OutgoingMessage
-	index uint32
+	slot  e2e.Slot
 	seals int
 	// isInDoubt is set once an attempt has ended without an answer.
 	isInDoubt bool

@@ -306,24 +306,43 @@ func (s *sender) admit() error {
 	if len(s.flight)+count > flightMax {
 		return nil
 	}
+	var toSeal []*Message
 	for _, m := range s.waiting[:count] {
 		m.wire = &v1.OutgoingMessage{Headers: m.Headers, Body: m.Body, Id: m.ID, Part: m.IsPart, ReplyTo: m.ReplyTo}
 		m.wire.Upload = m.Upload
-		var err error
 		switch {
 		case m.IsPart:
 		case s.isEncrypted:
-			m.seals++
-			m.wire.Body, m.index, err = s.writer.Seal(m.Headers, m.Body)
+			toSeal = append(toSeal, m)
 		case s.signer != nil:
 			m.wire.Headers = s.signer.Sign(m.Headers, m.Body)
 		}
-		if err != nil {
+	}
+	if len(toSeal) > 0 {
+		if err := s.seal(toSeal); err != nil {
 			return err
 		}
 	}
 	s.flight = append(s.flight, s.waiting[:count]...)
 	s.waiting = s.waiting[count:]
+	return nil
+}
+
+// seal encrypts messages together, so that they can form runs.
+func (s *sender) seal(messages []*Message) error {
+	drafts := make([]e2e.Draft, len(messages))
+	for i, m := range messages {
+		drafts[i] = e2e.Draft{Headers: m.Headers, Body: m.Body}
+	}
+	sealed, err := s.writer.Seal(drafts...)
+	if err != nil {
+		return err
+	}
+	for i, m := range messages {
+		m.seals++
+		m.wire.Body = sealed[i].Body
+		m.slot = sealed[i].Slot
+	}
 	return nil
 }
 
@@ -454,7 +473,7 @@ func (s *sender) accept(messages []*Message, outcome *v1.PublishOutcome, answer 
 		m.IsDuplicate = outcome.GetDuplicate() != nil && m.ID != nil
 		// Later readers do not see a message whose time to live is over, so no other message may refer to it.
 		if s.writer != nil && outcome.GetStored() != nil && m.TTL == 0 && !m.IsPart {
-			s.writer.NoteStored(m.index, m.Sequence)
+			s.writer.NoteStored(m.slot, m.Sequence)
 		}
 		s.finish(m, nil)
 	}

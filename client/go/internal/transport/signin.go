@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"unibus/internal/fault"
+	"unibus/internal/feature"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -95,12 +96,13 @@ func (c *Conn) signIn(ctx context.Context, n *node, isFirst bool) (*token, error
 
 	lifetimeMs := min(challenge.TokenLifetimeMsMax, uint64(tokenLifetimeMax.Milliseconds()))
 	request := &v1.SignInRequest{Claims: cluster.Sign(&v1.TokenClaims{
-		User:      c.identity.Device.User,
-		DeviceId:  c.identity.Device.DeviceId,
-		Nonce:     challenge.Nonce,
-		IssuedMs:  challenge.NowMs,
-		ExpiresMs: challenge.NowMs + lifetimeMs,
-		NodeId:    challenge.NodeId,
+		User:        c.identity.Device.User,
+		DeviceId:    c.identity.Device.DeviceId,
+		Nonce:       challenge.Nonce,
+		IssuedMs:    challenge.NowMs,
+		ExpiresMs:   challenge.NowMs + lifetimeMs,
+		NodeId:      challenge.NodeId,
+		ClientLevel: feature.Runs,
 	}, c.identity.Signer)}
 	if isFirst {
 		bundle := c.identity.Proof(cluster).Bundle
@@ -115,6 +117,7 @@ func (c *Conn) signIn(ctx context.Context, n *node, isFirst bool) (*token, error
 	}
 
 	c.NoteLevel(answer.FeatureLevel)
+	c.oldestClient.Store(answer.OldestClientLevel)
 	topology := &v1.GetTopologyResponse{}
 	if proto.Unmarshal(answer.Topology, topology) == nil {
 		c.learn(n, topology)
