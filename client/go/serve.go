@@ -41,7 +41,7 @@ const (
 
 // NoDirect makes every request to a service begin with a search. By default, a requester may ask the same service
 // directly for a second, which halves the number of messages. If the service crashes within that second, the request
-// ends with [ErrOutcomeUnknown], although a search could have found another service.
+// may end with [ErrOutcomeUnknown], although a search could have found another service.
 func NoDirect() WorkOption { return func(o *workOptions) { o.noDirect = true } }
 
 // Serve answers the requests of the room. Any number of services share the work, and each request goes to one of

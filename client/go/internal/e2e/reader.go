@@ -122,6 +122,7 @@ type session struct {
 // decrypted is a Megolm message whose signature was verified.
 type decrypted struct {
 	ciphertext []byte
+	sum        hash
 	index      uint32
 	content    *v1.SealedContent
 }
@@ -389,7 +390,7 @@ func (s *session) open(ciphertext []byte) (*decrypted, Refusal) {
 	} else if err != nil {
 		return nil, Forged
 	}
-	opened := &decrypted{ciphertext, index, &v1.SealedContent{}}
+	opened := &decrypted{ciphertext, signed.Sum(ciphertext), index, &v1.SealedContent{}}
 	if proto.Unmarshal(plaintext, opened.content) != nil {
 		return nil, Misbound
 	}
@@ -424,7 +425,7 @@ func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedB
 	// This comes last, or a false message could block the true one.
 	before := s.seen.count
 	slot := Slot{opened.index, sealed.Run.GetPosition()}
-	if refusal := s.seen.admit(slot, olm.Mark(sealed.Ciphertext), e); refusal != "" {
+	if refusal := s.seen.admit(slot, [16]byte(opened.sum[:]), e); refusal != "" {
 		return nil, refusal
 	}
 	r.seen += s.seen.count - before

@@ -33,7 +33,7 @@ func sealRun(key, salts []byte, drafts []Draft) (*v1.Run, []*v1.SealedBody) {
 	level := make([]hash, len(drafts))
 	for i, draft := range drafts {
 		place := &v1.RunPlace{Position: uint32(i), Salt: salts[i*saltBytes:][:saltBytes]}
-		size := (len(draft.Body)/paddingBlock + 1) * paddingBlock
+		size := paddedLength(draft.Body)
 		padded := make([]byte, size, size+cipher.Overhead())
 		copy(padded, draft.Body)
 		padded[len(draft.Body)] = paddingMark
@@ -70,11 +70,13 @@ func openRunMessage(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header) (b
 		return nil, false
 	}
 	body, hasMark := bytes.CutSuffix(bytes.TrimRight(padded, "\x00"), []byte{paddingMark})
-	if !hasMark {
+	if !hasMark || len(padded) != paddedLength(body) {
 		return nil, false
 	}
 	return body, true
 }
+
+func paddedLength(body []byte) int { return (len(body)/paddingBlock + 1) * paddingBlock }
 
 func leadsToRoot(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header) bool {
 	place := sealed.Run

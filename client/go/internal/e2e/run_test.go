@@ -242,7 +242,9 @@ func TestASenderCannotBreakTheFormOfARun(t *testing.T) {
 	}
 
 	first := bodies[0]
-	for padded, isValid := range map[string]bool{"only 15 bytes..\x80": true, "exactly 16 bytes": false, "": false} {
+	for padded, isValid := range map[string]bool{
+		"only 15 bytes..\x80": true, "exactly 16 bytes": false, "": false, "too short\x80\x00": false,
+	} {
 		first.Attached = must(chacha20poly1305.New(key)).Seal(nil, runNonce(first.Run), []byte(padded), nil)
 		leaf := hashLeaf(first, nil)
 		root := hashPair(leaf[:], first.Run.Path)

@@ -2,7 +2,6 @@
 package olm
 
 import (
-	"bytes"
 	"encoding/base64"
 	"errors"
 
@@ -91,8 +90,11 @@ func (o *Outbound) Index() uint32 { return uint32(o.session.MessageIndex()) }
 
 // Encrypt encrypts the next message.
 func (o *Outbound) Encrypt(plaintext []byte) ([]byte, error) {
-	// The ratchet returns the binary form, which the session would encode.
-	return o.session.Ratchet.Encrypt(plaintext, o.session.SigningKey)
+	sealed, err := o.session.Encrypt(plaintext)
+	if err != nil {
+		return nil, err
+	}
+	return text.AppendDecode(nil, sealed)
 }
 
 // Inbound is a Megolm session that decrypts.
@@ -114,30 +116,11 @@ func (i *Inbound) FirstIndex() uint32 { return i.session.FirstKnownIndex() }
 // Decrypt verifies and decrypts a message, and returns its index.
 func (i *Inbound) Decrypt(ciphertext []byte) (_ []byte, _ uint32, err error) {
 	defer contain(&err)
-	// goolm may decrypt in place.
-	ciphertext = bytes.Clone(ciphertext)
+	// goolm lets the index wrap around, which vodozemac does not.
 	var parsed message.GroupMessage
-	switch err := parsed.Decode(ciphertext); {
-	case err != nil:
-		return nil, 0, err
-	case !parsed.HasMessageIndex || parsed.Ciphertext == nil:
-		return nil, 0, olm.ErrBadMessageFormat
-	case parsed.MessageIndex < i.FirstIndex():
+	if parsed.Decode(ciphertext) == nil && parsed.HasMessageIndex && parsed.MessageIndex < i.FirstIndex() {
 		return nil, 0, ErrEarlier
-	case !parsed.VerifySignatureInline(i.session.SigningKey, ciphertext):
-		return nil, 0, olm.ErrBadSignature
 	}
-
-	// The session's own method takes only base64, and lets the index wrap around, which vodozemac does not.
-	ratchet := &i.session.Ratchet
-	if parsed.MessageIndex < ratchet.Counter {
-		ratchet = new(i.session.InitialRatchet)
-	}
-	ratchet.AdvanceTo(parsed.MessageIndex)
-	plaintext, err := ratchet.Decrypt(ciphertext, &parsed)
-	return plaintext, parsed.MessageIndex, err
+	plaintext, index, err := i.session.Decrypt(text.AppendEncode(nil, ciphertext))
+	return plaintext, uint32(index), err
 }
-
-// Mark tells apart the messages of a session that Decrypt has accepted. It is taken from the second half of the
-// signature, which depends on a hash of the whole message, so the message need not be hashed again.
-func Mark(ciphertext []byte) [16]byte { return [16]byte(ciphertext[len(ciphertext)-32:]) }
