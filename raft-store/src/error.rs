@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use unibus_proto::id::{GroupId, NodeId};
 
 use crate::identity::IdentityError;
-use crate::obstacle::CONFLICT;
+use crate::obstacle::{CONFLICT, OLDER_COPY};
 use crate::wal::WalError;
 
 /// The remedy that error messages give for a damaged file which this node cannot rebuild alone.
@@ -67,7 +67,7 @@ pub enum StoreError {
 pub enum Barred {
     /// This node's write-ahead log is shorter than a peer remembers, so the data directory is an old copy.
     #[error(
-        "older copy: this node's log has {found} frames, but node {by} knows that it once had {known}; {OLD_COPY_HELP}"
+        "{OLDER_COPY}this node's log has {found} frames, but node {by} knows that it once had {known}; {OLD_COPY_HELP}"
     )]
     OlderCopy {
         /// The peer that remembers a longer write-ahead log.
@@ -79,7 +79,7 @@ pub enum Barred {
     },
     /// This node has acknowledged entries to a leader, but its log no longer contains them.
     #[error(
-        "older copy: this node's log of group {group} ends at entry {found}, but it had confirmed entry {known} to \
+        "{OLDER_COPY}this node's log of group {group} ends at entry {found}, but it had confirmed entry {known} to \
          node {by}; {OLD_COPY_HELP}"
     )]
     Forgotten {

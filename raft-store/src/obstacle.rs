@@ -17,6 +17,8 @@ pub const REMOVED: &str = "removed: ";
 pub const UNKNOWN_PURPOSE: &str = "purpose: ";
 /// Stable prefix of the error text of a node whose committed entries contradict those of its peers.
 pub const CONFLICT: &str = "conflict: ";
+/// Stable prefix of the error text of a node that was started from an older copy of its data directory.
+pub const OLDER_COPY: &str = "older copy: ";
 /// The phrase in a network error which means that a peer's host name could not be resolved.
 pub const LOOK_UP_FAILED: &str = "its name cannot be looked up";
 
@@ -39,6 +41,8 @@ pub enum Refusal {
     UnknownPurpose,
     /// The peer has committed entries that conflict with those of other nodes, and therefore stays out of the cluster.
     Conflict,
+    /// The peer runs on an older copy of its data directory, and therefore stays out of the cluster.
+    OlderCopy,
     /// Any other reason. Nodes do not handle it specially.
     Other,
 }
@@ -51,6 +55,7 @@ impl Refusal {
             None if why.starts_with(SETTINGS) => Self::Settings,
             None if why.starts_with(UNKNOWN_PURPOSE) => Self::UnknownPurpose,
             None if why.starts_with(CONFLICT) => Self::Conflict,
+            None if why.starts_with(OLDER_COPY) => Self::OlderCopy,
             None => Self::Other,
         }
     }
@@ -151,6 +156,7 @@ mod tests {
             ("removed: node 3 was removed", Refusal::Removed("node 3 was removed".into())),
             ("purpose: the stream does not state its purpose", Refusal::UnknownPurpose),
             ("conflict: node 2 has committed other entries", Refusal::Conflict),
+            ("older copy: this node's log has 7 frames", Refusal::OlderCopy),
             ("unknown: no answer; removed: settings: ", Refusal::Other),
         ];
         for (why, refusal) in cases {

@@ -4,6 +4,7 @@ pub mod exchange;
 pub mod link;
 
 use unibus_proto::v1::NodeStatus;
+use unibus_raft_store::obstacle::Refusal;
 
 /// If a peer has been silent for this long while another node still hears it, the link counts as broken and the peer as
 /// running. Before that, the other node may not have noticed the peer's death.
@@ -26,8 +27,9 @@ pub(crate) fn describe_broken_link(one: (&str, &str), other: (&str, &str)) -> St
 /// Describes why no leader can be elected, if so many of `nodes` run on older copies of their directories that the rest
 /// of the `voters` are no majority. Such nodes still answer, but do not vote.
 pub(crate) fn describe_older_copies(nodes: &[NodeStatus], voters: usize) -> Option<String> {
-    let is_older =
-        |node: &&NodeStatus| node.reachable && node.not_ready.iter().any(|why| why.starts_with("older copy"));
+    let is_older = |node: &&NodeStatus| {
+        node.reachable && node.not_ready.iter().any(|why| Refusal::decode(why) == Refusal::OlderCopy)
+    };
     let names: Vec<&str> = nodes.iter().filter(is_older).map(|node| node.name.as_str()).collect();
     (!names.is_empty() && 2 * names.len() >= voters).then(|| {
         format!(
