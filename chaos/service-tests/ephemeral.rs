@@ -493,7 +493,8 @@ fn a_direct_question_is_rejected_on_every_node_once_its_replier_is_gone() {
         let alice = cluster.user("alice", 1).await;
         let room = alice.create_with("rpc.upper", EPHEMERAL).await;
         let there = alice.at(cluster.service(3)).await;
-        let (leaving, staying) = (ProducerId([1; 8]), ProducerId([2; 8]));
+        let leaving = ProducerId([1; 8]);
+        let staying = ProducerId([2; 8]);
         let mut repliers = Vec::new();
         for producer in [staying, leaving] {
             let request = SubscribeRequest {

@@ -146,7 +146,8 @@ impl<E: Env> PublishStream<E> {
                     match request {
                         Some(Ok(request)) => {
                             let sent = self.order.record_request(&request);
-                            let (caller, rights) = (self.caller.clone(), Arc::clone(&self.rights));
+                            let caller = self.caller.clone();
+                            let rights = Arc::clone(&self.rights);
                             let admitted = admit_publish_request(self.service.clone(), caller, rights, sent, request);
                             self.request_in_admission = Some(admitted.boxed());
                         }
@@ -193,7 +194,8 @@ impl<E: Env> Drop for PublishStream<E> {
             && request.first_number == PRODUCER_QUESTION
         {
             let sent = self.order.record_request(&request);
-            let (caller, rights) = (self.caller.clone(), Arc::clone(&self.rights));
+            let caller = self.caller.clone();
+            let rights = Arc::clone(&self.rights);
             drop(admit_publish_request(self.service.clone(), caller, rights, sent, request).now_or_never());
         }
     }

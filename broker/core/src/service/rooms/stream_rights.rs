@@ -1,7 +1,9 @@
 //! Keeps a stream's right to publish to ephemeral rooms for as long as it holds.
 //!
-//! That right follows from the rows of three groups alone, so a decision stands until this node applies another entry
-//! of one of them. Leases and the token's expiry depend on the time, and are checked for each request.
+//! A decision depends only on three Raft groups: meta, the room's shard and the user's shard. It is valid until this
+//! node applies another entry of one of them.
+//!
+//! Leases and the token's expiry depend on the time, and are checked for each request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
