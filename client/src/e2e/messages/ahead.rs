@@ -2,8 +2,8 @@
 //! can happen in any order.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::thread;
 
 use bytes::Bytes;
@@ -20,6 +20,9 @@ use crate::transport::platform::Platform;
 const MESSAGES_PER_THREAD_MIN: usize = 16;
 /// The maximum number of threads. More would decrypt faster than a network delivers.
 const DECRYPTION_THREADS_MAX: usize = 8;
+
+/// The number of cores that this process may use. It is kept, because finding it reads several files.
+static CORES: LazyLock<usize> = LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from));
 
 /// A batch of messages that other threads are decrypting.
 #[derive(Default)]
@@ -68,9 +71,13 @@ impl<P: Platform> Sealer<P> {
         let mut state = self.state.lock().await;
         let mut numbers = BTreeMap::new();
         let mut sessions = Vec::new();
-        let mut sealed = Vec::new();
+        let mut sealed: Vec<(usize, Bytes)> = Vec::new();
         for message in messages {
             let Ok(body) = SealedBody::decode(message.body.clone()) else { continue };
+            // The messages of a run share their ciphertext.
+            if sealed.last().is_some_and(|(_, previous)| *previous == body.ciphertext) {
+                continue;
+            }
             let name = session_cache_key(message, &body);
             if state.inbound_sessions.contains_key(&name) || self.load_carried_ticket(&mut state, message, &body) {
                 let number = *numbers.entry(name).or_insert_with_key(|name| {
@@ -80,15 +87,10 @@ impl<P: Platform> Sealer<P> {
                 sealed.push((number, body.ciphertext));
             }
         }
-        // The messages of a run share their ciphertext.
-        sealed.dedup();
         if sealed.len() < 2 * MESSAGES_PER_THREAD_MIN {
             return ParallelDecryption::default();
         }
-        let cores = thread::available_parallelism()
-            .map_or(1, usize::from)
-            .min(DECRYPTION_THREADS_MAX)
-            .min(sealed.len() / MESSAGES_PER_THREAD_MIN);
+        let cores = (*CORES).min(DECRYPTION_THREADS_MAX).min(sealed.len() / MESSAGES_PER_THREAD_MIN);
         if cores < 2 {
             return ParallelDecryption::default();
         }

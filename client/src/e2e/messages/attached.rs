@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use unibus_proto::signed::sha256;
 use unibus_proto::v1::SealedContent;
 
+use super::hash::hash_parts;
 use crate::transport::platform::{Platform, random};
 
 /// The size in bytes from which a body is encrypted with a separate key, and attached to the Megolm ciphertext. A
@@ -52,7 +52,7 @@ pub(in crate::e2e) fn open_body(content: &SealedContent, attached: &[u8]) -> Opt
         return attached.is_empty().then(|| content.body.clone());
     }
     let key: [u8; 32] = content.attached_key[..].try_into().ok()?;
-    if sha256(attached)[..] != content.attached_hash[..] {
+    if hash_parts(&[attached])[..] != content.attached_hash[..] {
         return None;
     }
     let mut body = attached.to_vec();
@@ -72,6 +72,7 @@ fn attached_body_cipher(key: [u8; 32]) -> (LessSafeKey, Nonce) {
 mod tests {
     use chacha20poly1305::ChaCha20Poly1305;
     use chacha20poly1305::aead::{Aead, KeyInit};
+    use unibus_proto::signed::sha256;
 
     use super::*;
     use crate::TokioPlatform;

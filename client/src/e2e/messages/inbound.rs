@@ -17,8 +17,10 @@ use vodozemac::megolm::{
     MegolmMessage, SessionConfig, SessionKey as MegolmKey,
 };
 
+use super::attached;
+use super::hash::hash_parts;
+use super::run::{self, PairCache};
 use super::seen::{SeenMessages, SessionPlace, ShortHash, Sighting};
-use super::{attached, run};
 use crate::e2e::Refusal;
 use crate::e2e::trust::roster::Roster;
 
@@ -59,6 +61,8 @@ pub(in crate::e2e) struct InboundSession {
     /// The head of the run that was read last, with its ciphertext. The run's other messages carry the same bytes.
     #[serde(skip)]
     last_head: Option<Box<(Vec<u8>, Decrypted)>>,
+    #[serde(skip)]
+    pairs: PairCache,
 }
 
 /// A Megolm message whose signature was verified.
@@ -154,6 +158,7 @@ impl InboundSession {
             seen_from: 0,
             ahead: BTreeMap::new(),
             last_head: None,
+            pairs: PairCache::default(),
         };
         is_its_own.then(|| (cert.session_id.to_vec(), opening))
     }
@@ -236,6 +241,7 @@ impl InboundSession {
             seen_from: 0,
             ahead: BTreeMap::new(),
             last_head: None,
+            pairs: PairCache::default(),
         };
         Some((session_id, opening))
     }
@@ -309,7 +315,10 @@ impl InboundSession {
             && content.user == shown.user
             && content.device_id == shown.device
             && content.epoch == sealed.epoch;
-        let body = is_bound.then(|| open_body(&content, sealed, shown.headers)).flatten().ok_or(Refusal::Misbound)?;
+        if !is_bound {
+            return Err(Refusal::Misbound);
+        }
+        let body = open_body(&content, sealed, shown.headers, &mut self.pairs).ok_or(Refusal::Misbound)?;
         if self.reveals_fork(&content, shown) {
             return Err(Refusal::Forked);
         }
@@ -363,14 +372,14 @@ impl InboundSession {
 }
 
 /// Returns the plaintext body of a message, or `None` unless the signed `content` covers its body and its headers.
-fn open_body(content: &SealedContent, sealed: &SealedBody, headers: &[Header]) -> Option<Bytes> {
+fn open_body(content: &SealedContent, sealed: &SealedBody, headers: &[Header], pairs: &mut PairCache) -> Option<Bytes> {
     let Some(run) = &content.run else {
-        let is_single = sealed.run.is_none() && content.headers_hash == headers_hash(headers);
+        let is_single = sealed.run.is_none() && content.headers_hash[..] == headers_hash(headers)[..];
         return is_single.then(|| attached::open_body(content, &sealed.attached))?;
     };
     // Or else a client that does not know runs could open the same message to another body.
     let single_fields = [&content.headers_hash, &content.body, &content.attached_key, &content.attached_hash];
-    single_fields.iter().all(|field| field.is_empty()).then(|| run::open_run_message(run, sealed, headers))?
+    single_fields.iter().all(|field| field.is_empty()).then(|| run::open_with_cache(run, sealed, headers, pairs))?
 }
 
 /// Decodes the id of a Megolm session, which is its public key, from vodozemac's base64 text.
@@ -379,16 +388,16 @@ pub(in crate::e2e) fn decode_session_id(text: &str) -> Option<[u8; 32]> {
 }
 
 fn short_hash(ciphertext: &[u8]) -> ShortHash {
-    sha256(ciphertext)[..16].try_into().expect("half of it")
+    hash_parts(&[ciphertext])[..16].try_into().expect("half of it")
 }
 
-pub(in crate::e2e) fn headers_hash(headers: &[Header]) -> Bytes {
+pub(in crate::e2e) fn headers_hash(headers: &[Header]) -> [u8; 32] {
     let lengths = headers.iter().map(Message::encoded_len);
     let mut encoded: Vec<u8> = Vec::with_capacity(lengths.map(|it| prost::length_delimiter_len(it) + it).sum());
     for header in headers {
         header.encode_length_delimited(&mut encoded).expect("a vector grows");
     }
-    Bytes::copy_from_slice(&sha256(&encoded))
+    hash_parts(&[&encoded[..]])
 }
 
 /// Formats bytes as lower-case hexadecimal digits.

@@ -2,6 +2,7 @@
 
 pub(super) mod ahead;
 pub(super) mod attached;
+mod hash;
 pub(super) mod inbound;
 pub(super) mod outbound;
 pub(super) mod reading;

@@ -8,11 +8,11 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, RoomId};
-use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceName, Header, Run, SealedBody, SealedContent, SessionCert, SessionKey, Signed};
 use vodozemac::megolm::{GroupSession, GroupSessionPickle, SessionConfig};
 
 use super::attached::SplitBody;
+use super::hash::hash_parts;
 use super::inbound::{ALGORITHM, Hex, decode_session_id, headers_hash};
 use super::seen::SessionPlace;
 use crate::Error;
@@ -216,9 +216,13 @@ impl OutboundSession {
     ) -> SealedBody {
         let SplitBody { inside, attached, key } = body.into();
         let content = SealedContent {
-            headers_hash: headers_hash(headers),
+            headers_hash: Bytes::copy_from_slice(&headers_hash(headers)),
             body: inside,
-            attached_hash: if attached.is_empty() { Bytes::new() } else { sha256(&attached).to_vec().into() },
+            attached_hash: if attached.is_empty() {
+                Bytes::new()
+            } else {
+                hash_parts(&[&attached[..]]).to_vec().into()
+            },
             attached_key: key,
             ..self.content_without_body(author, room, now_ms)
         };

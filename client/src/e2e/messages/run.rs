@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::digest::{Context, SHA256};
 use unibus_proto::v1::{Header, Run, RunPlace, SealedBody};
 
+use super::hash::{Hash, hash_parts};
 use super::inbound::headers_hash;
 use crate::Message;
 
@@ -19,7 +19,6 @@ const PADDING_MARK: u8 = 0x80;
 const LEAF_PREFIX: u8 = 0;
 const INNER_PREFIX: u8 = 1;
 
-type Hash = [u8; 32];
 /// Random bytes in a message's leaf. They are erased with the message, so its siblings cannot confirm a guess of it.
 type Salt = [u8; 16];
 
@@ -58,10 +57,20 @@ pub fn seal_run_messages(key: [u8; 32], messages: &[(&Message, [u8; 16])]) -> (R
 
 /// Returns the body of a message of `run`, or `None` unless the run's root covers exactly this message at its position.
 pub fn open_run_message(run: &Run, sealed: &SealedBody, headers: &[Header]) -> Option<Bytes> {
+    open_with_cache(run, sealed, headers, &mut PairCache::default())
+}
+
+/// Like [`open_run_message`], and faster if `pairs` was last used for a neighbour of the message.
+pub(in crate::e2e) fn open_with_cache(
+    run: &Run,
+    sealed: &SealedBody,
+    headers: &[Header],
+    pairs: &mut PairCache,
+) -> Option<Bytes> {
     let RunPlace { position, salt, path } = sealed.run.as_ref()?;
     let has_place = (RUN_MESSAGES_MIN..=RUN_MESSAGES_MAX).contains(&(run.count as usize)) && *position < run.count;
     let leaf = leaf_hash(*position, salt[..].try_into().ok()?, headers, &sealed.attached);
-    if !has_place || root_above(leaf, *position, run.count, path)?[..] != run.root[..] {
+    if !has_place || root_above(leaf, *position, run.count, path, pairs)?[..] != run.root[..] {
         return None;
     }
 
@@ -100,15 +109,38 @@ impl Tree {
     }
 }
 
+/// The pair that was hashed last at each step of a path, with its hash. Neighbours share most of their pairs, so a run
+/// that is read in order needs one hash per message instead of five.
+///
+/// An entry is used only for the same 64 bytes, so no earlier message, true or false, can change a result.
+#[derive(Default)]
+pub(in crate::e2e) struct PairCache(Vec<([Hash; 2], Hash)>);
+
+impl PairCache {
+    fn hash(&mut self, step: usize, pair: [Hash; 2]) -> Hash {
+        if let Some((_, parent)) = self.0.get(step).filter(|(known, _)| *known == pair) {
+            return *parent;
+        }
+        let parent = inner_hash(&pair[0], &pair[1]);
+        match self.0.get_mut(step) {
+            Some(entry) => *entry = (pair, parent),
+            None => self.0.push((pair, parent)),
+        }
+        parent
+    }
+}
+
 /// Follows `path` from the leaf at `position` to the root of a tree with `count` leaves. Returns `None` if the path is
 /// too short or too long for that.
-fn root_above(leaf: Hash, mut position: u32, mut count: u32, mut path: &[u8]) -> Option<Hash> {
+fn root_above(leaf: Hash, mut position: u32, mut count: u32, mut path: &[u8], pairs: &mut PairCache) -> Option<Hash> {
     let mut hash = leaf;
+    let mut step = 0;
     while count > 1 {
         if (position ^ 1) < count {
-            let (partner, rest) = path.split_first_chunk()?;
-            hash = if position.is_multiple_of(2) { inner_hash(&hash, partner) } else { inner_hash(partner, &hash) };
+            let (partner, rest) = path.split_first_chunk::<32>()?;
+            hash = pairs.hash(step, if position.is_multiple_of(2) { [hash, *partner] } else { [*partner, hash] });
             path = rest;
+            step += 1;
         }
         position /= 2;
         count = count.div_ceil(2);
@@ -122,12 +154,6 @@ fn leaf_hash(position: u32, salt: &Salt, headers: &[Header], ciphertext: &[u8]) 
 
 fn inner_hash(left: &Hash, right: &Hash) -> Hash {
     hash_parts(&[&[INNER_PREFIX], left, right])
-}
-
-fn hash_parts(parts: &[&[u8]]) -> Hash {
-    let mut hash = Context::new(&SHA256);
-    parts.iter().for_each(|part| hash.update(part));
-    hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 fn run_cipher(key: &[u8]) -> Option<LessSafeKey> {

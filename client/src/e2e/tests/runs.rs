@@ -7,7 +7,7 @@ use unibus_proto::v1::{Header, Run, RunPlace, SealedBody, SealedContent};
 
 use super::{Message, NOW, ROOM, Scene};
 use crate::e2e::messages::inbound::headers_hash;
-use crate::e2e::messages::run::{RUN_MESSAGES_MAX, open_run_message, seal_run_messages};
+use crate::e2e::messages::run::{PairCache, RUN_MESSAGES_MAX, open_run_message, open_with_cache, seal_run_messages};
 use crate::e2e::{Refusal, SessionPlace};
 
 const KEY: [u8; 32] = [9; 32];
@@ -96,6 +96,26 @@ fn each_message_of_a_run_of_any_length_opens_at_its_own_position_only() {
                 sealed.run.as_mut().unwrap().position = position as u32;
                 let expected = (position == own).then(|| Bytes::from(texts[own].clone()));
                 assert_eq!(open_run_message(&run, &sealed, &headers()), expected, "{own} of {count} at {position}");
+            }
+        }
+    }
+}
+
+#[test]
+fn p7_cached_hashes_neither_excuse_a_wrong_path_nor_block_a_right_one() {
+    let mut pairs = PairCache::default();
+    for count in [2, 5, 13, RUN_MESSAGES_MAX] {
+        let (run, bodies) = seal_bodies(&["text"; RUN_MESSAGES_MAX][..count], 0);
+        let mut open = |sealed: &SealedBody| open_with_cache(&run, sealed, &headers(), &mut pairs);
+        for sealed in &bodies {
+            let place = sealed.run.as_ref().unwrap();
+            assert_eq!(open(sealed), Some("text".into()));
+            for at in (0..place.path.len()).step_by(32) {
+                let mut path = place.path.to_vec();
+                path[at] ^= 1;
+                let lie = SealedBody { run: Some(RunPlace { path: path.into(), ..place.clone() }), ..sealed.clone() };
+                assert_eq!([open(&lie), open(&lie)], [None, None], "byte {at} at {} of {count}", place.position);
+                assert_eq!(open(sealed), Some("text".into()));
             }
         }
     }
@@ -201,7 +221,7 @@ fn p7_a_head_that_older_readers_would_take_for_a_message_is_refused() {
         run: Some(seal_bodies(&["one", "two"], 0).0),
         ..SealedContent::default()
     };
-    let two_faced = SealedContent { headers_hash: headers_hash(&headers()), ..content.clone() };
+    let two_faced = SealedContent { headers_hash: headers_hash(&headers()).to_vec().into(), ..content.clone() };
 
     message.sealed.ciphertext = scene.sealing.seal_anything(&two_faced.encode_to_vec());
     assert_eq!(scene.read(&message), Err(Refusal::Misbound));
