@@ -19,9 +19,9 @@ use crate::e2e::{
 use crate::transport::{retries, trace};
 use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
 
-/// Maximum number of messages that are encrypted in a row before the task passes arrived acknowledgements to the
-/// callers.
-const SEAL_BATCH_SIZE: usize = 64;
+/// Number of messages that are encrypted in a row before the task passes arrived acknowledgements to the callers and
+/// takes new messages from its queue. With more than one run, the last run would stay short although messages wait.
+const SEAL_BATCH_SIZE: usize = RUN_MESSAGES_MAX;
 /// A run ends once its bodies have this many bytes. Its first message waits while the others are encrypted, and the
 /// signature is a negligible part of that much work.
 const RUN_BYTES_TARGET: usize = 256 << 10;
