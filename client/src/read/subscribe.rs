@@ -373,7 +373,9 @@ impl<P: Platform> Messages<P> {
     /// ```
     #[doc(hidden)]
     pub fn has_more(&mut self) -> bool {
-        self.buffer_arrived_items();
+        if self.opened.is_empty() {
+            self.buffer_arrived_items();
+        }
         !(self.opened.is_empty() && self.received.is_empty())
     }
 
