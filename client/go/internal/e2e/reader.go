@@ -110,8 +110,9 @@ type session struct {
 	terms       *v1.KeyringTerms
 	fingerprint hash
 	// head is the latest head of a run, or nil.
-	head *decrypted
-	seen seenMessages
+	head  *decrypted
+	pairs pairCache
+	seen  seenMessages
 	// seen is complete from the sequence seenFrom on. An earlier copy of the session may have been dropped.
 	seenFrom uint64
 	// certifiedAs is the name in the certificate of a guest's key, as of lookedUpAt.
@@ -406,7 +407,7 @@ func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedB
 		return nil, refusal
 	}
 	content := opened.content
-	body, isBound := bodyOf(content, sealed, e.Message.Headers)
+	body, isBound := bodyOf(content, sealed, e.Message.Headers, &s.pairs)
 	isBound = isBound && string(content.RoomId) == e.Room && content.User == e.Message.User &&
 		bytes.Equal(content.DeviceId, e.Message.DeviceId) && content.Epoch == sealed.Epoch
 
@@ -433,13 +434,15 @@ func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedB
 }
 
 // bodyOf returns the body of a message, if the signed content vouches for that body and for the headers.
-func bodyOf(content *v1.SealedContent, sealed *v1.SealedBody, headers []*v1.Header) (body []byte, isBound bool) {
+func bodyOf(
+	content *v1.SealedContent, sealed *v1.SealedBody, headers []*v1.Header, pairs *pairCache,
+) (body []byte, isBound bool) {
 	if content.Run != nil || sealed.Run != nil {
 		ownBytes := len(content.HeadersHash) + len(content.Body) + len(content.AttachedKey) + len(content.AttachedHash)
 		if content.Run == nil || sealed.Run == nil || ownBytes > 0 {
 			return nil, false
 		}
-		return openRunMessage(content.Run, sealed, headers)
+		return openRunMessage(content.Run, sealed, headers, pairs)
 	}
 
 	if signed.HashOf(content.HeadersHash) != hashHeaders(headers) {

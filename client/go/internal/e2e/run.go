@@ -16,7 +16,9 @@ import (
 const (
 	runMessagesMin = 2
 	runMessagesMax = 32
-	saltBytes      = 16
+	// The path in a run of runMessagesMax messages has this many hashes.
+	pathStepsMax = 5
+	saltBytes    = 16
 	// The padding hides the length of a body as the block cipher of Megolm does.
 	paddingBlock = 16
 	paddingMark  = 0x80
@@ -33,6 +35,7 @@ func sealRun(key, salts []byte, drafts []Draft) (*v1.Run, []*v1.SealedBody) {
 	level := make([]hash, len(drafts))
 	for i, draft := range drafts {
 		place := &v1.RunPlace{Position: uint32(i), Salt: salts[i*saltBytes:][:saltBytes]}
+		place.Path = make([]byte, 0, pathStepsMax*sha256.Size)
 		size := paddedLength(draft.Body)
 		padded := make([]byte, size, size+cipher.Overhead())
 		copy(padded, draft.Body)
@@ -60,9 +63,11 @@ func sealRun(key, salts []byte, drafts []Draft) (*v1.Run, []*v1.SealedBody) {
 }
 
 // openRunMessage decrypts a message of a run. Every member has the run's key, so only the path proves the sender.
-func openRunMessage(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header) (body []byte, isBound bool) {
+func openRunMessage(
+	run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header, pairs *pairCache,
+) (body []byte, isBound bool) {
 	cipher, err := chacha20poly1305.New(run.Key)
-	if err != nil || !leadsToRoot(run, sealed, headers) {
+	if err != nil || !leadsToRoot(run, sealed, headers, pairs) {
 		return nil, false
 	}
 	padded, err := cipher.Open(nil, runNonce(sealed.Run), sealed.Attached, nil)
@@ -78,7 +83,25 @@ func openRunMessage(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header) (b
 
 func paddedLength(body []byte) int { return (len(body)/paddingBlock + 1) * paddingBlock }
 
-func leadsToRoot(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header) bool {
+// pairCache holds the pair that was hashed last at each step of a path. Neighbours share most of their pairs, so a run
+// that is read in order needs one hash per message instead of five. An entry is used only for the same 64 bytes, so no
+// earlier message, true or false, can change a result.
+type pairCache []hashedPair
+
+type hashedPair struct{ left, right, sum hash }
+
+func (c *pairCache) sum(step int, left, right hash) hash {
+	if step == len(*c) {
+		*c = append(*c, hashedPair{left, right, hashPair(left[:], right[:])})
+	}
+	known := &(*c)[step]
+	if known.left != left || known.right != right {
+		*known = hashedPair{left, right, hashPair(left[:], right[:])}
+	}
+	return known.sum
+}
+
+func leadsToRoot(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header, pairs *pairCache) bool {
 	place := sealed.Run
 	if run.Count < runMessagesMin || run.Count > runMessagesMax || place.Position >= run.Count ||
 		len(place.Salt) != saltBytes {
@@ -87,6 +110,7 @@ func leadsToRoot(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header) bool 
 
 	sum := hashLeaf(sealed, headers)
 	path := place.Path
+	step := 0
 	for at, width := place.Position, run.Count; width > 1; at, width = at/2, (width+1)/2 {
 		if at^1 >= width {
 			continue
@@ -94,12 +118,13 @@ func leadsToRoot(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header) bool 
 		if len(path) < sha256.Size {
 			return false
 		}
-		if partner := path[:sha256.Size]; at%2 == 0 {
-			sum = hashPair(sum[:], partner)
+		if partner := hash(path[:sha256.Size]); at%2 == 0 {
+			sum = pairs.sum(step, sum, partner)
 		} else {
-			sum = hashPair(partner, sum[:])
+			sum = pairs.sum(step, partner, sum)
 		}
 		path = path[sha256.Size:]
+		step++
 	}
 	return len(path) == 0 && bytes.Equal(sum[:], run.Root)
 }

@@ -43,7 +43,8 @@ func TestRunsMatchTheSharedVectors(t *testing.T) {
 			}
 			place := &v1.RunPlace{Position: uint32(i), Salt: binary(m.Salt), Path: binary(m.Path)}
 			sealed := &v1.SealedBody{Attached: binary(m.Ciphertext), Run: place}
-			if body, isBound := openRunMessage(run, sealed, draft.Headers); !isBound || string(body) != m.Body {
+			body, isBound := openRunMessage(run, sealed, draft.Headers, &pairCache{})
+			if !isBound || string(body) != m.Body {
 				t.Errorf("message %d of %d: found %q and %v, expected %q", i, run.Count, body, isBound, m.Body)
 			}
 			drafts = append(drafts, draft)
@@ -224,11 +225,34 @@ func TestNeitherANodeNorAMemberChangesAMessageOfARun(t *testing.T) {
 	w.reads(member, run[1], "1")
 }
 
+func TestCachedHashesNeitherExcuseAWrongPathNorBlockARightOne(t *testing.T) {
+	var pairs pairCache
+	for _, count := range []int{2, 5, 13, runMessagesMax} {
+		run, bodies := sealRun(signed.Random(chacha20poly1305.KeySize), signed.Random(count*saltBytes), numbered(count))
+		for i, sealed := range bodies {
+			opens := func() bool {
+				body, isBound := openRunMessage(run, sealed, nil, &pairs)
+				return isBound && string(body) == strconv.Itoa(i)
+			}
+			for at := 0; at < len(sealed.Run.Path); at += len(hash{}) {
+				found := []bool{opens()}
+				sealed.Run.Path[at] ^= 1
+				found = append(found, opens(), opens())
+				sealed.Run.Path[at] ^= 1
+				found = append(found, opens())
+				if expected := []bool{true, false, false, true}; !slices.Equal(found, expected) {
+					t.Errorf("byte %d at %d of %d: found %v, expected %v", at, i, count, found, expected)
+				}
+			}
+		}
+	}
+}
+
 func TestASenderCannotBreakTheFormOfARun(t *testing.T) {
 	key := signed.Random(chacha20poly1305.KeySize)
 	for _, count := range []int{1, runMessagesMax + 1} {
 		run, bodies := sealRun(key, signed.Random(count*saltBytes), numbered(count))
-		if _, isBound := openRunMessage(run, bodies[0], nil); isBound {
+		if _, isBound := openRunMessage(run, bodies[0], nil, &pairCache{}); isBound {
 			t.Errorf("a run of %d messages was opened", count)
 		}
 	}
@@ -236,7 +260,7 @@ func TestASenderCannotBreakTheFormOfARun(t *testing.T) {
 	run, bodies := sealRun(key, signed.Random(2*saltBytes), numbered(2))
 	for _, head := range []*v1.SealedContent{{HeadersHash: key}, {Body: key}, {AttachedKey: key}, {AttachedHash: key}} {
 		head.Run = run
-		if _, isBound := bodyOf(head, bodies[0], nil); isBound {
+		if _, isBound := bodyOf(head, bodies[0], nil, &pairCache{}); isBound {
 			t.Errorf("the head %v was accepted", head)
 		}
 	}
@@ -249,7 +273,7 @@ func TestASenderCannotBreakTheFormOfARun(t *testing.T) {
 		leaf := hashLeaf(first, nil)
 		root := hashPair(leaf[:], first.Run.Path)
 		run.Root = root[:]
-		if _, isBound := openRunMessage(run, first, nil); isBound != isValid {
+		if _, isBound := openRunMessage(run, first, nil, &pairCache{}); isBound != isValid {
 			t.Errorf("padded body %q: found %v, expected %v", padded, isBound, isValid)
 		}
 	}

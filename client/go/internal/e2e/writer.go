@@ -238,7 +238,13 @@ func (w *Writer) NoteStored(slot Slot, sequence uint64) {
 // zeroNonce suffices for an attached body, because each key encrypts only one.
 var zeroNonce [chacha20poly1305.NonceSize]byte
 
+// noHeadersHash spares most messages one hash.
+var noHeadersHash = signed.Sum(nil)
+
 func hashHeaders(headers []*v1.Header) hash {
+	if len(headers) == 0 {
+		return noHeadersHash
+	}
 	var encoded []byte
 	for _, header := range headers {
 		encoded = protowire.AppendBytes(encoded, signed.Encode(&v1.Header{Name: header.Name, Value: header.Value}))
