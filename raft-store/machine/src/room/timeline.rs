@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
+use prost::encoding::{self, WireType, encode_key, encode_varint};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::put_expires_ms;
 use unibus_proto::id::RoomId;
@@ -24,10 +24,18 @@ use crate::room::retention;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
+/// Protobuf field number of the sequence in a `Delivery`.
+const DELIVERY_SEQUENCE_FIELD: u32 = 1;
+/// Protobuf field number of the time in a `Delivery`.
+const DELIVERY_TIME_FIELD: u32 = 2;
 /// Protobuf field number of a message in a `Delivery`.
 const DELIVERY_MESSAGE_FIELD: u32 = 3;
 /// Protobuf field number of a part of a blob in a `Delivery`.
 const DELIVERY_PART_FIELD: u32 = 5;
+/// Protobuf field number of the producer's message number in a `StoredMessage`.
+const MESSAGE_NUMBER_FIELD: u32 = 4;
+/// Protobuf field number of the headers in a `StoredMessage`.
+const MESSAGE_HEADERS_FIELD: u32 = 5;
 /// Protobuf field number of the body, which is the last field of a `StoredMessage`.
 const MESSAGE_BODY_FIELD: u32 = 6;
 /// Size of an encoded delivery without its sender, headers and body, in bytes, rounded up.
@@ -40,6 +48,9 @@ pub(crate) struct Appender {
     bytes: u64,
     /// Buffer into which the next entry is encoded. All entries of this appender share its allocation.
     buffer: BytesMut,
+    /// Scratch space for the fields before a message's body. prost writes numbers byte by byte, which costs a function
+    /// call for each byte in a `BytesMut`, but not in a `Vec`.
+    head: Vec<u8>,
     /// Time to live of the messages in ms, 0 = no limit; `None` for roster events.
     ttl_ms: Option<u64>,
     /// The id of the upload of each entry that is a part of a file, by sequence.
@@ -62,11 +73,24 @@ fn entry_bytes_max(sender: &Sender, message: &OutgoingMessage) -> usize {
     message.encoded_len() + sender.0.len() + DELIVERY_OVERHEAD_BYTES
 }
 
+/// Encodes a `uint64` field, which protobuf leaves out if it is 0.
+fn put_number_field(field: u32, value: u64, out: &mut Vec<u8>) {
+    if value != 0 {
+        encoding::uint64::encode(field, &value, out);
+    }
+}
+
+/// Returns the number of bytes that [`put_number_field`] writes.
+fn number_field_len(field: u32, value: u64) -> usize {
+    if value == 0 { 0 } else { encoding::uint64::encoded_len(field, &value) }
+}
+
 impl Appender {
     /// Creates an appender with enough capacity for `messages`. `ttl_ms` is their time to live, or 0 for no limit.
     pub(crate) fn for_messages(sender: &Sender, messages: &[OutgoingMessage], ttl_ms: u64) -> Self {
         let buffer = BytesMut::with_capacity(messages.iter().map(|message| entry_bytes_max(sender, message)).sum());
-        Self { deliveries: Vec::with_capacity(messages.len()), buffer, ttl_ms: Some(ttl_ms), ..Self::default() }
+        let head = Vec::with_capacity(sender.0.len() + DELIVERY_OVERHEAD_BYTES);
+        Self { deliveries: Vec::with_capacity(messages.len()), buffer, head, ttl_ms: Some(ttl_ms), ..Self::default() }
     }
 
     /// Gives the entry the room's next sequence and encodes it.
@@ -86,25 +110,30 @@ impl Appender {
         number: u64,
         message: OutgoingMessage,
     ) -> Sequence {
-        let field = if message.part { DELIVERY_PART_FIELD } else { DELIVERY_MESSAGE_FIELD };
-        let mut rest =
-            StoredMessage { number, headers: message.headers, body: message.body, ..StoredMessage::default() };
-        let length = sender.0.len() + rest.encoded_len();
-        let head = Delivery { sequence: room.next_sequence, time_ms: at_ms, entry: None };
-        let field_bytes = key_len(field) + encoded_len_varint(length as u64);
-        self.buffer.reserve(head.encoded_len() + field_bytes + length);
-        head.encode_raw(&mut self.buffer);
-        encode_key(field, WireType::LengthDelimited, &mut self.buffer);
-        encode_varint(length as u64, &mut self.buffer);
-        self.buffer.extend_from_slice(&sender.0);
-        // prost would clone and drop the body, which takes two atomic operations.
-        let body = std::mem::take(&mut rest.body);
-        rest.encode_raw(&mut self.buffer);
+        let OutgoingMessage { headers, body, part, .. } = message;
+        let field = if part { DELIVERY_PART_FIELD } else { DELIVERY_MESSAGE_FIELD };
+        let body_bytes = if body.is_empty() { 0 } else { encoding::bytes::encoded_len(MESSAGE_BODY_FIELD, &body) };
+        let length = sender.0.len()
+            + number_field_len(MESSAGE_NUMBER_FIELD, number)
+            + encoding::message::encoded_len_repeated(MESSAGE_HEADERS_FIELD, &headers)
+            + body_bytes;
+
+        let head = &mut self.head;
+        head.clear();
+        put_number_field(DELIVERY_SEQUENCE_FIELD, room.next_sequence, head);
+        put_number_field(DELIVERY_TIME_FIELD, at_ms, head);
+        encode_key(field, WireType::LengthDelimited, head);
+        encode_varint(length as u64, head);
+        head.extend_from_slice(&sender.0);
+        put_number_field(MESSAGE_NUMBER_FIELD, number, head);
+        encoding::message::encode_repeated(MESSAGE_HEADERS_FIELD, &headers, head);
         if !body.is_empty() {
-            encode_key(MESSAGE_BODY_FIELD, WireType::LengthDelimited, &mut self.buffer);
-            encode_varint(body.len() as u64, &mut self.buffer);
-            self.buffer.extend_from_slice(&body);
+            encode_key(MESSAGE_BODY_FIELD, WireType::LengthDelimited, head);
+            encode_varint(body.len() as u64, head);
         }
+
+        self.buffer.extend_from_slice(&self.head);
+        self.buffer.extend_from_slice(&body);
         put_expires_ms(retention::expires_ms(at_ms, self.ttl_ms.unwrap_or_default()), &mut self.buffer);
         self.finish_entry(room, at_ms)
     }
@@ -224,18 +253,23 @@ mod tests {
 
     fn messages() -> impl Strategy<Value = Vec<OutgoingMessage>> {
         let header = ("[a-z]{0,4}", "[a-z]{0,200}").prop_map(|(name, value)| Header { name, value });
-        let message =
-            (prop::collection::vec(header, 0..3), prop::collection::vec(any::<u8>(), 0..300), any::<bool>()).prop_map(
-                |(headers, body, part)| OutgoingMessage { headers, body: body.into(), part, ..Default::default() },
-            );
+        let body = prop_oneof![Just(Vec::<u8>::new()), prop::collection::vec(any::<u8>(), 0..300)];
+        let message = (prop::collection::vec(header, 0..3), body, any::<bool>()).prop_map(|(headers, body, part)| {
+            OutgoingMessage { headers, body: body.into(), part, ..Default::default() }
+        });
         prop::collection::vec(message, 0..8)
+    }
+
+    /// Numbers of every encoded length, and often 0, which is not encoded at all.
+    fn numbers() -> impl Strategy<Value = u64> {
+        prop_oneof![Just(0), (0..u64::MAX - 8, 0..64_u32).prop_map(|(number, shift)| number >> shift)]
     }
 
     proptest! {
         #[test]
         fn a_message_is_encoded_as_prost_would(
             (user, device, producer) in ("[a-z]{0,9}", any::<[u8; 32]>(), any::<[u8; 8]>()),
-            (sequence, at_ms, first) in (0..u64::MAX / 2, any::<u64>(), 1..u64::MAX / 2),
+            (sequence, at_ms, first) in (numbers(), numbers(), numbers()),
             (messages, ttl_ms) in (messages(), prop_oneof![Just(0), any::<u64>()]),
         ) {
             let (device_id, producer_id) = (Bytes::copy_from_slice(&device), Bytes::copy_from_slice(&producer));
