@@ -381,6 +381,8 @@ impl<E: Env> Replica<E> {
 
     /// Replaces the state with a snapshot from another node.
     pub(crate) async fn install(&self, data: &SnapshotData) -> Result<(), StoreError> {
+        // A write of the old state's bytes must not reach the files that replace its segments.
+        let _paused = self.segments.pause_background_writes().await;
         self.checkpoints.wait_for_space(data.rows.iter().map(|(file, _)| file.sum.length).sum()).await?;
         let mut current = self.checkpoints.hold().await;
         let (installed, rows) = Box::pin(self.snapshots.install(data)).await?;

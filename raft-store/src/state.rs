@@ -71,7 +71,7 @@ impl<E: Env> RaftStateMachine<TypeConfig<E>> for StateMachine<E> {
                 self.replica.send_events(entry.log_id.index, events, false).await;
             }
             self.replica.wait_while_overlay_full().await;
-            self.replica.segments.flush().await?;
+            self.replica.segments.request_write().await?;
         }
         Ok(())
     }

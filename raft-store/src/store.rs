@@ -415,6 +415,7 @@ impl<E: Env> GroupOpener<E> {
         let (tended, synced) = (replica.clone(), synced.clone());
         let stop = self.stop.subscribe();
         spawn::<E>(async move { tended.run_checkpoints(synced, stop).await });
+        spawn::<E>(write_segments(replica.clone(), self.faults.clone(), self.stop.subscribe()));
         let rewriter = replica.clone();
         let rewrite_limiter = self.rewrite_limiter.clone();
         let repair = self.repair.clone();
@@ -493,6 +494,22 @@ async fn trigger_heartbeats<E: Env>(groups: Vec<Group<E>>, interval: Duration, m
         let triggered = futures::future::join_all(led.map(|group| async { group.0.raft.trigger().heartbeat().await }));
         // A group with a full inbox must not delay the next heartbeats of the others.
         timeout::<E, _>(interval / 10, triggered).await;
+    }
+}
+
+/// Writes a replica's segments in the background until the store stops. A failed write is a fatal error.
+async fn write_segments<E: Env>(replica: Arc<Replica<E>>, faults: Faults, mut stop: WatchReceiverOf<E, bool>) {
+    let written = tokio::select! {
+        biased;
+        _ = stop.changed() => return,
+        written = replica.segments.run_background_writes() => written,
+    };
+    if let Err(error) = written {
+        faults.report(format!(
+            "write segments in {}: {error}; check the disk (dmesg), then start the node, which writes them again from \
+             its log",
+            replica.segments.dir().display()
+        ));
     }
 }
 

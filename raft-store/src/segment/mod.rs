@@ -85,6 +85,8 @@ pub struct Segments<E: Env> {
     index: Mutex<IndexCache>,
     files: Mutex<OpenFiles<E>>,
     writer: Writer,
+    /// Number of writes that `apply` has asked for. A change wakes the task that writes in the background.
+    write_requests: Watched<E, u64>,
     /// Ids of the files in which a read or the scrubber has found damage.
     damaged: Watched<E, BTreeSet<u64>>,
     /// Number of rewrites (compactions of segment files) that the log has ordered since the node started. A change
@@ -142,6 +144,7 @@ impl<E: Env> Segments<E> {
             index: Mutex::new(IndexCache::new()),
             files: Mutex::new(OpenFiles { by_segment: BTreeMap::new(), epoch: 0 }),
             writer: Writer::default(),
+            write_requests: Watched::new(0),
             damaged: Watched::new(BTreeSet::new()),
             planned: Watched::new(0),
         })

@@ -373,3 +373,92 @@ async fn too_much_in_memory_holds_apply_up_until_there_is_space() {
     assert!(flushed >= freed, "it went on without space");
     assert_eq!(segments.read(ROOM, Sequence(0), usize::MAX, 100).await.expect("read"), expected(10, 1 << 20));
 }
+
+/// Segments with a cache of 1 MiB, and one unwritten message that is large enough for a write.
+async fn with_one_large_message(env: &CrashEnv, dir: &Path) -> Segments<CrashEnv> {
+    let segments = Segments::load(env.clone(), dir.into(), OWNER, 1 << 20, &[], &BTreeSet::new()).await.expect("empty");
+    segments.append(0, ROOM, &[delivery(0, 300_000)]).expect("appends");
+    segments
+}
+
+/// Returns the length and hash of what the first segment file holds, or `None` if there is no such file.
+fn sum_on_disk(env: &CrashEnv, dir: &Path) -> Option<FileSum> {
+    env.disk().bytes(&segment_path(dir, 0)).map(|bytes| FileSum::of(&bytes))
+}
+
+/// Returns the length and hash of all that was appended to the only segment.
+fn sum_appended(segments: &Segments<CrashEnv>) -> FileSum {
+    let [entry] = segments.manifest()[..] else { panic!("one file") };
+    FileSum { length: entry.length, hash: entry.hash }
+}
+
+#[tokio::test]
+async fn a_requested_write_happens_in_the_background_and_readers_do_not_wait_for_it() {
+    let (env, dir) = (CrashEnv::new(1), Path::new("/segments"));
+    let segments = with_one_large_message(&env, dir).await;
+
+    segments.request_write().await.expect("requested");
+    assert_eq!(sum_on_disk(&env, dir), None);
+    assert_eq!(segments.read(ROOM, Sequence(0), usize::MAX, 10).await, Ok(expected(1, 300_000)));
+
+    let mut writing = Box::pin(segments.run_background_writes());
+    assert!(futures::poll!(writing.as_mut()).is_pending(), "it waits for the next request");
+    assert_eq!(sum_on_disk(&env, dir), Some(sum_appended(&segments)));
+    assert_eq!(segments.unwritten_bytes(), 0);
+}
+
+#[tokio::test]
+async fn a_sync_covers_a_write_that_is_only_requested() {
+    let (env, dir) = (CrashEnv::new(1), Path::new("/segments"));
+    let segments = with_one_large_message(&env, dir).await;
+    segments.request_write().await.expect("requested");
+
+    segments.sync().await.expect("syncs");
+    env.disk().crash();
+    assert_eq!(sum_on_disk(&env, dir), Some(sum_appended(&segments)));
+}
+
+#[tokio::test]
+async fn a_paused_write_does_not_reach_the_files_of_an_installed_snapshot() {
+    let (env, dir) = (CrashEnv::new(1), Path::new("/segments"));
+    let segments = with_one_large_message(&env, dir).await;
+    segments.request_write().await.expect("requested");
+    let mut writing = Box::pin(segments.run_background_writes());
+
+    let paused = segments.pause_background_writes().await;
+    assert!(futures::poll!(writing.as_mut()).is_pending());
+    assert_eq!(sum_on_disk(&env, dir), None);
+
+    segments.reload(&[], &BTreeSet::new()).await.expect("reloads");
+    drop(paused);
+    assert!(futures::poll!(writing.as_mut()).is_pending());
+    assert_eq!(sum_on_disk(&env, dir), None);
+}
+
+#[tokio::test]
+async fn a_background_write_to_a_full_disk_is_repeated_with_the_next_request() {
+    let (env, dir) = (CrashEnv::new(1), Path::new("/segments"));
+    let segments = with_one_large_message(&env, dir).await;
+    let mut writing = Box::pin(segments.run_background_writes());
+    env.disk().fill();
+    segments.request_write().await.expect("requested");
+    assert!(futures::poll!(writing.as_mut()).is_pending(), "a full disk is no failure");
+    assert_eq!(segments.unwritten_bytes(), sum_appended(&segments).length);
+
+    env.disk().set_capacity(None);
+    segments.request_write().await.expect("requested");
+    assert!(futures::poll!(writing.as_mut()).is_pending());
+    assert_eq!(sum_on_disk(&env, dir), Some(sum_appended(&segments)));
+}
+
+#[tokio::test]
+async fn a_failed_background_write_is_returned() {
+    let (env, dir) = (CrashEnv::new(1), Path::new("/segments"));
+    let segments = with_one_large_message(&env, dir).await;
+    env.disk().fail_once_after(0, io::ErrorKind::PermissionDenied);
+    segments.request_write().await.expect("requested");
+
+    let error = segments.run_background_writes().await.expect_err("the disk fails");
+    assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
+    assert_eq!(segments.read(ROOM, Sequence(0), usize::MAX, 10).await, Ok(expected(1, 300_000)));
+}

@@ -1,4 +1,7 @@
-//! Writes appended bytes to the segment files, and syncs them. `apply` waits only for writes, never for a sync.
+//! Writes appended bytes to the segment files, and syncs them.
+//!
+//! A background task writes, so that `apply` can go on. `apply` waits for a write only when that task has fallen
+//! behind, and never for a sync. Bytes stay in memory until they are written, so readers always find them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,7 +11,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{SegmentEntry, Segments, load};
-use crate::env::{Disk, DiskFile, Env, OpenMode, sleep, spawn};
+use crate::env::{Disk, DiskFile, Env, OpenMode, WatchReceiver, sleep, spawn};
 use crate::error::StoreError;
 use crate::faults::Faults;
 use crate::space::is_full;
@@ -19,6 +22,9 @@ const WRITEBACK_BYTES: u64 = 1 << 20;
 /// Minimum number of bytes that are buffered in memory before a write. A write for each message would cost more than
 /// all other work of storing it.
 const WRITE_BYTES_MIN: u64 = 256 << 10;
+/// Number of unwritten bytes from which `apply` waits for the write. It covers one large log entry that is being
+/// written, and another that is applied meanwhile.
+const WRITE_BEHIND_BYTES_MAX: u64 = 2 << 20;
 /// Maximum bytes per shard that are buffered in memory while the disk is full.
 const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 /// Delay before another attempt to write to a full disk.
@@ -29,6 +35,8 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(super) struct Writer {
     /// Held while files are written or replaced.
     write_lock: tokio::sync::Mutex<()>,
+    /// Held during a background write, and while background writes are paused. It is taken before `write_lock`.
+    background_lock: tokio::sync::Mutex<()>,
     state: Arc<Mutex<SyncState>>,
 }
 
@@ -105,13 +113,52 @@ impl<E: Env> Segments<E> {
         Ok(())
     }
 
+    /// Asks the background task to write the appended bytes, once enough are buffered.
+    ///
+    /// If too many bytes are unwritten, this call writes them itself, like [`flush`](Self::flush). That limit lies
+    /// within the cache of the newest messages, so writing in the background takes no additional memory.
+    pub(crate) async fn request_write(&self) -> io::Result<()> {
+        let unwritten = self.catalog().unwritten_bytes();
+        if unwritten >= WRITE_BEHIND_BYTES_MAX.min(self.tail_bytes_max) {
+            return self.flush().await;
+        }
+        if unwritten >= self.write_bytes_min() {
+            self.write_requests.update(|requests| *requests += 1);
+        }
+        Ok(())
+    }
+
+    /// Carries out the writes that [`request_write`](Self::request_write) asks for, until one fails. A full disk is no
+    /// failure: the next request tries again.
+    pub(crate) async fn run_background_writes(&self) -> io::Result<()> {
+        let mut requests = self.write_requests.subscribe();
+        let mut done = 0;
+        while let Ok(asked) = requests.wait_until(|asked| *asked > done).await {
+            done = asked;
+            let _turn = self.writer.background_lock.lock().await;
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the current background write, and holds back further ones until the returned guard is dropped.
+    pub(crate) async fn pause_background_writes(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.writer.background_lock.lock().await
+    }
+
+    /// Returns the number of unwritten bytes from which a write begins. Half of a small cache stays free for the bytes
+    /// that are appended during the write.
+    fn write_bytes_min(&self) -> u64 {
+        WRITE_BYTES_MIN.min(self.tail_bytes_max / 2)
+    }
+
     /// Writes appended bytes to their files once enough are buffered. Until then, reads get them from memory.
     ///
     /// While the disk is full, the bytes stay in memory, and above a limit this call waits for space. Nothing is lost,
     /// since the log has the data.
     pub async fn flush(&self) -> io::Result<()> {
         loop {
-            if self.catalog().unwritten_bytes() < WRITE_BYTES_MIN.min(self.tail_bytes_max) {
+            if self.catalog().unwritten_bytes() < self.write_bytes_min() {
                 return Ok(());
             }
             match self.write_all_buffered().await {

@@ -38,11 +38,13 @@ fn entry(index: u64, command: Command) -> Entry {
     Entry { log_id: log_id(1, NodeId(1), index), payload: Payload::Normal(Proposal(proposal.encode_to_vec().into())) }
 }
 
-/// Applied data that is not written yet stays bounded, however far the node is behind.
+/// Applied data that is not written yet stays within the cache of the newest messages, however far the node is behind,
+/// and even if the background task never gets to write.
 #[tokio::test]
 async fn a_long_batch_is_written_out_as_it_is_applied() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut machine = machine(dir.path(), ReplicaConfig::default()).await;
+    let config = ReplicaConfig { timeline_tail_bytes: 1 << 20, ..ReplicaConfig::default() };
+    let mut machine = machine(dir.path(), config).await;
     let (ada, body) = (Person::new("ada"), "x".repeat(64 << 10));
     let entries = (0..64).map(|number| match number {
         0 => entry(1, ada.create(ROOM)),
@@ -51,7 +53,7 @@ async fn a_long_batch_is_written_out_as_it_is_applied() {
     let replica = machine.replica.clone();
     let entries = futures::stream::iter(entries).map(|entry| {
         let waits = replica.segments.unwritten_bytes();
-        assert!(waits < (256 + 64 + 1) << 10, "{waits} bytes wait to be written at {}", entry.log_id);
+        assert!(waits < config.timeline_tail_bytes, "{waits} bytes wait to be written at {}", entry.log_id);
         Ok((entry, None))
     });
     machine.apply(entries).await.expect("applied");
