@@ -58,7 +58,8 @@ impl<R: Rows> Machine<R> {
     /// may have lost some. Call it only on the cluster's metadata group.
     pub fn older_clients_since_ms(&self, now_ms: u64) -> u64 {
         let began_ms = self.cluster().map_or(now_ms, |cluster| cluster.older_clients_since_ms);
-        began_ms.max(self.group_row().recovered_ms).max(now_ms.saturating_sub(RECORD_KEPT_MS))
+        let restored_ms = self.group_row().restores.last().map_or(0, |restore| restore.at_ms);
+        began_ms.max(restored_ms).max(now_ms.saturating_sub(RECORD_KEPT_MS))
     }
 }
 

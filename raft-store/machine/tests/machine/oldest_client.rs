@@ -4,7 +4,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::RUNS_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{FeatureLevel, OlderClientSeen, OldestClientSet, PolicySet};
+use unibus_proto::log::{FeatureLevel, OlderClientSeen, OldestClientSet, PolicySet, Recovery};
 use unibus_proto::v1::{ClusterPolicy, UserRole};
 
 use crate::common::{Log, Person, cluster_init, user_add};
@@ -64,6 +64,17 @@ fn an_upgrade_begins_the_record_and_leaves_the_policy_alone() {
     assert_eq!(log.machine.oldest_client_level(), 0);
     assert_eq!(log.machine.older_clients_since_ms(raised_ms + DAY_MS), raised_ms);
     assert_eq!(log.machine.older_clients_since_ms(raised_ms + 31 * DAY_MS), raised_ms + DAY_MS);
+}
+
+#[test]
+fn the_record_begins_again_at_a_restore() {
+    let mut log = meta();
+    let began_ms = log.machine.older_clients_since_ms(log.machine.log_time());
+    log.answer(Command::Recovery(Recovery { node_id: 1, history: 100, ..Recovery::default() }));
+
+    let restored_ms = log.machine.log_time();
+    assert!(restored_ms > began_ms);
+    assert_eq!(log.machine.older_clients_since_ms(restored_ms), restored_ms);
 }
 
 #[test]
