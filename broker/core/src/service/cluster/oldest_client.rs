@@ -119,9 +119,9 @@ pub(in crate::service) fn require_client_level(caller: &Caller, level: u32) -> O
     let (user, device) = caller.user()?;
     let version = client_version(level);
     let message = format!(
-        "read an encrypted room: its messages need a client of version {version} or newer, because of the cluster's \
-         policy on the oldest client, but device {device} of {user} has signed in with an older one; upgrade this \
-         program's unibus SDK, or unibusctl, to {version} or newer"
+        "read an encrypted room: messages that are published while the cluster's policy on the oldest client is \
+         {version} need such a client for good, but device {device} of {user} has signed in with an older one; \
+         upgrade this program's unibus SDK, or unibusctl, to {version} or newer"
     );
     Err(Failure::new(ErrorCode::VersionSkew, message))
 }
