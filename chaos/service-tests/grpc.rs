@@ -16,6 +16,7 @@ use unibus_broker_core::api::connection::{Connection, Connections};
 use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
+use unibus_proto::request::DEFERRAL_MAX;
 use unibus_proto::v1::auth_service_client::AuthServiceClient;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::message_service_client::MessageServiceClient;
@@ -148,6 +149,51 @@ fn a_request_that_takes_long_to_look_at_does_not_hold_up_the_answer_to_the_one_b
         assert_eq!((second.request, failure.code.as_str()), (2, "NO_LEADER"), "{failure:?}");
         let between = *refused - *answered;
         assert!(between >= Duration::from_millis(500), "only {between:?} between the two answers");
+    });
+}
+
+#[test]
+fn only_acceptances_that_may_be_deferred_wait_and_no_longer_than_any_later_answer() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create_with("live.cpu", RoomPolicy::default()).await;
+        let stored = alice.create("ops.stored").await;
+        alice.publish(&room, 1, &["obtains the leases"]).await.unwrap();
+        let deferred =
+            |number| PublishRequest { defer_acceptance: true, ..alice.publish_request(&room, number, &["m"]) };
+        let (sender, requests) = futures::channel::mpsc::unbounded();
+        let mut client = MessageServiceClient::new(node::routes(cluster.service(1)));
+        let mut answers = client.publish_stream(authorized(&alice, requests)).await.unwrap().into_inner();
+
+        let refused = PublishRequest { room_id: vec![1].into(), ..deferred(5) };
+        let cases = [
+            ("alone", vec![deferred(2)], true),
+            ("before an ordinary request", vec![deferred(3), alice.publish_request(&room, 4, &["m"])], false),
+            ("before a refusal", vec![deferred(4), refused], false),
+            ("many", (6..70).map(deferred).collect(), false),
+            ("after many", vec![deferred(70), deferred(71)], true),
+            ("stored", vec![PublishRequest { room_id: stored.room_id.clone(), ..deferred(1) }], false),
+        ];
+        for (case, requests, is_late) in cases {
+            let start = now::<SimEnv>();
+            let tags: Vec<u64> = requests.iter().map(|request| request.request).collect();
+            for request in requests {
+                sender.unbounded_send(request).unwrap();
+            }
+            for tag in tags {
+                let answer = answers.next().await.expect("an answer").unwrap();
+                assert_eq!((answer.request, answer.failure.is_some()), (tag, tag == 5), "{case}: {answer:?}");
+                let took = start.elapsed();
+                assert!((took >= DEFERRAL_MAX) == is_late && took < 2 * DEFERRAL_MAX, "{case}: {took:?}");
+            }
+        }
+
+        sender.unbounded_send(deferred(72)).unwrap();
+        assert!(timeout::<SimEnv, _>(DEFERRAL_MAX / 2, answers.next()).await.is_none());
+        cluster.service(1).stop();
+        assert_eq!(answers.next().await.expect("it precedes the end").unwrap().request, 72);
+        assert_eq!(answers.next().await.expect("the reason").expect_err("a refusal").code(), Code::Unavailable);
     });
 }
 

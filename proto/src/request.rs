@@ -1,6 +1,8 @@
 //! The headers of [requests and replies](crate::v1::RequestHeaders), and the rules for which subscribers receive each
 //! such message.
 
+use std::time::Duration;
+
 use crate::id::{InvalidId, ProducerId, RequestId, RequesterId};
 use crate::v1::{Header, RequestSelector};
 
@@ -25,6 +27,10 @@ pub const TO: &str = "unibus-to";
 pub const INVITE: &str = "unibus-invite";
 /// Header of a request that is sent directly to a replier, in response to [`INVITE`].
 pub const DIRECT: &str = "unibus-direct";
+
+/// Maximum time for which a node holds back its acceptance of a direct question or of an inviting reply, if the publish
+/// request sets `defer_acceptance`. It spans several requests of a busy caller, and is short beside every timeout.
+pub const DEFERRAL_MAX: Duration = Duration::from_millis(100);
 
 /// Selects, for one requester or replier, the ephemeral messages that it needs. A subscription with a selector receives
 /// no other ephemeral messages.

@@ -17,6 +17,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::Env;
 
+use super::deferral::{Answer, DeferringStream};
 use super::order::{ProducerOrder, UnansweredRequest};
 use super::progress::CallActivity;
 use super::status::with_api_error_details;
@@ -47,7 +48,7 @@ impl<E: Env> MessageService for Api<E> {
         let publishing = PublishStream::new(self.service.clone(), caller, activity, request.into_inner());
         let answers =
             stream::unfold(publishing, |mut publishing| async { Some((publishing.next().await?, publishing)) });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(DeferringStream::<E>::new(answers.boxed()).boxed()))
     }
 
     async fn subscribe(&self, request: Request<SubscribeRequest>) -> Result<Response<Self::SubscribeStream>, Status> {
@@ -118,7 +119,7 @@ impl<E: Env> PublishStream<E> {
         }
     }
 
-    async fn next(&mut self) -> Option<Result<PublishResponse, Status>> {
+    async fn next(&mut self) -> Option<Result<Answer, Status>> {
         loop {
             if self.unanswered.is_empty() && self.request_in_admission.is_none() {
                 self.last_answer_by_room.clear();
@@ -131,7 +132,7 @@ impl<E: Env> PublishStream<E> {
                 biased;
                 Some((sent, mut response)) = self.unanswered.next(), if !self.unanswered.is_empty() => {
                     self.order.correct_response(&sent, &mut response);
-                    return Some(Ok(response));
+                    return Some(Ok(Answer { response, may_defer: sent.may_defer }));
                 }
                 Some(admitted) = OptionFuture::from(self.request_in_admission.as_mut()),
                     if self.request_in_admission.is_some() => {
@@ -174,7 +175,9 @@ impl<E: Env> PublishStream<E> {
 
     fn queue_answer(&mut self, admitted: AdmittedRequest) {
         let AdmittedRequest { tag, room, sent, renewed_caller, outcome } = admitted;
-        self.caller = renewed_caller.unwrap_or(self.caller.clone());
+        if let Some(renewed_caller) = renewed_caller {
+            self.caller = renewed_caller;
+        }
         let token_expires_ms = self.caller.expires_ms();
         let (done, answered) = oneshot::channel();
         forget_answered_rooms(&mut self.last_answer_by_room);

@@ -10,6 +10,7 @@ mod backup;
 mod cluster;
 pub mod connection;
 mod consumers;
+mod deferral;
 mod devices;
 mod enrollment;
 mod erasure;

@@ -33,6 +33,8 @@ pub(super) struct UnansweredRequest {
     /// True if the producer's first request, which starts at message number 1, was still unanswered when this request
     /// was read.
     follows_opening: bool,
+    /// True if the request allows the node to defer its acceptance.
+    pub may_defer: bool,
 }
 
 impl ProducerOrder {
@@ -45,7 +47,7 @@ impl ProducerOrder {
         let follows_opening = !opens_producer && progress.unanswered_openings > 0;
         progress.unanswered += 1;
         progress.unanswered_openings += usize::from(opens_producer);
-        UnansweredRequest { producer, opens_producer, follows_opening }
+        UnansweredRequest { producer, opens_producer, follows_opening, may_defer: request.defer_acceptance }
     }
 
     /// Corrects the rejections in a publish response if its request was processed before an earlier request of the same
