@@ -14,7 +14,7 @@ use crate::request::protocol::{
     estimate_travel_time, failure_reply, ignore_transient, parse_protocol_message, perform_request,
 };
 use crate::transport::platform::{Platform, random, timeout};
-use crate::{Ack, Client, Error, ErrorCode, Item, Message, Publisher, Received, Reply, Subscription, TokioPlatform};
+use crate::{Client, Error, ErrorCode, Item, Message, Publisher, Received, Reply, Subscription, TokioPlatform};
 
 /// A request that a replier has to answer.
 #[derive(Clone, Debug, PartialEq)]
@@ -103,8 +103,8 @@ impl<P: Platform> RequestTransport for Requester<P> {
         self.id.request(self.counter.to_be_bytes())
     }
 
-    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<Ack, Error> {
-        self.link.publisher.send(message.header(kind, id.to_string())).await
+    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
+        self.link.publisher.send(message.header(kind, id.to_string())).await.map(drop)
     }
 
     async fn receive_message(&mut self, until: Duration) -> Result<Option<ProtocolMessage>, Error> {

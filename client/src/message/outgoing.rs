@@ -17,13 +17,15 @@ pub(crate) struct Outgoing {
     reply_to: Option<Box<v1::Position>>,
     /// The upload that this message completes.
     pub upload: Option<v1::Upload>,
+    /// True if nothing waits for the acknowledgement, so that a node may defer it. Only ephemeral rooms do that.
+    pub defers_ack: bool,
 }
 
 impl From<Message> for Outgoing {
     fn from(mut message: Message) -> Self {
         let reply_to = message.take_reply_position().map(|position| Box::new(position.wire()));
         message.drop_oversized_trace();
-        Self { message, id: None, traceparent: None, reply_to, upload: None }
+        Self { message, id: None, traceparent: None, reply_to, upload: None, defers_ack: false }
     }
 }
 
@@ -54,7 +56,7 @@ impl Outgoing {
         self.message.size() + reply_to + upload + self.id.as_ref().map_or(0, |id| prost::Message::encoded_len(&*id.0))
     }
 
-    /// Returns a copy of the message with another body, usually the encrypted one.
+    /// Returns a copy of the message with another body, usually the encrypted one. Its acknowledgement is not deferred.
     pub fn with_body(&self, body: Vec<u8>) -> Self {
         Self {
             message: Message { headers: self.message.headers.clone(), body: body.into() },
@@ -62,6 +64,7 @@ impl Outgoing {
             traceparent: self.traceparent.clone(),
             reply_to: self.reply_to.clone(),
             upload: self.upload,
+            defers_ack: false,
         }
     }
 

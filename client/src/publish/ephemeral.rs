@@ -1,15 +1,23 @@
 //! The background task of a publisher for an ephemeral room. It sends the waiting messages together, once. Only
 //! messages that were certainly not sent are retried, so none is delivered twice. Gaps in their numbers show
 //! subscribers what they have missed.
+//!
+//! The task awaits the answer to a batch before it sends the next one, which keeps the order. The exception is a batch
+//! whose acknowledgement the node may defer: its messages belong to separate requests, and need no order.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::sync::mpsc;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, REQUEST_BYTES_TARGET};
 use unibus_proto::position::Sequence;
+use unibus_proto::request::DEFERRAL_MAX;
 use unibus_proto::v1::publish_outcome::Outcome as MessageOutcome;
 use unibus_proto::v1::{PublishRequest, PublishResponse};
 
@@ -23,19 +31,34 @@ use crate::transport::platform::Platform;
 use crate::transport::trace;
 use crate::{ClientEvent, Error, ErrorCode};
 
+/// Maximum size in bytes of a batch whose acknowledgement may be deferred. A node holds back fewer than 64 answers, so
+/// such batches take at most half of the bytes that a publisher may have unanswered.
+const DEFERRED_BATCH_BYTES_MAX: usize = 64 << 10;
+
+/// The batches whose acknowledgements are deferred. Each future ends when its messages have their answers.
+type DeferredBatches = FuturesUnordered<BoxFuture<'static, ()>>;
+
 pub(super) struct EphemeralTask<P: Platform> {
-    core: Arc<Core<P>>,
+    sender: BatchSender<P>,
     room: RoomId,
     producer: ProducerId,
-    timeout: Duration,
     inbox: Inbox,
     /// The producer sequence number of the next message.
     next_number: u64,
+    deferred: DeferredBatches,
+}
+
+/// Takes a batch to a node.
+#[derive(Clone)]
+struct BatchSender<P: Platform> {
+    core: Arc<Core<P>>,
+    timeout: Duration,
 }
 
 impl<P: Platform> EphemeralTask<P> {
     pub fn new(core: Arc<Core<P>>, room: RoomId, producer: ProducerId, timeout: Duration, inbox: Inbox) -> Self {
-        Self { core, room, producer, timeout, inbox, next_number: 1 }
+        let sender = BatchSender { core, timeout };
+        Self { sender, room, producer, inbox, next_number: 1, deferred: DeferredBatches::new() }
     }
 
     pub async fn run(mut self) {
@@ -44,15 +67,21 @@ impl<P: Platform> EphemeralTask<P> {
             let left = match command {
                 Command::Push(push) => self.send_batch(push).await,
                 Command::Flush(done) => {
+                    self.finish_deferred().await;
                     drop(done.send(Ok(())));
                     None
                 }
             };
             next = match left {
                 Some(command) => Some(command),
-                None => self.inbox.next().await,
+                None => run_beside(&mut self.deferred, self.inbox.next()).await,
             };
         }
+        self.finish_deferred().await;
+    }
+
+    async fn finish_deferred(&mut self) {
+        while self.deferred.next().await.is_some() {}
     }
 
     /// Sends `first` in one request with the messages that are queued behind it. Returns the flush command that ended
@@ -72,20 +101,47 @@ impl<P: Platform> EphemeralTask<P> {
                 None => break,
             }
         }
+        let defer_acceptance = size <= DEFERRED_BATCH_BYTES_MAX && batch.iter().all(|push| push.defers_ack);
         let request = PublishRequest {
             room_id: self.room.to_bytes(),
             producer_id: self.producer.to_bytes(),
             first_number: self.next_number,
             traceparents: trace::distinct_traceparents(batch.iter().map(|push| &push.traceparent)),
             messages: batch.iter_mut().map(|push| std::mem::take(&mut push.message)).collect(),
+            defer_acceptance,
             ..PublishRequest::default()
         };
         self.next_number += batch.len() as u64;
+
+        let sending = self.sender.clone().send(batch, request).boxed();
+        if defer_acceptance {
+            self.deferred.push(sending);
+        } else {
+            run_beside(&mut self.deferred, sending).await;
+        }
+        left
+    }
+}
+
+/// Awaits `work`, and lets the deferred batches make progress meanwhile.
+async fn run_beside<T>(deferred: &mut DeferredBatches, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            Some(()) = deferred.next() => {}
+            result = &mut work => return result,
+        }
+    }
+}
+
+impl<P: Platform> BatchSender<P> {
+    /// Sends the request with the messages of `batch`, and gives each of them its answer.
+    async fn send(self, batch: Vec<QueuedMessage>, request: PublishRequest) {
         match self.send_with_retries(request).await {
             Ok(response) => resolve_receipts(batch, &response),
             Err(error) => batch.into_iter().for_each(|push| drop(push.done.send(Err(error.clone())))),
         }
-        left
     }
 
     /// Sends a request. Until the publisher's timeout, it is retried after failures that prove that it was not sent.
@@ -131,9 +187,11 @@ impl<P: Platform> EphemeralTask<P> {
             failover.note_node_failed(&self.core, &node.address, &error);
             (stream.generation, error)
         };
+        let deferral = if request.defer_acceptance { DEFERRAL_MAX } else { Duration::ZERO };
+        let silence_max = self.core.config.answer_timeout.saturating_add(deferral);
         let (reply, mut answers) = mpsc::unbounded_channel();
         stream.submit(request, &reply).map_err(|error| failed(Error::unreachable(&node.address, &error)))?;
-        match stream.watch.until_silent(&self.core.platform, self.core.config.answer_timeout, answers.recv()).await {
+        match stream.watch.until_silent(&self.core.platform, silence_max, answers.recv()).await {
             Some(Some(StreamReply::Response(_, PublishResponse { failure: Some(failure), leader, .. }))) => {
                 Err(failed(Error::from_failure(&failure, leader)))
             }

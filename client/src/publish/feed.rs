@@ -60,8 +60,9 @@ impl WindowHandle {
     async fn enqueue_knowing(&self, mut message: Outgoing, known_losses: Option<u64>) -> Result<Receipt, Error> {
         let size = message.size();
         let traceparent = message.traceparent.take();
+        let defers_ack = message.defers_ack;
         let permits = self.acquire_permits(size).await?;
-        self.queue_with_permits(message.into_wire(), size, traceparent, known_losses, permits)
+        self.queue_with_permits(message.into_wire(), size, traceparent, known_losses, defers_ack, permits)
     }
 
     pub async fn push(
@@ -71,7 +72,7 @@ impl WindowHandle {
         traceparent: Option<Arc<str>>,
     ) -> Result<Receipt, Error> {
         let permits = self.acquire_permits(size).await?;
-        self.queue_with_permits(message, size, traceparent, None, permits)
+        self.queue_with_permits(message, size, traceparent, None, false, permits)
     }
 
     async fn acquire_permits(&self, size: usize) -> Result<(OwnedSemaphorePermit, OwnedSemaphorePermit), Error> {
@@ -87,10 +88,12 @@ impl WindowHandle {
         size: usize,
         traceparent: Option<Arc<str>>,
         known_losses: Option<u64>,
+        defers_ack: bool,
         permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
     ) -> Result<Receipt, Error> {
         let (done, receipt) = Receipt::pending();
-        self.commands.send(Command::Push(QueuedMessage { message, size, traceparent, known_losses, done, permits }))?;
+        let queued = QueuedMessage { message, size, traceparent, known_losses, defers_ack, done, permits };
+        self.commands.send(Command::Push(queued))?;
         Ok(receipt)
     }
 
@@ -128,7 +131,8 @@ impl SendWindow for SealedFeed {
         permits
             .map(|permits| {
                 let traceparent = message.traceparent.clone();
-                window.queue_with_permits(message.clone().into_wire(), size, traceparent, known_losses, permits)
+                let wire = message.clone().into_wire();
+                window.queue_with_permits(wire, size, traceparent, known_losses, message.defers_ack, permits)
             })
             .transpose()
     }

@@ -31,6 +31,8 @@ pub(super) struct QueuedMessage {
     pub traceparent: Option<Arc<str>>,
     /// For a message from the sealing stage, the number of lost producers of which that stage knew.
     pub known_losses: Option<u64>,
+    /// True if a node may defer the acknowledgement.
+    pub defers_ack: bool,
     pub done: oneshot::Sender<Result<Ack, Error>>,
     /// The semaphore permits that count this message against the limits on unanswered messages and bytes. They are
     /// released when it is answered.
@@ -203,6 +205,7 @@ mod tests {
             size,
             traceparent: None,
             known_losses: None,
+            defers_ack: false,
             done,
             permits,
         })

@@ -331,7 +331,10 @@ impl Publisher {
     /// Sends a message and returns the future of its acknowledgement. Waits only while too many messages are
     /// unacknowledged. Messages are stored, or sent, in the order of these calls.
     pub async fn enqueue(&self, message: impl Into<Message>) -> Result<Receipt, Error> {
-        let message = Outgoing::from(message.into());
+        self.enqueue_outgoing(Outgoing::from(message.into())).await
+    }
+
+    pub(super) async fn enqueue_outgoing(&self, message: Outgoing) -> Result<Receipt, Error> {
         match &self.sealing {
             Some(stage) => Ok(self.queue.push(stage, vec![message], &Series::default()).await?.swap_remove(0)),
             None => self.enqueue_unencrypted(message).await,

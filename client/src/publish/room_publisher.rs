@@ -115,9 +115,13 @@ impl<P: Platform> RoomPublisher<P> {
     }
 
     /// Like [`send`](Self::send), but does not count the message as published. It is used for the messages of requests.
-    pub(crate) async fn send_uncounted(&self, message: Message) -> Result<Ack, Error> {
+    ///
+    /// With `defers_ack`, an ephemeral room's acknowledgement may come late, and later messages do not wait for it.
+    pub(crate) async fn send_uncounted(&self, message: Message, defers_ack: bool) -> Result<Ack, Error> {
         let _running = self.pending.begin_call().await;
-        self.publisher.send(message).await
+        let mut outgoing = Outgoing::from(message);
+        outgoing.defers_ack = defers_ack;
+        self.publisher.enqueue_outgoing(outgoing).await?.await
     }
 
     /// Publishes a message and waits until a majority of the nodes has fsynced it, or until it is sent if the room

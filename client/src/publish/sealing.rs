@@ -154,8 +154,11 @@ impl<P: Platform> SealingTask<P> {
         }
         let plaintexts: Vec<_> = messages.iter().map(|message| &message.plaintext).collect();
         let sealed = self.sealer.seal(session, &plaintexts, now_ms);
+        // The next session waits for the acknowledgements of this one.
+        let may_defer_acks = session.is_usable(now_ms);
 
-        for (message, (sealed, place)) in messages.into_iter().zip(sealed) {
+        for (message, (mut sealed, place)) in messages.into_iter().zip(sealed) {
+            sealed.defers_ack = may_defer_acks && message.plaintext.defers_ack;
             // An earlier message of the run may have failed since this one was taken.
             let sent = match message.series.error() {
                 Some(error) => Err(error),

@@ -27,7 +27,7 @@ fn push_one(window: &mut Window, known_losses: Option<u64>) -> oneshot::Receiver
     let permits = (permit(), permit());
     let (done, answer) = oneshot::channel();
     let message = OutgoingMessage::default();
-    window.push(QueuedMessage { message, size: 1, traceparent: None, known_losses, done, permits });
+    window.push(QueuedMessage { message, size: 1, traceparent: None, known_losses, defers_ack: false, done, permits });
     answer
 }
 

@@ -15,7 +15,7 @@ use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use unibus_proto::id::RequestId;
-use unibus_proto::request::{ASK, BUSY, DIRECT, OFFER, REPLY, REQUEST, is_marked};
+use unibus_proto::request::{ASK, BUSY, DEFERRAL_MAX, DIRECT, OFFER, REPLY, REQUEST, is_marked};
 
 use super::line::Listener;
 use super::protocol::{
@@ -120,6 +120,8 @@ pub(super) struct Dispatcher<P: Platform> {
     requests_left: u64,
     is_stopping: bool,
     failure: Option<Error>,
+    /// False once the subscription has failed, or the service has.
+    is_listening: bool,
     /// The time until which a request may still arrive, from a requester that was invited to send one directly or whose
     /// offer of a handler has expired.
     questions_expected_until: Duration,
@@ -134,8 +136,9 @@ pub(super) struct Dispatcher<P: Platform> {
     /// True if the last handler took at most [`QUICK_HANDLER_MAX`].
     was_last_handler_quick: bool,
 
-    /// Accepted requests whose answer is not published yet.
-    accepted: BTreeSet<RequestId>,
+    /// Accepted requests whose answer is not acknowledged yet. An answer whose acknowledgement may be deferred is kept
+    /// here, because its requester may repeat the question meanwhile.
+    accepted: BTreeMap<RequestId, Option<Message>>,
     /// Accepted requests whose handler has not started. A request waits here if it arrived after the reservation of its
     /// handler had expired.
     queue: VecDeque<(RequestId, Received)>,
@@ -163,6 +166,7 @@ impl<P: Platform> Dispatcher<P> {
             requests_left: settings.requests_max,
             is_stopping: settings.requests_max == 0,
             failure: None,
+            is_listening: true,
             questions_expected_until: Duration::ZERO,
             waiting_requests: WaitingRequests::default(),
             open_offers: BTreeMap::new(),
@@ -170,7 +174,7 @@ impl<P: Platform> Dispatcher<P> {
             held_since_offer: 0,
             answers_under_contention: 0,
             was_last_handler_quick: false,
-            accepted: BTreeSet::new(),
+            accepted: BTreeMap::new(),
             queue: VecDeque::new(),
             refused: RefusedRequests::default(),
             answers: AnswerCache::for_handlers(settings.parallel),
@@ -217,9 +221,14 @@ impl<P: Platform> Dispatcher<P> {
                     Ok(())
                 }
                 Some(sent) = self.sending.next() => sent.map(|sent| self.handle_sent_message(sent)),
-                Some(heard) = self.messages.next(), if self.failure.is_none() => {
-                    heard.map(|heard| self.handle_message(heard))
-                }
+                Some(heard) = self.messages.next(), if self.is_listening => match heard {
+                    // The acknowledgements decide whether the service has done its work.
+                    Err(_) if self.awaits_only_deferred_acks() => {
+                        self.is_listening = false;
+                        Ok(())
+                    }
+                    heard => heard.map(|heard| self.handle_message(heard)),
+                },
                 () = alarm => Ok(()),
             };
             if let Err(error) = step {
@@ -230,6 +239,7 @@ impl<P: Platform> Dispatcher<P> {
                     return None;
                 }
                 self.is_stopping = true;
+                self.is_listening = false;
                 self.failure.get_or_insert(error);
             }
         }
@@ -252,9 +262,15 @@ impl<P: Platform> Dispatcher<P> {
         self.sender.platform().now()
     }
 
+    /// Returns whether a stopping service has sent all its answers, and some of them are not acknowledged yet.
+    fn awaits_only_deferred_acks(&self) -> bool {
+        let has_answered = !self.accepted.is_empty() && self.accepted.values().all(Option::is_some);
+        self.is_stopping && self.open_offers.is_empty() && has_answered
+    }
+
     fn is_finished(&self, now: Duration) -> bool {
         let expects_questions =
-            self.failure.is_none() && (!self.open_offers.is_empty() || now < self.questions_expected_until);
+            self.is_listening && (!self.open_offers.is_empty() || now < self.questions_expected_until);
         self.is_stopping && self.handlers.is_empty() && self.sending.is_empty() && !expects_questions
     }
 
@@ -320,8 +336,13 @@ impl<P: Platform> Dispatcher<P> {
 
     fn handle_question(&mut self, id: RequestId, question: Received) {
         let was_offered = self.open_offers.remove(&id).is_some();
-        let is_pending = self.accepted.contains(&id) || self.held.iter().any(|held| held.id == id);
-        if is_pending || !self.sender.is_addressed_to_self(&question) {
+        if self.held.iter().any(|held| held.id == id) || !self.sender.is_addressed_to_self(&question) {
+            return;
+        }
+        if let Some(unacknowledged) = self.accepted.get(&id) {
+            if let Some(answer) = unacknowledged.clone() {
+                self.repeat_unacknowledged_answer(id, answer);
+            }
             return;
         }
 
@@ -346,7 +367,7 @@ impl<P: Platform> Dispatcher<P> {
     fn accept_request(&mut self, id: RequestId, question: Received) {
         self.requests_left -= 1;
         self.is_stopping |= self.requests_left == 0;
-        self.accepted.insert(id);
+        self.accepted.insert(id, None);
         self.queue.push_back((id, question));
     }
 
@@ -361,6 +382,11 @@ impl<P: Platform> Dispatcher<P> {
         let sender = self.sender.clone();
         self.sending
             .push(Box::pin(async move { sender.send_message(kind, id, message).await.map(|()| SentMessage::Other) }));
+    }
+
+    fn repeat_unacknowledged_answer(&mut self, id: RequestId, answer: Message) {
+        let sender = self.sender.clone();
+        self.sending.push(Box::pin(async move { sender.reply(id, answer, false).await.map(|_| SentMessage::Other) }));
     }
 
     fn send_offer(&mut self, id: RequestId) {
@@ -381,13 +407,18 @@ impl<P: Platform> Dispatcher<P> {
             self.may_invite && !self.is_stopping && run_time < INVITATION_LIFETIME && self.should_invite_next();
         let invites =
             invites && self.invitation_window.add(self.round, self.now() + INVITATION_LIFETIME + INVITATION_GRACE);
+        let answer = answer.without_routing();
+        if invites {
+            self.accepted.insert(id, Some(answer.clone()));
+        }
         let sender = self.sender.clone();
         self.sending.push(Box::pin(async move {
             let begun = sender.platform().now();
-            let answer = sender.reply(id, answer.without_routing(), invites).await?;
-            let now = sender.platform().now();
-            let invites_until =
-                invites.then(|| now + INVITATION_LIFETIME + INVITATION_GRACE + estimate_travel_time(now - begun));
+            let answer = sender.reply(id, answer, invites).await?;
+            let invites_until = invites.then(|| {
+                let latency = (sender.platform().now() - begun).saturating_sub(DEFERRAL_MAX);
+                begun + latency + INVITATION_LIFETIME + INVITATION_GRACE + estimate_travel_time(latency)
+            });
             Ok(SentMessage::Answer { id, answer, invites_until })
         }));
     }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{DeviceId, RequestId, RequesterId, RoomId};
-use unibus_proto::request::{ASK, REQUEST, Selector};
+use unibus_proto::request::{ASK, DIRECT, REQUEST, Selector, is_marked};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::Room;
 
@@ -23,9 +23,7 @@ use crate::bus::{Unibus, parse_room_id, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
 use crate::transport::link::CallWatchdog;
 use crate::transport::platform::{Platform, random, timeout};
-use crate::{
-    Ack, Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace,
-};
+use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace};
 
 /// Time without a request after which a requester closes its publisher and subscription for a room. In a stored room,
 /// an open subscription receives all messages.
@@ -78,6 +76,8 @@ struct RunningRequest<P: Platform> {
     channel: Arc<RequestChannel<P>>,
     /// The request's current id, and the receiver of the messages for that id.
     attempt: Option<(RequestId, mpsc::UnboundedReceiver<ProtocolMessage>)>,
+    /// A message that has arrived before the acknowledgement of the question, and was not handed on yet.
+    heard_early: Option<ProtocolMessage>,
 }
 
 /// Receives and decrypts those messages of a room that belong to the request protocol.
@@ -165,7 +165,7 @@ impl<P: Platform> Unibus<P> {
                 None => self.await_channel(&subject, ends, patience).await?,
             };
             check(channel.publisher.room())?;
-            let mut call = RunningRequest { channel, attempt: None };
+            let mut call = RunningRequest { channel, attempt: None, heard_early: None };
             let reply = Box::pin(perform_request(&mut call, question.clone(), ends, patience, &mut show)).await;
 
             // The room may have been replaced since the channel was opened.
@@ -382,16 +382,29 @@ impl<P: Platform> RequestTransport for RunningRequest<P> {
         id
     }
 
-    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<Ack, Error> {
-        let sent = self.channel.publisher.send_uncounted(message.header(kind, id.to_string())).await;
+    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
+        let is_direct = is_marked(&message.headers, DIRECT, id);
+        let (_, inbox) = self.attempt.as_mut().expect("a request begins before it sends");
+        let sent = tokio::select! {
+            biased;
+            sent = self.channel.publisher.send_uncounted(message.header(kind, id.to_string()), is_direct) => sent,
+            // Only a direct question carries this id, so a response shows that a node has accepted it.
+            Some(heard) = inbox.recv(), if is_direct => {
+                self.heard_early = Some(heard);
+                return Ok(());
+            }
+        };
         // Only the publisher of an ephemeral room outlives a lost answer.
         if sent.as_ref().is_err_and(|error| self.channel.is_stored() || !is_mere_loss(error)) {
             self.channel.state.lock().is_retired = true;
         }
-        sent
+        sent.map(drop)
     }
 
     async fn receive_message(&mut self, until: Duration) -> Result<Option<ProtocolMessage>, Error> {
+        if self.heard_early.is_some() {
+            return Ok(self.heard_early.take());
+        }
         let platform = &self.channel.client.core.platform;
         let (_, inbox) = self.attempt.as_mut().expect("a request begins before it listens");
         match timeout(platform, until.saturating_sub(platform.now()), inbox.recv()).await {

@@ -17,6 +17,9 @@
 //! requester begin with the same eight bytes, by which nodes select its messages in an ephemeral room. The other
 //! eight count its requests: see [`super::forgotten`].
 //!
+//! Nodes may defer their acknowledgements of a direct question and of a reply with an invitation, which then cost no
+//! packets of their own. Refusals always arrive at once.
+//!
 //! A replier works on a request once: when the request is repeated, so is the answer. In an encrypted room nodes see
 //! these headers and the sender, but neither the question nor the answer.
 //!
@@ -32,7 +35,9 @@ use parking_lot::Mutex;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{DeviceId, ProducerId, RequestId};
 use unibus_proto::reason::phrase::ROOM_HAS_CONSUMERS;
-use unibus_proto::request::{ASK, BUSY, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO, is_marked, kind};
+use unibus_proto::request::{
+    ASK, BUSY, DEFERRAL_MAX, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO, is_marked, kind,
+};
 use unibus_proto::subject::Subject;
 
 use super::forgotten::ForgottenRequests;
@@ -238,8 +243,9 @@ pub(crate) trait RequestTransport {
     fn invitations(&self) -> &Invitations;
     /// Returns a new request id, and listens for it in place of the previous one.
     fn begin_attempt(&mut self) -> RequestId;
-    /// Publishes a message of a request.
-    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<Ack, Error>;
+    /// Publishes a message of a request. For a direct question, the replier's response may take the place of the node's
+    /// acknowledgement, which may come [`DEFERRAL_MAX`] late.
+    async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error>;
     /// Returns the next message of the protocol, or `None` if none arrives by `until`.
     async fn receive_message(&mut self, until: Duration) -> Result<Option<ProtocolMessage>, Error>;
     /// Returns whether a message is still being downloaded.
@@ -264,18 +270,25 @@ async fn send_until_answered(
     let failure = |error: Error, may_have_run: bool| if may_have_run { error.unanswered() } else { error };
     while platform.now() < ends {
         let begun = platform.now();
+        let mut is_lost = false;
         if is_due {
             let said = exchange.send_message(kind, id, message.clone());
             match timeout(&platform, ends.saturating_sub(begun), said).await {
                 Some(Err(error)) if is_direct && !may_have_run && is_turned_away(&error) => return Err(error),
                 Some(Err(error)) if !is_mere_loss(&error) => return Err(failure(error, may_have_run)),
-                _ => {}
+                Some(Err(_)) => is_lost = true,
+                Some(Ok(())) | None => {}
             }
             may_have_run = kind == REQUEST;
         }
-        let latency = platform.now() - begun;
+        // Neither a deferred acknowledgement nor the wait for one from a failed node measures the way to the replier.
+        let latency = match (is_direct, is_lost) {
+            (false, _) => platform.now() - begun,
+            (true, false) => (platform.now() - begun).saturating_sub(DEFERRAL_MAX),
+            (true, true) => Duration::ZERO,
+        };
         // The receiver of a large message needs about as long for it as the sender did.
-        let again = ends.min(platform.now() + pause + estimate_travel_time(latency).max(latency));
+        let again = ends.min(begun + latency + pause + estimate_travel_time(latency).max(latency));
         while let Some((kind, of, heard)) =
             exchange.receive_message(again).await.map_err(|error| failure(error, may_have_run))?
         {

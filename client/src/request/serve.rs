@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use unibus_proto::id::{RequestId, RoomId};
-use unibus_proto::request::{INVITE, OFFSET, PART, REPLY, Selector, addressee};
+use unibus_proto::request::{INVITE, OFFSET, PART, REPLY, Selector, addressee, is_marked};
 use unibus_proto::subject::Subject;
 
 use super::dispatcher::{Dispatcher, DispatcherGuard};
@@ -253,9 +253,9 @@ impl<P: Platform> ServiceSender<P> {
         Ok(self.publisher.lock().get_or_insert_with(|| Arc::new(opened)).clone())
     }
 
-    async fn send(&self, message: Message) -> Result<Ack, Error> {
+    async fn send(&self, message: Message, defers_ack: bool) -> Result<Ack, Error> {
         let publisher = self.publisher().await?;
-        let sent = publisher.send_uncounted(message).await;
+        let sent = publisher.send_uncounted(message, defers_ack).await;
 
         // Only the publisher of an ephemeral room outlives a failure. An invalid answer is the exception, because its
         // refusal must come from the same producer.
@@ -268,7 +268,9 @@ impl<P: Platform> ServiceSender<P> {
     pub async fn send_message(&self, kind: &str, id: RequestId, message: Message) -> Result<(), Error> {
         let message = message.header(kind, id.to_string());
         message.check()?;
-        ignore_transient(self.send(message).await)
+        // A service outlasts its invitations, so the late acknowledgement of one does not delay the service's end.
+        let defers_ack = is_marked(&message.headers, INVITE, id);
+        ignore_transient(self.send(message, defers_ack).await)
     }
 
     /// Sends an answer, or a failure if the answer exceeds a limit on messages. Returns what was sent, for the case

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use unibus_client::e2e::KeyStore;
 use unibus_client::{Error, ErrorCode, Message, Request, Unibus};
 use unibus_proto::code::Outcome;
 use unibus_proto::id::RequestId;
-use unibus_proto::request::{BUSY, DIRECT, REQUEST, TO};
+use unibus_proto::request::{BUSY, DEFERRAL_MAX, DIRECT, REQUEST, TO};
 use unibus_proto::v1::RoomPolicy;
 
 use crate::invariants::Violation;
@@ -49,6 +50,7 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     super::wait_spread(run, super::PATIENCE).await?;
     let cases = [
         ("consecutive requests", consecutive(run).boxed_local()),
+        ("acknowledgements", acknowledgements(run).boxed_local()),
         ("many requesters", crowd(run).boxed_local()),
         ("slow handlers", slow_handlers(run).boxed_local()),
         ("a refused question", refused_for_good(run).boxed_local()),
@@ -87,6 +89,39 @@ async fn consecutive(run: &Run) -> Checked {
     require(traffic == (20, 40), format!("10 requests have sent and delivered {traffic:?} messages"))?;
     for body in questions.iter().flat_map(|question| [question, question]) {
         while subscriber.next().await.ok_or("the subscription has ended")??.body != *body {}
+    }
+    Ok(())
+}
+
+/// Consecutive requests share the frames of their acknowledgements, and do not wait for them. An ordinary publish is
+/// acknowledged at once.
+async fn acknowledgements(run: &Run) -> Checked {
+    for (subject, encrypt) in [("rpc.acks.plain", false), ("rpc.acks.sealed", true)] {
+        let room = Room::create(run, subject, encrypt).await?;
+        let frames = Arc::<AtomicU64>::default();
+        let platform = run.platform(900 + u64::from(encrypt)).counting("PublishStream", frames.clone());
+        let client = Box::pin(run.load().connect(&platform, &run.identity, None)).await;
+        let bus = Unibus::with_store(client, KeyStore::in_memory());
+        room.serve_on(bus.clone(), QUICK, true).await?;
+        let publisher = Box::pin(bus.publisher(subject)).await?;
+        publisher.send("first").await?;
+        room.ask(&bus).await?;
+        room.ask(&bus).await?;
+
+        frames.store(0, Ordering::Relaxed);
+        let began = run.handle.now_nanos();
+        for _ in 0..20 {
+            room.ask(&bus).await?;
+        }
+        let took = Duration::from_nanos(run.handle.now_nanos() - began);
+        require(took < 3 * DEFERRAL_MAX, format!("20 requests to {subject} took {took:?}"))?;
+
+        let began = run.handle.now_nanos();
+        publisher.send("second").await?;
+        let took = Duration::from_nanos(run.handle.now_nanos() - began);
+        require(took < DEFERRAL_MAX / 4, format!("a publish to {subject} took {took:?}"))?;
+        let frames = frames.load(Ordering::Relaxed);
+        require((1..=6).contains(&frames), format!("41 messages to {subject} were acknowledged in {frames} frames"))?;
     }
     Ok(())
 }
@@ -260,6 +295,10 @@ impl<'a> Room<'a> {
 
     async fn serve(&self, work: Duration, is_direct: bool) -> Checked<Replier> {
         let bus = connect(self.run).await;
+        self.serve_on(bus, work, is_direct).await
+    }
+
+    async fn serve_on(&self, bus: Bus, work: Duration, is_direct: bool) -> Checked<Replier> {
         let service = Box::pin(bus.serve(self.subject)).await?.direct(is_direct);
         let runs = self.runs.clone();
         let echo = move |request: Request<SimPlatform>| {

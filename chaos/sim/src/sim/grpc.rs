@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -115,6 +116,23 @@ impl SimPlatform {
     /// The same platform with all calls going through `interceptor`.
     pub(super) fn intercepted(self, interceptor: Interceptor) -> Self {
         Self { interceptor: Some(interceptor), ..self }
+    }
+
+    /// The same platform, counting in `frames` each frame that the client receives for a call such as "PublishStream".
+    pub(crate) fn counting(self, call: &'static str, frames: Arc<AtomicU64>) -> Self {
+        let intercept = move |channel: SimChannel, request: http::Request<Body>| -> BoxFuture<'static, Answer> {
+            let step = u64::from(request.uri().path().ends_with(call));
+            let frames = frames.clone();
+            let count = move |frame: Frame<Bytes>| {
+                frames.fetch_add(step, Ordering::Relaxed);
+                frame
+            };
+            Box::pin(async move {
+                let answer = channel.send(request).await;
+                answer.map(|response| response.map(|body| Body::new(http_body_util::BodyExt::map_frame(body, count))))
+            })
+        };
+        self.intercepted(Arc::new(intercept))
     }
 
     /// Address of the client in the network.
