@@ -112,6 +112,8 @@ pub const VALUE_WIPES_LEVEL: u32 = 13;
 /// The feature level from which messages expire by log time while it is ahead of the clocks, and durations begin at the
 /// latest clock while the time is uncertain.
 pub const DURATIONS_LEVEL: u32 = 14;
+/// The feature level from which an invitation ends for good with its author's role, and its wraps are deleted.
+pub const ENDED_INVITATIONS_LEVEL: u32 = 14;
 /// The feature level from which a work queue deletes finished jobs wherever they lie, and keeps the jobs of a consumer
 /// whose user has lost access.
 pub const GAPS_LEVEL: u32 = 14;

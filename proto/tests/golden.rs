@@ -390,7 +390,15 @@ fn every_row() {
     check("row-segment", &segment);
     check("row-segment-live", &row::SegmentRow { live: 5, ..segment.clone() });
     check("row-segment-rewritten", &row::SegmentRow { live: 5, rewrite: 2, first: 3, expires_ms: ex::AT, ..segment });
-    let wipes = row::Wipes { asked: 3, done: 2, below_segment: 5, expired_ms: ex::AT, deleted_ms: ex::AT, erasing: 1 };
+    let wipes = row::Wipes {
+        asked: 3,
+        done: 2,
+        below_segment: 5,
+        expired_ms: ex::AT,
+        deleted_ms: ex::AT,
+        erasing: 1,
+        has_deleted_wraps: false,
+    };
     let wiped = row::GroupRow { wipes: Some(wipes), rewrites: 2, segment_expires_ms: ex::AT, ..Default::default() };
     check("row-group-wipes", &wiped);
     check("row-erasing", &row::ErasingRow { wipe: 3 });

@@ -44,6 +44,7 @@ pub fn commands() -> Vec<Command> {
                 user_key: id(3),
                 bundle: Some(signed()),
             }),
+            ..Default::default()
         }),
         Command::WrapsAdd(log::WrapsAdd { room_id: id(2), giver: Some(device()), wraps: vec![wrap()] }),
     ]

@@ -48,6 +48,12 @@ pub(crate) fn schedule_wipe_for_expiry<R: Rows>(step: &mut Step<'_, R>, expires_
     }
 }
 
+/// Schedules the removal from disk of an invitation's wraps, which were just deleted.
+pub(crate) fn schedule_wipe_for_wraps<R: Rows>(step: &mut Step<'_, R>) {
+    step.group.wipes.get_or_insert_default().has_deleted_wraps = true;
+    schedule_wipe_for_deletion(step, step.now());
+}
+
 /// Schedules a wipe if the shard is about to reach [`VALUE_WIPES_LEVEL`], because earlier wipes may have left deleted
 /// values of keys, locks and schedules on disk.
 pub(crate) fn schedule_wipe_for_upgrade<R: Rows>(step: &mut Step<'_, R>, level: u32) {
@@ -115,9 +121,10 @@ impl<R: Rows> Machine<R> {
         self.group_row().wipes.unwrap_or_default()
     }
 
-    /// True if any room has ever had keys, locks or schedules. Call it only on a shard.
+    /// True if any room has ever had keys, locks or schedules, or the wraps of an invitation were deleted. A wipe must
+    /// then cover the rows. Call it only on a shard.
     pub fn has_had_values(&self) -> bool {
-        has_had_room_state(&self.group_row())
+        has_had_room_state(&self.group_row()) || self.wipes().has_deleted_wraps
     }
 
     /// True if a room has keys, locks or schedules, or their history. A removed room loses them over several ticks.

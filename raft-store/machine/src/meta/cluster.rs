@@ -13,7 +13,7 @@ use unibus_proto::v1::{NodeState, Reject};
 use crate::deletion::wipe;
 use crate::fields::{invalid, parse_public_key, reject, require, require_at_most};
 use crate::key::{Key, ordinal, range_of_kind};
-use crate::meta::node;
+use crate::meta::{invitation, node};
 use crate::room::retention;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
@@ -65,6 +65,7 @@ pub(crate) fn raise_feature_level<R: Rows>(
     let begins_record = cluster.feature_level < RUNS_LEVEL && feature_level >= RUNS_LEVEL;
     let older_clients_since_ms = if begins_record { step.now() } else { cluster.older_clients_since_ms };
     rows::put(step.rows, &Key::Cluster, &ClusterRow { feature_level, older_clients_since_ms, ..cluster });
+    invitation::delete_void_invitations(step.rows);
     Ok(done())
 }
 

@@ -1,11 +1,14 @@
 //! Invitations of new users, at most one per handle. An invitation admits one user key, which must be signed with the
-//! invitation's key. An accepted invitation is kept as the proof of whose user key that is.
+//! invitation's key. An accepted invitation is kept as the proof of whose user key that is. An unused one is
+//! deleted when its author stops being an admin, so that it stays void if the author becomes one again.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::ENDED_INVITATIONS_LEVEL;
 use unibus_proto::id::{ClusterId, DeviceId, Handle};
 use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
 use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw};
+use unibus_proto::row::ClusterRow;
 use unibus_proto::v1::{Acceptance, ActorProof, Invitation, Reject, Signed, StoredInvitation, UserRole};
 
 use crate::apply::Machine;
@@ -26,6 +29,8 @@ const ACCEPTANCE_BYTES_MAX: usize = 1 << 10;
 /// Tolerance added to an invitation's maximum lifetime, because the admin's estimate of the cluster's time may be ahead
 /// of log time.
 const CLOCK_SKEW_MS: u64 = 10 * 60_000;
+/// Number of invitations that one scan reads in the search for void ones.
+const ROWS_PER_SCAN: usize = 256;
 
 /// Checks that an invitation is signed by its own key and by a device of the user whom it names as its author. Returns
 /// it with that device. Does not check that this user is an admin of the cluster.
@@ -125,7 +130,12 @@ fn check_acceptance<R: Rows>(
     now_ms: u64,
 ) -> Result<(Handle, Acceptance, StoredInvitation), Reject> {
     let refused = |why: &str| reject(ErrorCode::Forbidden, why);
-    let unknown = || refused("the cluster does not know this invitation: it was withdrawn, or replaced by a newer one");
+    let unknown = || {
+        let or_void = if deletes_void_invitations(rows) { ", or its author has lost the admin role" } else { "" };
+        refused(&format!(
+            "the cluster does not know this invitation: it was withdrawn, or replaced by a newer one{or_void}"
+        ))
+    };
     require_at_most(signed.encoded_len(), ACCEPTANCE_BYTES_MAX, "bytes of an acceptance")?;
     let acceptance: Acceptance = signed.decode_unverified().map_err(invalid)?;
     let handle: Handle = parse(&acceptance.user)?;
@@ -144,12 +154,51 @@ fn check_acceptance<R: Rows>(
         })?;
         return Ok((handle, acceptance, row));
     }
-    require(now_ms < invitation.expires_ms, || refused("the invitation has expired"))?;
-    require(row.actor.as_ref().is_some_and(|proof| is_signed_by_admin(rows, &invitation, proof)), || {
-        refused(&format!("the invitation is void: {} is no longer an admin of the cluster", invitation.actor_user))
-    })?;
-    check_handle_free(rows, &handle)?;
+    check_not_ended(rows, &row, now_ms)?;
     Ok((handle, acceptance, row))
+}
+
+/// Checks that an invitation has not ended at `now_ms`. An accepted one lasts until it expires, so that its user can
+/// join its rooms.
+fn check_not_ended<R: Rows>(rows: &R, row: &StoredInvitation, now_ms: u64) -> Result<(), Reject> {
+    let invitation = decode_invitation(row);
+    require(now_ms < invitation.expires_ms, || reject(ErrorCode::Forbidden, "the invitation has expired"))?;
+    require(!is_void(rows, row), || {
+        let author = &invitation.actor_user;
+        reject(ErrorCode::Forbidden, format!("the invitation is void: {author} is no longer an admin of the cluster"))
+    })?;
+    if row.acceptance.is_some() { Ok(()) } else { check_handle_free(rows, &parse(&invitation.user)?) }
+}
+
+/// Returns whether an invitation is unused, and its author is no longer entitled to invite.
+fn is_void<R: Rows>(rows: &R, row: &StoredInvitation) -> bool {
+    row.acceptance.is_none()
+        && !row.actor.as_ref().is_some_and(|proof| is_signed_by_admin(rows, &decode_invitation(row), proof))
+}
+
+fn deletes_void_invitations<R: Rows>(rows: &R) -> bool {
+    rows::get::<ClusterRow>(rows, &Key::Cluster).is_some_and(|cluster| cluster.feature_level >= ENDED_INVITATIONS_LEVEL)
+}
+
+/// Deletes the unused invitations whose authors are no longer entitled to invite. Does nothing below
+/// [`ENDED_INVITATIONS_LEVEL`].
+pub(crate) fn delete_void_invitations<R: Rows>(rows: &mut R) {
+    if !deletes_void_invitations(rows) {
+        return;
+    }
+    let (mut from, to) = key::range_of_kind(ordinal::INVITATION);
+    loop {
+        let page = rows.scan(&from, &to, ROWS_PER_SCAN);
+        let Some((last, _)) = page.last() else { return };
+        from = [last, &[0][..]].concat();
+        for (key, value) in page {
+            let row: StoredInvitation = rows::decode(&key, value);
+            if is_void(rows, &row) {
+                rows.delete(&key);
+                certificate::retire_invitation_certificates(rows, &row);
+            }
+        }
+    }
 }
 
 /// Returns whether the author of an invitation is an active admin whose current user key is the one in `proof`.
@@ -195,6 +244,12 @@ impl<R: Rows> Machine<R> {
         let from = after.map_or(first, |after| key::after(&Key::Invitation(after.as_str())));
         let found = self.rows.scan(&from, &to, limit).into_iter().map(|(key, value)| rows::decode(&key, value));
         found.map(|row: StoredInvitation| (decode_invitation(&row).user, row)).collect()
+    }
+
+    /// Checks that a stored invitation has not ended at `now_ms`, as far as this group can tell: the author's devices
+    /// are stored in a shard. Call it only on the cluster's metadata group.
+    pub fn check_invitation(&self, row: &StoredInvitation, now_ms: u64) -> Result<(), Reject> {
+        check_not_ended(&self.rows, row, now_ms)
     }
 
     /// Verifies the acceptance of an invitation without applying it, and returns the stored invitation. Call it only on

@@ -16,7 +16,7 @@ use crate::fields::{invalid, parse, parse_public_key, reject, require, require_a
 use crate::key::{self, Key, ordinal};
 use crate::meta::certificate;
 use crate::meta::device::verify_bundle;
-use crate::meta::grant;
+use crate::meta::{grant, invitation};
 use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::signatures;
@@ -211,7 +211,11 @@ fn has_other_admin<R: Rows>(rows: &R, except: &str) -> bool {
 }
 
 fn store_user<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user: User, created: bool) -> CommandReply {
+    let was_admin = find_user(step.rows, handle.as_str()).is_some_and(|before| is_active_admin(&before));
     rows::put(step.rows, &Key::User(handle.as_str()), &UserRow { user: Some(user.clone()) });
+    if was_admin {
+        invitation::delete_void_invitations(step.rows);
+    }
     step.events.push(Event::UserChanged { user: handle.clone() });
     // The shards treat unknown users as active members.
     let is_usual = created && user.role() == UserRole::Member;

@@ -87,8 +87,24 @@ pub(crate) fn check_still_valid<R: Rows>(
         void(&format!("the room has changed more than {INVITATION_EVENTS_MAX} times since"))
     })?;
     let is_used = (invitation.roster_height + 1..=room.roster_height)
-        .any(|height| user_affected_by_event(rows, id, height).as_ref() == Some(&invitation.user));
+        .any(|height| read_event(rows, id, height).is_some_and(|event| event.subject_user == invitation.user));
     require(!is_used, || void(&format!("{} has been added to the room or removed from it since", invitation.user)))
+}
+
+/// Returns whether the author of an invitation has stopped being an admin of the room since making it, even briefly.
+///
+/// This is no rule of the roster, because stored rosters may have members who joined in spite of it. The nodes enforce
+/// it as they enforce a withdrawal.
+pub(crate) fn has_author_lapsed<R: Rows>(rows: &R, id: RoomId, invitation: &RoomInvitation) -> bool {
+    let later = (1..=INVITATION_EVENTS_MAX).map(|count| invitation.roster_height.saturating_add(count));
+    later.map_while(|height| read_event(rows, id, height)).any(|event| {
+        let ends_role = match event.op() {
+            RosterOp::Remove | RosterOp::Leave => true,
+            RosterOp::Role => event.role() != RoomRole::Admin,
+            _ => false,
+        };
+        ends_role && event.subject_user == invitation.actor_user
+    })
 }
 
 /// Checks that a device of the user whom an invitation names as its author has signed it.
@@ -100,8 +116,8 @@ fn verify_author_signature(cluster: ClusterId, proof: &RoomInvitationProof) -> R
     signatures::verify_cached(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)
 }
 
-/// Returns the user whom a roster event adds, removes or changes. `height` is the event's index in the room's roster.
-fn user_affected_by_event<R: Rows>(rows: &R, room: RoomId, height: u64) -> Option<String> {
+/// Reads the event with the index `height` in a room's roster.
+fn read_event<R: Rows>(rows: &R, room: RoomId, height: u64) -> Option<RosterEvent> {
     let event = rows::get::<RosterRow>(rows, &Key::Roster(room, height))?.entry?.event?;
-    Some(event.decode_unverified::<RosterEvent>().ok()?.subject_user)
+    event.decode_unverified().ok()
 }

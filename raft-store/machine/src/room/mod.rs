@@ -135,7 +135,7 @@ fn apply_roster_change<R: Rows>(
             row.members += 1;
             row.admins += u32::from(role == RoomRole::Admin);
             put_member(step, room, user.clone(), role, &fingerprint, sequence);
-            invitees::delete_invitee(step.rows, room, &user);
+            invitees::settle_joined_invitee(step, (room, &row), &user, None);
             filter::create_matching_consumers(step, (room, &mut row), Some(&user));
             filter::create_work_queue_consumers(step, (room, &mut row), Some(&user));
         }

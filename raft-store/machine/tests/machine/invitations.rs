@@ -3,13 +3,15 @@
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::ENDED_INVITATIONS_LEVEL;
+use unibus_proto::id::GroupId;
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw, RosterAppend, UserChange};
+use unibus_proto::log::{FeatureLevel, InvitationAccept, InvitationPut, InvitationWithdraw, RosterAppend, UserChange};
 use unibus_proto::v1::{
     Acceptance, Invitation, RoomInvitation, RoomInvitationProof, RoomRole, RosterEvent, RosterOp, Signed, UserRole,
 };
 
-use crate::common::{CLUSTER, Log, Person, derive, room_id, user_add};
+use crate::common::{CLUSTER, Log, Person, cluster_init, derive, room_id, user_add};
 use crate::plaintext::{code, meta};
 
 const EXPIRES_MS: u64 = 60_000;
@@ -106,6 +108,40 @@ fn an_invitation_ends_with_its_time_its_successor_its_withdrawal_its_handle_or_i
         }));
     };
     assert_eq!(after(demote_alice), Some(ErrorCode::Forbidden));
+}
+
+#[test]
+fn a_void_invitation_stays_void_from_its_feature_level_on() {
+    let after = |steps: &str| {
+        let mut log = Log::new(GroupId::META);
+        log.apply(Command::ClusterInit(cluster_init(1)));
+        log.apply(Command::FeatureLevel(FeatureLevel { level: ENDED_INVITATIONS_LEVEL - 1 }));
+        log.apply(user_add(&Person::new("alice"), UserRole::Admin, 1));
+        log.apply(user_add(&Person::new("dave"), UserRole::Admin, 2));
+        assert_eq!(invite(&mut log, "alice", "carol", "token"), None);
+        for (step, request) in steps.split(' ').zip(10_u8..) {
+            let set_role = |role: UserRole| {
+                Command::UserChange(UserChange {
+                    request_id: vec![request; 16].into(),
+                    handle: "alice".into(),
+                    role: role.into(),
+                    actor: "dave".into(),
+                    ..UserChange::default()
+                })
+            };
+            let command = match step {
+                "demote" => set_role(UserRole::Member),
+                "promote" => set_role(UserRole::Admin),
+                _ => Command::FeatureLevel(FeatureLevel { level: ENDED_INVITATIONS_LEVEL }),
+            };
+            assert_eq!(code(log.answer(command)), None);
+        }
+        accept(&mut log, "token", "carol")
+    };
+    assert_eq!(after("upgrade"), None);
+    assert_eq!(after("demote promote"), None, "as older nodes answer");
+    assert_eq!(after("upgrade demote promote"), Some(ErrorCode::Forbidden));
+    assert_eq!(after("demote upgrade promote"), Some(ErrorCode::Forbidden));
 }
 
 /// A room of the admins alice and bob and the member dave, and an invitation of carol that `inviter` has signed.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 use unibus_machine::{GUESTS_LEVEL, KEYRINGS_LEVEL};
+use unibus_proto::feature::ENDED_INVITATIONS_LEVEL;
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::{BODY_BYTES_MAX, KEYRINGS_PER_DAY_MAX, LETTERS_GRACE, SEAL_BYTES_MAX};
 use unibus_proto::log::proposal::Command;
@@ -469,7 +470,8 @@ fn invite(scene: &Scene, inviter: Option<&Person>) -> Command {
         let invitation = Some(Signed::sign(CLUSTER, &invitation, &[&inviter.device_key]));
         RoomInvitationProof { invitation, user_key: inviter.public_key(), bundle: Some(inviter.signed_bundle()) }
     });
-    Command::InviteeSet(InviteeSet { room_id: room_id(ROOM).to_bytes(), user: "carol".into(), invitation })
+    let room_id = room_id(ROOM).to_bytes();
+    Command::InviteeSet(InviteeSet { room_id, user: "carol".into(), invitation, ..InviteeSet::default() })
 }
 
 #[test]
@@ -501,4 +503,84 @@ fn an_invitation_gets_wraps_until_it_is_withdrawn_or_expires() {
 
     scene.log.add_member(&scene.alice, ROOM, &Person::new("carol"), RoomRole::Member);
     assert!(scene.log.machine.invitees(room_id(ROOM)).is_empty());
+}
+
+/// The reader under which the wraps of Carol's invitation are stored.
+fn invitee() -> DeviceId {
+    unibus_proto::signed::stand_in_device(&Person::new("token").public_key())
+}
+
+/// Invites Carol at a feature level, and stores a message whose keyring is wrapped for her invitation.
+fn invited_with_wrap(level: u32, share_history: bool) -> (Scene, [u8; 32]) {
+    let mut scene = Scene::new();
+    scene.log.answer(Command::FeatureLevel(FeatureLevel { level }));
+    if share_history {
+        scene.log.roster(&scene.alice, ROOM, |event| {
+            event.set_op(RosterOp::Policy);
+            event.policy = Some(RoomPolicy { encrypt: true, share_history: true, ..PLAIN });
+        });
+    }
+    let invitation = invite(&scene, Some(&scene.alice));
+    assert_eq!(scene.log.answer(invitation), Reply::Done(Done {}));
+    let (id, mut put) = scene.keyring(&scene.alice, "invited");
+    let to = Some(DeviceName { user: "carol".into(), device_id: invitee().to_bytes() });
+    put.wraps.push(Wrap { to, ..wrap(id, &scene.bob, "invited") });
+    scene.log.answer(Command::KeyringPut(put));
+    assert_eq!(scene.say(sealed(id, 1, "ticket")), "stored");
+    assert_eq!(scene.wraps(id, invitee()).unwrap(), ["invited"]);
+    (scene, id)
+}
+
+#[test]
+fn the_wraps_of_a_withdrawn_invitation_are_deleted_and_wiped() {
+    for (level, is_deleted) in [(ENDED_INVITATIONS_LEVEL - 1, false), (ENDED_INVITATIONS_LEVEL, true)] {
+        let (mut scene, id) = invited_with_wrap(level, false);
+        scene.log.at_ms += 1_000;
+        scene.log.answer(Command::WipeBegin(Default::default()));
+
+        let withdrawal = invite(&scene, None);
+        scene.log.answer(withdrawal);
+
+        assert_eq!(scene.wraps(id, invitee()).unwrap().is_empty(), is_deleted);
+        assert_eq!(scene.wraps(id, scene.bob.device()).unwrap(), ["good"]);
+        assert_eq!(scene.log.machine.wipe_due_ms().is_some(), is_deleted);
+        assert_eq!(scene.log.machine.has_had_values(), is_deleted, "the wipe covers the rows");
+    }
+}
+
+#[test]
+fn the_end_of_an_earlier_invitation_spares_its_successor() {
+    let (mut scene, id) = invited_with_wrap(ENDED_INVITATIONS_LEVEL, false);
+    let (proof, _) = scene.log.machine.invitees(room_id(ROOM)).remove(0);
+
+    for (hash, wraps) in [([7; 32], 1), (proof.invitation.unwrap().payload_hash(), 0)] {
+        scene.log.answer(Command::InviteeSet(InviteeSet {
+            room_id: room_id(ROOM).to_bytes(),
+            user: "carol".into(),
+            invitation: None,
+            expected_hash: hash.to_vec().into(),
+        }));
+        assert_eq!(scene.wraps(id, invitee()).unwrap().len(), wraps);
+    }
+}
+
+#[test]
+fn a_new_member_keeps_the_wraps_that_are_due_until_her_device_has_its_own() {
+    let carol = Person::new("carol");
+    for share_history in [false, true] {
+        let (mut scene, id) = invited_with_wrap(ENDED_INVITATIONS_LEVEL, share_history);
+        let give = |giver: &Person| {
+            let wraps = vec![wrap(id, &carol, "own")];
+            Command::WrapsAdd(WrapsAdd { room_id: room_id(ROOM).to_bytes(), giver: name(giver), wraps })
+        };
+
+        scene.log.add_member(&scene.alice, ROOM, &carol, RoomRole::Member);
+        scene.log.answer(give(&scene.bob));
+        assert_eq!(scene.wraps(id, invitee()).unwrap().len(), usize::from(share_history));
+
+        scene.log.answer(give(&carol));
+        assert!(scene.wraps(id, invitee()).unwrap().is_empty());
+        assert!(scene.log.machine.invitees(room_id(ROOM)).is_empty());
+        assert_eq!(scene.wraps(id, carol.device()).unwrap(), ["own", "own"]);
+    }
 }

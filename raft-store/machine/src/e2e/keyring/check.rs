@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use unibus_proto::row::{KeyringRow, TicketRow, WrapRow, WriterRow};
+use unibus_proto::feature::ENDED_INVITATIONS_LEVEL;
+use unibus_proto::row::{GroupRow, KeyringRow, TicketRow, WrapRow, WriterRow};
 use unibus_proto::v1::RoomInvitationProof;
 
 use crate::invariants::{Result, check_each_row, count_rows, ensure};
@@ -16,10 +17,12 @@ pub(crate) fn check_invariants<R: Rows>(rows: &R) -> Result {
         let Key::Wrap(room, keyring, ..) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::Keyring(room, keyring)), || "its keyring is gone".into())
     })?;
+    let level = rows::get::<GroupRow>(rows, &Key::Group).map_or(0, |group| group.feature_level);
     check_each_row::<_, RoomInvitationProof>(rows, &[ordinal::INVITEE], |key, _| {
         let Key::Invitee(room, user) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::Room(room)), || "its room is gone".into())?;
-        ensure(!rows::exists(rows, &Key::Member(room, user)), || "its user is a member".into())
+        let is_member = rows::exists(rows, &Key::Member(room, user));
+        ensure(!is_member || level >= ENDED_INVITATIONS_LEVEL, || "its user is a member".into())
     })?;
     check_each_row::<_, WriterRow>(rows, &[ordinal::WRITER], |key, writer| {
         let Key::Writer(room, _) = key else { return Ok(()) };

@@ -225,10 +225,11 @@ fn charge_new_keyring<R: Rows>(
 pub(crate) fn add_wraps<R: Rows>(step: &mut Step<'_, R>, add: WrapsAdd) -> Result<CommandReply, Reject> {
     let room = RoomId::from_bytes(&add.room_id).map_err(invalid)?;
     let (user, giver) = keys::parse_device(add.giver.as_ref())?;
-    authorize_room(step.rows, room, &user, false)?;
+    let (row, _) = authorize_room(step.rows, room, &user, false)?;
     let mut wraps = parse_wraps(add.wraps)?;
     wraps.retain(|wrap| rows::exists(step.rows, &Key::Keyring(room, wrap.keyring)));
     store_wraps(step, room, giver, wraps);
+    invitees::settle_joined_invitee(step, (room, &row), &user, Some(giver));
     Ok(done())
 }
 
