@@ -1,5 +1,7 @@
 //! Sign-in, and the reasons for refusing it.
 
+use std::time::Duration;
+
 use prost::Message;
 use unibus_broker_core::service::Caller;
 use unibus_machine::FEATURE_LEVEL;
@@ -8,11 +10,14 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::log::NodeRekey;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::v1::*;
+use unibus_raft_store::env::sleep;
+use unibus_sim::sim::env::SimEnv;
 
 use crate::cluster::{
-    CLUSTER, Cluster, User, add_user, claims, eventually, identity, sign_in_with_list, sign_key, signed, unique,
+    CLUSTER, Cluster, User, add_user, claims, earliest, eventually, identity, sign_in_with_list, sign_key, signed,
+    unique,
 };
-use crate::simulation::simulate;
+use crate::simulation::{now_ms, simulate};
 
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 24 * 60 * MINUTE_MS;
@@ -166,6 +171,56 @@ fn a_token_that_a_node_has_seen_ends_with_the_key_that_countersigned_it() {
 
         assert_eq!(service.authenticate(&alice.token).await.unwrap_err().code, ErrorCode::Unauthenticated);
         assert_eq!(service.authenticate(&bob.token).await.unwrap(), bob.caller, "another node has countersigned it");
+    });
+}
+
+#[test]
+fn a_device_loses_its_subscription_when_it_expires_by_most_clocks() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        let service = cluster.service(2);
+        let mut expiring = identity("ci");
+        expiring.expires_ms = now_ms() + 60_000;
+        service.add_user(&Caller::Local, add_user(&expiring, UserRole::Member)).await.unwrap();
+        let ci = User::sign_in(service.clone(), expiring).await.unwrap();
+        let room = alice.create("ops.log").await;
+        alice.change(&room, &ci.identity, Some(RoomRole::Reader)).await;
+        let mut reader = ci.subscribe("ops.log", earliest()).await.unwrap();
+
+        cluster.hosts.clock(NodeId(2)).set_error(DAY_MS);
+        alice.publish(&room, 1, &["early"]).await.unwrap();
+        assert_eq!(reader.messages(1).await[0].2, "early", "one wrong clock ends nothing");
+        reader.until_caught_up().await;
+
+        sleep::<SimEnv>(Duration::from_secs(62)).await;
+        alice.publish(&room, 2, &["late"]).await.unwrap();
+        let (sequences, of_subscription) = reader.drain().await;
+        assert_eq!(sequences.len(), 0);
+        let of_call = service.authenticate(&ci.token).await.unwrap_err();
+        let of_publish_stream = service.reauthenticate(&ci.caller).await.unwrap_err();
+        let of_sign_in = User::sign_in(service.clone(), ci.identity.clone()).await.err().unwrap();
+        for refusal in [of_subscription.unwrap(), of_call, of_publish_stream, of_sign_in] {
+            assert_eq!(refusal.code, ErrorCode::Unauthenticated);
+            assert!(refusal.message.contains("the device has expired"), "{refusal}");
+        }
+    });
+}
+
+#[test]
+fn a_subscription_outlives_its_token() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create("ops.log").await;
+        let mut reader = alice.subscribe("ops.log", earliest()).await.unwrap();
+
+        sleep::<SimEnv>(Duration::from_secs(16 * 60)).await;
+        assert_eq!(alice.service.authenticate(&alice.token).await.unwrap_err().code, ErrorCode::Unauthenticated);
+        let renewed = User::sign_in(cluster.service(1), alice.identity.clone()).await.unwrap();
+        renewed.publish(&room, 1, &["late"]).await.unwrap();
+
+        assert_eq!(reader.messages(1).await[0].2, "late");
     });
 }
 

@@ -19,6 +19,7 @@ mod grants;
 mod grpc;
 mod healing;
 mod health;
+mod invitations;
 mod keys;
 mod leaders;
 mod members;

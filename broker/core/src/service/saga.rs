@@ -2,7 +2,7 @@
 //! shard, and then activated in meta. A removed room is closed in its shard, and then deleted from meta. Each step may
 //! be repeated and may arrive late; the leader of meta completes interrupted operations.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -141,10 +141,11 @@ impl<E: Env> Service<E> {
     }
 
     /// Periodically completes interrupted operations while this node leads the metadata group: creations and removals
-    /// of rooms, changes to access rights, and revocations. Never returns.
+    /// of rooms, changes to access rights, and revocations. Also cleans up after invitations. Never returns.
     pub(super) async fn resume_interrupted_operations(self) {
         let (mut seen, mut told, mut revoked) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         let mut removed = BTreeSet::new();
+        let mut invitee_cursors = BTreeMap::new();
         loop {
             pause::<E>(RECONCILE_INTERVAL).await;
             let meta = self.shards().meta();
@@ -168,6 +169,7 @@ impl<E: Env> Service<E> {
                 }
             }
             seen = waiting;
+            Box::pin(self.delete_ended_invitees(&mut invitee_cursors)).await;
         }
     }
 

@@ -143,7 +143,8 @@ impl<E: Env> Service<E> {
         }
         let (began, mut pace) = (now::<E>(), BackupThrottle::new(self.applied_entry_count()));
         while let Some(CreateBackupRequest { file, bytes_per_second }) = next_request::<E, _>(&mut wanted).await? {
-            // The right may have been withdrawn meanwhile.
+            // The device may have ended meanwhile, or the right may have been withdrawn.
+            self.reauthenticate_stream(caller).await?;
             self.check_may_back_up(caller)?;
             let delay = |bytes| pace.delay(began.elapsed(), self.applied_entry_count(), bytes, bytes_per_second);
             send_file(exported, &file, parts, delay).await?;

@@ -88,7 +88,6 @@ impl Caller {
 struct VerifiedToken {
     user: Handle,
     device: DeviceId,
-    device_expires_ms: u64,
     expires_ms: u64,
     client_level: u32,
     /// The node that countersigned the token.
@@ -130,11 +129,7 @@ impl<E: Env> Service<E> {
                 verified
             }
         };
-        let now_ms = self.now_ms();
-        self.check_token_expiry(signed_in.expires_ms, now_ms)?;
-        if signed_in.device_expires_ms != 0 && now_ms >= signed_in.device_expires_ms {
-            return Err(expired_failure("device", signed_in.device_expires_ms, now_ms));
-        }
+        self.check_token_expiry(signed_in.expires_ms, self.now_ms())?;
         let role = self.require_active_device(&signed_in.user, signed_in.device).await?;
         let VerifiedToken { device, expires_ms, client_level, .. } = *signed_in;
         Ok(Caller::User { handle: signed_in.user.clone(), device, role, expires_ms, client_level })
@@ -143,9 +138,10 @@ impl<E: Env> Service<E> {
     /// Checks that a caller's sign-in is still valid, for operations on open streams.
     pub async fn reauthenticate(&self, caller: &Caller) -> Outcome<()> {
         self.check_running()?;
-        let Caller::User { handle, device, expires_ms, .. } = caller else { return Ok(()) };
-        self.check_token_expiry(*expires_ms, self.now_ms())?;
-        self.require_active_device(handle, *device).await.map(drop)
+        if let Caller::User { expires_ms, .. } = caller {
+            self.check_token_expiry(*expires_ms, self.now_ms())?;
+        }
+        self.reauthenticate_stream(caller).await
     }
 
     /// Authenticates a new token for an open stream, and returns the updated caller. Fails unless the token belongs to
@@ -165,12 +161,39 @@ impl<E: Env> Service<E> {
         Ok(renewed)
     }
 
-    /// Checks that the user and device of an open stream have not been revoked. The token's expiry is not checked,
-    /// because an open stream may outlive the token with which it was opened.
+    /// Checks that the user and device of an open stream or a waiting call could still sign in.
+    ///
+    /// The token is not checked. A subscriber cannot send a new one, and would miss ephemeral messages if it had to
+    /// subscribe again.
     pub(in crate::service) async fn reauthenticate_stream(&self, caller: &Caller) -> Outcome<()> {
         self.check_running()?;
-        let (user, device) = caller.user()?;
-        self.require_active_device(user, device).await.map(drop)
+        let Caller::User { handle, device, .. } = caller else { return Ok(()) };
+        self.require_active_device(handle, *device).await.map(drop)
+    }
+
+    /// Returns the time at which the caller's device expires, in Unix milliseconds; 0 if it never does. No log entry
+    /// marks that moment, so a stream that relies on an earlier check must watch for it.
+    pub(in crate::service) fn device_expires_ms(&self, caller: &Caller) -> u64 {
+        let Caller::User { handle, device, .. } = caller else { return 0 };
+        let bundle = self.device_bundle(handle, *device).ok();
+        bundle.and_then(|signed| signed.decode_unverified::<DeviceBundle>().ok()).map_or(0, |it| it.expires_ms)
+    }
+
+    /// Returns whether the expiry of a device has passed. 0 stands for a device that never expires.
+    pub(in crate::service) fn has_device_expired(&self, expires_ms: u64) -> bool {
+        expires_ms != 0 && self.now_ms() >= expires_ms
+    }
+
+    /// Refuses a device that has expired. A node that has heard no other clock yet asks for a retry instead, because
+    /// its own clock may be wrong.
+    pub(super) fn check_device_expiry(&self, bundle: &DeviceBundle) -> Outcome<()> {
+        if !self.has_device_expired(bundle.expires_ms) {
+            return Ok(());
+        }
+        let ago_ms = self.shards().checked_time_ms()?.saturating_sub(bundle.expires_ms);
+        Err(Failure::unauthenticated(format!(
+            "the device has expired ({ago_ms} ms ago by the nodes' clocks); use another device"
+        )))
     }
 
     /// Returns the caller's user, device, role and token expiry.
@@ -190,8 +213,8 @@ impl<E: Env> Service<E> {
         })
     }
 
-    /// Returns a user's cluster role, and fails unless the user and `device` are both active. Before it fails, it
-    /// checks again after a read barrier, because the local replicas may be behind.
+    /// Returns a user's cluster role, and fails unless the user and `device` are both active and the device has not
+    /// expired. Before it fails, it checks again after a read barrier, because the local replicas may be behind.
     pub(in crate::service) async fn require_active_device(&self, user: &Handle, device: DeviceId) -> Outcome<UserRole> {
         if let Ok(role) = self.require_active_device_locally(user, device) {
             return Ok(role);
@@ -207,13 +230,20 @@ impl<E: Env> Service<E> {
         user: &Handle,
         device: DeviceId,
     ) -> Outcome<UserRole> {
+        let role = self.require_active_user_locally(user)?;
+        let bundle: DeviceBundle = self.device_bundle(user, device)?.decode_unverified()?;
+        self.check_device_expiry(&bundle)?;
+        Ok(role)
+    }
+
+    /// Returns a user's cluster role from this node's replica, and fails unless the user is active.
+    pub(super) fn require_active_user_locally(&self, user: &Handle) -> Outcome<UserRole> {
         let row = self.shards().meta().view(|machine| machine.user(user));
         let row =
             row.ok_or_else(|| Failure::unauthenticated(format!("user {user} is unknown; ask an admin to add it")))?;
         if row.status() != UserStatus::Active {
             return Err(Failure::forbidden(format!("{}; an admin can reinstate it", user_revoked(user))));
         }
-        self.device_bundle(user, device)?;
         Ok(row.role())
     }
 
@@ -266,15 +296,7 @@ impl<E: Env> Service<E> {
         // The bound holds even if a node has countersigned a longer lifetime.
         super::sign_in::check_token_lifetime(claims.issued_ms, claims.expires_ms)?;
         let expires_ms = claims.expires_ms;
-        Ok(VerifiedToken {
-            user,
-            device,
-            device_expires_ms: bundle.expires_ms,
-            expires_ms,
-            client_level: claims.client_level,
-            issuer,
-            issuer_key,
-        })
+        Ok(VerifiedToken { user, device, expires_ms, client_level: claims.client_level, issuer, issuer_key })
     }
 
     /// Checks that a token has not expired, and that its expiry is not further away than the maximum lifetime of a
@@ -284,7 +306,9 @@ impl<E: Env> Service<E> {
     /// node whose clock was ahead would stay valid for too long.
     fn check_token_expiry(&self, expires_ms: u64, now_ms: u64) -> Outcome<()> {
         if now_ms >= expires_ms {
-            return Err(expired_failure("token", expires_ms, now_ms));
+            let ago_ms = now_ms - expires_ms;
+            let message = format!("token expired {ago_ms} ms ago by this node's clock; sign in again");
+            return Err(Failure::unauthenticated(message));
         }
         let lifetime_ms = TOKEN_LIFETIME_MAX.as_millis() as u64;
         let starts_ms = expires_ms.saturating_sub(lifetime_ms + ISSUER_CLOCK_AHEAD_MS_MAX);
@@ -318,9 +342,4 @@ pub(in crate::service) fn claimed_user_and_device(claims: &TokenClaims) -> Outco
 fn parse_unverified_user(claims: &Signed) -> Outcome<Handle> {
     let claims = claims.decode_unverified().map_err(|error| Failure::unauthenticated(format!("token: {error}")))?;
     claimed_user_and_device(&claims).map(|(user, _)| user)
-}
-
-fn expired_failure(what: &str, expires_ms: u64, now_ms: u64) -> Failure {
-    let ago = now_ms - expires_ms;
-    Failure::unauthenticated(format!("{what} expired {ago} ms ago by this node's clock; sign in again"))
 }

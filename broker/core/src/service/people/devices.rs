@@ -61,7 +61,8 @@ impl<E: Env> Service<E> {
         }))
     }
 
-    fn ended_devices(&self, user: &Handle) -> Vec<EndedDevice> {
+    /// Returns the user's revoked and retired devices, from the local replica.
+    pub(super) fn ended_devices(&self, user: &Handle) -> Vec<EndedDevice> {
         let shard = self.shards().group(self.shards().of_user(user));
         let signed = shard.ok().and_then(|shard| shard.view(|machine| machine.devices(user))?.device_list);
         signed.and_then(|signed| signed.decode_unverified::<DeviceList>().ok()).unwrap_or_default().ended

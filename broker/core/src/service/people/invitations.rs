@@ -1,4 +1,5 @@
-//! Invitations of new users, and the admission of the roster events by which they join their rooms.
+//! Invitations of new users, and the admission of the roster events by which they join their rooms. The
+//! leader of meta deletes the wraps of invitations that have ended.
 
 use std::collections::BTreeMap;
 
@@ -6,20 +7,27 @@ use futures::future::join_all;
 use prost::Message;
 use unibus_machine::verify_invitation;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{INVITATIONS_LEVEL, INVITEES_LEVEL};
+use unibus_proto::feature::{ENDED_INVITATIONS_LEVEL, INVITATIONS_LEVEL, INVITEES_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_DEFAULT;
 use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw, InviteeSet, proposal::Command};
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{
-    AcceptInvitationRequest, AcceptInvitationResponse, CreateInvitationRequest, CreateInvitationResponse,
-    GetInvitationRequest, GetInvitationResponse, ListInvitationsRequest, ListInvitationsResponse, RoomInvitation,
-    RoomInvitationProof, RosterHead, Signed, StoredInvitation, WithdrawInvitationRequest, WithdrawInvitationResponse,
+    AcceptInvitationRequest, AcceptInvitationResponse, CreateInvitationRequest, CreateInvitationResponse, DeviceBundle,
+    GetInvitationRequest, GetInvitationResponse, Invitation, ListInvitationsRequest, ListInvitationsResponse,
+    RoomInvitation, RoomInvitationProof, RosterHead, Signed, StoredInvitation, WithdrawInvitationRequest,
+    WithdrawInvitationResponse,
 };
 use unibus_raft_store::env::Env;
 
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
+
+/// Time past an invitation's expiry for which a user who has joined can still fetch its wraps, in milliseconds. A
+/// `join` that was interrupted at the last moment can thus be repeated the next day.
+const JOINED_GRACE_MS: u64 = 24 * 3_600_000;
+/// Maximum number of rooms of a shard whose invitations the background task checks in one round.
+const ROOMS_PER_ROUND_MAX: usize = 64;
 
 impl<E: Env> Service<E> {
     /// Stores an invitation that the caller has signed.
@@ -49,7 +57,7 @@ impl<E: Env> Service<E> {
         Ok(CreateInvitationResponse {})
     }
 
-    /// Lists a page of invitations.
+    /// Lists a page of the invitations that are open, used or expired.
     pub async fn list_invitations(
         &self,
         caller: &Caller,
@@ -62,6 +70,9 @@ impl<E: Env> Service<E> {
         let mut page = self.shards().meta().view(|machine| machine.invitations(after.as_ref(), size + 1));
         let is_more = check::truncate_to_page(&mut page, size, |(_, row)| row.encoded_len());
         let next_page_token = page.last().filter(|_| is_more).map_or(String::new(), |(user, _)| user.clone());
+        // Clients show every unused invitation as open until it expires, so void ones are left out. At time 0, no
+        // invitation has expired.
+        page.retain(|(_, row)| row.acceptance.is_some() || self.check_invitation(row, 0).is_ok());
         Ok(ListInvitationsResponse { invitations: page.into_iter().map(|(_, row)| row).collect(), next_page_token })
     }
 
@@ -156,7 +167,8 @@ impl<E: Env> Service<E> {
         for room in earlier.into_keys() {
             let Some(shard) = self.shard_for_outsider(&RoomLookup::Id(room)) else { continue };
             let invitation = current.get(&room).cloned();
-            let set = InviteeSet { room_id: room.to_bytes(), user: user.to_string(), invitation };
+            let set =
+                InviteeSet { room_id: room.to_bytes(), user: user.to_string(), invitation, ..InviteeSet::default() };
             proposals.push(self.shards().propose_and_see(shard, Command::InviteeSet(set)));
         }
 
@@ -172,11 +184,51 @@ impl<E: Env> Service<E> {
         failures.find(|failure| !refusals.contains(&failure.code)).map_or(Ok(()), Err)
     }
 
-    /// Returns the placeholder device id for which room keys are encrypted while an invited user has no device yet;
-    /// `None` if the invitation has expired or was withdrawn.
-    pub(in crate::service) fn open_invitation_device_id(&self, user: &Handle) -> Option<DeviceId> {
-        let (_, invitation) = self.shards().meta().view(|machine| machine.invitation(user))?;
-        (self.now_ms() < invitation.expires_ms).then(|| stand_in_device(&invitation.invitation_key))
+    /// Checks that an invitation has not ended at `now_ms`, by this node's replicas. A replica that is behind can miss
+    /// an end, but cannot invent one.
+    ///
+    /// An invitation ends with the device that signed it, because a thief may have signed it. The state machine of meta
+    /// cannot check this, since devices are stored in the shards.
+    fn check_invitation(&self, row: &StoredInvitation, now_ms: u64) -> Outcome<()> {
+        self.shards().meta().view(|machine| machine.check_invitation(row, now_ms))?;
+        let inviter = parse_inviter(row)?;
+        let proof = row.actor.clone().unwrap_or_default();
+        let device: DeviceBundle = check::require_signed("bundle", &proof.bundle)?.decode_unverified()?;
+        let is_replaced = self.require_local_user(&inviter)?.user_key != proof.user_key;
+        if is_replaced || self.ended_devices(&inviter).iter().any(|ended| ended.device_id == device.device_id) {
+            let message = format!("the invitation is void: the device of {inviter} that made it has ended");
+            return Err(Failure::forbidden(message));
+        }
+        Ok(())
+    }
+
+    /// Like [`check_invitation`](Self::check_invitation) for the present, after a read barrier in the inviter's shard.
+    async fn check_invitation_after_barrier(&self, row: &StoredInvitation) -> Outcome<()> {
+        let inviter = parse_inviter(row)?;
+        self.shards().barrier(self.shards().of_user(&inviter)).await?;
+        self.check_invitation(row, self.now_ms())
+    }
+
+    /// Returns the placeholder device id of a room's invitation if its user could still join that room at `now_ms`.
+    fn open_invitation_device_id(
+        &self,
+        (shard, room): (GroupId, RoomId),
+        proof: &RoomInvitationProof,
+        now_ms: u64,
+    ) -> Option<DeviceId> {
+        let invited = self.shards().group(shard).ok()?.view(|machine| machine.open_invitation(room, proof, now_ms))?;
+        let user: Handle = invited.user.parse().ok()?;
+        let (row, invitation) = self.shards().meta().view(|machine| machine.invitation(&user))?;
+        let is_open =
+            invitation.invitation_key == invited.invitation_key && self.check_invitation(&row, now_ms).is_ok();
+        is_open.then(|| stand_in_device(&invited.invitation_key))
+    }
+
+    /// Returns whether `reader` is the placeholder device id of an open invitation of `user` to a room.
+    pub(in crate::service) fn is_open_invitation(&self, permit: &Permit, user: &Handle, reader: DeviceId) -> bool {
+        let Ok(replica) = self.shards().group(permit.shard) else { return false };
+        let Some(proof) = replica.view(|machine| machine.invitee(permit.room, user)) else { return false };
+        self.open_invitation_device_id((permit.shard, permit.room), &proof, self.now_ms()) == Some(reader)
     }
 
     /// Returns the placeholder device id for which room keys were encrypted while the user was only invited; `None`
@@ -193,9 +245,10 @@ impl<E: Env> Service<E> {
         permit: &Permit,
     ) -> Outcome<Vec<(RoomInvitationProof, DeviceId)>> {
         let recorded = self.shards().group(permit.shard)?.view(|machine| machine.invitees(permit.room));
-        let open = recorded.into_iter().filter_map(|(proof, invitation)| {
-            let reader = self.open_invitation_device_id(&invitation.user.parse().ok()?)?;
-            (reader == stand_in_device(&invitation.invitation_key)).then_some((proof, reader))
+        let now_ms = self.now_ms();
+        let open = recorded.into_iter().filter_map(|(proof, _)| {
+            let reader = self.open_invitation_device_id((permit.shard, permit.room), &proof, now_ms)?;
+            Some((proof, reader))
         });
         Ok(open.collect())
     }
@@ -207,27 +260,11 @@ impl<E: Env> Service<E> {
         let now_ms = self.now_ms();
         let row = self.shards().meta().view(|machine| machine.check_acceptance(acceptance, now_ms))?;
         if row.acceptance.is_none() {
-            self.require_active_inviter_device(&row).await?;
+            self.check_invitation_after_barrier(&row).await?;
             let accept = InvitationAccept { acceptance: request.acceptance, origin: self.name_of(self.node()) };
             self.shards().propose_and_see(GroupId::META, Command::InvitationAccept(accept)).await?;
         }
         Ok(AcceptInvitationResponse {})
-    }
-
-    /// Refuses an invitation if the device that signed it is no longer active, because a thief may have signed it. The
-    /// state machine of meta cannot check this, since devices are stored in the shards.
-    async fn require_active_inviter_device(&self, row: &StoredInvitation) -> Outcome<()> {
-        let signed = check::require_signed("invitation", &row.invitation)?;
-        let proof = row.actor.clone().unwrap_or_default();
-        let (invitation, device) = verify_invitation(self.inner.parts.identity.cluster, signed, &proof)?;
-        let inviter = check::parse_handle(&invitation.actor_user)?;
-        self.shards().barrier(self.shards().of_user(&inviter)).await?;
-        self.device_bundle(&inviter, device).map(drop).map_err(|failure| match failure.code {
-            ErrorCode::Unauthenticated => {
-                Failure::forbidden(format!("the invitation is void: the device of {inviter} that made it has ended"))
-            }
-            _ => failure,
-        })
     }
 
     /// Checks that a user has accepted an invitation that includes this room, and returns the room's shard.
@@ -243,11 +280,88 @@ impl<E: Env> Service<E> {
         if !proof.invitation.as_ref().is_some_and(|shown| invitation.rooms.contains(shown)) {
             return Err(room.not_found());
         }
-        if self.now_ms() >= invitation.expires_ms {
-            return Err(Failure::forbidden("the invitation has expired"));
-        }
-        self.require_active_inviter_device(&row).await?;
+        self.check_invitation_after_barrier(&row).await?;
         self.enable_feature_level("join a room by invitation", INVITATIONS_LEVEL).await?;
-        self.shard_for_outsider(room).ok_or_else(|| room.not_found())
+        let shard = self.shard_for_outsider(room).ok_or_else(|| room.not_found())?;
+        let invited: RoomInvitation = check::require_signed("invitation", &proof.invitation)?.decode_unverified()?;
+        let id = RoomId::from_bytes(&invited.room_id)?;
+        self.shards().barrier(shard).await?;
+        if self.shards().group(shard)?.view(|machine| machine.has_inviter_lapsed(id, proof)) {
+            return Err(Failure::forbidden(format!(
+                "the invitation to {} is void: {} has lost the admin role in that room since making it",
+                invited.subject, invited.actor_user
+            )));
+        }
+        Ok(shard)
     }
+
+    /// Deletes the invitations that have ended from some rooms of each shard, together with their wraps. `cursors` has
+    /// the room after which each shard continues.
+    pub(in crate::service) async fn delete_ended_invitees(&self, cursors: &mut BTreeMap<GroupId, RoomId>) {
+        for shard in self.shards().ids().filter(|group| !group.is_meta()) {
+            let Ok(replica) = self.shards().group(shard) else { continue };
+            if replica.view(|machine| machine.group_row().feature_level) < ENDED_INVITATIONS_LEVEL {
+                continue;
+            }
+            for _ in 0..ROOMS_PER_ROUND_MAX {
+                let after = cursors.remove(&shard);
+                let Some(room) = replica.view(|machine| machine.next_room_with_invitees(after)) else { break };
+                cursors.insert(shard, room);
+                if let Err(failure) = self.delete_ended_invitees_of(shard, room).await {
+                    tracing::debug!(%room, %failure, "the wraps of an invitation that has ended are not deleted yet");
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn delete_ended_invitees_of(&self, shard: GroupId, room: RoomId) -> Outcome<()> {
+        // A deletion cannot be undone, so this node's clock alone must not decide.
+        let now_ms = self.shards().checked_time_ms()?;
+        let recorded = self.shards().group(shard)?.view(|machine| machine.invitees(room));
+        for (proof, invited) in recorded {
+            let user = check::parse_handle(&invited.user)?;
+            let is_needed = || {
+                self.open_invitation_device_id((shard, room), &proof, now_ms).is_some()
+                    || self.may_fetch_wraps((shard, room), &user, &invited, now_ms)
+            };
+            if is_needed() {
+                continue;
+            }
+            // The room's replica may know an invitation that the replica of meta has not applied yet.
+            self.shards().barriers([GroupId::META, shard]).await?;
+            if is_needed() {
+                continue;
+            }
+            let hash = check::require_signed("invitation", &proof.invitation)?.payload_hash();
+            let set = InviteeSet {
+                room_id: room.to_bytes(),
+                user: user.to_string(),
+                invitation: None,
+                expected_hash: hash.to_vec().into(),
+            };
+            self.shards().propose_and_see(shard, Command::InviteeSet(set)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a user has joined a room with an invitation, and still has time to fetch its wraps.
+    fn may_fetch_wraps(
+        &self,
+        (shard, room): (GroupId, RoomId),
+        user: &Handle,
+        invited: &RoomInvitation,
+        now_ms: u64,
+    ) -> bool {
+        let Ok(replica) = self.shards().group(shard) else { return false };
+        now_ms < invited.expires_ms.saturating_add(JOINED_GRACE_MS)
+            && self.accepted_invitation_device_id(user) == Some(stand_in_device(&invited.invitation_key))
+            && replica.view(|machine| machine.member(room, user)).is_some()
+    }
+}
+
+/// Parses the handle of the admin who made an invitation.
+fn parse_inviter(row: &StoredInvitation) -> Outcome<Handle> {
+    let invitation: Invitation = check::require_signed("invitation", &row.invitation)?.decode_unverified()?;
+    check::parse_handle(&invitation.actor_user)
 }

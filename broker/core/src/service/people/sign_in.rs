@@ -12,11 +12,9 @@ use unibus_proto::feature::FORWARDED_SIGN_INS_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId};
 use unibus_proto::limits::{CLOCK_SKEW_MAX, TOKEN_LIFETIME_MAX};
 use unibus_proto::peer::{node_request::Request, node_response::Response};
-use unibus_proto::reason::credentials::{SIGN_IN, user_revoked};
+use unibus_proto::reason::credentials::SIGN_IN;
 use unibus_proto::signed::Document;
-use unibus_proto::v1::{
-    ChallengeResponse, DeviceBundle, SignInRequest, SignInResponse, Signed, Token, TokenClaims, UserStatus,
-};
+use unibus_proto::v1::{ChallengeResponse, DeviceBundle, SignInRequest, SignInResponse, Signed, Token, TokenClaims};
 use unibus_raft_store::env::{Env, Rng, now};
 
 use super::auth;
@@ -171,20 +169,10 @@ impl<E: Env> Service<E> {
     }
 
     async fn check_user_may_sign_in(&self, user: &Handle) -> Outcome<()> {
-        let look = || self.shards().meta().view(|machine| machine.user(user));
-        let is_active = |row: &unibus_proto::v1::User| row.status() == UserStatus::Active;
-        let row = match look().filter(is_active) {
-            Some(row) => Some(row),
-            None => {
-                self.shards().barrier(GroupId::META).await?;
-                look()
-            }
-        };
-        match row {
-            Some(row) if is_active(&row) => Ok(()),
-            Some(_) => Err(Failure::forbidden(format!("{SIGN_IN} {}; an admin can reinstate it", user_revoked(user)))),
-            None => Err(Failure::unauthenticated(format!("sign-in: user {user} is unknown; ask an admin to add it"))),
+        if self.require_active_user_locally(user).is_err() {
+            self.shards().barrier(GroupId::META).await?;
         }
+        self.require_active_user_locally(user).map(drop).map_err(during_sign_in)
     }
 
     /// Checks that a sign-in which brings a user's first device list is signed with the key of the device that signs
@@ -232,9 +220,7 @@ impl<E: Env> Service<E> {
     }
 
     async fn countersign_token(&self, claims: &Signed, bundle: &DeviceBundle) -> Outcome<SignInResponse> {
-        if bundle.expires_ms != 0 && bundle.expires_ms <= self.now_ms() {
-            return Err(Failure::unauthenticated("sign-in: the device has expired; use another device"));
-        }
+        self.check_device_expiry(bundle).map_err(during_sign_in)?;
         let parts = &self.inner.parts;
         claims
             .verify::<TokenClaims>(parts.identity.cluster, &[&bundle.ed25519_key])
@@ -255,6 +241,11 @@ impl<E: Env> Service<E> {
     fn lock_challenges(&self) -> MutexGuard<'_, Challenges<E>> {
         self.inner.challenges.lock()
     }
+}
+
+/// Names the sign-in as the step that has failed.
+fn during_sign_in(failure: Failure) -> Failure {
+    Failure { message: format!("{SIGN_IN} {}", failure.message), ..failure }
 }
 
 /// Checks that a token expires after it was issued, and that its lifetime does not exceed the maximum.

@@ -459,6 +459,7 @@ impl<E: Env> Service<E> {
         let mut patience = Duration::ZERO;
         let mut response = FetchResponse::default();
         while self.wait_for_jobs(&target, fetch_id, ends, patience).await? {
+            self.reauthenticate_stream(caller).await?;
             let keys = self.read_next_ordering_keys(permit, (user, name), looked_at).await?;
             let takes_declined_from = replica.view(|machine| target.declined_jobs_start_sequence(machine));
             let fetch = ConsumerFetch {

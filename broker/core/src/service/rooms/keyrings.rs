@@ -124,7 +124,7 @@ impl<E: Env> Service<E> {
         if keyring.terms.is_for_state {
             self.enable_state_feature(permit.shard).await?;
         }
-        self.drop_wraps_for_unknown_devices(&mut request.wraps).await?;
+        self.drop_wraps_for_unknown_devices(&permit, &mut request.wraps).await?;
         let stored = self.shards().propose_and_see(permit.shard, Command::KeyringPut(request)).await;
         stored.map_err(|failure| self.advise_if_no_admin(permit.shard, permit.room, failure))?;
         Ok(PutKeyringResponse {})
@@ -137,7 +137,7 @@ impl<E: Env> Service<E> {
         let permit = self.permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
         self.require_feature_level("keyrings", KEYRINGS_LEVEL).await?;
         let mut wraps = request.wraps;
-        self.drop_wraps_for_unknown_devices(&mut wraps).await?;
+        self.drop_wraps_for_unknown_devices(&permit, &mut wraps).await?;
         let giver = Some(DeviceName { user: user.to_string(), device_id: device.to_bytes() });
         let add = WrapsAdd { room_id: permit.room.to_bytes(), giver, wraps };
         self.shards().propose(permit.shard, Command::WrapsAdd(add)).await?;
@@ -146,7 +146,7 @@ impl<E: Env> Service<E> {
 
     /// Drops the wraps (encrypted copies of a keyring's secret) that no device could fetch, so that invented devices
     /// take no space. The room's shard cannot decide that, because devices are stored in the shards of their users.
-    async fn drop_wraps_for_unknown_devices(&self, wraps: &mut Vec<Wrap>) -> Outcome<()> {
+    async fn drop_wraps_for_unknown_devices(&self, permit: &Permit, wraps: &mut Vec<Wrap>) -> Outcome<()> {
         if wraps.len() > WRAPS_PER_REQUEST_MAX {
             let found = wraps.len();
             return Err(Failure::invalid(format!(
@@ -161,13 +161,13 @@ impl<E: Env> Service<E> {
             let home = self.shards().group(self.shards().of_user(user));
             home.is_ok_and(|home| home.view(|machine| machine.device(user, *device)).is_some())
                 || self.require_local_user(user).is_ok_and(|user| stand_in_device(&user.user_key) == *device)
-                || self.open_invitation_device_id(user) == Some(*device)
+                || self.is_open_invitation(permit, user, *device)
         };
 
         let unknown = readers.iter().filter(|reader| !is_known(reader));
         let homes: BTreeSet<GroupId> = unknown.map(|(user, _)| self.shards().of_user(user)).collect();
         if !homes.is_empty() {
-            self.shards().barriers(homes.into_iter().chain([GroupId::META])).await?;
+            self.shards().barriers(homes.into_iter().chain([GroupId::META, permit.shard])).await?;
             let mut known = readers.iter().map(is_known);
             wraps.retain(|_| known.next().unwrap_or_default());
         }
@@ -220,14 +220,11 @@ impl<E: Env> Service<E> {
         }
         let permit = self.linearizable_permit(caller, &wanted, Action::Read).await?;
         let invited: Vec<_> = readers.into_iter().chain(self.accepted_invitation_device_id(caller.user()?.0)).collect();
-        let shares_history = permit.row.policy.is_some_and(|policy| policy.share_history);
         let since = permit.member_since_sequence();
         let mut keyrings: Vec<_> = self.shards().group(permit.shard)?.view(|machine| {
             let ids = machine.keyring_ids(permit.room, after, PAGE_MAX as usize);
             let with_wraps = |id: &[u8; 32]| {
-                // A keyring that fell out of use before an invited user joined is history, which the room may not
-                // share.
-                let is_due = shares_history || machine.state_keyring_end(permit.room, id).is_none_or(|end| since < end);
+                let is_due = machine.is_due_to_invitee((permit.room, &permit.row), *id, since);
                 machine.keyring(permit.room, id, if is_due { &invited[..] } else { &readers[..] })
             };
             ids.iter().filter_map(with_wraps).collect()

@@ -296,7 +296,7 @@ impl<E: Env> Service<E> {
             return Some(vec![stand_in_device(&devices.user_key)]);
         }
         let bundles = devices.bundles.iter().filter_map(|bundle| bundle.decode_unverified::<DeviceBundle>().ok());
-        let live = bundles.filter(|bundle| bundle.expires_ms == 0 || bundle.expires_ms > self.now_ms());
+        let live = bundles.filter(|bundle| !self.has_device_expired(bundle.expires_ms));
         Some(live.filter_map(|bundle| DeviceId::from_bytes(&bundle.device_id).ok()).collect())
     }
 }

@@ -3,7 +3,7 @@
 //! A decision depends only on three Raft groups: meta, the room's shard and the user's shard. It is valid until this
 //! node applies another entry of one of them.
 //!
-//! Leases and the token's expiry depend on the time, and are checked for each request.
+//! Leases and the expiry of token and device depend on the time, and are checked for each request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ pub(super) struct Decision {
     pub(super) permit: Permit,
     user: Handle,
     device: DeviceId,
+    device_expires_ms: u64,
     /// The deciding groups, each with the index that was applied before its rows were read.
     applied: [(GroupId, Option<u64>); 3],
 }
@@ -40,7 +41,8 @@ impl<E: Env> Service<E> {
         room: RoomId,
     ) -> Option<Arc<Decision>> {
         let (user, device) = caller.user().ok()?;
-        let decision = rights.0.lock().get(&room).cloned()?;
+        let decision =
+            rights.0.lock().get(&room).cloned().filter(|it| !self.has_device_expired(it.device_expires_ms))?;
         let is_unchanged = decision.applied.iter().all(|&(group, index)| self.applied_index_of(group) == index);
         (is_unchanged && decision.user == *user && decision.device == device).then_some(decision)
     }
@@ -65,7 +67,8 @@ impl<E: Env> Service<E> {
         let applied = groups.map(|group| (group, self.applied_index_of(group)));
         self.reauthenticate_stream(caller).await?;
         let permit = self.permit(caller, &RoomLookup::Id(found.room), Action::Publish).await?;
-        let decision = Arc::new(Decision { permit, user: user.clone(), device, applied });
+        let device_expires_ms = self.device_expires_ms(caller);
+        let decision = Arc::new(Decision { permit, user: user.clone(), device, device_expires_ms, applied });
         let mut decisions = rights.0.lock();
         if decisions.len() >= DECISIONS_MAX {
             decisions.pop_first();

@@ -34,6 +34,8 @@ const ROOMS_PER_SUBSCRIPTION_MAX: usize = 20_000;
 pub struct Subscription<E: Env> {
     service: Service<E>,
     caller: Caller,
+    /// The expiry of the caller's device at its last check, in Unix milliseconds; 0 if it never expires.
+    device_expires_ms: u64,
     user: Handle,
     filter: SubjectFilter,
     /// The only room of the subscription, if its filter has no wildcard. The subscription ends when the user loses that
@@ -118,6 +120,7 @@ impl<E: Env> Service<E> {
         let mut subscription = Subscription {
             service: self.clone(),
             caller: caller.clone(),
+            device_expires_ms: self.device_expires_ms(caller),
             user: user.clone(),
             filter,
             single_room: None,

@@ -57,6 +57,9 @@ impl<E: Env> Subscription<E> {
 
     async fn produce_next_response(&mut self) -> Outcome<Option<SubscribeResponse>> {
         loop {
+            if self.service.has_device_expired(self.device_expires_ms) {
+                self.recheck_device().await?;
+            }
             if let Some(response) = self.pending_responses.pop_front() {
                 return Ok(Some(response));
             }
@@ -146,7 +149,7 @@ impl<E: Env> Subscription<E> {
             Item::Member { room, is_member: true } => self.handle_access_gained(room).await,
             Item::Member { is_member: false, .. } if mutants::is("removal-unnoticed") => Ok(()),
             Item::Member { room, is_member: false } => self.handle_access_lost(room),
-            Item::Access => self.service.reauthenticate_stream(&self.caller).await,
+            Item::Access => self.recheck_device().await,
             Item::Reset | Item::Rights => self.recheck_everything().await,
             Item::Ephemeral(burst) => self.deliver_burst(burst),
             Item::Lease => self.check_leases(),
@@ -365,9 +368,16 @@ impl<E: Env> Subscription<E> {
         Ok(())
     }
 
+    /// Fails if the subscriber could no longer sign in, and otherwise notes when its device expires.
+    async fn recheck_device(&mut self) -> Outcome<()> {
+        self.service.reauthenticate_stream(&self.caller).await?;
+        self.device_expires_ms = self.service.device_expires_ms(&self.caller);
+        Ok(())
+    }
+
     /// Checks everything again after a snapshot or a change of the user's rights, as anything may have changed.
     async fn recheck_everything(&mut self) -> Outcome<()> {
-        self.service.reauthenticate_stream(&self.caller).await?;
+        self.recheck_device().await?;
         self.recheck_rooms()?;
         if self.single_room.is_none() {
             for permit in self.matching_rooms()? {
