@@ -17,6 +17,7 @@ pub use crate::publish::checking::CheckedFuture;
 pub use crate::publish::verdict::RepeatKey;
 use crate::publish::verdict::VerdictWarnings;
 use crate::transport::retries;
+pub use crate::transport::saved::{SavedAnswers, SavedCluster};
 use crate::transport::warnings::Warnings;
 pub use crate::work::claims::Claim;
 use crate::{

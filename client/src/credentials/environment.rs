@@ -86,6 +86,7 @@ pub struct Environment {
     variables: BTreeMap<OsString, OsString>,
     command_timeout: Duration,
     prompt: Option<PassphrasePrompt>,
+    needs_cluster: bool,
 }
 
 impl fmt::Debug for Environment {
@@ -104,7 +105,7 @@ impl Environment {
     /// through the home directory of this process.
     pub fn of(variables: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>) -> Self {
         let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
-        Self { variables, command_timeout: COMMAND_TIMEOUT, prompt: None }
+        Self { variables, command_timeout: COMMAND_TIMEOUT, prompt: None, needs_cluster: true }
     }
 
     /// Sets the time limit for a shell command that prints credentials, such as the one in
@@ -117,6 +118,11 @@ impl Environment {
     /// configured.
     pub fn prompt(self, prompt: impl Fn(&Path) -> Option<Zeroizing<String>> + Send + Sync + 'static) -> Self {
         Self { prompt: Some(Box::new(prompt)), ..self }
+    }
+
+    /// Lets the variables give an identity without a certificate authority and nodes, which suffices to read a backup.
+    pub fn without_cluster(self) -> Self {
+        Self { needs_cluster: false, ..self }
     }
 
     /// Loads credentials in the order that [`Credentials`] describes.
@@ -172,6 +178,7 @@ impl Environment {
         let ca = match (self.read_setting(CA_VARIABLE)?, &bundle) {
             (Some(found), _) => parts::parse_ca(&found.source, &found.text)?,
             (None, Some(bundle)) => parts::parse_ca(&bundle_source, &bundle.ca)?,
+            (None, None) if !self.needs_cluster => String::new(),
             (None, None) => return Err(missing("certificate authority", CA_VARIABLE, parts::CA_REMEDY)),
         };
         let nodes = match (self.read_setting(NODES_VARIABLE)?, &bundle) {
@@ -184,6 +191,7 @@ impl Environment {
                 bundle.nodes.iter().map(String::as_str),
                 &format!("set {NODES_VARIABLE}"),
             )?,
+            (None, None) if !self.needs_cluster => Vec::new(),
             (None, None) => return Err(missing("node addresses", NODES_VARIABLE, parts::NODES_REMEDY)),
         };
         let identity_file = own_identity.and_then(|found| found.file);

@@ -13,6 +13,7 @@ mod profiles;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use unibus_proto::files::{CredentialBundle, Identity};
 
@@ -20,8 +21,14 @@ pub use environment::Environment;
 pub use error::CredentialsError;
 pub use profiles::{ProfileChoice, Profiles};
 
-use crate::e2e::Trust;
-use crate::{Client, ClientConfig, Error, ErrorCode, ProfileNodes, Situation, TokioPlatform, Unibus};
+use crate::e2e::{KeyStore, Trust};
+use crate::transport::saved::SavedCluster;
+use crate::{Client, ClientConfig, Error, ErrorCode, Platform, ProfileNodes, Situation, TokioPlatform, Unibus};
+
+/// The address under which a client knows a backup. Nothing resolves it or connects to it.
+const BACKUP_ADDRESS: &str = "backup:0";
+/// The time limit of a call that a backup answers. A disk may be slow, and there is no other node to try.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// An identity with the certificate authority and the nodes of its cluster, its trust file, and the place of its key
 /// store. `Debug` shows no secret.
@@ -152,9 +159,28 @@ impl Credentials {
         client
     }
 
+    /// Creates a client whose calls a backup answers. Its [bus](Self::bus) never changes the key store.
+    #[doc(hidden)]
+    pub fn backup_client(&self, saved: SavedCluster) -> Client {
+        let config = ClientConfig {
+            nodes: vec![BACKUP_ADDRESS.into()],
+            cluster_id: Some(saved.id),
+            pin: Some(BACKUP_ADDRESS.into()),
+            patience: BACKUP_TIMEOUT,
+            attempt_timeout: BACKUP_TIMEOUT,
+            answer_timeout: BACKUP_TIMEOUT,
+            silence_timeout: BACKUP_TIMEOUT,
+        };
+        Client::unconnected(TokioPlatform::new(&self.ca).answered_by(saved), config, self.identity.clone())
+    }
+
     /// Creates a bus from a client, with the key store and the trust file of these credentials. Nothing is sent yet.
     #[doc(hidden)]
     pub fn bus(&self, client: Client) -> Unibus {
+        if client.core.platform.saved_cluster().is_some() {
+            let store = KeyStore::for_backup(self.key_store.clone());
+            return Unibus::with_store(client, store).trusting(self.trust.clone().without_anchors());
+        }
         let bus = Unibus::from_client(client).trusting(self.trust.clone());
         match &self.key_store {
             Some(dir) => bus.keys_in(dir),

@@ -37,25 +37,35 @@ const NONCE_BYTES: usize = 24;
 /// The maximum time to wait for another program of the same device to unlock the file.
 const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const FILE_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// The name prefixes of the records that refuse an older roster or value. A backup is older by nature, so its reader
+/// does not see them.
+const ROLLBACK_RECORD_PREFIXES: [&str; 4] = ["anchor/", "anchors/", "ended/", "basis/"];
 
 /// The location of a device's key store. The store holds the rooms and user keys that the device trusts, and the
 /// session keys that other devices have sent to it.
 #[derive(Clone, Debug)]
 pub struct KeyStore {
     dir: Option<PathBuf>,
+    pub(super) is_for_backup: bool,
 }
 
 impl KeyStore {
     /// A store in a directory, which several programs of a device may share. If the directory is not writable, changes
     /// last only as long as the program.
     pub fn in_dir(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: Some(dir.into()) }
+        Self { dir: Some(dir.into()), is_for_backup: false }
     }
 
     /// Creates a key store that writes nothing to disk, and is lost when the program ends. It suffices for encrypted
     /// rooms that keep their keys on the nodes (in keyrings), but not for forward-secret rooms.
     pub fn in_memory() -> Self {
-        Self { dir: None }
+        Self { dir: None, is_for_backup: false }
+    }
+
+    /// Creates a view of the store in `dir` for reading a backup. It has the device's keys and pins without their
+    /// rollback protection, and keeps all changes in memory.
+    pub(crate) fn for_backup(dir: Option<PathBuf>) -> Self {
+        Self { dir, is_for_backup: true }
     }
 
     /// Returns the store of a device for one cluster. A cluster that was restored under a new certificate authority
@@ -73,6 +83,10 @@ impl KeyStore {
         let of_restore = |history: &u64| Store::new(identity, &dir.join(format!("restored-{history}")));
         let first = Store::new(identity, &dir);
         let restores = platform.authority_restores();
+        if self.is_for_backup {
+            let newest = restores.iter().rev().map(of_restore).find(Store::exists).unwrap_or(first);
+            return Ok(Store { unwritable: Some(no_directory_error()).into(), is_for_backup: true, ..newest });
+        }
         let Some((last, earlier)) = restores.split_last() else { return Ok(first) };
         let own = of_restore(last);
         let original = earlier.iter().rev().map(of_restore).find(Store::exists).unwrap_or(first);
@@ -104,6 +118,8 @@ pub(super) struct Store {
     unwritable: OnceLock<Option<Error>>,
     /// The committed changes that are kept in memory because the file cannot be written.
     in_memory_changes: Mutex<Changes>,
+    /// True if the store is [a view for reading a backup](KeyStore::for_backup).
+    is_for_backup: bool,
 }
 
 impl Store {
@@ -118,7 +134,13 @@ impl Store {
             cipher: XChaCha20Poly1305::new(&key),
             unwritable: OnceLock::new(),
             in_memory_changes: Mutex::default(),
+            is_for_backup: false,
         }
+    }
+
+    /// Returns whether the file's record `name` counts as absent.
+    fn hides(&self, name: &str) -> bool {
+        self.is_for_backup && ROLLBACK_RECORD_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
     }
 
     /// Returns whether the file exists, or any change is kept in memory.
@@ -267,6 +289,7 @@ impl<P: Platform> Records<'_, P> {
         let opened = match self.changes.get(name).or_else(|| self.in_memory_changes.get(name)) {
             Some(Some(value)) => value.clone(),
             Some(None) => return Ok(None),
+            None if self.store.hides(name) => return Ok(None),
             None => match self.read(name)? {
                 Some(sealed) => self.decrypt_record(name, &sealed)?,
                 None => return Ok(None),
@@ -312,7 +335,7 @@ impl<P: Platform> Records<'_, P> {
     /// Names of the committed records that begin with `prefix`.
     pub fn names(&self, prefix: &str) -> Result<Vec<String>, Error> {
         let mut names = self.names_in_file(prefix)?;
-        names.retain(|name| !self.in_memory_changes.contains_key(name));
+        names.retain(|name| !self.in_memory_changes.contains_key(name) && !self.store.hides(name));
         let in_memory =
             self.in_memory_changes.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
         names.extend(in_memory.filter(|(_, value)| value.is_some()).map(|(name, _)| name.clone()));
@@ -349,7 +372,7 @@ impl<P: Platform> Records<'_, P> {
         if self.changes.is_empty() {
             return Ok(());
         }
-        let OpenDatabase::Writable(database) = &self.file else {
+        let (OpenDatabase::Writable(database), false) = (&self.file, self.store.is_for_backup) else {
             self.in_memory_changes.append(&mut self.changes);
             if matches!(self.file, OpenDatabase::Absent) {
                 self.in_memory_changes.retain(|_, value| value.is_some());

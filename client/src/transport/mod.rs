@@ -12,6 +12,7 @@ pub(crate) mod link;
 pub(crate) mod nodes;
 pub(crate) mod platform;
 pub(crate) mod retries;
+pub(crate) mod saved;
 pub(crate) mod signin;
 pub(crate) mod singletons;
 mod task_group;

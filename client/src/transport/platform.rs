@@ -14,6 +14,7 @@ use tonic::client::GrpcService;
 use crate::Error;
 use crate::error::cause::describe_cause;
 use crate::transport::nodes::NodeLabel;
+use crate::transport::saved::SavedCluster;
 pub use crate::transport::tokio_platform::TokioPlatform;
 
 /// Any error, boxed.
@@ -76,6 +77,11 @@ pub trait Platform: Clone + Send + Sync + 'static {
     /// store for it.
     fn authority_restores(&self) -> Vec<u64> {
         Vec::new()
+    }
+    /// Returns the backup that answers all calls in place of the nodes, if any.
+    #[doc(hidden)]
+    fn saved_cluster(&self) -> Option<SavedCluster> {
+        None
     }
 }
 

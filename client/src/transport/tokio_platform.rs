@@ -18,6 +18,7 @@ use unibus_proto::input::text;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 
 use crate::error::cause::describe_cause;
+use crate::transport::saved::SavedCluster;
 use crate::transport::task_group::TaskGroup;
 use crate::{Error, ErrorCode, Platform};
 
@@ -53,6 +54,7 @@ pub struct TokioPlatform {
     moved_node: Option<Arc<(String, String)>>,
     /// The group that runs the connections' tasks, and the tasks that only pass messages to and from them.
     io_tasks: TaskGroup,
+    saved_cluster: Option<SavedCluster>,
 }
 
 struct SharedResources {
@@ -89,7 +91,12 @@ impl TokioPlatform {
 
     fn with_authority(authority: Option<Certificate>) -> Self {
         let inner = SharedResources { authority, random: SystemRandom::new(), started: Instant::now() };
-        Self { inner: Arc::new(inner), moved_node: None, io_tasks: TaskGroup::default() }
+        Self { inner: Arc::new(inner), moved_node: None, io_tasks: TaskGroup::default(), saved_cluster: None }
+    }
+
+    /// Lets a backup answer all calls, so that no connection is opened.
+    pub(crate) fn answered_by(self, saved: SavedCluster) -> Self {
+        Self { saved_cluster: Some(saved), ..self }
     }
 
     /// Expects the node at `address` (host:port) to have a certificate for `former_host`, as a node does that has
@@ -179,6 +186,10 @@ impl Platform for TokioPlatform {
 
     fn fill_random(&self, buffer: &mut [u8]) {
         self.inner.random.fill(buffer).expect("the operating system has randomness");
+    }
+
+    fn saved_cluster(&self) -> Option<SavedCluster> {
+        self.saved_cluster.clone()
     }
 
     fn authority_restores(&self) -> Vec<u64> {

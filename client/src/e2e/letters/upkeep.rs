@@ -103,7 +103,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     pub(in crate::e2e) async fn ensure_keys_published(&self, state: &mut SealerState) -> Result<(), Error> {
-        if !state.can_receive_letters {
+        if !state.can_receive_letters && !self.shared.keys.is_for_backup {
             self.publish_one_time_keys(false).await?;
             state.can_receive_letters = true;
         }

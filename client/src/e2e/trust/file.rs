@@ -376,6 +376,15 @@ impl Trust {
         Ok(())
     }
 
+    /// Returns the same pins, except that a room's roster may end anywhere after its creation, as it does in a backup
+    /// that is older than the trust file.
+    pub(crate) fn without_anchors(mut self) -> Self {
+        for pinned in self.rooms.values_mut() {
+            pinned.anchor = pinned.creation;
+        }
+        self
+    }
+
     /// Creates the error for a subject under which the nodes report a different room than the trust file does, with no
     /// proof that an admin of the trusted room has replaced it.
     pub(in crate::e2e) fn redirected_error(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {

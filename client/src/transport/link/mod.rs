@@ -87,7 +87,10 @@ impl LinkMeter {
 impl Link {
     /// Creates a connection to `address`, which is opened by its first call.
     pub fn new<P: Platform>(platform: &P, address: &str, label: Arc<NodeLabel>, assumed_round_trip: Duration) -> Self {
-        let channel = erase_channel_type(platform.channel(address), label);
+        let channel = match platform.saved_cluster() {
+            Some(saved) => saved.into_channel(),
+            None => erase_channel_type(platform.channel(address), label),
+        };
         let platform = platform.clone();
         let clock = Box::new(move || platform.now());
         let measurements = Mutex::new(LinkMeasurements { assumed_round_trip, ..LinkMeasurements::default() });
