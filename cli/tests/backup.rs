@@ -71,6 +71,9 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     fs::copy(kept.join("backup.tar"), dev.home.path().join("kept.tar")).unwrap();
     dev.ok("mkdir kept && tar -xf kept.tar -C kept");
     dev.ok("unibusctl room purge c.plain --before 202 --yes");
+    for (room, all) in [("c.plain", numbers(1, 200)), ("c.secret", numbers(1, 30)), ("c.short", numbers(91, 100))] {
+        assert_eq!(dev.ok(&format!("unibusctl sub {room} --from earliest --raw --backup kept")), all, "{room}");
+    }
     let extract = |room: &str, new: &str| dev.ok(&format!("unibusctl backup extract kept {room} --as {new}"));
     assert_eq!(extract("c.plain", "old.plain"), "old.plain: 200 messages of c.plain stored now, 0 known already\n");
     assert_eq!(extract("c.plain", "old.plain"), "old.plain: 0 messages of c.plain stored now, 200 known already\n");
@@ -189,6 +192,76 @@ fn backups_of_earlier_releases_are_restored() {
     let releases: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
     assert!(!releases.is_empty());
     releases.iter().for_each(|kept| has_everything(kept));
+}
+
+/// Returns a home whose cluster has stopped. The folder `saved` has the backup `old`, and a newer one that was taken
+/// after a member was removed and a key was changed.
+fn home_with_backups_only() -> Home {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create open --plaintext && seq 1 20000 | unibusctl pub open --lines");
+    dev.ok("unibusctl trust init --yes && unibusctl room create team && unibusctl service new web --room team");
+    dev.ok("unibusctl identity new bob --out . && unibusctl user add bob --key bob.pub");
+    dev.ok("unibusctl room member add team bob && unibusctl kv put team HOST old");
+    dev.ok("seq 1 30 | unibusctl pub team --lines");
+    dev.ok("unibusctl backup create saved && mv saved/*.backup saved/old.backup");
+
+    dev.ok("unibusctl room member remove team bob --yes && unibusctl kv put team HOST new");
+    dev.ok("seq 1 700000 >numbers.txt && unibusctl blob put team numbers.txt >file.id");
+    dev.ok("unibusctl pub team last && unibusctl kv get team HOST && unibusctl backup create saved");
+    dev.stop()
+}
+
+#[test]
+fn a_member_reads_a_backup_without_a_cluster() {
+    let home = home_with_backups_only();
+    let hash_files = || home.ok("find saved data config -type f | sort | xargs sha256sum");
+    let before = hash_files();
+    let read = |command: &str| home.ok(&format!("unibusctl {command} --backup saved"));
+    let read_old = |command: &str| home.ok(&format!("unibusctl {command} --backup saved/old.backup"));
+
+    assert_eq!(read("kv get team HOST"), "new");
+    assert!(read("kv export team --format json").contains("\"new\""));
+    assert_eq!(read("sub team --from earliest --count 30 --raw"), numbers(1, 30));
+    assert_eq!(read("sub team --last 1 --raw"), "last");
+    assert_eq!(read("sub open --since 1h --raw"), numbers(1, 20_000));
+    assert_eq!(read("sub open --from 15001 --raw"), numbers(15_001, 20_000));
+    assert_eq!(read("sub open --last 9000 --raw"), numbers(11_001, 20_000));
+    read("blob get $(cat file.id) --out copy.txt");
+    home.ok("cmp copy.txt numbers.txt");
+    assert_eq!(read_old("kv get team HOST"), "old", "the device has seen a newer value and a later roster");
+    assert_eq!(read_old("sub team --from earliest --raw"), numbers(1, 30));
+    assert_eq!(read_old("sub '>' --from earliest --raw").lines().count(), 20_030);
+
+    assert_eq!(home.ok("UNIBUS_CREDENTIALS_FILE=web.credentials unibusctl kv get team HOST --backup saved"), "new");
+    let as_bob = "UNIBUS_IDENTITY_FILE=bob.identity unibusctl kv get team HOST --backup";
+    assert_eq!(home.ok(&format!("{as_bob} saved/old.backup")), "old", "an identity needs no addresses");
+    let said = home.fails(&format!("{as_bob} saved"), &[4]);
+    assert!(said.contains("bob was no member of it"), "{said}");
+
+    for command in ["sub team", "sub team --from latest", "--node n1 kv get team HOST", "consume team jobs"] {
+        home.fails(&format!("unibusctl {command} --backup saved"), &[2]);
+    }
+    let said = home.fails("unibusctl kv get other HOST --backup saved", &[1]);
+    assert!(said.contains("has no such room"), "{said}");
+    assert_eq!(hash_files(), before, "the backup, the key store and the profile are unchanged");
+
+    let refused = |command: &str, file: &str| {
+        let said = home.fails(&format!("unibusctl {command} --backup saved >printed"), &[1]);
+        assert!(said.contains(file) && said.contains("found altered bytes"), "{command}: {said}");
+        home.ok("test ! -s printed && test ! -e none.txt && test ! -e none.txt.partial");
+    };
+    let largest = home.ok("ls -S saved/files | head -n 1");
+    let largest = largest.trim();
+    let path = home.path().join("saved/files").join(largest);
+    let mut bytes = fs::read(&path).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(&path, bytes).unwrap();
+    refused("sub team --from earliest", largest);
+    refused("blob get $(cat file.id) --out none.txt", largest);
+    assert_eq!(read("kv get team HOST"), "new", "keys need no segment file");
+    home.ok("for file in saved/files/*; do printf X | dd of=$file bs=1 conv=notrunc status=none; done");
+    refused("kv export team", "saved/files/");
 }
 
 /// A producer's name is remembered for a day, so the backup of an earlier release cannot show this.

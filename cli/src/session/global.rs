@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use unibus_client::internal::SavedCluster;
+
 use super::follow::NodeAddressRecorder;
 use crate::base::parse;
 
@@ -61,4 +63,8 @@ pub struct Global {
     /// Saves the node addresses that the client learns, so that later commands with this profile can use them.
     #[arg(skip)]
     pub followed: NodeAddressRecorder,
+
+    /// The backup that answers in place of the cluster, if the command has the option `--backup`.
+    #[arg(skip)]
+    pub saved_cluster: Option<SavedCluster>,
 }

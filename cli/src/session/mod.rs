@@ -19,6 +19,7 @@ use unibus_client::{
     Situation, TokioPlatform, Unibus, internal,
 };
 use unibus_proto::code::{ErrorCode, Outcome};
+use unibus_proto::files::Identity;
 use unibus_proto::input::{address, text::word};
 use unibus_proto::subject::Subject;
 
@@ -43,10 +44,14 @@ struct LoadedCredentials {
 
 impl LoadedCredentials {
     fn get_or_load(global: &Global) -> Result<&'static Self> {
+        Self::get_or_load_from(Environment::of_process, global)
+    }
+
+    fn get_or_load_from(environment: fn() -> Environment, global: &Global) -> Result<&'static Self> {
         if let Some(loaded) = PROCESS_CREDENTIALS.get() {
             return Ok(loaded);
         }
-        let environment = Environment::of_process().command_timeout(global.timeout).prompt(passphrase::ask);
+        let environment = environment().command_timeout(global.timeout).prompt(passphrase::ask);
         let loaded = if uses_environment(global) {
             Self { credentials: environment.load_variables()?, chosen: None }
         } else {
@@ -55,6 +60,12 @@ impl LoadedCredentials {
         };
         Ok(PROCESS_CREDENTIALS.get_or_init(|| loaded))
     }
+}
+
+/// Loads this process's credentials for reading a backup, and returns their identity. They need not name a cluster.
+pub fn identity_without_cluster(global: &Global) -> Result<&'static Identity> {
+    let loaded = LoadedCredentials::get_or_load_from(|| Environment::of_process().without_cluster(), global)?;
+    Ok(loaded.credentials.identity())
 }
 
 /// Returns whether the credentials come from environment variables. An explicitly named profile takes precedence.
@@ -85,8 +96,12 @@ impl Session {
             more => return Err(Failure::usage(format!("--node: found {} values, expected one", more.len()))),
         };
         let LoadedCredentials { credentials, chosen } = LoadedCredentials::get_or_load(global)?;
-        let client = credentials.client(|config| config.pinned(pin).patience(global.timeout));
-        if let Some(nodes) = credentials.profile_nodes().filter(|_| global.node.is_empty()) {
+        let client = match &global.saved_cluster {
+            Some(saved) => credentials.backup_client(saved.clone()),
+            None => credentials.client(|config| config.pinned(pin).patience(global.timeout)),
+        };
+        let uses_all_nodes = global.node.is_empty() && global.saved_cluster.is_none();
+        if let Some(nodes) = credentials.profile_nodes().filter(|_| uses_all_nodes) {
             global.followed.begin(&client, nodes);
         }
         // The client that comes from a `Unibus` checks and pins the room changes that it signs.

@@ -142,3 +142,15 @@ pub struct BackupExtractArgs {
     #[arg(long)]
     pub messages_only: bool,
 }
+
+/// The option with which a command reads a backup in place of the cluster.
+#[derive(Debug, clap::Args)]
+pub struct FromBackupArgs {
+    /// Read from the newest backup in this folder, without a cluster. FOLDER/NAME.backup selects another backup
+    ///
+    /// An encrypted room needs the identity or the credential bundle of one of its members. If a file that the command
+    /// needs is damaged, the command names it and writes nothing. Neither the backup nor this device's key store is
+    /// changed.
+    #[arg(long, value_name = "FOLDER")]
+    pub backup: Option<PathBuf>,
+}

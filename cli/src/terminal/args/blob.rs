@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use unibus_proto::subject::Subject;
 
+use super::FromBackupArgs;
 use crate::base::parse::{self, MessagePlace};
 
 /// Subcommands of `unibusctl blob`.
@@ -55,5 +56,8 @@ pub enum BlobCommand {
         /// hash can be verified only after all data has been written
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
+        /// The option that reads a backup.
+        #[command(flatten)]
+        source: FromBackupArgs,
     },
 }

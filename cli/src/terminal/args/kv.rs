@@ -8,7 +8,7 @@ use unibus_client::state::Fence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateKind;
 
-use super::InputArgs;
+use super::{FromBackupArgs, InputArgs};
 use crate::base::parse;
 use crate::operations::state::keys::Ttl;
 use crate::operations::state::parse_fence;
@@ -120,6 +120,7 @@ pub enum KvCommand {
     #[command(
         before_help = "Examples:
   unibusctl kv export shop.config --prefix web/ > .env
+  unibusctl kv export shop.config --backup /mnt/backup/unibus > .env
   unibusctl kv export shop.config --format json | unibusctl kv import staging.config",
         after_help = "Next: unibusctl kv import SUBJECT FILE"
     )]
@@ -194,6 +195,9 @@ pub struct KvGetArgs {
     /// Print the revision and a tab before the value, for a later `kv put --if-revision`
     #[arg(long)]
     pub with_revision: bool,
+    /// The option that reads a backup.
+    #[command(flatten)]
+    pub source: FromBackupArgs,
 }
 
 /// Arguments of `kv put`.
@@ -287,6 +291,9 @@ pub struct KvExportArgs {
     /// Output format. Only JSON can represent every key and value
     #[arg(long, value_enum, default_value = "env")]
     pub format: ExportFormat,
+    /// The option that reads a backup.
+    #[command(flatten)]
+    pub source: FromBackupArgs,
 }
 
 /// The output formats of `kv export`.

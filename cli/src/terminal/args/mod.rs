@@ -50,7 +50,7 @@ use unibus_proto::input::text;
 
 pub use agent::AgentCommand;
 pub use audit::AuditCommand;
-pub use backup::{BackupCommand, BackupCreateArgs, BackupExtractArgs, BackupRetentionArgs};
+pub use backup::{BackupCommand, BackupCreateArgs, BackupExtractArgs, BackupRetentionArgs, FromBackupArgs};
 pub use bench::{
     BenchCommand, BenchCommon, BenchCompareArgs, BenchE2eArgs, BenchFanoutArgs, BenchLatencyArgs, BenchPublishArgs,
     BenchReplayArgs, TIMESTAMP_BYTES, TimedBenchArgs,

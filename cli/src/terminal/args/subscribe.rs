@@ -3,6 +3,7 @@
 use unibus_client::{MessageRef, Position};
 use unibus_proto::subject::{Subject, SubjectFilter};
 
+use super::FromBackupArgs;
 use crate::base::parse::{self, StartAt};
 use crate::base::time::{self, Moment};
 
@@ -28,6 +29,7 @@ use crate::base::time::{self, Moment};
   unibusctl sub ops.dpkg --since 'yesterday 14:00' --until 'yesterday 15:00'
   unibusctl sub ops.dpkg --last 10
   unibusctl sub ops.dpkg --from earliest --until-end --raw | sha256sum
+  unibusctl sub ops.dpkg --from earliest --backup /mnt/backup/unibus
   unibusctl sub ops.events --lines | jq .level
   unibusctl sub 'ops.>' --json | jq -r .user",
     after_help = "Next: unibusctl room info SUBJECT"
@@ -84,6 +86,10 @@ pub struct SubArgs {
     /// Exit after this many messages
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
+
+    /// The option that reads a backup.
+    #[command(flatten)]
+    pub source: FromBackupArgs,
 }
 
 /// Explains why a message can or cannot be read, or why a consumer does not deliver it

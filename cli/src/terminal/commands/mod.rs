@@ -22,7 +22,8 @@ use tools::{bench, profile, support_bundle};
 
 /// Runs the command that the command line names, and returns the exit code.
 pub async fn run(cli: &Cli, out: Output) -> Result<u8> {
-    let global = &cli.global;
+    let with_backup = backup::offline::open(&cli.command, &cli.global, out)?;
+    let global = with_backup.as_ref().unwrap_or(&cli.global);
     match &cli.command {
         Command::Publish(args) if args.once.delay.is_some() || args.once.at.is_some() => {
             Box::pin(schedule::publish_later(args, global, out)).await?;

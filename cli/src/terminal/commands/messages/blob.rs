@@ -36,7 +36,7 @@ pub async fn run(command: &BlobCommand, global: &Global, out: Output) -> Result<
             BlobCommand::Put { subject, file, name, id } => {
                 upload_file(&bus, subject, file, name.as_deref(), id.as_deref(), out).await
             }
-            BlobCommand::Get { id, out: to } => download_file(&bus, id, to.as_deref(), out).await,
+            BlobCommand::Get { id, out: to, .. } => download_file(&bus, id, to.as_deref(), out).await,
         }
     };
     let is_written_out = matches!(command, BlobCommand::Get { out: Some(to), .. } if to == Path::new("-"));

@@ -32,7 +32,8 @@ impl MessageRange {
     /// clock may be wrong.
     pub async fn of(args: &SubArgs, client: &Client, out: Output) -> Result<Self> {
         let start = args.from.map_or(Start::Latest, StartAt::unchecked);
-        let mut range = Self { start, until_end: args.until_end, until_ms: None, stop_after: None };
+        let until_end = args.until_end || args.source.backup.is_some();
+        let mut range = Self { start, until_end, until_ms: None, stop_after: None };
         if args.since.is_none() && args.until.is_none() {
             return Ok(range);
         }

@@ -35,7 +35,7 @@ use super::members::Members;
 use super::moved_parts::SequenceMap;
 use super::saved_files::SavedFiles;
 use super::saved_room::SavedRoom;
-use super::{PROGRESS_INTERVAL, consumers, is_standard_stream, state};
+use super::{PROGRESS_INTERVAL, consumers, require_folder, state};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, thousands};
 use crate::base::warning::WarningCode;
@@ -62,10 +62,7 @@ const LISTED_NAMES_MAX: usize = 20;
 /// again continues the copy.
 pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Result<()> {
     let (room, new) = (&args.room, &args.new_room);
-    if is_standard_stream(&args.dir) {
-        return Err(Failure::usage("backup extract -: found a stream, expected a folder")
-            .remedy("mkdir unpacked && tar -xf unibus.tar -C unpacked"));
-    }
+    require_folder("backup extract", &args.dir)?;
     let step = format!("extract {room} from {}", args.dir.display());
     let saved = SavedRoom::open(&args.dir, args.at.as_deref(), room, out).map_err(|failure| failure.during(&step))?;
     let policy = saved.row.policy.unwrap_or_default();

@@ -6,6 +6,7 @@ mod extract;
 mod kept;
 mod members;
 mod moved_parts;
+pub mod offline;
 mod place;
 mod saved_files;
 mod saved_room;
@@ -39,6 +40,15 @@ impl From<BackupError> for Failure {
 /// Returns whether `dir` is `-`, which stands for standard output or input.
 fn is_standard_stream(dir: &Path) -> bool {
     dir.as_os_str() == "-"
+}
+
+/// Fails if `dir` is `-`, because `option` cannot read a stream.
+fn require_folder(option: &str, dir: &Path) -> Result<()> {
+    if is_standard_stream(dir) {
+        return Err(Failure::usage(format!("{option} -: found a stream, expected a folder"))
+            .remedy("mkdir unpacked && tar -xf unibus.tar -C unpacked"));
+    }
+    Ok(())
 }
 
 /// Returns whether `path` may be a backup archive, as written by `backup create -`. That holds for any file whose name

@@ -1,5 +1,6 @@
 //! Reads one room from a backup: its state, and its entries in order.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -13,7 +14,7 @@ use unibus_client::e2e::SavedKeys;
 use unibus_machine::key::{Key, ordinal, range_of_room};
 use unibus_machine::{Machine, MemoryRows, Rows};
 use unibus_proto::backup::{BackupDir, BackupError, cluster_of};
-use unibus_proto::delivery::expires_ms;
+use unibus_proto::delivery::{StoredDelivery, expires_ms};
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::{GroupId, RoomId};
@@ -50,13 +51,30 @@ pub struct SavedRoom {
     pub consumers: Vec<SavedConsumer>,
     /// Number of message ids that the room remembered for deduplication.
     pub message_ids: u64,
+    timeline: Timeline,
+}
+
+/// The entries of a saved room, in segment files that were verified.
+pub struct Timeline {
+    id: RoomId,
+    pub row: RoomRow,
     /// Sequences of messages that were erased, but whose bytes the nodes had not yet removed from their files. The
     /// backup may still have their content.
-    erased_unwiped: BTreeSet<u64>,
+    pub erased_unwiped: BTreeSet<u64>,
     /// The start and end of each range above the floor whose entries are deleted. The files may still have them.
     gaps: BTreeMap<u64, u64>,
     owner: FileOwner,
     files: Vec<SegmentFile>,
+}
+
+/// The place of an entry in a [`Timeline`].
+#[derive(Clone, Copy)]
+pub struct Cursor {
+    /// Index of the segment file among those of the room.
+    pub file: usize,
+    /// Offset of the entry's record in that file, in bytes.
+    pub offset: u64,
+    pub sequence: u64,
 }
 
 /// A segment file with entries of the room.
@@ -71,17 +89,7 @@ impl SavedRoom {
     /// Opens the room `subject` in the backup `name` of the folder `dir`, or in the newest backup if `name` is `None`.
     pub fn open(dir: &Path, name: Option<&str>, subject: &Subject, out: Output) -> Result<Self> {
         let backups = BackupDir::open(dir);
-        let (name, record) = backups.load(name)?;
-        let level = record.source.as_ref().map_or(0, |source| source.feature_level);
-        if level > FEATURE_LEVEL {
-            let why = format!(
-                "backup {name} was made by a newer version of unibus: it has feature level {level}, but this \
-                 unibusctl supports at most level {FEATURE_LEVEL}"
-            );
-            return Err(
-                Failure::local(why).remedy("use the unibusctl version that matches the cluster that was backed up")
-            );
-        }
+        let (name, record) = load_record(&backups, name)?;
         let snapshot = |group| Snapshot::open(&backups, dir.join(&name), &record, group);
 
         let meta = snapshot(GroupId(0))?;
@@ -95,7 +103,7 @@ impl SavedRoom {
         let row = row.ok_or_else(|| {
             Failure::local(format!("backup {name}: room {subject} was still being created when the backup was taken"))
         })?;
-        let files = shard.find_segment_files(id, out)?;
+        let timeline = shard.read_timeline(id, &row, out)?;
         let mut keys = SavedKeys::new(id);
         for first in keys.first_rows() {
             shard.visit_rows_from(&first, |key, value| key[0] == first[0] && keys.insert(key, value))?;
@@ -104,34 +112,26 @@ impl SavedRoom {
         let state = shard.read_state_entries(id)?;
         let consumers = shard.read_consumers(id)?;
         let message_ids = shard.read_row::<RoomIdsRow>(&Key::RoomIds(id))?.map_or(0, |ids| ids.count);
-        let erased_unwiped = shard.read_erased_sequences(id)?;
-        let gaps = shard.read_gaps(id, &row)?;
-        Ok(Self {
-            id,
-            row,
-            keys: keys.into(),
-            members,
-            state,
-            consumers,
-            message_ids,
-            erased_unwiped,
-            gaps,
-            owner: shard.owner,
-            files,
-        })
+        Ok(Self { id, row, keys: keys.into(), members, state, consumers, message_ids, timeline })
     }
 
     /// Iterates over the room's entries, starting at the oldest retained one. Skips messages that were erased or had a
     /// time to live, because those were meant to disappear.
     pub fn entries(&self) -> Entries<'_> {
-        Entries {
-            room: self,
-            files: self.files.iter(),
-            reading: None,
-            next_sequence: self.first_stored_from(self.row.floor),
-            skipped: 0,
-            erased: 0,
-        }
+        self.timeline.entries()
+    }
+}
+
+impl Timeline {
+    /// Returns a reader of the entries, starting at the oldest retained one.
+    pub fn entries(&self) -> Entries<'_> {
+        let sequence = self.first_stored_from(self.row.floor);
+        self.entries_at(Cursor { file: 0, offset: segment::HEADER_BYTES, sequence })
+    }
+
+    /// Returns a reader of the entries, starting at one that was read before.
+    pub fn entries_at(&self, cursor: Cursor) -> Entries<'_> {
+        Entries { room: self, next: cursor, reading: None, skipped: 0, erased: 0 }
     }
 
     /// Returns the first sequence at or after `sequence` whose entry is not deleted.
@@ -139,6 +139,20 @@ impl SavedRoom {
         let gap_end = self.gaps.range(..=sequence).next_back().map_or(0, |(_, end)| *end);
         if gap_end > sequence { self.first_stored_from(gap_end) } else { sequence }
     }
+}
+
+/// Returns the name and the record of the backup `name`, or of the newest one. Fails if a newer version has made it.
+pub fn load_record(backups: &BackupDir, name: Option<&str>) -> Result<(String, BackupRecord)> {
+    let (name, record) = backups.load(name)?;
+    let level = record.source.as_ref().map_or(0, |source| source.feature_level);
+    if level > FEATURE_LEVEL {
+        let why = format!(
+            "backup {name} was made by a newer version of unibus: it has feature level {level}, but this \
+                 unibusctl supports at most level {FEATURE_LEVEL}"
+        );
+        return Err(Failure::local(why).remedy("use the unibusctl version that matches the cluster that was backed up"));
+    }
+    Ok((name, record))
 }
 
 fn room_not_found_error(subject: &Subject, name: &str, there: &[String]) -> Failure {
@@ -157,21 +171,53 @@ fn room_not_found_error(subject: &Subject, name: &str, there: &[String]) -> Fail
 }
 
 /// The snapshot of one Raft group in a backup.
-struct Snapshot<'a> {
+pub struct Snapshot<'a> {
     backups: &'a BackupDir,
     owner: FileOwner,
     manifest: SnapshotManifest,
+    /// The files whose hashes were checked already.
+    verified: RefCell<BTreeSet<FileSum>>,
 }
 
 impl<'a> Snapshot<'a> {
-    fn open(backups: &'a BackupDir, path: PathBuf, record: &BackupRecord, group: GroupId) -> Result<Self> {
+    /// Opens the snapshot of `group`. `path` names the backup in errors.
+    pub fn open(backups: &'a BackupDir, path: PathBuf, record: &BackupRecord, group: GroupId) -> Result<Self> {
         let owner = FileOwner { cluster: cluster_of(record), group };
         let saved = record.groups.iter().find(|saved| saved.group == group.0);
         let saved =
             saved.ok_or_else(|| damaged_file_error(&path, format!("no snapshot of {group}"), "one of each group"))?;
         let manifest = manifest::decode(owner, &saved.manifest);
         let manifest = manifest.map_err(|found| damaged_file_error(&path, found, "the manifest of a snapshot"))?;
-        Ok(Self { backups, owner, manifest })
+        Ok(Self { backups, owner, manifest, verified: RefCell::default() })
+    }
+
+    /// Returns a machine that has the rows which `is_needed` accepts by their keys and values.
+    pub fn load_rows(&self, is_needed: impl Fn(&[u8], &Bytes) -> bool) -> Result<Machine<MemoryRows>> {
+        let mut machine = Machine::new(self.owner.group, self.owner.cluster, MemoryRows::default());
+        self.visit_rows_from(&[], |key, value| {
+            if is_needed(&key[..], value) {
+                // A slice would keep its whole file in memory.
+                machine.rows_mut().put(key.to_vec(), Bytes::copy_from_slice(value));
+            }
+            true
+        })?;
+        Ok(machine)
+    }
+
+    /// Finds and verifies the files with the entries of the room `id`.
+    pub fn read_timeline(&self, id: RoomId, row: &RoomRow, out: Output) -> Result<Timeline> {
+        let files = self.find_segment_files(id, out)?;
+        let erased_unwiped = self.read_erased_sequences(id)?;
+        let gaps = self.read_gaps(id, row)?;
+        Ok(Timeline { id, row: row.clone(), erased_unwiped, gaps, owner: self.owner, files })
+    }
+
+    fn verify_once(&self, sum: FileSum) -> Result<()> {
+        if !self.verified.borrow().contains(&sum) {
+            self.backups.verify(sum)?;
+            self.verified.borrow_mut().insert(sum);
+        }
+        Ok(())
     }
 
     /// Reads and decodes the row stored under `key`. Returns `None` if there is none.
@@ -274,7 +320,7 @@ impl<'a> Snapshot<'a> {
         for file in &files[first.min(files.len())..] {
             let sum = parse_file_sum(file.length, &file.hash)?;
             let path = self.backups.path(sum);
-            self.backups.verify(sum)?;
+            self.verify_once(sum)?;
             let whole = Bytes::from(fs::read(&path)?);
             let (head, mut at) = (&whole[..rows::HEADER_BYTES.min(whole.len())], rows::HEADER_BYTES);
             rows::check_header(self.owner, head)
@@ -308,7 +354,7 @@ impl<'a> Snapshot<'a> {
         let total: u64 = found.iter().map(|(sum, _)| sum.length).sum();
         let (mut reported, mut read) = (Instant::now(), 0);
         for (sum, _) in &found {
-            self.backups.verify(*sum)?;
+            self.verify_once(*sum)?;
             read += sum.length;
             if reported.elapsed() > PROGRESS_INTERVAL {
                 reported = Instant::now();
@@ -345,11 +391,11 @@ impl<'a> Snapshot<'a> {
 
 /// An iterator over a saved room's entries in ascending order of sequence. It reads the files in chunks.
 pub struct Entries<'a> {
-    room: &'a SavedRoom,
-    files: std::slice::Iter<'a, SegmentFile>,
+    room: &'a Timeline,
+    /// The place from which the next entry is searched, and the sequence that it must have. Any other sequence means
+    /// that the backup is damaged.
+    next: Cursor,
     reading: Option<SegmentReader<'a>>,
-    /// The sequence that the next entry must have. Any other sequence means that the backup is damaged.
-    next_sequence: u64,
     skipped: u64,
     erased: u64,
 }
@@ -383,40 +429,14 @@ impl Entries<'_> {
     }
 
     fn read_next(&mut self) -> Result<Option<Delivery>> {
-        let (owner, id, floor) = (self.room.owner, self.room.id, self.room.row.floor);
-        loop {
-            let Some(reading) = &mut self.reading else {
-                let Some(from) = self.files.next() else { return self.finish_iteration() };
-                let (file, at) = (File::open(&from.path)?, segment::HEADER_BYTES);
-                self.reading = Some(SegmentReader { from, file, buffer: Bytes::new(), offset: at });
-                continue;
-            };
-            let record = owner.decode_record(reading.from.segment, reading.offset, &reading.buffer);
-            let Some(record) = record.map_err(|found| damaged_file_error(&reading.from.path, found, "a record"))?
-            else {
-                if !reading.read_chunk()? {
-                    self.reading = None;
-                }
-                continue;
-            };
-            reading.offset += record.size;
-            reading.buffer = reading.buffer.slice(record.size as usize..);
-            let sequence = record.delivery.sequence.0;
-            if record.room != id || sequence < floor || self.room.first_stored_from(sequence) != sequence {
-                continue;
-            }
-            if sequence != self.next_sequence {
-                let (found, expected) = (format!("sequence {sequence}"), format!("sequence {}", self.next_sequence));
-                return Err(damaged_file_error(&reading.from.path, found, &expected));
-            }
-            self.next_sequence = self.room.first_stored_from(sequence + 1);
-            let expires = expires_ms(&record.delivery.bytes) > 0;
-            let delivery = Delivery::decode(record.delivery.bytes);
-            let delivery =
-                delivery.map_err(|error| damaged_file_error(&reading.from.path, error.to_string(), "an entry"))?;
+        while let Some((cursor, stored)) = self.read_stored()? {
+            let path = &self.room.files[cursor.file].path;
+            let expires = expires_ms(&stored.bytes) > 0;
+            let delivery = Delivery::decode(stored.bytes);
+            let delivery = delivery.map_err(|error| damaged_file_error(path, error.to_string(), "an entry"))?;
             // A wipe leaves a part without content in place of a message. The parts of a file are never empty.
             let is_wiped = matches!(&delivery.entry, Some(Entry::Part(part)) if part.body.is_empty());
-            if self.room.erased_unwiped.contains(&sequence) || (is_wiped && !expires) {
+            if self.room.erased_unwiped.contains(&cursor.sequence) || (is_wiped && !expires) {
                 self.erased += 1;
             } else if expires {
                 self.skipped += u64::from(is_wiped || matches!(delivery.entry, Some(Entry::Message(_))));
@@ -424,13 +444,52 @@ impl Entries<'_> {
                 return Ok(Some(delivery));
             }
         }
+        Ok(None)
     }
 
-    /// Ends the iteration. Fails if the files ended before the room's last entry.
-    fn finish_iteration(&mut self) -> Result<Option<Delivery>> {
-        let (found, expected) = (self.next_sequence, self.room.row.next_sequence);
+    /// Returns the next entry as it is stored, with its place. Unlike the iterator, it also returns messages that were
+    /// erased or have a time to live.
+    pub fn read_stored(&mut self) -> Result<Option<(Cursor, StoredDelivery)>> {
+        let room = self.room;
+        let (owner, id, floor) = (room.owner, room.id, room.row.floor);
+        loop {
+            let Some(reading) = &mut self.reading else {
+                let Some(from) = room.files.get(self.next.file) else { return self.check_end().map(|()| None) };
+                let file = File::open(&from.path)?;
+                self.reading = Some(SegmentReader { from, file, buffer: Bytes::new(), offset: self.next.offset });
+                continue;
+            };
+            let record = owner.decode_record(reading.from.segment, reading.offset, &reading.buffer);
+            let Some(record) = record.map_err(|found| damaged_file_error(&reading.from.path, found, "a record"))?
+            else {
+                if !reading.read_chunk()? {
+                    self.reading = None;
+                    self.next.file += 1;
+                    self.next.offset = segment::HEADER_BYTES;
+                }
+                continue;
+            };
+            let cursor = Cursor { offset: reading.offset, ..self.next };
+            reading.offset += record.size;
+            reading.buffer = reading.buffer.slice(record.size as usize..);
+            let sequence = record.delivery.sequence.0;
+            if record.room != id || sequence < floor || self.room.first_stored_from(sequence) != sequence {
+                continue;
+            }
+            if sequence != cursor.sequence {
+                let (found, expected) = (format!("sequence {sequence}"), format!("sequence {}", cursor.sequence));
+                return Err(damaged_file_error(&reading.from.path, found, &expected));
+            }
+            self.next.sequence = room.first_stored_from(sequence + 1);
+            return Ok(Some((cursor, record.delivery)));
+        }
+    }
+
+    /// Fails if the files have ended before the room's last entry.
+    fn check_end(&self) -> Result<()> {
+        let (found, expected) = (self.next.sequence, self.room.row.next_sequence);
         match found == expected {
-            true => Ok(None),
+            true => Ok(()),
             false => Err(Failure::local(format!(
                 "the backup of room {} is inconsistent: its entries end before sequence {found}, but should end \
                  before sequence {expected}; use another backup",

@@ -1,0 +1,180 @@
+//! Loads the part of a backup that one command reads. Rows are kept in memory, and messages stay in their files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bytes::Bytes;
+use prost::Message as _;
+use unibus_machine::key::ordinal;
+use unibus_machine::{Machine, MemoryRows, takes_guests, uses_keyrings};
+use unibus_proto::backup::{BackupDir, cluster_of};
+use unibus_proto::code::ErrorCode;
+use unibus_proto::files::Identity;
+use unibus_proto::id::{ClusterId, DeviceId, GroupId, RoomId};
+use unibus_proto::row::RoomRow;
+use unibus_proto::signed::stand_in_device;
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1::{Room, RoomRole, StateEntry};
+
+use super::index::IndexedTimeline;
+use crate::base::exit::{Failure, Result};
+use crate::base::output::Output;
+use crate::base::time::now_ms;
+use crate::terminal::commands::cluster::backup::saved_room::{Snapshot, load_record};
+
+/// The kinds of the metadata group's rows that find a room, and certify its creator.
+const META_KINDS: [u8; 5] =
+    [ordinal::GROUP, ordinal::DIRECTORY, ordinal::SUBJECT, ordinal::ROOT, ordinal::CERTIFICATES];
+/// The kinds of a room's rows that every reader needs. Their keys continue with the room's id.
+const ROOM_KINDS: [u8; 7] = [
+    ordinal::ROOM,
+    ordinal::MEMBER,
+    ordinal::ROSTER,
+    ordinal::EPOCH_BUMP,
+    ordinal::KEYRING,
+    ordinal::WRAP,
+    ordinal::TICKET,
+];
+
+/// The part of a room that a command reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RoomPart {
+    /// The messages and files.
+    Messages,
+    /// The keys. The segment files are then not read, however large or damaged they are.
+    Keys,
+}
+
+/// The rooms of a backup that one command reads, with the rows that are needed to verify them.
+pub struct BackupContents {
+    pub cluster: ClusterId,
+    pub feature_level: u32,
+    /// The ids under which keyrings are wrapped for the reader.
+    pub readers: [DeviceId; 2],
+    pub meta: Machine<MemoryRows>,
+    pub shards: BTreeMap<u32, Machine<MemoryRows>>,
+    pub rooms: BTreeMap<RoomId, LoadedRoom>,
+}
+
+/// A room that the reader may read.
+pub struct LoadedRoom {
+    pub id: RoomId,
+    pub row: RoomRow,
+    /// The room as a node would have described it.
+    pub description: Room,
+    /// The room's entries; `None` if the command reads only keys.
+    pub timeline: Option<IndexedTimeline>,
+}
+
+impl BackupContents {
+    /// Verifies and loads `part` of the rooms that `filter` selects, from the backup `name` or else the newest one. A
+    /// filter with wildcards skips ephemeral rooms, and encrypted rooms of which `reader` was no member.
+    pub fn load(
+        dir: &Path,
+        name: Option<&str>,
+        filter: &SubjectFilter,
+        part: RoomPart,
+        reader: &Identity,
+        out: Output,
+    ) -> Result<Self> {
+        let backups = BackupDir::open(dir);
+        let (name, record) = load_record(&backups, name)?;
+        let snapshot = |group: u32| Snapshot::open(&backups, dir.join(&name), &record, GroupId(group));
+        let meta = snapshot(0)?.load_rows(|key, _| META_KINDS.contains(&key[0]))?;
+        let mut by_shard = BTreeMap::<u32, BTreeSet<RoomId>>::new();
+        for (subject, id) in meta.directory_page(None, usize::MAX) {
+            if filter.matches(&subject)
+                && let Some(listed) = meta.directory(id)
+            {
+                by_shard.entry(listed.shard).or_default().insert(id);
+            }
+        }
+
+        let feature_level = record.source.as_ref().map_or(0, |source| source.feature_level);
+        let mut shards = BTreeMap::new();
+        let mut rooms = BTreeMap::new();
+        for (shard, ids) in by_shard {
+            let saved = snapshot(shard)?;
+            let machine = saved.load_rows(|key, value| is_needed(key, value, &ids, part))?;
+            for id in ids {
+                let Some(row) = machine.room(id).filter(|row| row.closed_ms == 0) else { continue };
+                let role = machine.member(id, &reader.handle).map(|member| member.role());
+                match check_readable(&row, role, reader) {
+                    Ok(()) => {}
+                    Err(refusal) if filter.as_subject().is_some() => return Err(refusal),
+                    Err(_) => continue,
+                }
+                let timeline = match part {
+                    RoomPart::Messages => Some(IndexedTimeline::new(saved.read_timeline(id, &row, out)?)?),
+                    RoomPart::Keys => None,
+                };
+                let description = Room {
+                    shard,
+                    own_role: role.unwrap_or(RoomRole::Reader).into(),
+                    feature_level,
+                    history: machine.history(),
+                    ..describe_room(id, &row)
+                };
+                rooms.insert(id, LoadedRoom { id, row, description, timeline });
+            }
+            shards.insert(shard, machine);
+        }
+        if rooms.is_empty() {
+            let why = format!("backup {name} has no such room that {} may read", reader.handle);
+            return Err(Failure::of_code(ErrorCode::RoomNotFound, why).remedy(
+                "an older backup may contain the room: list them with `unibusctl backup list FOLDER`, and select one \
+                 with --backup FOLDER/NAME.backup",
+            ));
+        }
+
+        out.hint(format!("reading backup {name}"));
+        let readers = [reader.device_id(), stand_in_device(reader.user_key.as_bytes())];
+        Ok(Self { cluster: cluster_of(&record), feature_level, readers, meta, shards, rooms })
+    }
+}
+
+/// Returns whether a shard's row is needed to read `part` of `rooms`. Keys that have expired since the backup are not.
+fn is_needed(key: &[u8], value: &Bytes, rooms: &BTreeSet<RoomId>, part: RoomPart) -> bool {
+    let is_of_room = key[1..].first_chunk::<16>().is_some_and(|id| rooms.contains(&RoomId(*id)));
+    let has_expired = || StateEntry::decode(value.clone()).is_ok_and(|entry| (1..=now_ms()).contains(&entry.due_ms));
+    match key[0] {
+        ordinal::GROUP => true,
+        ordinal::ENTRY => is_of_room && part == RoomPart::Keys && !has_expired(),
+        kind => is_of_room && ROOM_KINDS.contains(&kind),
+    }
+}
+
+/// Fails if a room stores nothing, or if it is encrypted and `reader` has no `role` in it. Anybody who has a backup can
+/// read its plaintext rooms, so those need no role.
+fn check_readable(row: &RoomRow, role: Option<RoomRole>, reader: &Identity) -> Result<()> {
+    let policy = row.policy.unwrap_or_default();
+    if !policy.persist {
+        return Err(Failure::local("the room is ephemeral, so the backup has nothing of it"));
+    }
+    if policy.encrypt && role.is_none() {
+        let why = format!("the room is encrypted, and {} was no member of it when the backup was taken", reader.handle);
+        return Err(Failure::of_code(ErrorCode::Forbidden, why)
+            .remedy("use the identity or the credential bundle of a member, such as recovery.credentials"));
+    }
+    Ok(())
+}
+
+fn describe_room(id: RoomId, row: &RoomRow) -> Room {
+    Room {
+        room_id: id.to_bytes(),
+        subject: row.subject.clone(),
+        policy: row.policy,
+        floor: row.floor,
+        head: row.next_sequence.saturating_sub(1),
+        roster_height: row.roster_height,
+        roster_hash: row.roster_hash.clone(),
+        members: row.members,
+        epoch: row.epoch,
+        created_ms: row.created_ms,
+        size_bytes: row.size_bytes,
+        until_acked: row.until_acked,
+        keyrings: uses_keyrings(row),
+        guests: takes_guests(row),
+        ..Room::default()
+    }
+}
