@@ -1244,9 +1244,13 @@ type PublishRequest struct {
 	FindIds []*MessageId `protobuf:"bytes,20,rep,name=find_ids,json=findIds,proto3" json:"find_ids,omitempty"`
 	// Changes an upload instead of publishing. Only the unary call takes it, with `room_id` and without messages. Safe to
 	// repeat. Needs feature level 14.
-	UploadChange  *UploadChange `protobuf:"bytes,21,opt,name=upload_change,json=uploadChange,proto3" json:"upload_change,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	UploadChange *UploadChange `protobuf:"bytes,21,opt,name=upload_change,json=uploadChange,proto3" json:"upload_change,omitempty"`
+	// On a stream, for an ephemeral room: if all messages are accepted, the node may hold the answer back for up to
+	// 100 ms, and send it together with later ones. The messages themselves are sent at once, and so is any refusal. Set
+	// it only if nothing waits for the answer. Older nodes ignore this field, and answer at once.
+	DeferAcceptance bool `protobuf:"varint,22,opt,name=defer_acceptance,json=deferAcceptance,proto3" json:"defer_acceptance,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PublishRequest) Reset() {
@@ -1361,6 +1365,13 @@ func (x *PublishRequest) GetUploadChange() *UploadChange {
 		return x.UploadChange
 	}
 	return nil
+}
+
+func (x *PublishRequest) GetDeferAcceptance() bool {
+	if x != nil {
+		return x.DeferAcceptance
+	}
+	return false
 }
 
 // The outcome of consecutive messages of a producer.
@@ -3432,7 +3443,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	" \x01(\fR\x04body\x12!\n" +
 	"\fattached_key\x18\v \x01(\fR\vattachedKey\x12#\n" +
 	"\rattached_hash\x18\f \x01(\fR\fattachedHash\x12 \n" +
-	"\x03run\x18\r \x01(\v2\x0e.unibus.v1.RunR\x03run\"\xb5\x03\n" +
+	"\x03run\x18\r \x01(\v2\x0e.unibus.v1.RunR\x03run\"\xe0\x03\n" +
 	"\x0ePublishRequest\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\x04R\arequest\x12\x17\n" +
 	"\aroom_id\x18\x02 \x01(\fR\x06roomId\x12\x1f\n" +
@@ -3447,7 +3458,8 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\n" +
 	" \x01(\x04R\x05ttlMs\x12/\n" +
 	"\bfind_ids\x18\x14 \x03(\v2\x14.unibus.v1.MessageIdR\afindIds\x12<\n" +
-	"\rupload_change\x18\x15 \x01(\v2\x17.unibus.v1.UploadChangeR\fuploadChange\"\x94\x02\n" +
+	"\rupload_change\x18\x15 \x01(\v2\x17.unibus.v1.UploadChangeR\fuploadChange\x12)\n" +
+	"\x10defer_acceptance\x18\x16 \x01(\bR\x0fdeferAcceptance\"\x94\x02\n" +
 	"\x0ePublishOutcome\x12!\n" +
 	"\ffirst_number\x18\x01 \x01(\x04R\vfirstNumber\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12+\n" +

@@ -500,6 +500,10 @@ pub struct InviteeSet {
     /// Not set if the invitation was withdrawn.
     #[prost(message, optional, tag = "3")]
     pub invitation: ::core::option::Option<super::super::v1::RoomInvitationProof>,
+    /// From level 14 on: if set, the command does nothing unless the recorded room invitation has a payload with this
+    /// SHA-256 (32 bytes).
+    #[prost(bytes = "bytes", tag = "4")]
+    pub expected_hash: ::prost::bytes::Bytes,
 }
 /// Stores wraps of a room's keyrings.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -87,6 +87,9 @@ pub struct Wipes {
     /// Number of erased messages that wait for their wipe.
     #[prost(uint32, tag = "6")]
     pub erasing: u32,
+    /// True once the wraps of an invitation were deleted. Wipes then cover the tables even if the shard never had values.
+    #[prost(bool, tag = "7")]
+    pub has_deleted_wraps: bool,
 }
 /// An erased message whose content may still be in its segment.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

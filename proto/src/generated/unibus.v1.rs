@@ -5157,6 +5157,11 @@ pub struct PublishRequest {
     /// repeat. Needs feature level 14.
     #[prost(message, optional, tag = "21")]
     pub upload_change: ::core::option::Option<UploadChange>,
+    /// On a stream, for an ephemeral room: if all messages are accepted, the node may hold the answer back for up to
+    /// 100 ms, and send it together with later ones. The messages themselves are sent at once, and so is any refusal. Set
+    /// it only if nothing waits for the answer. Older nodes ignore this field, and answer at once.
+    #[prost(bool, tag = "22")]
+    pub defer_acceptance: bool,
 }
 /// The outcome of consecutive messages of a producer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
