@@ -17,7 +17,11 @@ import (
 	"time"
 )
 
-const nodeCount = 3
+const (
+	nodeCount = 3
+	// oldestClient is the policy under which the encrypted messages of a run share one signature.
+	oldestClient = "0.4"
+)
 
 // processes are the servers of one cluster, with their folder.
 type processes struct {
@@ -61,11 +65,25 @@ type unibusNodes struct {
 	*processes
 	ctl  string
 	pids []int
+	// rooms has the room that each load has used last.
+	rooms map[string]string
 }
 
-func startUnibus(p *processes, bin string) (unibusNodes, error) {
-	nodes := unibusNodes{processes: p, ctl: filepath.Join(bin, "unibusctl")}
-	dev := p.command(context.Background(), filepath.Join(bin, "unibus-node"), "dev", "--dir", filepath.Join(p.folder, "dev"))
+func startUnibus(p *processes, bin string, workers int) (unibusNodes, error) {
+	nodes := unibusNodes{processes: p, ctl: filepath.Join(bin, "unibusctl"), rooms: map[string]string{}}
+	program := filepath.Join(bin, "unibus-node")
+	help, err := p.command(context.Background(), program, "dev", "--help").Output()
+	if err != nil {
+		return nodes, fmt.Errorf("%s dev --help: %w", program, err)
+	}
+
+	dev := p.command(context.Background(), program, "dev", "--dir", filepath.Join(p.folder, "dev"))
+	if bytes.Contains(help, []byte("--oldest-client")) {
+		dev.Args = append(dev.Args, "--oldest-client", oldestClient)
+	}
+	if workers > 0 {
+		dev.Env = append(dev.Env, fmt.Sprint("TOKIO_WORKER_THREADS=", workers))
+	}
 	output, err := dev.StdoutPipe()
 	if err != nil {
 		return nodes, err
@@ -103,6 +121,8 @@ func children(parent int) ([]int, error) {
 	return pids, nil
 }
 
+func (n unibusNodes) servers() []int { return n.pids }
+
 // supports reports whether this build has all options of a row.
 func (n unibusNodes) supports(ctx context.Context, r row) (bool, error) {
 	words := strings.Fields(r.bench)
@@ -115,19 +135,25 @@ func (n unibusNodes) measure(ctx context.Context, r row, t turn) (figures, error
 	if isSupported, err := n.supports(ctx, r); !isSupported {
 		return nil, err
 	}
+	if r.history != "" {
+		return n.replay(ctx, r, t)
+	}
 	if strings.Contains(r.bench, "--count") {
 		// The timed part of such a load begins at an unknown moment, so its costs are not counted.
-		return n.bench(ctx, r.bench, func(int) {})
+		done, err := n.bench(ctx, fmt.Sprint(r.bench, " --size ", bodyBytes), func(int) {})
+		return done.figures(), err
 	}
 
+	t.warmup = max(t.warmup, r.warmupMin)
 	for {
 		var addCosts func(figures) error
 		begun := time.Now()
-		load := fmt.Sprintf("%s --warmup %dms --for %dms", r.bench, t.warmup.Milliseconds(), t.duration.Milliseconds())
-		found, err := n.bench(ctx, load, func(pid int) { addCosts = t.meter(append([]int{pid}, n.pids...)) })
+		done, err := n.bench(ctx, t.timed(r.bench), func(pid int) { addCosts = t.meter(append([]int{pid}, n.pids...)) })
 		if err != nil {
 			return nil, err
 		}
+		n.rooms[r.bench] = done.Room
+		found := done.figures()
 		// The meter starts with the program. Its count is valid if the load was running by the end of the warm-up.
 		setup := time.Since(begun) - t.warmup - t.duration
 		if setup <= t.warmup {
@@ -141,33 +167,75 @@ func (n unibusNodes) measure(ctx context.Context, r row, t turn) (figures, error
 	}
 }
 
+// timed returns the arguments of `unibusctl bench` that run a load for this turn.
+func (t turn) timed(load string) string {
+	const form = "%s --size %d --warmup %dms --for %dms"
+	return fmt.Sprintf(form, load, bodyBytes, t.warmup.Milliseconds(), t.duration.Milliseconds())
+}
+
+// replay reads the room that an earlier row has filled. It does so only once, because a second reading would find the
+// caches warm. The costs include the start of the reader.
+func (n unibusNodes) replay(ctx context.Context, r row, t turn) (figures, error) {
+	if n.rooms[r.history] == "" {
+		filled, err := n.bench(ctx, t.timed(r.history), func(int) {})
+		if err != nil {
+			return nil, err
+		}
+		n.rooms[r.history] = filled.Room
+		syscall.Sync()
+	}
+
+	var read report
+	found, err := countWhole(n.pids, func() (_ float64, err error) {
+		read, err = n.bench(ctx, r.bench+" --room "+n.rooms[r.history], func(int) {})
+		return read.Count, err
+	})
+	if err != nil {
+		return nil, err
+	}
+	found[rate] = read.Messages
+	found[cpu] += float64(read.usage.Utime.Nano()+read.usage.Stime.Nano()) / 1000 / read.Count
+	found[switches] += float64(read.usage.Nvcsw+read.usage.Nivcsw) / read.Count
+	return found, nil
+}
+
+// report is the output of `unibusctl bench`, with the resources that the program has used.
+type report struct {
+	Room       string                      `json:"room"`
+	Count      float64                     `json:"messages"`
+	Messages   float64                     `json:"messages_per_second"`
+	Deliveries float64                     `json:"deliveries_per_second"`
+	Latency    *struct{ P50, P99 float64 } `json:"latency_us"`
+	usage      *syscall.Rusage
+}
+
+func (r report) figures() figures {
+	found := figures{rate: max(r.Messages, r.Deliveries)}
+	if r.Latency != nil {
+		found[p50] = r.Latency.P50 / 1000
+		found[p99] = r.Latency.P99 / 1000
+	}
+	return found
+}
+
 // bench runs `unibusctl bench`, and passes its process id to started.
-func (n unibusNodes) bench(ctx context.Context, load string, started func(pid int)) (figures, error) {
-	line := fmt.Sprint("bench ", load, " --json --size ", bodyBytes)
+func (n unibusNodes) bench(ctx context.Context, load string, started func(pid int)) (report, error) {
+	line := "bench " + load + " --json"
 	var output bytes.Buffer
 	command := n.command(ctx, n.ctl, strings.Fields(line)...)
 	command.Stdout = &output
 	command.Stderr = os.Stderr
 	if err := command.Start(); err != nil {
-		return nil, err
+		return report{}, err
 	}
 	started(command.Process.Pid)
 	if err := command.Wait(); err != nil {
-		return nil, fmt.Errorf("unibusctl %s: %w", line, err)
+		return report{}, fmt.Errorf("unibusctl %s: %w", line, err)
 	}
 
-	var report struct {
-		Messages   float64                     `json:"messages_per_second"`
-		Deliveries float64                     `json:"deliveries_per_second"`
-		Latency    *struct{ P50, P99 float64 } `json:"latency_us"`
-	}
-	err := json.Unmarshal(output.Bytes(), &report)
-	found := figures{rate: max(report.Messages, report.Deliveries)}
-	if report.Latency != nil {
-		found[p50] = report.Latency.P50 / 1000
-		found[p99] = report.Latency.P99 / 1000
-	}
-	return found, err
+	done := report{usage: command.ProcessState.SysUsage().(*syscall.Rusage)}
+	err := json.Unmarshal(output.Bytes(), &done)
+	return done, err
 }
 
 // natsServers are the servers n1, n2 and n3.
@@ -206,7 +274,12 @@ func startNATS(p *processes, program string, alwaysSyncs bool) (system, error) {
 	return servers, nil
 }
 
+func (s natsServers) servers() []int { return s.pids }
+
 func (s natsServers) measure(ctx context.Context, r row, t turn) (figures, error) {
+	if r.nats == nil || s.alwaysSyncs && r.defaultOnly {
+		return nil, nil
+	}
 	load := &natsLoad{ctx: ctx, servers: s, turn: t}
 	defer load.close()
 	found, err := r.nats(load)

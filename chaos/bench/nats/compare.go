@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"syscall"
 	"time"
 )
@@ -31,6 +32,9 @@ const (
 	allSwitches = "switches, whole machine"
 )
 
+// memory is the peak of resident memory since the start of a round, for the server that has used most.
+const memory = "peak memory, MiB"
+
 // settling is the time for new clusters to elect leaders and prepare their files.
 const settling = 2 * time.Second
 
@@ -40,46 +44,71 @@ type figures map[string]float64
 type system interface {
 	// measure returns no figures if the row does not apply to the system.
 	measure(ctx context.Context, r row, t turn) (figures, error)
+	// servers returns the process ids of the servers.
+	servers() []int
 }
 
 // row is one load.
 type row struct {
 	name string
-	// bench is the load as arguments of `unibusctl bench`, and nats the same for NATS.
+	// bench is the load as arguments of `unibusctl bench`, and nats the same for NATS, if it has such a load.
 	bench string
 	nats  func(*natsLoad) (figures, error)
 	// result is the main figure, rate or p50.
 	result string
-	// target bounds unibus's result as a multiple of that of the system against. With 0, nothing is judged.
-	target  float64
-	against string
+	// history is set in a row that reads a room. It is the load that has filled the room.
+	history string
+	// warmupMin covers the setup of `unibusctl bench`, where that takes long.
+	warmupMin time.Duration
+	// defaultOnly leaves out NATS with `sync_interval: always`, where that would show nothing new.
+	defaultOnly bool
 }
 
 const (
-	fullRate    = "publish --publishers 8 --in-flight 128"
-	fewCallers  = "10-callers"
-	manyCallers = "100-callers"
+	fullRate          = "publish --publishers 8 --in-flight 128"
+	fullRateEncrypted = fullRate + " --encrypted"
+	fewCallers        = "10-callers"
+	manyCallers       = "100-callers"
+	// The memory of the servers is read after this row.
+	publishing = "publish"
 )
 
 var rows = []row{
-	{"request", "request --node n1", requests(1, 1, 0), p50, 0, natsDefault},
-	{"request-across", "request --node n1 --replier-node n2", requests(1, 1, 1), p50, 0, natsDefault},
-	{fewCallers, "request --callers 10 --repliers 4", requests(10, 4, 0), rate, 0, natsDefault},
-	{manyCallers, "request --callers 100 --repliers 4", requests(100, 4, 0), rate, 0, natsDefault},
-	{"one-at-a-time", "publish --publishers 1 --in-flight 1", (*natsLoad).oneAtATime, p50, 0.6, natsAlways},
-	{"end-to-end", fmt.Sprint("e2e --rate ", steadyRate), (*natsLoad).endToEnd, p50, 0, natsDefault},
+	{name: "request", bench: "request --node n1", nats: requests(1, 1, 0), result: p50, defaultOnly: true},
+	{
+		name: "request-across", bench: "request --node n1 --replier-node n2", nats: requests(1, 1, 1), result: p50,
+		defaultOnly: true,
+	},
+	{
+		name: fewCallers, bench: "request --callers 10 --repliers 4", nats: requests(10, 4, 0), result: rate,
+		warmupMin: time.Second, defaultOnly: true,
+	},
+	{
+		name: manyCallers, bench: "request --callers 100 --repliers 4", nats: requests(100, 4, 0), result: rate,
+		warmupMin: 2 * time.Second, defaultOnly: true,
+	},
+	{name: "one-at-a-time", bench: "publish --publishers 1 --in-flight 1", nats: (*natsLoad).oneAtATime, result: p50},
+	{name: "end-to-end", bench: fmt.Sprint("e2e --rate ", steadyRate), nats: (*natsLoad).endToEnd, result: p50},
 	// NATS has no end-to-end encryption, so it publishes plaintext.
-	{"encrypted", fullRate + " --encrypted", (*natsLoad).publish, rate, 0.75, natsDefault},
-	{"publish", fullRate, (*natsLoad).publish, rate, 1.25, natsDefault},
-	{"work-queue", fmt.Sprint("work --count ", jobs, " --prefetch ", prefetch), (*natsLoad).work, rate, 1, natsDefault},
-	{"fan-out", fmt.Sprint("fanout --subscribers ", subscribers), (*natsLoad).fanOut, rate, 1, natsDefault},
+	{name: "encrypted", bench: fullRateEncrypted, nats: (*natsLoad).publish, result: rate, defaultOnly: true},
+	{name: "encrypted-replay", bench: "replay --encrypted", history: fullRateEncrypted, result: rate},
+	{name: publishing, bench: fullRate, nats: (*natsLoad).publish, result: rate},
+	{name: "replay", bench: "replay", history: fullRate, nats: (*natsLoad).replay, result: rate, defaultOnly: true},
+	{
+		name: "work-queue", bench: fmt.Sprint("work --count ", jobs, " --prefetch ", prefetch), nats: (*natsLoad).work,
+		result: rate,
+	},
+	{name: "fan-out", bench: fmt.Sprint("fanout --subscribers ", subscribers), nats: (*natsLoad).fanOut, result: rate},
 }
 
 func (o options) systems() []string {
-	if o.oldBin == "" {
-		return []string{unibus, natsDefault, natsAlways}
+	isLeftOut := map[string]bool{
+		older:       o.oldBin == "",
+		natsDefault: o.skipsNATS,
+		natsAlways:  o.skipsNATS || o.skipsAlways,
 	}
-	return []string{unibus, older, natsDefault, natsAlways}
+	all := []string{unibus, older, natsDefault, natsAlways}
+	return slices.DeleteFunc(all, func(name string) bool { return isLeftOut[name] })
 }
 
 // compare runs the rounds, and prints the results, even if a step has failed.
@@ -92,15 +121,18 @@ func (o options) compare(ctx context.Context, chosen []row) error {
 	if err == nil && o.json != "" {
 		err = found.save(o.json)
 	}
-	return errors.Join(err, found.print(chosen, o.systems()))
+	return errors.Join(err, found.print(chosen, o.systems()), found.judge())
 }
 
 func (o options) runRounds(ctx context.Context, chosen []row, found results) error {
-	// A further round counts system calls.
-	total := o.rounds + 1
-	if _, err := countCalls([]int{os.Getpid()}, time.Now()); err != nil {
-		fmt.Fprintln(os.Stderr, "SKIPPED: counts of system calls, which need root and tracefs:", err)
-		total--
+	total := o.rounds
+	if !o.skipsCalls {
+		if _, err := countCalls([]int{os.Getpid()}, time.Now()); err != nil {
+			fmt.Fprintln(os.Stderr, "SKIPPED: counts of system calls, which need root and tracefs:", err)
+		} else {
+			// A further round counts system calls.
+			total++
+		}
 	}
 	begun := time.Now()
 	for number := range total {
@@ -141,6 +173,11 @@ func (o options) round(ctx context.Context, number int, chosen []row, found resu
 			if err != nil {
 				return fmt.Errorf("%s, %s: %w", r.name, name, err)
 			}
+			if r.name == publishing && measured != nil {
+				if measured[memory], err = peakMemory(running[name].servers()); err != nil {
+					return fmt.Errorf("%s, %s: %w", r.name, name, err)
+				}
+			}
 			for figure, value := range measured {
 				if figure == calls || !o.turn.tracesCalls {
 					at := cell{r.name, figure, name}
@@ -155,9 +192,9 @@ func (o options) round(ctx context.Context, number int, chosen []row, found resu
 func (o options) start(p *processes, name string) (system, error) {
 	switch name {
 	case unibus:
-		return startUnibus(p, o.bin)
+		return startUnibus(p, o.bin, o.workers)
 	case older:
-		return startUnibus(p, o.oldBin)
+		return startUnibus(p, o.oldBin, o.workers)
 	default:
 		return startNATS(p, o.server, name == natsAlways)
 	}

@@ -59,16 +59,28 @@ func countCosts(pids []int, end time.Time) (figures, error) {
 	before, beforeErr := readCounters(pids)
 	time.Sleep(time.Until(end))
 	after, afterErr := readCounters(pids)
+	return after.since(before, after.at.Sub(before.at).Seconds()), errors.Join(beforeErr, afterErr)
+}
 
-	seconds := after.at.Sub(before.at).Seconds()
-	found := figures{}
-	for name, total := range after.totals {
-		found[name] = (total - before.totals[name]) / seconds
+// countWhole returns the costs per operation of a load from its start to its end. The load returns the number of its
+// operations.
+func countWhole(pids []int, load func() (float64, error)) (figures, error) {
+	before, beforeErr := readCounters(pids)
+	operations, err := load()
+	after, afterErr := readCounters(pids)
+	return after.since(before, operations), errors.Join(err, beforeErr, afterErr)
+}
+
+// peakMemory returns the highest peak of resident memory among the processes, in MiB.
+func peakMemory(pids []int) (peak float64, err error) {
+	for _, pid := range pids {
+		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+		if err != nil {
+			return 0, fmt.Errorf("memory of process %d: %w", pid, err)
+		}
+		peak = max(peak, numberAfter(status, "\nVmHWM:", 0)/1024)
 	}
-	for thread, total := range after.switches {
-		found[switches] += (total - before.switches[thread]) / seconds
-	}
-	return found, errors.Join(beforeErr, afterErr)
+	return peak, nil
 }
 
 type counters struct {
@@ -76,6 +88,18 @@ type counters struct {
 	totals figures
 	// switches are kept by thread, so that one that ends does not lower the sum.
 	switches map[int]float64
+}
+
+// since returns the growth of the counters, divided by a number of seconds or operations.
+func (c counters) since(before counters, divisor float64) figures {
+	found := figures{}
+	for name, total := range c.totals {
+		found[name] = (total - before.totals[name]) / divisor
+	}
+	for thread, total := range c.switches {
+		found[switches] += (total - before.switches[thread]) / divisor
+	}
+	return found
 }
 
 func readCounters(pids []int) (counters, error) {

@@ -24,6 +24,7 @@ const (
 	subject     = "bench"
 	steadyRate  = 5000
 	jobs        = 100_000
+	history     = 60_000
 	prefetch    = 512
 	unackedMax  = 1024
 	subscribers = 10
@@ -283,6 +284,54 @@ func sleepPrecisely(duration time.Duration) {
 	}
 }
 
+// replay fills a stream, and times an ordered consumer that reads all of it.
+func (l *natsLoad) replay() (figures, error) {
+	js, err := l.createStream(jetstream.LimitsPolicy)
+	if err != nil {
+		return nil, err
+	}
+	var sent atomic.Int64
+	if err := l.flood(js, 8, 128, func() bool { return sent.Add(1) <= history }, new(atomic.Int64)); err != nil {
+		return nil, err
+	}
+	syscall.Sync()
+
+	var took time.Duration
+	found, err := countWhole(append([]int{os.Getpid()}, l.servers.pids...), func() (float64, error) {
+		begun := time.Now()
+		err := l.readHistory(js)
+		took = time.Since(begun)
+		return history, err
+	})
+	found[rate] = history / took.Seconds()
+	return found, err
+}
+
+func (l *natsLoad) readHistory(js jetstream.JetStream) error {
+	consumer, err := js.OrderedConsumer(l.ctx, subject, jetstream.OrderedConsumerConfig{})
+	if err != nil {
+		return err
+	}
+	var read atomic.Int64
+	done := make(chan struct{})
+	reading, err := consumer.Consume(func(jetstream.Msg) {
+		if read.Add(1) == history {
+			close(done)
+		}
+	})
+	if err != nil {
+		return err
+	}
+	defer reading.Stop()
+
+	select {
+	case <-done:
+		return nil
+	case <-time.After(patience):
+		return fmt.Errorf("%d of %d messages have arrived", read.Load(), history)
+	}
+}
+
 // work fills a work queue, and times one worker until the servers have recorded all of its acknowledgements.
 func (l *natsLoad) work() (figures, error) {
 	js, err := l.createStream(jetstream.WorkQueuePolicy)
@@ -326,10 +375,6 @@ func (l *natsLoad) work() (figures, error) {
 // servers: callers from n1 on, and repliers from the server at replierOffset on.
 func requests(callers, repliers, replierOffset int) func(*natsLoad) (figures, error) {
 	return func(l *natsLoad) (figures, error) {
-		if l.servers.alwaysSyncs {
-			// Core NATS stores nothing, so the setting has no effect.
-			return nil, nil
-		}
 		for n := range repliers {
 			if err := l.echo(replierOffset + n); err != nil {
 				return nil, err

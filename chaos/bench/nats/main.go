@@ -1,6 +1,7 @@
 // The program nats compares unibus with NATS JetStream. Each has three nodes on loopback, and both take turns under the
 // same loads. NATS runs without TLS, once with its default fsync and once with `sync_interval: always`. It needs a quiet
-// machine, and the script `run` starts it. Beside rates and latencies, it prints the costs of one operation.
+// machine, and the script `run` starts it. Beside rates and latencies, it prints the costs of one operation. A build of
+// unibus that has the policy on the oldest client runs with that policy raised.
 //
 // With -servers, it puts one load on NATS servers that are running already, and prints the result.
 //
@@ -33,6 +34,10 @@ type options struct {
 	turn   turn
 	oldBin string
 	json   string
+	// workers is the number of worker threads of a unibus node. With 0, `dev` divides the cores among its nodes.
+	workers int
+	// A quick run can leave out NATS, only "NATS always", or the round that counts system calls.
+	skipsNATS, skipsAlways, skipsCalls bool
 }
 
 func main() {
@@ -44,6 +49,10 @@ func main() {
 	flag.DurationVar(&o.turn.warmup, "warmup", time.Second, "duration of the load before each turn")
 	flag.StringVar(&o.oldBin, "old-bin", os.Getenv("OLD_BIN"), "folder with an older build, for a further column")
 	flag.StringVar(&o.json, "json", "", "file that also gets the medians, as JSON")
+	flag.IntVar(&o.workers, "workers", 0, "worker threads of each unibus node; 0 leaves them to unibus-node dev")
+	flag.BoolVar(&o.skipsNATS, "no-nats", false, "leave out NATS")
+	flag.BoolVar(&o.skipsAlways, "no-always", false, "leave out NATS with sync_interval: always")
+	flag.BoolVar(&o.skipsCalls, "no-calls", false, "leave out the round that counts system calls")
 	only := flag.String("rows", "", "rows to measure, separated by commas; by default all")
 	servers := flag.String("servers", "", "URLs of the running NATS servers n1, n2 and n3, separated by commas")
 	flag.Parse()

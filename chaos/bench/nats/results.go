@@ -9,9 +9,6 @@ import (
 	"text/tabwriter"
 )
 
-// crowdCostMax bounds the CPU time of a request among 100 callers, as a multiple of that among 10.
-const crowdCostMax = 2
-
 type cell struct{ row, figure, system string }
 
 // results holds one value of each cell for each round.
@@ -30,16 +27,23 @@ func (found results) save(path string) error {
 	return os.WriteFile(path, text, 0o644)
 }
 
-// print writes the table and the verdicts, and fails if a target is missed.
+// print writes the table.
 func (found results) print(chosen []row, systems []string) error {
 	table := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(table, "medians\t\t%s\tto %s\n", strings.Join(systems, "\t"), strings.Join(systems[1:], "\tto "))
+	head := append([]string{"medians", ""}, systems...)
+	for _, name := range systems[1:] {
+		head = append(head, "to "+name)
+	}
+	fmt.Fprintln(table, strings.Join(head, "\t"))
 	for _, r := range chosen {
-		shown := []string{r.result, cpu, switches, allSwitches, calls, packets, traffic}
+		shown := []string{r.result, cpu, switches, allSwitches, calls, packets, traffic, memory}
 		if r.result == p50 {
 			shown = slices.Insert(shown, 1, p99)
 		}
 		for _, figure := range shown {
+			if !slices.ContainsFunc(systems, func(name string) bool { return found[cell{r.name, figure, name}] != nil }) {
+				continue
+			}
 			line := []string{r.name, figure}
 			for _, name := range systems {
 				line = append(line, showMedian(found[cell{r.name, figure, name}]))
@@ -50,44 +54,7 @@ func (found results) print(chosen []row, systems []string) error {
 			fmt.Fprintln(table, strings.Join(line, "\t"))
 		}
 	}
-	if err := table.Flush(); err != nil {
-		return err
-	}
-
-	missed := 0
-	for _, r := range chosen {
-		if r.target > 0 && found.misses(cell{r.name, r.result, unibus}, cell{r.name, r.result, r.against}, r.target) {
-			missed++
-		}
-	}
-	if found.misses(cell{manyCallers, cpu, unibus}, cell{fewCallers, cpu, unibus}, crowdCostMax) {
-		missed++
-	}
-	if missed > 0 {
-		return fmt.Errorf("targets that were missed: %d", missed)
-	}
-	return nil
-}
-
-// misses prints the verdict on the ratio of two cells, if both were measured.
-func (found results) misses(ours, other cell, target float64) bool {
-	ratios := found.ratios(ours, other)
-	if len(ratios) == 0 {
-		return false
-	}
-	bound := "at most"
-	isMissed := median(ratios) > target
-	if ours.figure == rate {
-		bound = "at least"
-		isMissed = median(ratios) < target
-	}
-	fmt.Printf("%s, %s: %s times that of %s in %s, expected %s %g",
-		ours.row, ours.figure, showRange(ratios), other.system, other.row, bound, target)
-	if isMissed {
-		fmt.Print("  MISSED")
-	}
-	fmt.Println()
-	return isMissed
+	return table.Flush()
 }
 
 // ratios divides two cells round by round, which cancels slow changes in the machine's speed.

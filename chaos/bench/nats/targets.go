@@ -1,0 +1,69 @@
+package main
+
+import "fmt"
+
+// target bounds a figure of unibus as a multiple of another one: a rate from below, and any other figure from above.
+// It is judged only if both figures were measured.
+type target struct {
+	ours, other cell
+	ratio       float64
+}
+
+var targets = []target{
+	beside(natsDefault, "request", p50, 2),
+	beside(natsDefault, manyCallers, rate, 0.55),
+	beside(natsDefault, "encrypted", rate, 0.8),
+	beside(natsDefault, publishing, rate, 1.4),
+	beside(natsDefault, "work-queue", rate, 1),
+	beside(natsDefault, "fan-out", rate, 1),
+
+	beside(older, "one-at-a-time", p50, 1),
+	beside(older, "end-to-end", p50, 1),
+	beside(older, publishing, memory, 1.2),
+	beside(older, "replay", rate, 0.8),
+	// This one expects an older build that lacks the policy on the oldest client.
+	beside(older, "encrypted-replay", rate, 5),
+
+	// A request must not cost much more in a crowd.
+	{cell{manyCallers, cpu, unibus}, cell{fewCallers, cpu, unibus}, 2},
+}
+
+// beside returns a target that compares unibus with another system under the same load.
+func beside(system, row, figure string, ratio float64) target {
+	return target{cell{row, figure, unibus}, cell{row, figure, system}, ratio}
+}
+
+// judge prints the verdicts, and fails if a target is missed.
+func (found results) judge() error {
+	missed := 0
+	for _, t := range targets {
+		if found.misses(t) {
+			missed++
+		}
+	}
+	if missed > 0 {
+		return fmt.Errorf("targets that were missed: %d", missed)
+	}
+	return nil
+}
+
+// misses prints the verdict on a target, if both of its figures were measured.
+func (found results) misses(t target) bool {
+	ratios := found.ratios(t.ours, t.other)
+	if len(ratios) == 0 {
+		return false
+	}
+	bound := "at most"
+	isMissed := median(ratios) > t.ratio
+	if t.ours.figure == rate {
+		bound = "at least"
+		isMissed = median(ratios) < t.ratio
+	}
+	fmt.Printf("%s, %s: %s times that of %s in %s, expected %s %g",
+		t.ours.row, t.ours.figure, showRange(ratios), t.other.system, t.other.row, bound, t.ratio)
+	if isMissed {
+		fmt.Print("  MISSED")
+	}
+	fmt.Println()
+	return isMissed
+}
