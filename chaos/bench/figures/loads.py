@@ -2,6 +2,7 @@
 
 import json
 import os
+import resource
 import shutil
 import socket
 import statistics
@@ -18,41 +19,50 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "lib"))
 from dev_cluster import DevCluster
 
 BIN = Path(os.environ.get("BIN", Path(__file__).resolve().parents[3] / "target/release")).resolve()
+OLD_BIN = Path(os.environ["OLD_BIN"]).resolve() if os.environ.get("OLD_BIN") else None
+# Under this policy, the encrypted messages of a run share one signature.
+POLICY = ("--oldest-client", "0.4")
 FULL = "--publishers 8 --in-flight 128 --for 6s"
 MIB = 1 << 20
 TICKS = os.sysconf("SC_CLK_TCK")
 # Seconds between runs, so that none pays for the one before: the kernel writes out, the nodes prepare files of their log.
 PAUSE = 3
+# Seconds between the turns of a comparison. They write little, and should be close in time.
+TURN_PAUSE = 0.3
+# This many messages keep the fastest publisher busy for over a second, so that its start counts little.
+MESSAGE_COUNT = 60_000
 
 
 class Cluster:
     """Three nodes of `unibus-node dev` in a directory of their own."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, programs: Path, options: tuple[str, ...]) -> None:
         self.root = root
+        self.programs = programs
+        self.options = options
         self.env = os.environ | {"XDG_CONFIG_HOME": f"{root}/config", "XDG_DATA_HOME": f"{root}/data"}
         self.start()
 
     def start(self) -> float:
         """Starts the nodes, and returns the seconds until all of them were ready."""
         begun = time.monotonic()
-        self.dev = DevCluster(BIN, self.root, self.env)
+        self.dev = DevCluster(self.programs, self.root, self.env, *self.options)
         return time.monotonic() - begun
 
     def close(self) -> None:
         self.dev.close()
 
     def run(self, line: str, given: bytes = b"") -> bytes:
-        """Runs one of the programs in $BIN, and returns its output."""
+        """Runs one of the cluster's programs, and returns its output."""
         program, *arguments = line.split()
-        done = subprocess.run([BIN / program, *arguments], env=self.env, input=given, capture_output=True, check=False)
+        command = [str(self.programs / program), *arguments]
+        done = subprocess.run(command, env=self.env, input=given, capture_output=True, check=False)
         if done.returncode:
             raise RuntimeError(f"{line}: {done.stderr.decode()}")
         return done.stdout
 
-    def bench(self, line: str) -> Any:
-        os.sync()
-        time.sleep(PAUSE)
+    def bench(self, line: str, pause: float = PAUSE) -> Any:
+        rest(pause)
         return json.loads(self.run(f"unibusctl bench {line} --json"))
 
     def new_room(self, options: str) -> str:
@@ -79,10 +89,21 @@ Load = Callable[[Cluster], list[float]]
 
 
 @contextmanager
-def new_cluster() -> Iterator[Cluster]:
-    with tempfile.TemporaryDirectory(prefix="unibus-figures-") as root, closing(Cluster(Path(root))) as cluster:
+def new_cluster(programs: Path = BIN, *, has_policy: bool = True) -> Iterator[Cluster]:
+    """Starts a cluster, by default with the policy on the oldest client if the build has one."""
+    usage = subprocess.run([programs / "unibus-node", "dev", "--help"], capture_output=True, text=True, check=False)
+    options = POLICY if has_policy and POLICY[0] in usage.stdout else ()
+    with (
+        tempfile.TemporaryDirectory(prefix="unibus-figures-") as root,
+        closing(Cluster(Path(root), programs, options)) as cluster,
+    ):
         time.sleep(PAUSE)
         yield cluster
+
+
+def rest(seconds: float) -> None:
+    os.sync()
+    time.sleep(seconds)
 
 
 def resident(pid: int) -> float:
@@ -99,32 +120,45 @@ def figure(line: str, field: str = "messages_per_second") -> Load:
     return lambda cluster: [cluster.bench(line)[field]]
 
 
-def encrypted_one_at_a_time(cluster: Cluster) -> list[float]:
-    line = "publish --size 1024 --publishers 1 --in-flight 1 --for 5s"
-    plain, encrypted = (cluster.bench(line + kind)["messages_per_second"] for kind in ("", " --encrypted"))
-    return [encrypted, encrypted / plain]
+def publishing_rates(cluster: Cluster, *, is_encrypted: bool) -> list[float]:
+    """Returns the rate of one message at a time, and that of 8 publishers."""
+    options = "--size 1024 --warmup 300ms --for 1500ms" + (" --encrypted" if is_encrypted else "")
+    loads = ["--publishers 1 --in-flight 1", "--publishers 8 --in-flight 128"]
+    return [cluster.bench(f"publish {load} {options}", TURN_PAUSE)["messages_per_second"] for load in loads]
 
 
-def lines_through_the_cli(cluster: Cluster) -> list[float]:
-    count = 100_000
-    lines = b"".join(os.urandom(512).hex().encode() + b"\n" for _ in range(count))
+def line_rates(cluster: Cluster, *, is_encrypted: bool) -> list[float]:
+    """Returns the rate of one `pub --lines`, and that of one `sub --lines` that reads those lines afterwards."""
+    lines = b"".join(os.urandom(512).hex().encode() + b"\n" for _ in range(MESSAGE_COUNT))
 
     def per_second(line: str, given: bytes = b"") -> tuple[float, bytes]:
+        rest(TURN_PAUSE)
         begun = time.monotonic()
         output = cluster.run(f"unibusctl {line} --lines", given)
-        return count / (time.monotonic() - begun), output
+        return MESSAGE_COUNT / (time.monotonic() - begun), output
 
-    def published(options: str) -> tuple[str, float]:
-        room = cluster.new_room(options)
-        time.sleep(PAUSE)
-        return room, per_second(f"pub {room}", lines)[0]
-
-    _, plain = published("--plaintext")
-    room, encrypted = published("")
+    room = cluster.new_room("" if is_encrypted else "--plaintext")
+    published, _ = per_second(f"pub {room}", lines)
     read, printed = per_second(f"sub {room} --from earliest --until-end")
     if printed != lines:
         raise RuntimeError(f"unibusctl sub {room}: the lines differ from those that were published")
-    return [encrypted, encrypted / plain, read]
+    return [published, read]
+
+
+def cpu_per_message(cluster: Cluster) -> list[float]:
+    """Returns the client's CPU time in µs for publishing an encrypted message, and for reading it."""
+
+    def timed(line: str) -> tuple[float, Any]:
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
+        found = cluster.bench(f"{line} --encrypted", TURN_PAUSE)
+        after = resource.getrusage(resource.RUSAGE_CHILDREN)
+        seconds = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+        return seconds * 1e6 / found["messages"], found
+
+    load = f"publish --size 1024 --publishers 1 --in-flight 1024 --warmup 0s --count {MESSAGE_COUNT}"
+    publishing, found = timed(load)
+    reading, _ = timed(f"replay --room {found['room']}")
+    return [publishing, reading]
 
 
 def cores_at_work(cluster: Cluster) -> list[float]:
