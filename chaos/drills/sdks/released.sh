@@ -9,8 +9,13 @@ current=$work/current
 
 # unpack COMMIT: fills $released with that commit, and $current with the checkout as it is.
 unpack() {
-  mkdir "$released" "$current"
+  mkdir "$released"
   git -C "$root" archive "$1" | tar -x -C "$released"
+  copy_checkout
+}
+
+copy_checkout() {
+  mkdir "$current"
   git -C "$root" ls-files -z --cached --others --exclude-standard |
     tar -C "$root" -c --null --ignore-failed-read --warning=no-failed-read -T - | tar -x -C "$current"
 }
