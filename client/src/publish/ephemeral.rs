@@ -33,7 +33,7 @@ use crate::{ClientEvent, Error, ErrorCode};
 
 /// Maximum size in bytes of a batch whose acknowledgement may be deferred. A node holds back fewer than 64 answers, so
 /// such batches take at most half of the bytes that a publisher may have unanswered.
-const DEFERRED_BATCH_BYTES_MAX: usize = 64 << 10;
+pub(crate) const DEFERRED_BATCH_BYTES_MAX: usize = 64 << 10;
 
 /// The batches whose acknowledgements are deferred. Each future ends when its messages have their answers.
 type DeferredBatches = FuturesUnordered<BoxFuture<'static, ()>>;

@@ -22,7 +22,7 @@ mod actor;
 pub(crate) mod checking;
 pub(crate) mod compare;
 mod earlier;
-mod ephemeral;
+pub(crate) mod ephemeral;
 mod feed;
 mod ids;
 pub(crate) mod import;

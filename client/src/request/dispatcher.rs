@@ -23,6 +23,7 @@ use super::protocol::{
     estimate_travel_time, failure_reply,
 };
 use super::serve::{ServiceSender, Settings};
+use crate::publish::ephemeral::DEFERRED_BATCH_BYTES_MAX;
 use crate::transport::platform::Platform;
 use crate::{Error, Message, Received};
 
@@ -408,7 +409,8 @@ impl<P: Platform> Dispatcher<P> {
         let invites =
             invites && self.invitation_window.add(self.round, self.now() + INVITATION_LIFETIME + INVITATION_GRACE);
         let answer = answer.without_routing();
-        if invites {
+        // A larger answer is acknowledged once it is uploaded, and copies of it would only fill a thin link.
+        if invites && answer.size() <= DEFERRED_BATCH_BYTES_MAX {
             self.accepted.insert(id, Some(answer.clone()));
         }
         let sender = self.sender.clone();
