@@ -249,7 +249,11 @@ impl<R: Rows> Machine<R> {
     /// Checks that a stored invitation has not ended at `now_ms`, as far as this group can tell: the author's devices
     /// are stored in a shard. Call it only on the cluster's metadata group.
     pub fn check_invitation(&self, row: &StoredInvitation, now_ms: u64) -> Result<(), Reject> {
-        check_not_ended(&self.rows, row, now_ms)
+        // The invitation may have been accepted since `row` was read, and its own user does not end it.
+        let user = decode_invitation(row).user;
+        let stored: Option<StoredInvitation> = rows::get(&self.rows, &Key::Invitation(&user));
+        let current = stored.as_ref().filter(|stored| stored.invitation == row.invitation).unwrap_or(row);
+        check_not_ended(&self.rows, current, now_ms)
     }
 
     /// Verifies the acceptance of an invitation without applying it, and returns the stored invitation. Call it only on

@@ -77,6 +77,18 @@ fn an_invitation_adds_one_key_and_answers_its_retry_for_ever() {
 }
 
 #[test]
+fn an_acceptance_does_not_end_an_invitation_that_was_read_before_it() {
+    let mut log = meta();
+    assert_eq!(invite(&mut log, "alice", "carol", "token"), None);
+    let (unused, _) = log.machine.invitation(&"carol".parse().unwrap()).unwrap();
+
+    assert_eq!(accept(&mut log, "token", "carol"), None);
+
+    assert_eq!(log.machine.check_invitation(&unused, log.at_ms), Ok(()));
+    assert_eq!(log.machine.check_invitation(&unused, EXPIRES_MS).unwrap_err().error_code(), ErrorCode::Forbidden);
+}
+
+#[test]
 fn only_an_admin_invites_and_only_new_users() {
     let mut log = meta();
     assert_eq!(invite(&mut log, "bob", "carol", "first"), Some(ErrorCode::Forbidden));
