@@ -264,6 +264,27 @@ fn a_member_reads_a_backup_without_a_cluster() {
     refused("kv export team", "saved/files/");
 }
 
+#[test]
+fn a_backup_shows_nothing_that_was_erased_or_deleted_or_has_expired() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create notes --plaintext && unibusctl kv put notes kept 1");
+    dev.ok("unibusctl kv put notes deleted 2 && unibusctl kv delete notes deleted");
+    dev.ok("unibusctl kv put notes expired 3 --ttl 1s && unibusctl pub notes expired --ttl 1s");
+    dev.ok("unibusctl pub notes erased && unibusctl pub notes kept && unibusctl room erase notes 2 --yes");
+    dev.ok("unibusctl backup create saved");
+    let home = dev.stop();
+    let read = |command: &str| home.ok(&format!("unibusctl {command} --backup saved"));
+
+    until("only one message is left", || read("sub notes --from earliest --raw") == "kept");
+    assert_eq!(read("sub notes --from 1 --raw"), "kept");
+    assert_eq!(read("sub notes --last 2 --raw"), "kept");
+    assert_eq!(read("kv get notes kept"), "1");
+    for key in ["deleted", "expired"] {
+        let said = home.fails(&format!("unibusctl kv get notes {key} --backup saved"), &[1]);
+        assert!(said.contains("[KEY_NOT_FOUND]"), "{key}: {said}");
+    }
+}
+
 /// A producer's name is remembered for a day, so the backup of an earlier release cannot show this.
 #[test]
 fn a_named_producer_stores_nothing_twice_after_a_restore() {

@@ -200,9 +200,11 @@ impl BackupContents {
             shard.is_history_unknown(history) || shard.cut(&room.row, history).is_some_and(|cut| cut < sequence)
         });
         let v1::Room { subject, floor, head, .. } = &room.description;
+        // A reader misses nothing if all entries between its start and the floor have expired.
+        let lowest = room.row.floor.saturating_sub(room.row.expired);
         let why = if is_other_history {
             "a restore lies between the position and the backup, so the position may name another message".into()
-        } else if !(room.row.floor..=room.row.next_sequence).contains(&sequence) {
+        } else if !(lowest..=room.row.next_sequence).contains(&sequence) {
             format!("found sequence {sequence}, but the backup has the sequences {floor} to {head}")
         } else {
             return Ok(sequence);

@@ -105,7 +105,9 @@ impl BackupContents {
                     Err(_) => continue,
                 }
                 let timeline = match part {
-                    RoomPart::Messages => Some(IndexedTimeline::new(saved.read_timeline(id, &row, out)?)?),
+                    RoomPart::Messages => {
+                        Some(IndexedTimeline::new(saved.read_timeline(id, &row, out)?, machine.log_time())?)
+                    }
                     RoomPart::Keys => None,
                 };
                 let description = Room {

@@ -31,9 +31,10 @@ pub struct IndexedTimeline {
 }
 
 impl IndexedTimeline {
-    /// Reads all entries once. Fails if one is damaged or missing.
-    pub fn new(timeline: Timeline) -> Result<Self> {
-        let opened_ms = now_ms();
+    /// Reads all entries once. Fails if one is damaged or missing. Messages that had expired at `log_time_ms`, the
+    /// time of the backup, stay hidden even if this machine's clock is behind.
+    pub fn new(timeline: Timeline, log_time_ms: u64) -> Result<Self> {
+        let opened_ms = now_ms().max(log_time_ms);
         let mut marks = Vec::<Mark>::new();
         let mut messages = 0;
         let mut entries = timeline.entries();
