@@ -526,7 +526,8 @@ fn invited_with_wrap(level: u32, share_history: bool) -> (Scene, [u8; 32]) {
     let to = Some(DeviceName { user: "carol".into(), device_id: invitee().to_bytes() });
     put.wraps.push(Wrap { to, ..wrap(id, &scene.bob, "invited") });
     scene.log.answer(Command::KeyringPut(put));
-    assert_eq!(scene.say(sealed(id, 1, "ticket")), "stored");
+    let epoch = scene.log.machine.room(room_id(ROOM)).unwrap().epoch;
+    assert_eq!(scene.say(SealedBody { epoch, ..sealed(id, 1, "ticket") }), "stored");
     assert_eq!(scene.wraps(id, invitee()).unwrap(), ["invited"]);
     (scene, id)
 }
