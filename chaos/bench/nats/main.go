@@ -23,8 +23,8 @@ import (
 
 const (
 	bodyBytes = 1024
-	// runTimeout ends a run that hangs.
-	runTimeout = 30 * time.Minute
+	// roundTimeout, times the number of rounds, ends a run that hangs. A round of all rows takes about four minutes.
+	roundTimeout = 10 * time.Minute
 )
 
 type options struct {
@@ -75,7 +75,7 @@ func (o options) run(only, servers string) error {
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	ctx, cancel := context.WithTimeout(ctx, runTimeout)
+	ctx, cancel := context.WithTimeout(ctx, time.Duration(o.rounds)*roundTimeout)
 	defer cancel()
 
 	if servers == "" {
