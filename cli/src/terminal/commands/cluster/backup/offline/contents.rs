@@ -156,7 +156,7 @@ fn check_readable(row: &RoomRow, role: Option<RoomRole>, reader: &Identity) -> R
     if policy.encrypt && role.is_none() {
         let why = format!("the room is encrypted, and {} was no member of it when the backup was taken", reader.handle);
         return Err(Failure::of_code(ErrorCode::Forbidden, why)
-            .remedy("use the identity or the credential bundle of a member, such as recovery.credentials"));
+            .remedy("use the identity or the credential bundle of a user who was a member then"));
     }
     Ok(())
 }
