@@ -10,8 +10,6 @@ use crate::driver::Driver;
 use crate::ops::{self, Kind, NEVER_MS, with};
 use crate::suite::{Sdk, Trial};
 
-/// Options of the benchmark's cluster. Under this policy, the encrypted messages of a run share one signature.
-pub const DEV_OPTIONS: [&str; 2] = ["--oldest-client", "0.4"];
 const BODY_BYTES: usize = 1 << 10;
 /// A million bodies of this size show a leak clearly, and take less than 1 GiB on the three nodes together.
 const MEMORY_BODY_BYTES: usize = 128;

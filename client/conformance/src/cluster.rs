@@ -61,14 +61,14 @@ pub fn isolated(program: impl AsRef<OsStr>, home: &Path) -> Command {
 }
 
 impl Cluster {
-    /// Starts a cluster with the programs in `bin` and its files in `dir`. `dev_options` go to `unibus-node dev`.
-    pub async fn start(bin: &Path, dir: &Path, dev_options: &[&str]) -> Checked<Self> {
+    /// Starts a cluster with the programs in `bin` and its files in `dir`.
+    pub async fn start(bin: &Path, dir: &Path) -> Checked<Self> {
         let admin = User { name: ADMIN.into(), bundle: None, home: dir.join(ADMIN) };
         fs::create_dir(&admin.home)?;
 
         // With one shard for each node, every fault hits a leader.
         let mut command = isolated(bin.join("unibus-node"), &admin.home);
-        command.args(["dev", "--shards", &NODES.to_string(), "--dir"]).arg(dir.join("dev")).args(dev_options);
+        command.args(["dev", "--shards", &NODES.to_string(), "--dir"]).arg(dir.join("dev"));
         let (dev, nodes) = Dev::start(command).await?;
         Ok(Self {
             bin: bin.into(),

@@ -120,8 +120,7 @@ async fn run(options: &Options, dir: &Path) -> Checked {
         require(bin.join(program).is_file(), complaint)?;
     }
 
-    let dev_options: &[&str] = if options.bench { &bench::DEV_OPTIONS } else { &[] };
-    let cluster = Cluster::start(&bin, dir, dev_options).await?;
+    let cluster = Cluster::start(&bin, dir).await?;
     let languages = options.drivers.iter().map(|(name, program)| Language::set_up(&cluster, name, program));
     let languages = try_join_all(languages).await?;
     if options.bench {
