@@ -136,10 +136,13 @@ impl<E: Env> Shards<E> {
     }
 
     /// Checks for a slow disk, a clock that is ahead, and a lack of disk space, and records what it finds.
-    pub(super) fn check_fitness(&self) {
+    ///
+    /// If the process `was_paused` just now, the duration of a running write says nothing about the disk. A disk that
+    /// hangs is then found by the next check.
+    pub(super) fn check_fitness(&self, was_paused: bool) {
         self.check_entries_missing_on_full_disk();
         let waits = self.meta().disk_waits();
-        let why = if waits >= DISK_LATENCY_MAX {
+        let why = if waits >= DISK_LATENCY_MAX && !was_paused {
             format!("its disk took {:.1} s for one write of the log", waits.as_secs_f64())
         } else if self.is_clock_ahead() {
             "its wall clock is ahead of most others".to_string()

@@ -26,6 +26,8 @@ use crate::failure::Failure;
 
 /// Minimum time between two rounds of balancing the leaderships over the nodes. Random jitter at most doubles it.
 const BALANCE_INTERVAL: Duration = Duration::from_millis(200);
+/// A sleep between two rounds lasts less than 400 ms. One that takes this long shows that the process was paused.
+const PAUSED_SLEEP_MIN: Duration = Duration::from_millis(1_500);
 /// A group's leadership is moved for load balancing only once it has lasted this long. A newer leadership may be part
 /// of a rapid series of elections.
 const LEADERSHIP_AGE_MIN: Duration = Duration::from_secs(1);
@@ -55,8 +57,10 @@ pub(super) async fn run<E: Env>(shards: Shards<E>) {
         LeaderBalancer { led_groups, stall_detector, has_stalled_group: false, muted_until: BTreeMap::new(), refusals };
     loop {
         let jitter = shards.inner.env.rng().next_u64() % BALANCE_INTERVAL.as_millis() as u64;
+        let asleep_since = now::<E>();
         sleep::<E>(BALANCE_INTERVAL + Duration::from_millis(jitter)).await;
-        shards.check_fitness();
+        let was_paused = asleep_since.elapsed() >= PAUSED_SLEEP_MIN;
+        shards.check_fitness(was_paused);
         shards.update_own_placement();
         let all_led = balancer.observe_groups(&shards);
         // One by one, unless it is urgent: then all at once, as a node whose disk hangs never learns that one has
