@@ -107,6 +107,7 @@ mod transport;
 mod work;
 
 pub use admin::backup::Backup;
+pub use admin::ending::{EndPlan, Ending};
 pub use bus::Unibus;
 pub use bus::health::Stats;
 pub use compat::requester::{Asked, Replier, Requester};
@@ -136,6 +137,7 @@ pub use read::subscription::{Start, SubscribeOptions, Subscription};
 pub use request::protocol::{Reply, ServiceError};
 pub use request::serve::{Request, Service};
 pub use rooms::AddedMember;
+pub use rooms::key_uses::{KeyUse, KeyUses, Use};
 pub use rpc::certificates::RoomCreation;
 pub use rpc::client::Client;
 pub use rpc::restore::HistoryCut;

@@ -121,6 +121,8 @@ pub const GAPS_LEVEL: u32 = 14;
 pub const KEPT_ACK_WAITS_LEVEL: u32 = 14;
 /// The feature level from which a put can keep a key's expiry, and its answer has the key's previous time to live.
 pub const KEPT_EXPIRIES_LEVEL: u32 = 14;
+/// The feature level that enables the ends of keys, and the ends of devices in rosters.
+pub const KEY_ENDS_LEVEL: u32 = 14;
 /// The feature level from which messages, schedules and other state each have their own daily limit of keyrings.
 pub const KEYRING_QUOTAS_LEVEL: u32 = 14;
 /// The feature level from which a job's result names its delivery, and neither outages nor prefetching use up deliveries.

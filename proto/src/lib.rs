@@ -24,6 +24,8 @@ pub mod audit;
 pub mod backup;
 pub mod code;
 pub mod delivery;
+#[doc(hidden)]
+pub mod ended;
 pub mod feature;
 #[cfg(feature = "hash")]
 pub mod file_hash;

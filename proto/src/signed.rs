@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 
 use crate::id::{ClusterId, DeviceId};
 use crate::v1::{
-    Acceptance, DeviceBundle, DeviceList, Invitation, KeyBackup, KeyChange, Keyring, OneTimeKey, RoomInvitation,
-    RosterEvent, SessionCert, Signature, Signed, TokenClaims, UserCertificate,
+    Acceptance, DeviceBundle, DeviceList, Invitation, KeyBackup, KeyChange, KeyEnd, Keyring, OneTimeKey,
+    RoomInvitation, RosterEvent, SessionCert, Signature, Signed, TokenClaims, UserCertificate,
 };
 
 /// A payload type that can be signed. The signature also covers the type's name.
@@ -54,6 +54,9 @@ impl Document for Acceptance {
 }
 impl Document for UserCertificate {
     const TYPE: &'static str = "user-certificate";
+}
+impl Document for KeyEnd {
+    const TYPE: &'static str = "key-end";
 }
 
 impl Document for TokenClaims {

@@ -136,7 +136,9 @@ warnings! {
         ForwardSecretRoom = "FORWARD_SECRET_ROOM";
         /// A user has a new key, which this device has not verified, or which a room or a key backup does not have yet.
         UserKeyChanged = "USER_KEY_CHANGED";
-        /// The cluster's root has not certified a user's key or rights.
+        /// A key, a device or a right has ended on the nodes, but no admin has signed that end yet.
+        KeyNotEnded = "KEY_NOT_ENDED";
+        /// The cluster's root has not certified a user's key or rights, or the creator of a room.
         UserUncertified = "USER_UNCERTIFIED";
         /// The credentials lack the cluster's root, or have another one.
         RootMismatch = "ROOT_MISMATCH";

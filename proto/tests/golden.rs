@@ -48,6 +48,7 @@ fn every_kind_of_command() {
             Command::OldestClientSet(_) => "oldest-client-set",
             Command::OlderClientSeen(_) => "older-client-seen",
             Command::CertificatePut(_) => "certificate-put",
+            Command::KeyEndPut(_) => "key-end-put",
             Command::BackupStored(_) => "backup-stored",
             Command::QuotaSet(_) => "quota-set",
             Command::RoomReclaim(_) => "room-reclaim",
@@ -131,7 +132,27 @@ fn fields_of_lock_pauses_and_rewinds() {
 fn rows_of_certificates() {
     let path = v1::CertificatePath { links: vec![examples::certificate_link()], acceptance: Some(Default::default()) };
     check("row-certificates", &row::CertificatesRow { paths: vec![path] });
-    check("row-root", &v1::ClusterRoot { user: "recovery".into(), fingerprint: vec![2; 32].into() });
+    check("row-root", &v1::ClusterRoot { user: "recovery".into(), fingerprint: vec![2; 32].into(), key_ends: 0 });
+}
+
+#[test]
+fn fields_of_ended_keys() {
+    let ids = vec![bytes::Bytes::from(vec![1; 16])];
+    let end = v1::KeyEnd {
+        user: "bob".into(),
+        key_id: ids[0].clone(),
+        extent: v1::KeyEndExtent::Access.into(),
+        created_ms: ex::AT,
+        root: vec![2; 32].into(),
+        kept: Some(Default::default()),
+    };
+    check("key-end", &end);
+    check("row-key-end", &v1::KeyEndProof { path: Some(Default::default()), ..Default::default() });
+    check("row-root-ends", &v1::ClusterRoot { key_ends: 7, ..Default::default() });
+    check("roster-event-ended-devices", &v1::RosterEvent { ended_devices: ids.clone(), ..Default::default() });
+    check("key-backup-revoked", &v1::KeyBackup { revoked_devices: Some(0), ..Default::default() });
+    let put = log::CertificatePut { ending_key_ids: ids, subject: "a".into(), ..Default::default() };
+    check("certificate-put-ending", &put);
 }
 
 #[test]

@@ -435,7 +435,8 @@ fn key_request(method: &str, room: RoomRef) -> Vec<u8> {
 }
 
 fn backup_of(user: &str) -> Signed {
-    let backup = KeyBackup { user: user.into(), version: 1, key_check: vec![1; 32].into(), created_ms: 1 };
+    let key_check = vec![1; 32].into();
+    let backup = KeyBackup { user: user.into(), version: 1, key_check, created_ms: 1, revoked_devices: None };
     Signed { r#type: "key-backup".into(), payload: backup.encode_to_vec().into(), signatures: vec![] }
 }
 

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use unibus_sim::sim::random::Random;
 
 use crate::route::{
-    Action, Batch, ClockFault, Content, DiskCopy, Fault, Health, Keeping, Lie, Mishap, NodeChange, Place, Protection,
-    Reading, Role, Rooting, Route, Scope, Setting, Steering, Step, Tactic, Terms, User,
+    Action, Batch, ClockFault, Content, DiskCopy, Fault, Health, Keeping, Lie, Loot, Mishap, NodeChange, Place,
+    Protection, Reading, Role, Rooting, Route, Scope, Setting, Steering, Step, Tactic, Terms, User,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -92,6 +92,7 @@ impl Feature {
             Action::Rotate { .. } => Self::Rotation,
             Action::HandOver(_) | Action::Orphan { .. } => Self::Succession,
             Action::Certify | Action::Deploy { .. } | Action::Squat(_) | Action::Entitle => Self::Bundles,
+            Action::Theft(_) => Self::Bundles,
             Action::Inspect | Action::TogglePolicy | Action::ChangeNodes(_) => Self::Operator,
             Action::OldestClient { .. } => Self::Operator,
             Action::Restore => Self::Restores,
@@ -416,6 +417,10 @@ impl Draw {
             Feature::Rotation => Action::Rotate { has_leaked: self.one_in(2) },
             Feature::Succession if self.one_in(4) => Action::Orphan { is_private: self.one_in(3) },
             Feature::Succession => Action::HandOver(self.user()),
+            Feature::Bundles if self.one_in(3) => {
+                let loot = [Loot::UserKey, Loot::RevokedUser, Loot::AdminRole, Loot::Device, Loot::Bundle, Loot::Token];
+                Action::Theft(self.pick(&loot))
+            }
             Feature::Bundles if self.one_in(2) => self.pick(&[Action::Certify, Action::Entitle]),
             Feature::Bundles => Action::Deploy { pins_room: self.one_in(2) },
             Feature::Operator => {

@@ -25,7 +25,7 @@ use clap::Parser;
 use crate::route::Route;
 
 /// The planted bugs that walks must catch.
-const MUTANTS: [&str; 16] = [
+const MUTANTS: [&str; 19] = [
     "stale-result-accepted",
     "outage-ends-leases",
     "finished-jobs-kept",
@@ -37,6 +37,9 @@ const MUTANTS: [&str; 16] = [
     "revived-dropped",
     "ids-forgotten-early",
     "other-room-signed",
+    "ended-key-certifies",
+    "ended-key-reads",
+    "ended-device-signs",
     "own-room-unpinned",
     "node-time-signed",
     "expired-delivered",

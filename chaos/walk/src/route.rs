@@ -216,6 +216,8 @@ pub enum Action {
         copy: DiskCopy,
         encrypts: bool,
     },
+    /// Has a thief keep a credential, and work with a lying node after it has ended.
+    Theft(Loot),
     /// Runs times to live and delays in a room of the admin, while clocks of nodes are wrong.
     WrongClocks(ClockFault),
     /// Begins a fault, which lasts for `ms` while the walk goes on.
@@ -373,6 +375,23 @@ pub enum ClockFault {
     MostAhead,
     /// All nodes restart, one stays down, and the clock of another is seconds ahead or behind.
     Undecided { is_ahead: bool },
+}
+
+/// The credential that a thief has, and the way in which it ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Loot {
+    /// An admin's first identity, whose key is replaced.
+    UserKey,
+    /// The identity of an admin who is revoked.
+    RevokedUser,
+    /// The identity of an admin who is demoted.
+    AdminRole,
+    /// An admin's added device, which is revoked.
+    Device,
+    /// A service's bundle, which its keeper revokes.
+    Bundle,
+    /// An invitation's token, which is withdrawn.
+    Token,
 }
 
 /// The way in which the disks of all nodes are copied.

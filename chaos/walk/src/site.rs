@@ -112,6 +112,12 @@ impl Site {
         self.bus(self.wire(user, &device, false), device)
     }
 
+    /// A new program without a disk, of a user whom only one step knows. No witness judges it, and only `liar` lies to it.
+    pub fn outsider(&self, device: Identity, liar: Arc<Mutex<Liar>>) -> Unibus<Wire> {
+        let witness = Arc::new(Witness::absent().into());
+        self.bus(Wire { witness, liar, ..self.wire("outsider", &device, false) }, device)
+    }
+
     /// A new program without a disk that asks only one node, and soon gives up.
     pub fn pinned_container(&self, user: &'static str, device: Identity, node: NodeId) -> Unibus<Wire> {
         let address = client_address(node);

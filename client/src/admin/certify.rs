@@ -2,6 +2,8 @@
 
 use std::slice;
 
+use unibus_machine::{Certified, passes_through};
+use unibus_proto::ended::{End, KeyId};
 use unibus_proto::feature::CERTIFICATES_LEVEL;
 use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{ClusterId, Handle};
@@ -9,9 +11,11 @@ use unibus_proto::limits::CERTIFICATE_LINKS_MAX;
 use unibus_proto::principal::Principal;
 use unibus_proto::reason::phrase::NOT_CERTIFIED;
 use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, Right, Signed, UserCertificate, UserRole};
 
+use super::ending::{certificate_of, common_rights};
 use crate::rpc::certificates::{check_same_root, root_bytes};
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
@@ -20,6 +24,16 @@ use crate::{Client, Error, ErrorCode, RoomCreation};
 
 unary!(certificate_put, TrustServiceClient, put_certificate, v1::PutCertificateRequest, v1::PutCertificateResponse);
 unary!(read uncertified_page, TrustServiceClient, list_uncertified, v1::ListUncertifiedRequest, v1::ListUncertifiedResponse);
+
+/// The occasion on which a certificate is signed.
+#[derive(Clone, Copy)]
+pub(super) enum Purpose<'a> {
+    Plain,
+    /// The certificate makes its key the root, in place of this one.
+    NewRoot(Option<Root>),
+    /// The certificate must outlive these keys. It is for the room of this subject, if there is one.
+    Outlive(&'a [KeyId], Option<&'a Subject>),
+}
 
 /// Returns an unsigned certificate that binds a key's fingerprint to a user, and gives no rights.
 pub(crate) fn unsigned_certificate(user: &Handle, fingerprint: [u8; 32]) -> UserCertificate {
@@ -56,7 +70,7 @@ impl<P: Platform> Client<P> {
             self.register_user(&recovery.public_card(), UserRole::Admin).await?;
             let own =
                 UserCertificate { is_admin: true, is_spare_admin, ..unsigned_certificate(&recovery.handle, root.0) };
-            client.put_certificate(own, replaced).await?;
+            client.put_certificate(own, Purpose::NewRoot(replaced)).await?;
         }
         let caller = unsigned_certificate(&self.identity().handle, sha256(self.identity().user_key.as_bytes()));
         client.certify_change(UserCertificate { is_admin: true, ..caller }).await?;
@@ -67,40 +81,64 @@ impl<P: Platform> Client<P> {
     /// certified yet. A person must confirm each one before it is signed.
     #[doc(hidden)]
     pub async fn list_uncertified(&self) -> Result<Vec<UserCertificate>, Error> {
-        let mut missing = Vec::new();
-        let mut page_token = String::new();
+        Ok(self.fetch_uncertified().await?.missing)
+    }
+
+    /// Returns the users who, according to a node, have lost a key, a device, a right or their access, and whose end
+    /// nobody has signed.
+    #[doc(hidden)]
+    pub async fn list_unended(&self) -> Result<Vec<Handle>, Error> {
+        Ok(self.fetch_uncertified().await?.unended.iter().filter_map(|user| user.parse().ok()).collect())
+    }
+
+    async fn fetch_uncertified(&self) -> Result<v1::ListUncertifiedResponse, Error> {
+        let mut all = v1::ListUncertifiedResponse::default();
         loop {
-            let request = v1::ListUncertifiedRequest { page_token };
+            let request = v1::ListUncertifiedRequest { page_token: all.next_page_token };
             let page = self.core.uncertified_page(&self.core.target(Target::Any), request).await?;
-            missing.extend(page.missing);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(missing);
+            all.missing.extend(page.missing);
+            all.unended.extend(page.unended);
+            all.next_page_token = page.next_page_token;
+            if all.next_page_token.is_empty() {
+                return Ok(all);
             }
         }
     }
 
-    /// Signs and stores a certificate of a user's key and rights. A certificate cannot be withdrawn, so never sign one
-    /// that a node has suggested unless a person has confirmed it. Only `user`, `key_fingerprint`, `is_admin` and
-    /// `creates` are used. Repeating the call is harmless.
+    /// Signs and stores a certificate of a user's key and rights, and undoes an earlier end of that user's access. Never
+    /// sign one that a node has suggested unless a person has confirmed it. Only `user`, `key_fingerprint`, `is_admin`
+    /// and `creates` are used. Repeating the call is harmless.
     pub async fn certify(&self, certificate: UserCertificate) -> Result<(), Error> {
-        self.put_certificate(UserCertificate { is_invitation: false, is_spare_admin: false, ..certificate }, None).await
+        if let (Ok(user), Ok(key)) = (certificate.user.parse(), certificate.key_fingerprint[..].try_into()) {
+            let (_, stored) = self.fetch_standing(&user, key).await?;
+            let ends = [self.end_of(KeyId::of(&key)), stored.as_ref().map(End::of)];
+            if ends.iter().flatten().any(|end| end.extent == v1::KeyEndExtent::Access) {
+                Box::pin(self.lift_access_end(&user, key, None)).await?;
+            }
+        }
+        let certificate = UserCertificate { is_invitation: false, is_spare_admin: false, ..certificate };
+        self.put_certificate(certificate, Purpose::Plain).await
     }
 
     /// Certifies one room, so that all services accept it regardless of its creator. The creator's key gains no right.
-    /// A certificate cannot be withdrawn, so a person must first confirm a creation that a node has reported. Repeating
-    /// the call is harmless.
+    /// A person must first confirm a creation that a node has reported. Repeating the call is harmless.
     #[doc(hidden)]
     pub async fn certify_room(&self, creation: &RoomCreation) -> Result<(), Error> {
         creation.check_certifiable()?;
         let creates = vec![creation.subject.to_string()];
-        self.certify(UserCertificate { creates, ..unsigned_certificate(&creation.creator, creation.hash) }).await
+        let certificate = UserCertificate { creates, ..unsigned_certificate(&creation.creator, creation.hash) };
+        self.put_certificate(certificate, Purpose::Plain).await
     }
 
     /// Fails with `FORBIDDEN` if this client has a root of trust, but its user may not sign certificates under that
     /// root. `step` names the operation at the start of the error message.
     #[doc(hidden)]
     pub async fn check_can_certify(&self, step: &str) -> Result<(), Error> {
+        self.check_can_certify_without(step, &[]).await
+    }
+
+    /// Like [`check_can_certify`](Self::check_can_certify), as if the `ending` keys had ended.
+    pub(super) async fn check_can_certify_without(&self, step: &str, ending: &[KeyId]) -> Result<(), Error> {
         let Some(root) = self.root() else { return Ok(()) };
         let user = &self.identity().handle;
         let key = sha256(self.identity().user_key.as_bytes());
@@ -112,10 +150,15 @@ impl<P: Platform> Client<P> {
              `unibusctl trust init`"
         );
         for path in &answer.paths {
-            if self.verify_certificate_paths(key, slice::from_ref(path))?.is_some_and(|certified| certified.is_admin) {
-                if path.links.len() < CERTIFICATE_LINKS_MAX {
-                    return Ok(());
-                }
+            let certified = self.verify_certificate_paths(key, slice::from_ref(path)).await?;
+            if !certified.is_some_and(|certified| certified.is_admin) {
+                continue;
+            }
+            if passes_through(path, ending) {
+                remedy = format!("The certificate of {user} depends on a key that would end, so the root must do this");
+            } else if path.links.len() < CERTIFICATE_LINKS_MAX {
+                return Ok(());
+            } else {
                 remedy = format!(
                     "The path from {user} to the root has the maximum of {CERTIFICATE_LINKS_MAX} links, so the root must \
                      run: unibusctl user role {user} admin"
@@ -155,17 +198,32 @@ impl<P: Platform> Client<P> {
         &self,
         card: &PublicCard,
         earlier: [u8; 32],
-        role: UserRole,
+        user: &v1::User,
     ) -> Result<UserCertificate, Error> {
-        let certificate = unsigned_certificate(&card.handle, sha256(&card.user_key));
-        let Some(certified) = self.certified(&card.handle, earlier).await? else { return Ok(certificate) };
-        let listed = self.list_grants(Some(&Principal::User(card.handle.clone()))).await?;
-        let mut grants: Vec<v1::Grant> = listed.into_iter().flat_map(|own| own.grants).collect();
-        grants.retain(|grant| grant.rights().any(|right| right == Right::Create));
+        let key = sha256(&card.user_key);
+        // A user is usually revoked before the key is replaced, and the end of that access has the rights.
+        let (certified, end) = self.fetch_standing(&card.handle, earlier).await?;
+        let rights = certified.or_else(|| Certified::stated_by(&end?.kept?).ok());
+        let Some(rights) = rights else { return Ok(unsigned_certificate(&card.handle, key)) };
+        Ok(certificate_of(&common_rights(rights, &self.current_rights(user).await?), key))
+    }
 
-        let mut creates: Vec<String> = certified.creates.iter().map(ToString::to_string).collect();
-        creates.retain(|filter| grants.iter().any(|grant| grant.filter == *filter));
-        Ok(UserCertificate { is_admin: certified.is_admin && role == UserRole::Admin, creates, ..certificate })
+    /// Returns the rights that a certificate could state for a user, according to the nodes.
+    pub(super) async fn current_rights(&self, user: &v1::User) -> Result<Certified, Error> {
+        let invalid = |why: String| Error::new(ErrorCode::VersionSkew, format!("rights of {:?}: {why}", user.handle));
+        let name: Handle = user.handle.parse().map_err(|why| invalid(format!("{why}")))?;
+        let listed = self.list_grants(Some(&Principal::User(name))).await?;
+        let grants = listed.into_iter().flat_map(|own| own.grants);
+        let creates = grants.filter(|it| it.rights().any(|right| right == Right::Create)).map(|it| it.filter).collect();
+        let is_admin = user.role() == UserRole::Admin;
+        let stated = UserCertificate { user: user.handle.clone(), is_admin, creates, ..UserCertificate::default() };
+        Certified::stated_by(&stated).map_err(|why| invalid(why.to_string()))
+    }
+
+    /// Returns the time to sign into a certificate or an end of a key, in milliseconds since the Unix epoch. It is later
+    /// than the key's last end, whose signer may have had another clock.
+    pub(super) fn time_after_end(&self, id: KeyId) -> u64 {
+        self.core.platform.wall_ms().max(self.end_of(id).map_or(0, |end| end.created_ms.saturating_add(1)))
     }
 
     /// Signs and stores the certificate for a change of a user's key or rights that the nodes have already stored. Does
@@ -174,7 +232,7 @@ impl<P: Platform> Client<P> {
         if self.root().is_none_or(|root| certificate.key_fingerprint == root.0[..]) {
             return Ok(());
         }
-        Box::pin(self.put_certificate(certificate, None)).await.map_err(|error| {
+        Box::pin(self.put_certificate(certificate, Purpose::Plain)).await.map_err(|error| {
             let message = format!(
                 "the nodes have stored the change, but storing its certificate has failed: {}; repeat the change to \
                  complete it",
@@ -184,7 +242,11 @@ impl<P: Platform> Client<P> {
         })
     }
 
-    async fn put_certificate(&self, certificate: UserCertificate, replaced: Option<Root>) -> Result<(), Error> {
+    pub(super) async fn put_certificate(
+        &self,
+        certificate: UserCertificate,
+        purpose: Purpose<'_>,
+    ) -> Result<(), Error> {
         if self.root().is_none() {
             let message = "sign a certificate: these credentials have no root; run: unibusctl trust root FINGERPRINT";
             return Err(Error::new(ErrorCode::Invalid, message));
@@ -194,17 +256,22 @@ impl<P: Platform> Client<P> {
         }
 
         let cluster = self.cluster_id();
-        let certificate =
-            UserCertificate { root: root_bytes(self.root()), created_ms: self.core.platform.wall_ms(), ..certificate };
+        let created_ms = self.time_after_end(KeyId::of(&certificate.key_fingerprint));
+        let certificate = UserCertificate { root: root_bytes(self.root()), created_ms, ..certificate };
         let link = v1::CertificateLink {
             certificate: Some(Signed::sign(cluster, &certificate, &[&self.identity().device_key])),
             issuer: Some(self.identity().actor_proof(cluster)),
         };
-        let request = v1::PutCertificateRequest {
-            request_id: self.request_id(),
-            link: Some(link),
-            replaced_root: root_bytes(replaced),
-        };
+        let mut request =
+            v1::PutCertificateRequest { request_id: self.request_id(), link: Some(link), ..Default::default() };
+        match purpose {
+            Purpose::Plain => {}
+            Purpose::NewRoot(replaced) => request.replaced_root = root_bytes(replaced),
+            Purpose::Outlive(keys, subject) => {
+                request.ending_key_ids = keys.iter().map(|id| id.to_bytes()).collect();
+                request.subject = subject.map(Subject::to_string).unwrap_or_default();
+            }
+        }
         self.core.certificate_put(&self.core.target(Target::Any), request).await.map(drop)
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod attention;
 pub(crate) mod backup;
 pub(crate) mod certify;
 pub(crate) mod cluster;
+pub(crate) mod ending;
 pub(crate) mod erasure;
 pub(crate) mod grants;
 pub(crate) mod invitations;

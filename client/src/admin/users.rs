@@ -3,7 +3,8 @@
 //! A client with a root of trust also signs certificates for the keys and rights that it gives to users. If it cannot
 //! sign them, it fails before changing anything.
 
-use unibus_machine::verify_key_change;
+use unibus_machine::{Certified, verify_key_change};
+use unibus_proto::ended::{End, KeyId};
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::limits::PAGE_MAX;
@@ -12,10 +13,11 @@ use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{self, Signed, UserCertificate, UserRole, UserStatus};
 
 use super::certify::unsigned_certificate;
+use super::ending::{certificate_of, common_rights};
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
-use crate::{Client, Error};
+use crate::{Client, Error, ErrorCode};
 
 unary!(user_add, UserServiceClient, add_user, v1::AddUserRequest, v1::AddUserResponse);
 unary!(read user_get, UserServiceClient, get_user, v1::GetUserRequest, v1::GetUserResponse);
@@ -104,11 +106,33 @@ impl<P: Platform> Client<P> {
         self.core.user_revoke(&self.core.target(Target::Any), request).await
     }
 
-    /// Gives a revoked user access again. The response lists the nodes, shards and rooms that have not applied the
-    /// change yet.
+    /// Gives a revoked user access again, with the certified rights that the user still has. The response lists the
+    /// nodes, shards and rooms that have not applied the change yet.
     pub async fn reinstate_user(&self, handle: &Handle) -> Result<v1::ReinstateUserResponse, Error> {
+        // This comes first, because writers leave out a user whose end they know.
+        if self.supports_key_ends().await? {
+            Box::pin(self.certify_again(handle)).await?;
+        }
         let request = v1::ReinstateUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };
         self.core.user_reinstate(&self.core.target(Target::Any), request).await
+    }
+
+    /// Undoes the end of a user's access, and signs the certificate that the user had before it.
+    async fn certify_again(&self, handle: &Handle) -> Result<(), Error> {
+        let user = self.user(handle).await?;
+        let key = sha256(&user.user_key);
+        let (certified, stored) = self.fetch_standing(handle, key).await?;
+        let has_ended =
+            self.has_ended(KeyId::of(&key)) || stored.as_ref().is_some_and(|end| End::of(end).ends_access());
+        let kept = match certified.or_else(|| Certified::stated_by(&stored?.kept?).ok()) {
+            Some(rights) => Some(certificate_of(&common_rights(rights, &self.current_rights(&user).await?), key)),
+            None => None,
+        };
+        match self.lift_access_end(handle, key, kept).await {
+            // An admin who cannot sign may still undo a revocation that nobody has signed.
+            Err(error) if error.code == ErrorCode::Forbidden && !has_ended => Ok(()),
+            lifted => lifted,
+        }
     }
 
     /// Replaces a user's lost or stolen key with the key in `card`, the public card of the user's new identity. All
@@ -122,7 +146,7 @@ impl<P: Platform> Client<P> {
         let before = self.user(&card.handle).await?;
         let interrupted = self.detect_interrupted_rekey(card, &before).await?;
         let earlier = interrupted.unwrap_or_else(|| sha256(&before.user_key));
-        let certificate = Box::pin(self.inherited_certificate(card, earlier, before.role())).await?;
+        let certificate = Box::pin(self.inherited_certificate(card, earlier, &before)).await?;
 
         let replaced = match interrupted {
             Some(_) => v1::RekeyUserResponse { user: Some(before), ..Default::default() },

@@ -58,9 +58,8 @@ pub struct EndedDevices {
 struct ServiceDevices {
     /// The identities that were issued for the service to run with and are neither retired nor revoked, oldest first.
     deployed: Vec<Identity>,
-    /// The service's devices that are neither retired nor revoked, except the one that rotates its credentials (the
-    /// keeper).
-    live: Vec<DeviceId>,
+    /// The service's live and retired devices, except the one that rotates its credentials (the keeper).
+    unrevoked: Vec<DeviceId>,
     ended: Vec<DeviceId>,
 }
 
@@ -108,10 +107,10 @@ impl<P: Platform> Keeper<P> {
         self.end_devices(deployed.iter().map(Identity::device_id).collect(), DeviceEnd::Retired).await
     }
 
-    /// Revokes all of the service's devices except the one that rotates its credentials (the keeper). The schedules of
-    /// revoked devices are suspended. Call [`rotate`](Self::rotate) afterwards.
+    /// Revokes all of the service's devices except the one that rotates its credentials (the keeper), also those that
+    /// were retired. The schedules of revoked devices are suspended. Call [`rotate`](Self::rotate) afterwards.
     pub async fn revoke(&self) -> Result<EndedDevices, Error> {
-        self.end_devices(self.load_service_devices().await?.live, DeviceEnd::Revoked).await
+        self.end_devices(self.load_service_devices().await?.unrevoked, DeviceEnd::Revoked).await
     }
 
     /// Returns the service's newest identity. If the service has fewer than `count` live identities, one is added
@@ -175,9 +174,11 @@ impl<P: Platform> Keeper<P> {
                 );
                 Error::new(ErrorCode::Corrupt, message)
             })?;
-            devices.live.extend(Some(id).filter(|id| *id != self.client.identity().device_id()));
+            devices.unrevoked.extend(Some(id).filter(|id| *id != self.client.identity().device_id()));
             devices.deployed.extend(Some(self.derive_device(bundle.created_ms)).filter(|it| it.device_id() == id));
         }
+        let retired = list.ended.iter().filter(|ended| ended.reason() == DeviceEnd::Retired);
+        devices.unrevoked.extend(retired.filter_map(|ended| DeviceId::from_bytes(&ended.device_id).ok()));
         devices.deployed.sort_by_key(|device| device.created_ms);
         Ok(devices)
     }

@@ -22,6 +22,7 @@ pub use error::CredentialsError;
 pub use profiles::{ProfileChoice, Profiles};
 
 use crate::e2e::{KeyStore, Trust};
+use crate::transport::known_ends::KnownEnds;
 use crate::transport::saved::SavedCluster;
 use crate::{Client, ClientConfig, Error, ErrorCode, Platform, ProfileNodes, Situation, TokioPlatform, Unibus};
 
@@ -171,7 +172,10 @@ impl Credentials {
             answer_timeout: BACKUP_TIMEOUT,
             silence_timeout: BACKUP_TIMEOUT,
         };
-        Client::unconnected(TokioPlatform::new(&self.ca).answered_by(saved), config, self.identity.clone())
+        let client =
+            Client::unconnected(TokioPlatform::new(&self.ca).answered_by(saved), config, self.identity.clone());
+        *client.core.ends.lock() = KnownEnds::disabled();
+        client
     }
 
     /// Creates a bus from a client, with the key store and the trust file of these credentials. Nothing is sent yet.
@@ -236,7 +240,8 @@ impl Credentials {
             format!(
                 "the credentials from {} are those of user {user}; an admin can check that user with `unibusctl user \
                  info {user}`, and undo a revocation with `unibusctl user reinstate {user}`; a revoked device or a \
-                 user of another cluster needs new credentials",
+                 user of another cluster needs new credentials, and after a restore from before a rotation a service \
+                 needs `unibusctl service rotate {user}` again",
                 self.source
             )
         })

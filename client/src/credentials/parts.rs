@@ -65,6 +65,11 @@ pub(super) fn parse_root(source: &str, text: &str) -> Result<Root, CredentialsEr
     text.parse().map_err(|why| CredentialsError::new(format!("{source}: {why}"), ROOT_REMEDY))
 }
 
+/// Returns whether the file beside an identity file asks to refuse the rooms of uncertified creators.
+pub(super) fn has_refusal_beside_identity(identity: &Path) -> Result<bool, CredentialsError> {
+    Root::has_refusal_beside(identity).map_err(|error| CredentialsError::new(error.to_string(), ROOT_REMEDY))
+}
+
 /// Reads the root of trust from the file beside an identity file; `None` if there is no such file.
 pub(super) fn load_root_beside_identity(identity: &Path) -> Result<Option<Root>, CredentialsError> {
     Root::load_beside(identity).map_err(|error| CredentialsError::new(error.to_string(), ROOT_REMEDY))

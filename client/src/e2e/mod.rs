@@ -47,6 +47,8 @@ pub use store::KeyStore;
 pub use trust::acquaintance::{Acquaintance, ReplacedKey};
 pub use trust::file::Trust;
 pub use trust::invitations::{InvitationTerms, Joined};
+pub(crate) use trust::readers::SignedChange;
+pub use trust::readers::{Opening, RoomReader};
 pub use trust::rosters::RestoredRoster;
 
 #[cfg(test)]

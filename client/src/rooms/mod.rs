@@ -1,6 +1,7 @@
 //! Finding, creating and removing rooms, and changing their members. `succession.rs` hands a user's rooms over to a
 //! successor.
 
+pub(crate) mod key_uses;
 pub(crate) mod succession;
 
 use unibus_proto::files::Root;

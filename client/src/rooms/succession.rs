@@ -194,7 +194,7 @@ impl<P: Platform> Unibus<P> {
 }
 
 /// Ignores the failure for a room that was removed after it was listed.
-fn ignore_removed_room(result: Result<(), Error>) -> Result<(), Error> {
+pub(super) fn ignore_removed_room(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(()),
         result => result,

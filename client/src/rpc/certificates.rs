@@ -1,7 +1,8 @@
 //! Fetches certificates, and verifies them against the root in the client's credentials.
 
 use bytes::Bytes;
-use unibus_machine::{CertificateError, Certified, verify_certificates, verify_create};
+use unibus_machine::{CertificateError, Certified, is_void, mutants, signer_ids, verify_certificates, verify_create};
+use unibus_proto::ended::{EndedKeys, KeyId};
 use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NOT_CERTIFIED;
@@ -45,6 +46,13 @@ pub struct RoomCreation {
     pub hash: [u8; 32],
     /// True if the room or its creator's key has any certificate, even one without the right to create this subject.
     pub(crate) is_certified: bool,
+    /// True if an admin has certified the room itself.
+    pub(crate) has_own_certificate: bool,
+    /// The device that signed the creation.
+    pub(crate) device: KeyId,
+    /// True if the creator's key or device has ended, and the room has no certificate of its own. A thief may then have
+    /// signed the creation afterwards.
+    pub(crate) has_ended_signer: bool,
 }
 
 impl RoomCreation {
@@ -92,20 +100,20 @@ impl<P: Platform> Client<P> {
         let Some(root) = self.root() else { return Ok(None) };
         let answer = self.fetch_certificates(root, root.0).await?;
         check_same_root(root, answer.root.as_ref())?;
-        let certified = self.verify_certificate_paths(root.0, &answer.paths)?;
+        let certified = self.verify_certificate_paths(root.0, &answer.paths).await?;
         certified
             .map(Some)
             .ok_or_else(|| node_lie_error(format!("a node reports the root {root}, but not its certificate")))
     }
 
     /// Returns the rights that verified certificates give to a user's key. Returns `None` if this client has no root,
-    /// or the key is not certified for that user. Certificates cannot be withdrawn, so the key or its rights may have
-    /// been revoked since. Fails with `CORRUPT` if a node returns an invalid certificate.
+    /// or the key is not certified for that user. A path through a key that is known to have ended does not
+    /// count. Fails with `CORRUPT` if a node returns an invalid certificate.
     #[doc(hidden)]
     pub async fn certified(&self, user: &Handle, fingerprint: [u8; 32]) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
         let paths = self.fetch_certificates(root, fingerprint).await?.paths;
-        Ok(self.verify_certificate_paths(fingerprint, &paths)?.filter(|certified| certified.user == *user))
+        Ok(self.verify_certificate_paths(fingerprint, &paths).await?.filter(|certified| certified.user == *user))
     }
 
     /// Returns the fingerprint of the key that the nodes report for a user. If this client has a root, fails with
@@ -148,20 +156,27 @@ impl<P: Platform> Client<P> {
     /// nodes answer only callers who may see the room.
     #[doc(hidden)]
     pub async fn room_creation(&self, subject: &Subject, id: RoomId) -> Result<RoomCreation, Error> {
-        self.fetch_verified_creation(subject, Some(id)).await
+        self.fetch_verified_creation(subject, Some(id), None).await
     }
 
     /// Like [`room_creation`](Self::room_creation), for whichever room the nodes report under a subject.
     #[doc(hidden)]
     pub async fn creation_of(&self, subject: &Subject) -> Result<RoomCreation, Error> {
-        self.fetch_verified_creation(subject, None).await
+        self.fetch_verified_creation(subject, None, None).await
     }
 
-    async fn fetch_verified_creation(&self, subject: &Subject, id: Option<RoomId>) -> Result<RoomCreation, Error> {
+    /// Fetches and verifies a room's creation. `ended` takes the place of the ends that this client knows.
+    pub(crate) async fn fetch_verified_creation(
+        &self,
+        subject: &Subject,
+        id: Option<RoomId>,
+        ended: Option<&EndedKeys>,
+    ) -> Result<RoomCreation, Error> {
         let answer = self.get_room_creation(id.map_or_else(|| subject.into(), RoomKey::from)).await?;
         let first = answer.creation.unwrap_or_default();
         let signed = first.event.unwrap_or_default();
-        let creation = verify_create(self.cluster_id(), &signed, &first.actor.unwrap_or_default())
+        let signer = first.actor.unwrap_or_default();
+        let creation = verify_create(self.cluster_id(), &signed, &signer)
             .ok()
             .filter(|creation| id.is_none_or(|id| creation.room == id) && creation.subject == *subject)
             .ok_or_else(|| {
@@ -170,10 +185,23 @@ impl<P: Platform> Client<P> {
 
         let event = signed.decode_unverified::<RosterEvent>().unwrap_or_default();
         let hash = signed.payload_hash();
-        let paths = answer.creator.unwrap_or_default().paths;
+        let GetCertificatesResponse { paths, root, .. } = answer.creator.unwrap_or_default();
+        self.notice_key_ends(root.map_or(0, |root| root.key_ends)).await;
         let is_for_room = first_certificate(&paths).is_some_and(|first| first.key_fingerprint == hash[..]);
-        let certified = self.verify_certificate_paths(if is_for_room { hash } else { creation.fingerprint }, &paths)?;
+        let key = if is_for_room { hash } else { creation.fingerprint };
+        let certified = match ended {
+            Some(ended) => self.verify_paths_under(key, &paths, ended)?,
+            None => self.verify_certificate_paths(key, &paths).await?,
+        };
         let certified = certified.filter(|certified| certified.user == creation.creator);
+
+        let [user_key, device] = signer_ids(&signer);
+        let has_ended = |id| ended.map_or_else(|| self.has_ended(id), |ended| ended.has_ended(id));
+        let has_own_certificate = is_for_room && certified.is_some();
+        let has_ended_signer = !has_own_certificate
+            && (has_ended(device) || (has_ended(user_key) && certified.is_none()))
+            && !mutants::is(mutants::ENDED_KEY_CERTIFIES);
+        let certified = certified.filter(|_| !has_ended_signer);
         Ok(RoomCreation {
             creator: creation.creator,
             fingerprint: creation.fingerprint,
@@ -185,6 +213,9 @@ impl<P: Platform> Client<P> {
             room: creation.room,
             hash,
             is_certified: certified.is_some(),
+            has_own_certificate,
+            device,
+            has_ended_signer,
         })
     }
 
@@ -215,18 +246,38 @@ impl<P: Platform> Client<P> {
                 none_if_unimplemented(TrustServiceClient::new(rpc.channel).get_certificates(request).await)
             })
         };
-        Ok(self.core.read(&self.core.target(Target::Any), attempt).await?.unwrap_or_default())
+        let answer: GetCertificatesResponse =
+            self.core.read(&self.core.target(Target::Any), attempt).await?.unwrap_or_default();
+        self.notice_key_ends(answer.root.as_ref().map_or(0, |root| root.key_ends)).await;
+        Ok(answer)
     }
 
     /// Verifies certificate paths from `key` to this client's root, and returns the rights that they give. Returns
-    /// `None` if there is no path, or the client has no root.
-    pub(crate) fn verify_certificate_paths(
+    /// `None` if there is no path that avoids the known ends, or the client has no root.
+    pub(crate) async fn verify_certificate_paths(
         &self,
         key: [u8; 32],
         paths: &[CertificatePath],
     ) -> Result<Option<Certified>, Error> {
+        // Honest nodes show a void path only if a restore has lost the end.
+        let ended = match paths.iter().any(|path| is_void(path, |id| self.end_of(id))) {
+            true => Box::pin(self.ends_outliving_restores(|_, end| !end.is_permanent())).await?,
+            false => EndedKeys::default(),
+        };
+        self.verify_paths_under(key, paths, &ended)
+    }
+
+    /// Like [`verify_certificate_paths`](Self::verify_certificate_paths), with `ended` in place of the known ends.
+    pub(crate) fn verify_paths_under(
+        &self,
+        key: [u8; 32],
+        paths: &[CertificatePath],
+        ended: &EndedKeys,
+    ) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
-        match verify_certificates(self.cluster_id(), &root.0, &key, paths) {
+        let mut paths = paths.to_vec();
+        paths.retain(|path| !is_void(path, |id| ended.get(id)) || mutants::is(mutants::ENDED_KEY_CERTIFIES));
+        match verify_certificates(self.cluster_id(), &root.0, &key, &paths) {
             Ok(certified) => Ok(Some(certified)),
             Err(CertificateError::Missing) => Ok(None),
             Err(why) => Err(node_lie_error(format!("certificates of the key {}: {why}", hex::encode(key)))),
@@ -235,7 +286,7 @@ impl<P: Platform> Client<P> {
 }
 
 /// Decodes the first certificate of the first path, without verifying it.
-fn first_certificate(paths: &[CertificatePath]) -> Option<v1::UserCertificate> {
+pub(crate) fn first_certificate(paths: &[CertificatePath]) -> Option<v1::UserCertificate> {
     paths.first()?.links.first()?.certificate.as_ref()?.decode_unverified().ok()
 }
 

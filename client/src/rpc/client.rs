@@ -79,11 +79,11 @@ impl<P: Platform> Client<P> {
     }
 
     /// Creates a client for another identity, with the same nodes and settings. It signs in with its first call. An
-    /// identity without a root of trust inherits this client's root.
+    /// identity without a root of trust inherits this client's root, and every identity the ends of keys that it knows.
     #[doc(hidden)]
     pub fn as_user(&self, identity: Identity) -> Self {
         let root = identity.root().or(self.root());
-        let identity = identity.with_root(root);
+        let identity = identity.with_root(root).with_ended_keys(&self.known_ends());
         Self::unconnected(self.core.platform.clone(), self.core.config.clone(), identity)
     }
 

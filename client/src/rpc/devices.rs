@@ -1,11 +1,8 @@
 //! Reads and changes device lists. Each user signs the list of their devices, and each version names the hash of the
 //! previous one.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use parking_lot::MutexGuard;
 use unibus_proto::files::Identity;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::device_service_client::DeviceServiceClient;
@@ -17,8 +14,6 @@ use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
-/// The time for which the version of the caller's own device list is cached.
-const LIST_VERSION_CACHE_TIME: Duration = Duration::from_secs(10);
 /// The maximum number of attempts to change the caller's device list. An attempt is repeated if another change of the
 /// list was stored first.
 const LIST_CHANGE_ATTEMPTS_MAX: u32 = 10;
@@ -47,32 +42,8 @@ impl<P: Platform> Client<P> {
         list: Signed,
         bundles: Vec<Signed>,
     ) -> Result<v1::PublishDeviceListResponse, Error> {
-        *self.lock_cached_list_version() = None;
         let request = v1::PublishDeviceListRequest { request_id: self.request_id(), device_list: Some(list), bundles };
         self.core.devices_publish(&self.core.target(Target::Any), request).await
-    }
-
-    /// Returns the version of the caller's own device list, which the caller includes in each membership event that it
-    /// signs. The version is cached, so it may be a few seconds old, but that version of the list shows this device as
-    /// active.
-    pub(crate) async fn own_list_version(&self) -> Result<u64, Error> {
-        let now = self.core.platform.now();
-        let known =
-            self.lock_cached_list_version().filter(|(read, _)| now.saturating_sub(*read) < LIST_VERSION_CACHE_TIME);
-        if let Some((_, version)) = known {
-            return Ok(version);
-        }
-        let version = self.read_list_version().await?;
-        *self.lock_cached_list_version() = Some((now, version));
-        Ok(version)
-    }
-
-    fn lock_cached_list_version(&self) -> MutexGuard<'_, Option<(Duration, u64)>> {
-        self.core.list_version.lock()
-    }
-
-    async fn read_list_version(&self) -> Result<u64, Error> {
-        Ok(self.own_devices().await?.1.version)
     }
 
     /// Adds a device to the caller's list. Needs the user key; `device` comes from [`Identity::add_device`].

@@ -3,6 +3,7 @@
 pub(crate) mod certificates;
 pub(crate) mod client;
 pub(crate) mod devices;
+mod key_ends;
 pub(crate) mod keyrings;
 pub(crate) mod keys;
 pub(crate) mod positions;

@@ -169,6 +169,12 @@ impl<P: Platform> Client<P> {
         Ok(notices)
     }
 
+    /// Returns whether a signed notice says that the cluster was restored from a backup.
+    #[doc(hidden)]
+    pub async fn has_restore_notice(&self) -> Result<bool, Error> {
+        Ok(!self.fetch_verified_restore_notices().await?.is_empty())
+    }
+
     async fn list_restores(&self) -> Result<v1::ListRestoresResponse, Error> {
         let attempt = |rpc: Rpc| -> CallFuture<v1::ListRestoresResponse> {
             let request = rpc.request(v1::ListRestoresRequest {});

@@ -303,7 +303,9 @@ impl<P: Platform> Client<P> {
         from_epoch: u64,
     ) -> Result<v1::ReadRosterResponse, Error> {
         let request = v1::ReadRosterRequest { room: Some(room.wire()), from_height, page_size: PAGE_MAX, from_epoch };
-        self.core.read_roster(&self.core.target(Target::Any), request).await
+        let page = self.core.read_roster(&self.core.target(Target::Any), request).await?;
+        self.notice_key_ends(page.key_ends).await;
+        Ok(page)
     }
 
     /// Fetches up to `count_max` entries of a room, starting at `from_sequence`. Nothing is decrypted.

@@ -5,12 +5,12 @@
 //! signature that fits no real room. The device's [`Pins`] detect an outdated chain, or another room with the same
 //! subject.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use unibus_proto::files::Root;
-use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::room_service_client::RoomServiceClient;
@@ -45,6 +45,8 @@ pub(crate) struct RosterChain {
     /// of trust that was the room's spare admin.
     pub admin_keys: BTreeMap<String, Bytes>,
     pub members: Memberships,
+    /// The devices that the roster names as revoked.
+    pub ended_devices: BTreeSet<DeviceId>,
 }
 
 impl RosterChain {
@@ -68,6 +70,7 @@ impl RosterChain {
                 root_was_ever_member: names_root,
                 admin_keys: BTreeMap::new(),
                 members: Memberships::default().after(&event),
+                ended_devices: BTreeSet::new(),
             }),
             Some(before) if height == before.height + 1 && event.previous_hash == before.head => Some(Self {
                 policy: event.policy.unwrap_or(before.policy),
@@ -80,6 +83,7 @@ impl RosterChain {
             }),
             _ => None,
         }?;
+        chain.ended_devices.extend(unibus_machine::devices_ended_by(&event));
         chain.admin_keys.extend(appoints.then_some((event.subject_user, event.subject_key_fingerprint)));
         Some(chain)
     }
@@ -268,7 +272,9 @@ impl<P: Platform> Client<P> {
     }
 
     pub(crate) async fn sign_event(&self, event: RosterEvent) -> Result<(Signed, v1::ActorProof), Error> {
-        let version = self.own_list_version().await?;
+        if self.cluster_id() == ClusterId::default() {
+            self.who_am_i().await?;
+        }
         let created_ms = self.event_time_ms(&event).await?;
         let (identity, cluster) = (self.identity(), self.cluster_id());
         let prove = || (identity.device_id(), identity.actor_proof(cluster));
@@ -276,7 +282,6 @@ impl<P: Platform> Client<P> {
         let event = RosterEvent {
             actor_user: identity.handle.as_str().into(),
             actor_device: device.to_bytes(),
-            actor_list_version: version,
             created_ms,
             ..event
         };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use unibus_proto::feature::SUCCESSION_LEVEL;
-use unibus_proto::id::{ConsumerName, Handle, RoomId};
+use unibus_proto::id::{ConsumerName, DeviceId, Handle, RoomId};
 use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::succession_service_client::SuccessionServiceClient;
@@ -24,6 +24,9 @@ unary!(
     v1::HandOverConsumerResponse
 );
 unary!(room_free, SuccessionServiceClient, free_room, v1::FreeRoomRequest, v1::FreeRoomResponse);
+
+/// Maximum number of devices that one roster event ends. They take 10 KiB of the 16 KiB that an event may have.
+const ENDED_DEVICES_PER_EVENT: usize = 512;
 
 /// The result of passing a user's memberships on to a successor or a new key: what has changed, and which rooms failed.
 #[derive(Clone, Debug, Default)]
@@ -186,6 +189,30 @@ impl<P: Platform> Client<P> {
             }
         };
         Ok(self.append_optional_event(&subject.into(), Some(subject), change).await?.is_some())
+    }
+
+    /// Records in a room's roster that these devices of a member with the user key `key` are revoked. Returns whether the
+    /// roster changed.
+    pub(crate) async fn end_member_devices(
+        &self,
+        subject: &Subject,
+        user: &Handle,
+        key: [u8; 32],
+        devices: &[DeviceId],
+    ) -> Result<bool, Error> {
+        let mut has_changed = false;
+        for part in devices.chunks(ENDED_DEVICES_PER_EVENT) {
+            // Older clients take the event for a change of the role that changes nothing.
+            let change = |chain: &RosterChain| {
+                let member = chain.members.current(user).filter(|member| member.key == key[..])?;
+                let lacking = part.iter().filter(|device| !chain.ended_devices.contains(device));
+                let ended_devices: Vec<_> = lacking.map(|device| device.to_bytes()).collect();
+                let event = RosterEvent { ended_devices, ..membership_event(RosterOp::Role, user, member.role, &key) };
+                Some(event).filter(|event| !event.ended_devices.is_empty())
+            };
+            has_changed |= self.append_optional_event(&subject.into(), Some(subject), change).await?.is_some();
+        }
+        Ok(has_changed)
     }
 
     /// Replaces a member's user key in a room, by removing the member and adding them again with `key` and the same

@@ -93,6 +93,11 @@ impl Entry {
     pub(super) fn rank(&self) -> ValueRank {
         self.stored.content.as_ref().map(ValueRank::of).unwrap_or_default()
     }
+
+    /// The id of the device that wrote the entry.
+    pub(crate) fn device_id(&self) -> &[u8] {
+        &self.stored.device_id
+    }
 }
 
 /// Leaves out the value, which may be a secret.

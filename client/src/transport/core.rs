@@ -19,6 +19,7 @@ use crate::transport::config::ClientConfig;
 use crate::transport::event::EventBroadcaster;
 use crate::transport::failover::{Deadline, Failover};
 use crate::transport::hedge::AttemptResult;
+use crate::transport::known_ends::KnownEnds;
 use crate::transport::link::{CallWatchdog, Link, run_until_deadline};
 use crate::transport::nodes::{Node, NodeDirectory, Target};
 use crate::transport::platform::{Channel, Platform, random, timeout};
@@ -53,8 +54,7 @@ pub(crate) struct Core<P: Platform> {
     pub(super) weak: Weak<Self>,
     /// State that higher layers of the SDK attach to the client, at most one value of each type.
     shared: Singletons,
-    /// The cached version of the user's own device list: the monotonic time at which it was read, and the version.
-    pub list_version: Mutex<Option<(Duration, u64)>>,
+    pub ends: Mutex<KnownEnds>,
     nodes: Mutex<NodeDirectory>,
     /// The last wall-clock time that a node reported: the monotonic time of the report, and milliseconds since the Unix
     /// epoch.
@@ -115,6 +115,7 @@ impl<P: Platform> Core<P> {
             weak: weak.clone(),
             platform: platform.for_client(),
             config,
+            ends: Mutex::new(KnownEnds::new(identity.ended_keys().clone())),
             identity,
             cluster,
             proof: OnceLock::new(),
@@ -122,7 +123,6 @@ impl<P: Platform> Core<P> {
             events: EventBroadcaster::default(),
             vitals: ClientHealth::default(),
             shared: Singletons::default(),
-            list_version: Mutex::default(),
             nodes: Mutex::new(nodes),
             reported_time: Mutex::default(),
         })

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
 use super::{FileError, Identity, Root, identity, write_new_file};
+use crate::ended::EndedKeys;
 use crate::input::text;
 use crate::signed::sha256;
 
@@ -25,7 +26,7 @@ const CHECKSUM_BYTES: usize = 4;
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct CredentialBundle {
-    /// The identity to sign in with, and its [root](Identity::root).
+    /// The identity to sign in with, its [root](Identity::root), and the keys that are known to have ended.
     pub identity: Identity,
     /// PEM certificate of the authority that must have signed the nodes' certificates.
     pub ca: String,
@@ -46,6 +47,8 @@ struct BundleJson {
     trust: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     root: Option<String>,
+    #[serde(default, skip_serializing_if = "EndedKeys::is_empty")]
+    ended_keys: EndedKeys,
 }
 
 impl Drop for BundleJson {
@@ -91,8 +94,9 @@ impl CredentialBundle {
         let mut content: BundleJson = serde_json::from_slice(&json)
             .map_err(|_| malformed("the bundle lacks its identity, certificate authority or nodes"))?;
         let root = content.root.as_deref().map(str::parse::<Root>).transpose().map_err(|why| malformed(&why))?;
+        let identity = Identity::parse(source, &content.identity, || None)?;
         Ok(Self {
-            identity: Identity::parse(source, &content.identity, || None)?.with_root(root),
+            identity: identity.with_root(root).with_ended_keys(&content.ended_keys),
             ca: std::mem::take(&mut content.ca),
             nodes: std::mem::take(&mut content.nodes),
             trust: content.trust.take(),
@@ -112,6 +116,7 @@ impl CredentialBundle {
             nodes: self.nodes.clone(),
             trust: self.trust.clone(),
             root: self.identity.root().map(|root| root.to_string()),
+            ended_keys: self.identity.ended_keys().clone(),
         };
         let json = Zeroizing::new(serde_json::to_vec(&content).expect("strings always serialize"));
         let bytes = Zeroizing::new([&json[..], &sha256(&json)[..CHECKSUM_BYTES]].concat());

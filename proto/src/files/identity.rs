@@ -13,6 +13,7 @@ use zeroize::{Zeroize, Zeroizing};
 use super::{
     FileError, PublicCard, Root, parse_json_file, read_text_file, replace_private_file, sealed, to_json, write_new_file,
 };
+use crate::ended::EndedKeys;
 use crate::id::{ClusterId, DeviceId, Handle};
 use crate::signed::sha256;
 use crate::v1::{ActorProof, DeviceBundle, DeviceKind, DeviceList, DeviceName, Signed};
@@ -42,6 +43,8 @@ pub struct Identity {
     curve25519_secret: Zeroizing<[u8; 32]>,
     proof: Proof,
     root: Option<Root>,
+    ended_keys: EndedKeys,
+    refuses_uncertified: bool,
 }
 
 /// The proof that a device belongs to its user.
@@ -136,6 +139,8 @@ impl Identity {
             curve25519_secret: random_secret(&mut fill),
             proof: Proof::Key(user),
             root: None,
+            ended_keys: EndedKeys::default(),
+            refuses_uncertified: false,
         }
     }
 
@@ -170,6 +175,34 @@ impl Identity {
         Self { root, ..self }
     }
 
+    /// Returns the keys that had ended when this identity's credential bundle was written.
+    #[doc(hidden)]
+    pub fn ended_keys(&self) -> &EndedKeys {
+        &self.ended_keys
+    }
+
+    /// Adds keys that have ended. A credential bundle stores them, but an identity file does not.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_ended_keys(mut self, ended: &EndedKeys) -> Self {
+        self.ended_keys.merge(ended);
+        self
+    }
+
+    /// Returns whether a person's device refuses a room whose creator is not certified, instead of warning of it.
+    #[doc(hidden)]
+    pub fn refuses_uncertified(&self) -> bool {
+        self.refuses_uncertified
+    }
+
+    /// Sets [`refuses_uncertified`](Self::refuses_uncertified). An identity file does not store it: see
+    /// [`Root::save_refusal_beside`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refusing_uncertified(self, refuses_uncertified: bool) -> Self {
+        Self { refuses_uncertified, ..self }
+    }
+
     /// Returns the user's private key, if this device has it.
     pub fn user_signer(&self) -> Option<&SigningKey> {
         match &self.proof {
@@ -186,7 +219,8 @@ impl Identity {
 
     /// Like [`load`](Self::load), but calls `passphrase` if the file is encrypted.
     pub fn load_with(path: &Path, passphrase: impl FnOnce() -> Option<Zeroizing<String>>) -> Result<Self, FileError> {
-        Ok(Self::parse(path, &read_text_file(path, true)?, passphrase)?.with_root(Root::load_beside(path)?))
+        let identity = Self::parse(path, &read_text_file(path, true)?, passphrase)?;
+        Ok(identity.with_root(Root::load_beside(path)?).refusing_uncertified(Root::has_refusal_beside(path)?))
     }
 
     /// Parses the text of an identity file, and calls `passphrase` if the text is encrypted. `path` is used only in
@@ -235,6 +269,8 @@ impl Identity {
             curve25519_secret: key("curve25519_key", &file.curve25519_key)?,
             proof,
             root: None,
+            ended_keys: EndedKeys::default(),
+            refuses_uncertified: false,
         })
     }
 

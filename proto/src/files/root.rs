@@ -38,6 +38,29 @@ impl Root {
         let path = root_path(identity);
         rewrite(&path, format!("{self}\n").as_bytes(), PUBLIC_MODE).map_err(|error| FileError::Io { path, error })
     }
+
+    /// Returns whether the file `NAME.certified-only` is next to an identity file. It makes a person's device refuse
+    /// the rooms whose creators are not certified. The `.root` file cannot say so, because earlier releases read it too.
+    #[doc(hidden)]
+    pub fn has_refusal_beside(identity: &Path) -> Result<bool, FileError> {
+        let path = refusal_path(identity);
+        path.try_exists().map_err(|error| FileError::Io { path, error })
+    }
+
+    /// Writes the file `NAME.certified-only` next to an identity file, and returns its path.
+    #[doc(hidden)]
+    pub fn save_refusal_beside(identity: &Path) -> Result<PathBuf, FileError> {
+        const TEXT: &str = "While this file exists, unibus refuses rooms whose creators the root has not certified.\n";
+        let path = refusal_path(identity);
+        match rewrite(&path, TEXT.as_bytes(), PUBLIC_MODE) {
+            Ok(()) => Ok(path),
+            Err(error) => Err(FileError::Io { path, error }),
+        }
+    }
+}
+
+fn refusal_path(identity: &Path) -> PathBuf {
+    sibling_path(identity, "certified-only")
 }
 
 impl fmt::Display for Root {

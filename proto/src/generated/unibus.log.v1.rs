@@ -12,7 +12,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 111, 95, 96, 140, 141, 142, 150, 160, 161"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 111, 95, 96, 140, 141, 142, 150, 160, 161, 170"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -232,6 +232,9 @@ pub mod proposal {
         /// meta, level 14: records a sign-in with an older client.
         #[prost(message, tag = "161")]
         OlderClientSeen(super::OlderClientSeen),
+        /// meta, level 14: stores the end of a key.
+        #[prost(message, tag = "170")]
+        KeyEndPut(super::KeyEndPut),
     }
 }
 /// A node of the plan.
@@ -1495,6 +1498,28 @@ pub struct CertificatePut {
     pub actor: ::prost::alloc::string::String,
     /// The node and device of the request; not part of the request's identity.
     #[prost(string, tag = "5")]
+    pub origin: ::prost::alloc::string::String,
+    /// The ids of the keys that the stored path must avoid (16 bytes each); empty below level 14.
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub ending_key_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The subject of a room whose certificate gives no rights; empty below level 14.
+    #[prost(string, tag = "7")]
+    pub subject: ::prost::alloc::string::String,
+}
+/// Stores the end of a key.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyEndPut {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// The end and its issuer, without a path.
+    #[prost(message, optional, tag = "2")]
+    pub proof: ::core::option::Option<super::super::v1::KeyEndProof>,
+    /// The requesting user, who is the issuer.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    /// The node and device of the request; not part of the request's identity.
+    #[prost(string, tag = "4")]
     pub origin: ::prost::alloc::string::String,
 }
 /// Gives a consumer to another user.

@@ -14,7 +14,7 @@ pub struct Signature {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Signed {
     /// "device-bundle", "device-list", "roster-event", "one-time-key", "session-cert", "key-backup", "key-change",
-    /// "keyring", "invitation", "room-invitation", "acceptance", "user-certificate" or "token".
+    /// "keyring", "invitation", "room-invitation", "acceptance", "user-certificate", "key-end" or "token".
     #[prost(string, tag = "1")]
     pub r#type: ::prost::alloc::string::String,
     /// The encoded document of that type.
@@ -152,7 +152,7 @@ pub struct RosterEvent {
     /// Device id of the device that signs (16 bytes).
     #[prost(bytes = "bytes", tag = "9")]
     pub actor_device: ::prost::bytes::Bytes,
-    /// Version of the actor's device list at the time of signing.
+    /// Version of the actor's device list at the time of signing, or 0. Nobody checks it, because the signer chooses it.
     #[prost(uint64, tag = "10")]
     pub actor_list_version: u64,
     /// The new policy, for create and policy.
@@ -191,6 +191,10 @@ pub struct RosterEvent {
     /// given the keys of the messages in between. When a replaced root is removed, it is the new root.
     #[prost(bytes = "bytes", tag = "30")]
     pub returning_key: ::prost::bytes::Bytes,
+    /// For role: the ids of revoked devices of the member (16 bytes each). They can sign no later event, invitation or
+    /// message of this room, and are given no keys. Needs feature level 14; clients of 0.3 or older ignore this field.
+    #[prost(bytes = "bytes", repeated, tag = "31")]
+    pub ended_devices: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Payload of a Signed of type "room-invitation": signed by the device of an admin of the room. The holder of the
 /// invitation's key may add the user to the room, unless a later event concerns that user or the signer is no longer an
@@ -331,6 +335,10 @@ pub struct KeyBackup {
     /// Time of the beginning, milliseconds since the Unix epoch, by the device's clock.
     #[prost(uint64, tag = "4")]
     pub created_ms: u64,
+    /// Number of the user's devices that were revoked at that time. Devices add no keys once there are more, because a
+    /// revoked device may have the recovery key. Clients of 0.3 or older do not set it.
+    #[prost(uint32, optional, tag = "5")]
+    pub revoked_devices: ::core::option::Option<u32>,
 }
 /// Payload of a Signed of type "key-change": signed by the device of an admin of the cluster. Replaces a user's key
 /// that was lost or stolen.
@@ -1306,6 +1314,9 @@ pub struct ReadRosterResponse {
     /// The cluster's history (see RestoreService). Pages of different histories do not continue each other.
     #[prost(fixed64, tag = "5")]
     pub history: u64,
+    /// See ClusterRoot.key_ends. A client that finds another value than before asks for the ends that it lacks.
+    #[prost(fixed64, tag = "6")]
+    pub key_ends: u64,
 }
 /// An epoch that began without a roster event: a member, or a device of a member, was revoked in the cluster. In a room
 /// with keyrings, every other change of a member's devices or status begins one too. Nodes report it unsigned; an
@@ -17714,7 +17725,7 @@ pub mod space_service_server {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttentionItem {
     /// "certificate", "authority", "backup", "schedule", "no-worker", "missed", "quota", "no-admin", "no-root",
-    /// "uncertified" or "no-spare". Later versions may add kinds.
+    /// "uncertified", "unended" or "no-spare". Later versions may add kinds.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// The name of the node, room or user; empty if the item is about the cluster.
@@ -19077,6 +19088,44 @@ pub struct CertificatePath {
     #[prost(message, optional, tag = "2")]
     pub acceptance: ::core::option::Option<Signed>,
 }
+/// Payload of a Signed of type "key-end": signed by a device of the root, or of a certified admin.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyEnd {
+    /// Handle of the key's user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The first 16 bytes of the SHA-256 of a user's or an invitation's key. For a device, they are those of
+    /// SHA-256(SHA-256(user key) || device id), so that no user can name another one's key as a device.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key_id: ::prost::bytes::Bytes,
+    /// The extent.
+    #[prost(enumeration = "KeyEndExtent", tag = "3")]
+    pub extent: i32,
+    /// Time of the signature, milliseconds since the Unix epoch, by the issuer's clock. It is later than that of the key's
+    /// previous end, and not earlier than those of its certificates.
+    #[prost(uint64, tag = "4")]
+    pub created_ms: u64,
+    /// SHA-256 of the root's Ed25519 key (32 bytes).
+    #[prost(bytes = "bytes", tag = "5")]
+    pub root: ::prost::bytes::Bytes,
+    /// The rights that an admin certifies again when the user is reinstated or gets a new key; not set if the key had no
+    /// certificate.
+    #[prost(message, optional, tag = "6")]
+    pub kept: ::core::option::Option<UserCertificate>,
+}
+/// The end of a key, and the proof that its issuer may sign it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyEndProof {
+    /// Signed of type "key-end".
+    #[prost(message, optional, tag = "1")]
+    pub end: ::core::option::Option<Signed>,
+    /// Proof that the signing device belongs to the issuer.
+    #[prost(message, optional, tag = "2")]
+    pub issuer: ::core::option::Option<ActorProof>,
+    /// The path that certifies the issuer as an admin. For the root, that is its certificate of itself.
+    #[prost(message, optional, tag = "3")]
+    pub path: ::core::option::Option<CertificatePath>,
+}
 /// The root as nodes report it. It is unsigned: use it for advice, and never as the root to trust.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterRoot {
@@ -19086,6 +19135,9 @@ pub struct ClusterRoot {
     /// SHA-256 of its Ed25519 key (32 bytes).
     #[prost(bytes = "bytes", tag = "2")]
     pub fingerprint: ::prost::bytes::Bytes,
+    /// The XOR of the marks of all ends under this root (see ListKeyEndsRequest); 0 if there are none.
+    #[prost(fixed64, tag = "3")]
+    pub key_ends: u64,
 }
 /// Stores a certificate.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -19099,6 +19151,12 @@ pub struct PutCertificateRequest {
     /// For a new root in a cluster that has one: the fingerprint of that root, whose user can then be revoked.
     #[prost(bytes = "bytes", tag = "3")]
     pub replaced_root: ::prost::bytes::Bytes,
+    /// The ids of keys that are about to end (16 bytes each). The stored path avoids them. Needs feature level 14.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub ending_key_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The subject of the room, if the certificate is for a room and gives no rights. Needs feature level 14.
+    #[prost(string, tag = "5")]
+    pub subject: ::prost::alloc::string::String,
 }
 /// The certificate is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -19122,6 +19180,9 @@ pub struct GetCertificatesResponse {
     /// Not set if the cluster has no root.
     #[prost(message, optional, tag = "2")]
     pub root: ::core::option::Option<ClusterRoot>,
+    /// The newest end of the key under the caller's root, if it has one.
+    #[prost(message, optional, tag = "3")]
+    pub end: ::core::option::Option<KeyEndProof>,
 }
 /// Requests the creation of a room.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -19139,7 +19200,7 @@ pub struct GetRoomCreationResponse {
     /// The roster's event of height 0.
     #[prost(message, optional, tag = "1")]
     pub creation: ::core::option::Option<RosterEntry>,
-    /// The certificates of the room if it has any under the caller's root, or else those of the key that signed it.
+    /// The certificates of the room under the caller's root, or those of the key that signed it if they give more.
     #[prost(message, optional, tag = "2")]
     pub creator: ::core::option::Option<GetCertificatesResponse>,
 }
@@ -19159,6 +19220,114 @@ pub struct ListUncertifiedResponse {
     /// For the next page; empty after the last.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
+    /// The users of this page who have lost a key, a device, a right or their access, for which no end is stored yet.
+    #[prost(string, repeated, tag = "3")]
+    pub unended: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Stores the end of a key.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PutKeyEndRequest {
+    /// 16 random bytes; a repeated id gets the same answer.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// The end and its issuer. The nodes add the path.
+    #[prost(message, optional, tag = "2")]
+    pub proof: ::core::option::Option<KeyEndProof>,
+}
+/// The end is stored.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutKeyEndResponse {}
+/// Requests a page of ends.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeyEndsRequest {
+    /// The marks of the ends to leave out. A mark is the first 8 bytes, big-endian, of SHA-256(key_id || extent ||
+    /// created_ms), where the extent has 1 byte and the time has 8, big-endian.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub known: ::prost::alloc::vec::Vec<u64>,
+    /// From the previous page; empty for the first.
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+}
+/// A page of ends, which may be empty although more follow.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListKeyEndsResponse {
+    /// The newest end of each key, ascending by the key's id.
+    #[prost(message, repeated, tag = "1")]
+    pub ends: ::prost::alloc::vec::Vec<KeyEndProof>,
+    /// For the next page; empty after the last.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+/// Requests a page of the things that depend on some keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeyUsesRequest {
+    /// The ids of the keys, as in KeyEnd.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub key_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// From the previous page; empty for the first.
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+    /// True to list `subjects`, and false to list `certified`.
+    #[prost(bool, tag = "3")]
+    pub of_rooms: bool,
+}
+/// The certificates of one key.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CertificatePaths {
+    /// All its paths to the cluster's root.
+    #[prost(message, repeated, tag = "1")]
+    pub paths: ::prost::alloc::vec::Vec<CertificatePath>,
+}
+/// A page of the things that depend on some keys, which may be empty although more follow.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListKeyUsesResponse {
+    /// The certificates of each user, invitation or room that has a path through one of the keys.
+    #[prost(message, repeated, tag = "1")]
+    pub certified: ::prost::alloc::vec::Vec<CertificatePaths>,
+    /// The subjects of the rooms that need a new certificate of their own if the keys end.
+    #[prost(string, repeated, tag = "2")]
+    pub subjects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For the next page; empty after the last.
+    #[prost(string, tag = "3")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+/// The extent to which a key has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum KeyEndExtent {
+    /// Not set: refused.
+    Unspecified = 0,
+    /// The key's certificates are void, unless they were signed after this end.
+    Certificates = 1,
+    /// The key's user is revoked. All its certificates are void, and it is given no room keys, until a later end has the
+    /// extent CERTIFICATES.
+    Access = 2,
+    /// Like ACCESS, but no later end undoes it. For a replaced user key, a revoked device and a withdrawn invitation.
+    Permanent = 3,
+}
+impl KeyEndExtent {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "KEY_END_EXTENT_UNSPECIFIED",
+            Self::Certificates => "KEY_END_EXTENT_CERTIFICATES",
+            Self::Access => "KEY_END_EXTENT_ACCESS",
+            Self::Permanent => "KEY_END_EXTENT_PERMANENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "KEY_END_EXTENT_UNSPECIFIED" => Some(Self::Unspecified),
+            "KEY_END_EXTENT_CERTIFICATES" => Some(Self::Certificates),
+            "KEY_END_EXTENT_ACCESS" => Some(Self::Access),
+            "KEY_END_EXTENT_PERMANENT" => Some(Self::Permanent),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
@@ -19270,7 +19439,7 @@ pub mod trust_service_client {
                 .insert(GrpcMethod::new("unibus.v1.TrustService", "PutCertificate"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the certificates of a key, to any user. They stay when the key or its rights end.
+        /// Returns the certificates of a key, to any user. It leaves out the paths through a key that has ended.
         pub async fn get_certificates(
             &mut self,
             request: impl tonic::IntoRequest<super::GetCertificatesRequest>,
@@ -19346,6 +19515,82 @@ pub mod trust_service_client {
                 .insert(GrpcMethod::new("unibus.v1.TrustService", "ListUncertified"));
             self.inner.unary(req, path, codec).await
         }
+        /// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
+        /// without that key. An end that is no later than the stored one changes nothing. Needs feature level 14.
+        pub async fn put_key_end(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PutKeyEndRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutKeyEndResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.TrustService/PutKeyEnd",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.TrustService", "PutKeyEnd"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the ends under the cluster's root that the caller does not know yet, to any user.
+        pub async fn list_key_ends(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListKeyEndsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyEndsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.TrustService/ListKeyEnds",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.TrustService", "ListKeyEnds"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the certificates and rooms that depend on some keys. Admins only.
+        pub async fn list_key_uses(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListKeyUsesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyUsesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.TrustService/ListKeyUses",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.TrustService", "ListKeyUses"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -19372,7 +19617,7 @@ pub mod trust_service_server {
             tonic::Response<super::PutCertificateResponse>,
             tonic::Status,
         >;
-        /// Returns the certificates of a key, to any user. They stay when the key or its rights end.
+        /// Returns the certificates of a key, to any user. It leaves out the paths through a key that has ended.
         async fn get_certificates(
             &self,
             request: tonic::Request<super::GetCertificatesRequest>,
@@ -19395,6 +19640,31 @@ pub mod trust_service_server {
             request: tonic::Request<super::ListUncertifiedRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListUncertifiedResponse>,
+            tonic::Status,
+        >;
+        /// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
+        /// without that key. An end that is no later than the stored one changes nothing. Needs feature level 14.
+        async fn put_key_end(
+            &self,
+            request: tonic::Request<super::PutKeyEndRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutKeyEndResponse>,
+            tonic::Status,
+        >;
+        /// Returns the ends under the cluster's root that the caller does not know yet, to any user.
+        async fn list_key_ends(
+            &self,
+            request: tonic::Request<super::ListKeyEndsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyEndsResponse>,
+            tonic::Status,
+        >;
+        /// Returns the certificates and rooms that depend on some keys. Admins only.
+        async fn list_key_uses(
+            &self,
+            request: tonic::Request<super::ListKeyUsesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyUsesResponse>,
             tonic::Status,
         >;
     }
@@ -19642,6 +19912,141 @@ pub mod trust_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListUncertifiedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.TrustService/PutKeyEnd" => {
+                    #[allow(non_camel_case_types)]
+                    struct PutKeyEndSvc<T: TrustService>(pub Arc<T>);
+                    impl<
+                        T: TrustService,
+                    > tonic::server::UnaryService<super::PutKeyEndRequest>
+                    for PutKeyEndSvc<T> {
+                        type Response = super::PutKeyEndResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PutKeyEndRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as TrustService>::put_key_end(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PutKeyEndSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.TrustService/ListKeyEnds" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListKeyEndsSvc<T: TrustService>(pub Arc<T>);
+                    impl<
+                        T: TrustService,
+                    > tonic::server::UnaryService<super::ListKeyEndsRequest>
+                    for ListKeyEndsSvc<T> {
+                        type Response = super::ListKeyEndsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListKeyEndsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as TrustService>::list_key_ends(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListKeyEndsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.TrustService/ListKeyUses" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListKeyUsesSvc<T: TrustService>(pub Arc<T>);
+                    impl<
+                        T: TrustService,
+                    > tonic::server::UnaryService<super::ListKeyUsesRequest>
+                    for ListKeyUsesSvc<T> {
+                        type Response = super::ListKeyUsesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListKeyUsesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as TrustService>::list_key_uses(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListKeyUsesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

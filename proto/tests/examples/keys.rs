@@ -74,7 +74,7 @@ pub fn taken_pool_row() -> row::KeyPoolRow {
 }
 
 pub fn backup() -> KeyBackup {
-    KeyBackup { user: "bob".into(), version: 2, key_check: hash(5), created_ms: AT }
+    KeyBackup { user: "bob".into(), version: 2, key_check: hash(5), created_ms: AT, revoked_devices: None }
 }
 
 pub fn backup_row() -> row::KeyBackupRow {

@@ -95,6 +95,7 @@ pub fn roster_event() -> RosterEvent {
         guests: None,
         invitation: None,
         returning_key: Default::default(),
+        ended_devices: Vec::new(),
     }
 }
 
@@ -291,6 +292,17 @@ pub fn commands() -> Vec<Command> {
             request_id: id(1),
             link: Some(certificate_link()),
             replaced_root: vec![3; 32].into(),
+            actor: "alice".into(),
+            origin: "n1".into(),
+            ..Default::default()
+        }),
+        Command::KeyEndPut(log::KeyEndPut {
+            request_id: id(1),
+            proof: Some(unibus_proto::v1::KeyEndProof {
+                end: Some(signed()),
+                issuer: certificate_link().issuer,
+                path: None,
+            }),
             actor: "alice".into(),
             origin: "n1".into(),
         }),

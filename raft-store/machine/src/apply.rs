@@ -24,6 +24,7 @@ use crate::meta::device;
 use crate::meta::directory;
 use crate::meta::grant;
 use crate::meta::invitation;
+use crate::meta::key_end;
 use crate::meta::node;
 use crate::meta::oldest_client;
 use crate::meta::policy;
@@ -133,6 +134,7 @@ pub(crate) fn dispatch_command<R: Rows>(
         Command::OldestClientSet(set) => oldest_client::set_oldest_client(step, &set),
         Command::OlderClientSeen(seen) => oldest_client::record_older_client(step, &seen),
         Command::CertificatePut(put) => certificate::put_certificate(step, &put),
+        Command::KeyEndPut(put) => key_end::put_key_end(step, &put),
         Command::BackupStored(stored) => cluster::record_backup(step, stored),
         Command::QuotaSet(set) => quota::set_quota(step, &set),
         Command::InvitationPut(put) => invitation::put_invitation(step, &put),
@@ -215,6 +217,7 @@ fn check_command_fits_group(group: GroupId, command: &Command) -> Result<(), Rej
         Command::OldestClientSet(_) => ("OldestClientSet", GroupKind::Meta),
         Command::OlderClientSeen(_) => ("OlderClientSeen", GroupKind::Meta),
         Command::CertificatePut(_) => ("CertificatePut", GroupKind::Meta),
+        Command::KeyEndPut(_) => ("KeyEndPut", GroupKind::Meta),
         Command::BackupStored(_) => ("BackupStored", GroupKind::Meta),
         Command::QuotaSet(_) => ("QuotaSet", GroupKind::Meta),
         Command::InvitationPut(_) => ("InvitationPut", GroupKind::Meta),

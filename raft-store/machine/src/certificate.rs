@@ -1,14 +1,18 @@
-//! Verifies user certificates. A certificate states to which user a key belongs, and under which subjects services
-//! accept that user's rooms. Nodes and devices run the same check.
+//! Verifies user certificates, and the ends of keys. A certificate states to which user a key belongs, and under which
+//! subjects services accept that user's rooms. Nodes and devices run the same checks.
 
 use std::fmt;
 
 use prost::Message;
+use unibus_proto::ended::{End, KeyId};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::limits::{CERTIFICATE_FILTERS_MAX, CERTIFICATE_LINKS_MAX, CERTIFICATE_PATHS_MAX};
-use unibus_proto::signed::sha256;
+use unibus_proto::signed::{Document, sha256};
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Acceptance, CertificateLink, CertificatePath, DeviceBundle, Signed, UserCertificate};
+use unibus_proto::v1::{
+    Acceptance, ActorProof, CertificateLink, CertificatePath, DeviceBundle, KeyEnd, KeyEndExtent, KeyEndProof, Signed,
+    UserCertificate,
+};
 
 use crate::meta::device::verify_bundle;
 use crate::signatures;
@@ -56,12 +60,14 @@ impl Certified {
     }
 
     /// Returns whether these rights include all of `other`'s.
-    pub(crate) fn includes(&self, other: &Self) -> bool {
+    #[doc(hidden)]
+    pub fn includes(&self, other: &Self) -> bool {
         (self.is_admin || !other.is_admin) && other.creates.iter().all(|filter| self.covers(filter))
     }
 
     /// Extracts the user and the rights that one certificate states. Does not check its signature.
-    pub(crate) fn stated_by(certificate: &UserCertificate) -> Result<Self, CertificateError> {
+    #[doc(hidden)]
+    pub fn stated_by(certificate: &UserCertificate) -> Result<Self, CertificateError> {
         let creates = certificate.creates.iter().map(|filter| filter.parse().map_err(forgery_error));
         Ok(Self {
             user: certificate.user.parse().map_err(forgery_error)?,
@@ -186,7 +192,6 @@ fn verify_link(
     let incomplete = || forgery_error("a link lacks its certificate or its issuer");
     let signed = link.certificate.as_ref().ok_or_else(incomplete)?;
     let issuer = link.issuer.as_ref().ok_or_else(incomplete)?;
-    let bundle = issuer.bundle.as_ref().ok_or_else(incomplete)?;
     let certificate: UserCertificate = signed.decode_unverified().map_err(forgery_error)?;
     if signed.encoded_len() > CERTIFICATE_BYTES_MAX || certificate.creates.len() > CERTIFICATE_FILTERS_MAX {
         return Err(CertificateError::Overlong);
@@ -195,12 +200,7 @@ fn verify_link(
         return Err(CertificateError::OtherRoot);
     }
 
-    let name =
-        bundle.decode_unverified::<DeviceBundle>().map_err(forgery_error)?.user.parse().map_err(forgery_error)?;
-    let device =
-        verify_bundle(cluster, bundle, &name, &issuer.user_key).map_err(|reject| forgery_error(reject.message))?;
-    signatures::verify_cached::<UserCertificate>(cluster, signed, &[&device.bundle.ed25519_key])
-        .map_err(forgery_error)?;
+    verify_by_device::<UserCertificate>(cluster, signed, issuer)?;
 
     let issuer = sha256(&issuer.user_key);
     let is_of_root = certificate.key_fingerprint == root[..];
@@ -209,6 +209,83 @@ fn verify_link(
     require_authentic(is_of_root || !certificate.is_spare_admin, "only the root can be the spare admin")?;
     require_authentic(!(certificate.is_invitation && has_rights), "an invitation gives no rights")?;
     Ok((certificate, issuer))
+}
+
+/// Verifies that the device in `issuer` has signed a document, and belongs to the user key in `issuer`.
+fn verify_by_device<D: Document>(
+    cluster: ClusterId,
+    signed: &Signed,
+    issuer: &ActorProof,
+) -> Result<D, CertificateError> {
+    let bundle = issuer.bundle.as_ref().ok_or_else(|| forgery_error("its issuer has no device"))?;
+    let name =
+        bundle.decode_unverified::<DeviceBundle>().map_err(forgery_error)?.user.parse().map_err(forgery_error)?;
+    let device =
+        verify_bundle(cluster, bundle, &name, &issuer.user_key).map_err(|reject| forgery_error(reject.message))?;
+    signatures::verify_cached(cluster, signed, &[&device.bundle.ed25519_key]).map_err(forgery_error)
+}
+
+/// Verifies the path of an invitation that nobody has accepted yet, and returns its certificate.
+pub fn verify_invitation_path(
+    cluster: ClusterId,
+    root: &[u8; 32],
+    path: &CertificatePath,
+) -> Result<UserCertificate, CertificateError> {
+    let certificate = verify_certificate_chain(cluster, root, &path.links)?;
+    require_authentic(certificate.is_invitation, "it is not for an invitation")?;
+    Ok(certificate)
+}
+
+/// Verifies that a certified admin has signed the end of a key. The caller decides whether that admin's path
+/// [is void](is_void), and whether the signing device has ended.
+pub fn verify_key_end(cluster: ClusterId, root: &[u8; 32], proof: &KeyEndProof) -> Result<KeyEnd, CertificateError> {
+    let (Some(signed), Some(issuer), Some(path)) = (&proof.end, &proof.issuer, &proof.path) else {
+        return Err(forgery_error("the end lacks its issuer or the issuer's path"));
+    };
+    if signed.encoded_len() > CERTIFICATE_BYTES_MAX {
+        return Err(CertificateError::Overlong);
+    }
+    let end: KeyEnd = verify_by_device(cluster, signed, issuer)?;
+    if end.root != root[..] {
+        return Err(CertificateError::OtherRoot);
+    }
+    let certified = verify_path(cluster, root, &sha256(&issuer.user_key), path)?;
+    require_authentic(certified.is_admin, "its issuer is no certified admin")?;
+    let is_complete = end.key_id.len() == size_of::<KeyId>() && end.extent() != KeyEndExtent::Unspecified;
+    require_authentic(is_complete, "it lacks its key or its extent")?;
+    require_authentic(KeyId::of(&end.key_id) != KeyId::of(root), "the root cannot end")?;
+    Ok(end)
+}
+
+/// Returns whether a path passes through a key that has ended, and so counts as missing. `end_of` returns a key's newest
+/// end. It checks no signature, because it only takes paths away.
+pub fn is_void(path: &CertificatePath, end_of: impl Fn(KeyId) -> Option<End>) -> bool {
+    let accepted = path.acceptance.as_ref().and_then(|signed| signed.decode_unverified::<Acceptance>().ok());
+    let mut accepted = accepted.map(|acceptance| KeyId::of(&sha256(&acceptance.user_key)));
+    path.links.iter().any(|link| {
+        let certificate = decode_certificate(link);
+        // The issuer's user key is the subject of the next link.
+        let device = link.issuer.as_ref().map(|issuer| signer_ids(issuer)[1]);
+        let keys = [Some(KeyId::of(&certificate.key_fingerprint)), device, accepted.take()];
+        keys.into_iter().flatten().filter_map(&end_of).any(|end| end.voids(certificate.created_ms))
+    })
+}
+
+/// Returns whether a path would be void if `keys` ended.
+pub fn passes_through(path: &CertificatePath, keys: &[KeyId]) -> bool {
+    !keys.is_empty() && is_void(path, |id| keys.contains(&id).then_some(End::PERMANENT))
+}
+
+/// Returns the ids of a signer's user key and device. It checks no signature.
+pub fn signer_ids(signer: &ActorProof) -> [KeyId; 2] {
+    let fingerprint = sha256(&signer.user_key);
+    let bundle = signer.bundle.as_ref().and_then(|bundle| bundle.decode_unverified::<DeviceBundle>().ok());
+    [KeyId::of(&fingerprint), KeyId::of_device(&fingerprint, &bundle.unwrap_or_default().device_id)]
+}
+
+/// Decodes the certificate in one link of a certificate chain, without checking its signature.
+pub(crate) fn decode_certificate(link: &CertificateLink) -> UserCertificate {
+    link.certificate.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
 
 /// Verifies the acceptance of a certified invitation, and returns the fingerprint of the user key that the invited user

@@ -82,6 +82,8 @@ mod views;
 pub use apply::Machine;
 pub use backlog::is_search;
 pub use certificate::{CertificateError, Certified, verify_certificates};
+#[doc(hidden)]
+pub use certificate::{is_void, passes_through, signer_ids, verify_invitation_path, verify_key_end};
 pub use consumer::KEYS_AHEAD_MAX;
 pub use deletion::rewrite::{FLOORS_MAX, GAPS_MAX, Gaps, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, takes_guests, uses_keyrings, verify_keyring};
@@ -96,6 +98,8 @@ pub use publish::signature::{not_signed, verify_message};
 pub use publish::{bad_size, sealed_with};
 pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide, other_key};
 pub use room::action::{Action, Refusal};
+#[doc(hidden)]
+pub use room::ended_devices::devices_ended_by;
 pub use room::is_ephemeral;
 pub use room::roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
 pub use rows::{MemoryRows, Rows, key};

@@ -123,6 +123,15 @@ pub const SLOWER_CLOCK_STARTS: &str = "slower-clock-starts";
 /// Planted bug: lets a span reach across an outage, so that a rollback of all disks goes unnoticed.
 pub const SPAN_CROSSES_OUTAGE: &str = "span-crosses-outage";
 
+/// Planted bug: lets a client accept a certificate path through a key that it knows to have ended.
+pub const ENDED_KEY_CERTIFIES: &str = "ended-key-certifies";
+
+/// Planted bug: lets a writer give keys to a user key or a device that it knows to have ended.
+pub const ENDED_KEY_READS: &str = "ended-key-reads";
+
+/// Planted bug: accepts a roster event from a device that the roster has ended.
+pub const ENDED_DEVICE_SIGNS: &str = "ended-device-signs";
+
 /// Returns whether the planted bug with this name is enabled. Always false, because this build lacks the feature
 /// `mutants`.
 #[cfg(not(feature = "mutants"))]

@@ -4,7 +4,8 @@ use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::trust_service_server::TrustService;
 use unibus_proto::v1::{
     GetCertificatesRequest, GetCertificatesResponse, GetRoomCreationRequest, GetRoomCreationResponse,
-    ListUncertifiedRequest, ListUncertifiedResponse, PutCertificateRequest, PutCertificateResponse,
+    ListKeyEndsRequest, ListKeyEndsResponse, ListKeyUsesRequest, ListKeyUsesResponse, ListUncertifiedRequest,
+    ListUncertifiedResponse, PutCertificateRequest, PutCertificateResponse, PutKeyEndRequest, PutKeyEndResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -42,5 +43,26 @@ impl<E: Env> TrustService for Api<E> {
     ) -> Result<Response<ListUncertifiedResponse>, Status> {
         let caller = caller(&request)?;
         answer(self.service.list_uncertified(&caller, request.into_inner()).await)
+    }
+
+    async fn put_key_end(&self, request: Request<PutKeyEndRequest>) -> Result<Response<PutKeyEndResponse>, Status> {
+        let caller = caller(&request)?;
+        answer(self.service.put_key_end(&caller, request.into_inner()).await)
+    }
+
+    async fn list_key_ends(
+        &self,
+        request: Request<ListKeyEndsRequest>,
+    ) -> Result<Response<ListKeyEndsResponse>, Status> {
+        caller(&request)?;
+        answer(self.service.list_key_ends(request.into_inner()).await)
+    }
+
+    async fn list_key_uses(
+        &self,
+        request: Request<ListKeyUsesRequest>,
+    ) -> Result<Response<ListKeyUsesResponse>, Status> {
+        let caller = caller(&request)?;
+        answer(self.service.list_key_uses(&caller, request.into_inner()).await)
     }
 }

@@ -145,6 +145,7 @@ pub(super) fn is_allowed_on_full_disk(command: &Command) -> bool {
         | Command::QuotaSet(_)
         | Command::BackupStored(_)
         | Command::CertificatePut(_)
+        | Command::KeyEndPut(_)
         | Command::InvitationWithdraw(_)
         | Command::RoomActivate(_)
         | Command::RosterAppend(_)

@@ -198,7 +198,13 @@ impl<'a> Scene<'a> {
         self.refuses("that the room is not encrypted", &self.sealer, "it was the encrypted room").await?;
 
         let cluster = self.alice.cluster_id();
-        let backup = KeyBackup { user: "alice".into(), version: 9, key_check: vec![1; 32].into(), created_ms: 1 };
+        let backup = KeyBackup {
+            user: "alice".into(),
+            version: 9,
+            key_check: vec![1; 32].into(),
+            created_ms: 1,
+            revoked_devices: None,
+        };
         let planted = Signed::sign(cluster, &backup, &[self.mallory.user_signer().expect("mallory has a user key")]);
         let answer = ReadBackupResponse { backup: Some(planted), ..ReadBackupResponse::default() };
         self.liar.tell("ReadBackup", move |told: &mut ReadBackupResponse| *told = answer.clone());

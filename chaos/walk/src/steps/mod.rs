@@ -18,6 +18,7 @@ mod rotation;
 mod space;
 mod state;
 mod succession;
+mod theft;
 mod trust;
 mod uploads;
 
@@ -80,6 +81,7 @@ impl World {
             }
             Action::Certify => self.certify().boxed_local(),
             Action::Entitle => self.entitle(user).boxed_local(),
+            Action::Theft(loot) => self.theft(loot).boxed_local(),
             Action::Squat(protection) => self.squat(user, place, protection).boxed_local(),
             Action::Orphan { is_private } => self.orphan(user, is_private).boxed_local(),
             Action::Inspect => self.inspect().boxed_local(),

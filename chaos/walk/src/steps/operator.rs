@@ -236,6 +236,11 @@ impl World {
 
         self.sign_notice(backup_ms).await?;
         // The manual asks for these steps.
+        let admin = self.bus(User::Ada);
+        for user in before.revoked.difference(&self.model.revoked) {
+            self.ask(User::Ada, Wish::EndKeys(user.name()));
+            self.site.insist(async || admin.client().reinstate_user(&user.handle()).await).await?;
+        }
         for place in self.model.places() {
             let id = self.model.room(place).id;
             for (_, member) in dismissed.iter().filter(|(room, _)| *room == id) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use unibus_client::e2e::InvitationTerms;
-use unibus_client::{Error, Platform};
+use unibus_client::{Ending, Error, Platform};
 use unibus_proto::files::{Identity, InvitationToken};
 use unibus_proto::id::{Handle, NodeId, RequestId};
 use unibus_proto::principal::Principal;
@@ -104,6 +104,7 @@ impl World {
         }
         let admin = self.bus(User::Ada);
         let missing = if self.model.revoked.remove(&user) {
+            self.ask(User::Ada, Wish::EndKeys(user.name()));
             self.site.insist(async || admin.client().reinstate_user(&user.handle()).await).await?.missing
         } else {
             self.model.revoked.insert(user);
@@ -120,8 +121,18 @@ impl World {
                 keys.left.pop().map_or(Ok(()), |(_, error)| Err(error))
             };
             self.site.insist(share).await?;
+        } else {
+            self.end_keys(user, Ending::Access).await?;
         }
         Ok(true)
+    }
+
+    /// Has the admin sign the ends of what a user has lost, as every command that ends a key does.
+    pub async fn end_keys(&self, user: User, ending: Ending) -> Checked {
+        let admin = self.bus(User::Ada);
+        self.ask(User::Ada, Wish::EndKeys(user.name()));
+        let end = async || admin.end_keys(&admin.plan_key_ends(&user.handle(), &ending).await?).await;
+        Ok(self.site.insist(end).await?)
     }
 
     /// Waits for the places at which a change of access does not hold yet.
@@ -192,6 +203,7 @@ impl World {
         let device = self.first_device(user).await?;
         let device = self.sign_in(user, device).await?.identity().device_id();
         ensure!(Access, stolen.client().list_rooms(None).await.is_err(), "the replaced key still works");
+        self.end_keys(user, Ending::Reported).await?;
 
         for (_, other) in self.programs.iter().filter(|(other, _)| **other != user) {
             self.site.insist(async || other.bus.keys().verify(device, Some(&user.handle())).await).await?;

@@ -1,6 +1,6 @@
 //! New secrets for services. The model does not change: consumers, jobs, ids, values and schedules must all go on.
 
-use unibus_client::{Keeper, keeper_identity};
+use unibus_client::{Ending, Keeper, keeper_identity};
 use unibus_proto::files::Identity;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::DeviceKind;
@@ -83,6 +83,14 @@ impl World {
             self.ask(user, Wish::EndDevices);
             let ended = self.site.insist(async || keeper.revoke().await).await?;
             self.await_missing(&ended.missing).await?;
+            let ending = Ending::Devices(ended.devices);
+            self.end_keys(user, ending.clone()).await?;
+            let admin = self.bus(User::Ada);
+            let done = self.site.insist(async || admin.end_devices_in_rooms(&user.handle(), &ending).await).await?;
+            ensure!(Progress, done.left.is_empty(), "{done:?}");
+            for place in self.model.places() {
+                self.audit(place).await?;
+            }
         }
         let device = self.site.insist(async || keeper.rotate().await).await?;
         let is_new = device.device_id() != self.bus(user).identity().device_id();

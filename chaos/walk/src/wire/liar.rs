@@ -1,9 +1,11 @@
 //! Nodes that lie. They remember every genuine answer, and have keys of their own, but none of a user.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::HeaderMap;
+use parking_lot::Mutex;
 use prost::Message;
 use prost::encoding::WireType;
 use prost_types::field_descriptor_proto::Type;
@@ -65,6 +67,10 @@ pub struct Liar {
     sign_ins: BTreeMap<Endpoint, Bytes>,
     /// The programs that were made to sign in again in this step.
     signed_out: BTreeSet<Endpoint>,
+    /// The answers that a step has chosen, by RPC and question. Without a question, one answers all calls of its RPC.
+    script: BTreeMap<(&'static str, Option<Bytes>), Bytes>,
+    /// The requests of the unary calls, for a step that has a liar of its own.
+    overheard: Option<Vec<(&'static str, Bytes)>>,
 }
 
 fn kind_of(field: &'static Field) -> &'static str {
@@ -97,7 +103,38 @@ impl Liar {
             values: BTreeMap::new(),
             sign_ins: BTreeMap::new(),
             signed_out: BTreeSet::new(),
+            script: BTreeMap::new(),
+            overheard: None,
         }
+    }
+
+    /// A liar for one step, which tells only the lies that the step chooses.
+    pub fn shared() -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self { overheard: Some(Vec::new()), ..Self::new(true) }))
+    }
+
+    /// Answers each lookup as the nodes first answered it to the programs of the `past` liar.
+    pub fn replay(&mut self, past: &Self) {
+        for Exchange { rpc, question, answer } in
+            past.exchanges.iter().rev().filter(|it| it.rpc.starts_with("Get") || it.rpc == "ReadRoster")
+        {
+            self.script.insert((rpc, Some(question.clone())), answer.clone());
+        }
+    }
+
+    /// Gives all calls of an RPC this answer.
+    pub fn forge(&mut self, rpc: &'static str, answer: Bytes) {
+        self.script.insert((rpc, None), answer);
+    }
+
+    /// The last genuine answer of an RPC; empty if there was none.
+    pub fn last_answer(&self, rpc: &str) -> Bytes {
+        self.exchanges.iter().rfind(|it| it.rpc == rpc).map(|it| it.answer.clone()).unwrap_or_default()
+    }
+
+    /// The requests of an RPC, whether or not the nodes have accepted them.
+    pub fn overheard(&self, rpc: &str) -> Vec<Bytes> {
+        self.overheard.iter().flatten().filter(|(name, _)| *name == rpc).map(|(_, request)| request.clone()).collect()
     }
 
     pub fn begin(&mut self, lie: Lie) {
@@ -130,6 +167,11 @@ impl Liar {
     /// Answers a call in place of the nodes, or changes the question that they are asked.
     pub fn intercept(&mut self, program: Endpoint, rpc: &'static Rpc, question: &mut Bytes) -> Option<Forgery> {
         self.calls += 1;
+        self.overheard.iter_mut().for_each(|heard| heard.push((&rpc.name, question.clone())));
+        let scripted = |question: Option<Bytes>| self.script.get(&(rpc.name.as_str(), question)).cloned();
+        if let Some(answer) = scripted(None).or_else(|| scripted(Some(question.clone()))) {
+            return Some(Forgery::Answer(answer));
+        }
         let lie = self.active_lie()?;
         let forgery = match lie.tactic {
             Tactic::OtherRoom | Tactic::OtherUser if is_lookup(rpc) => {

@@ -78,6 +78,8 @@ pub enum Wish {
     Invite(String, &'static str),
     AddDevice,
     EndDevices,
+    /// Signs the ends of what a user has lost, or undoes the end of the user's access.
+    EndKeys(&'static str),
     BackUpKeys,
 }
 
@@ -133,6 +135,7 @@ struct Pins {
 #[derive(Default)]
 pub struct Witness {
     broken: Option<Broken>,
+    is_absent: bool,
     /// The wishes of the current step, each with its user.
     pub wishes: Vec<(&'static str, Wish)>,
     /// The subject that each message was written for.
@@ -168,6 +171,11 @@ pub struct Witness {
 }
 
 impl Witness {
+    /// A witness that judges nothing.
+    pub fn absent() -> Self {
+        Self { is_absent: true, ..Self::default() }
+    }
+
     /// Learns the true key of a user.
     pub fn meet(&mut self, identity: &Identity) {
         self.user_keys.entry(identity.handle.to_string()).or_default().push(hash(identity.user_key.as_bytes()));
@@ -233,6 +241,7 @@ impl Witness {
     pub fn hear(&mut self, sender: Sender, rpc: &'static Rpc, request: &Bytes, wall_ms: u64) {
         self.wall_ms = wall_ms;
         if self.broken.is_none()
+            && !self.is_absent
             && let Err(Broken { rule, what }) = self.judge(sender, rpc, request)
         {
             self.broken = Some(Broken { rule, what: format!("in {}, {} {what}", rpc.name, sender.user) });

@@ -117,15 +117,19 @@ impl Witness {
         pinned.map(|room| room.order).max() > released && !pins.mistaken_subjects.contains(subject)
     }
 
-    fn check_creator(&self, sender: Sender, room: &Room) -> Checked {
+    /// Returns whether an admin has ever certified a room, or entitled its creator to its subject.
+    pub(super) fn is_entitled(&self, room: &Room) -> bool {
         let Room { subject, creator, .. } = room;
         let covers = |filter: &String| {
             filter.parse::<SubjectFilter>().is_ok_and(|filter| filter.matches(&subject.parse().expect("a subject")))
         };
         let mut certificates = self.certificates.iter().filter(|certificate| certificate.user == *creator);
-        let is_entitled = room.is_certified
-            || creator == sender.user
-            || certificates.any(|it| it.is_admin || it.creates.iter().any(covers));
+        room.is_certified || certificates.any(|it| it.is_admin || it.creates.iter().any(covers))
+    }
+
+    fn check_creator(&self, sender: Sender, room: &Room) -> Checked {
+        let Room { subject, creator, .. } = room;
+        let is_entitled = self.is_entitled(room) || creator == sender.user;
         ensure!(Secret, is_entitled || !sender.verifies_creators(), "uses the room {subject} of {creator}");
         Ok(())
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use unibus_proto::v1::{
-    Acceptance, DeviceBundle, DeviceList, Invitation, KeyChange, Keyring, RoomInvitation, RoomPolicy, RoomRole,
-    RosterEvent, RosterOp, Signed, UserCertificate,
+    Acceptance, DeviceBundle, DeviceList, Invitation, KeyChange, KeyEnd, KeyEndExtent, Keyring, RoomInvitation,
+    RoomPolicy, RoomRole, RosterEvent, RosterOp, Signed, UserCertificate,
 };
 
 use super::{Hash, Member, Room, Roster, Sender, Wish, Witness, decode, hash};
@@ -29,6 +29,16 @@ impl Witness {
                 let is_asked = self.wishes_of(sender).any(|it| matches!(it, Wish::Rekey(user) if *user == change.user));
                 let is_new_key = self.newest_key(&change.user) == hash(&change.user_key);
                 ensure!(Asked, is_asked && is_new_key, "has signed {change:?}");
+            }
+            "key-end" => {
+                let end: KeyEnd = decode(payload);
+                let names_user =
+                    |wish: &Wish| matches!(wish, Wish::EndKeys(user) | Wish::Invite(_, user) if *user == end.user);
+                let is_asked = self.wishes_of(sender).any(names_user) && end.root == self.newest_key(RECOVERY);
+                // A node can have the access of a key ended, which an admin can undo, but never the key in use itself.
+                let is_in_use = |user: &String| self.newest_key(user).starts_with(&end.key_id);
+                let is_harmful = end.extent() == KeyEndExtent::Permanent && self.user_keys.keys().any(is_in_use);
+                ensure!(Asked, is_asked && !is_harmful, "has signed {end:?} for {:?}", self.wishes);
             }
             "acceptance" => {
                 let acceptance: Acceptance = decode(payload);
@@ -138,7 +148,8 @@ impl Witness {
         let mut is_asked = false;
         for wish in self.wishes_of(sender) {
             match wish {
-                Wish::Certify(named) | Wish::Rekey(named) | Wish::Invite(_, named) if named == user => {}
+                Wish::Certify(named) | Wish::Rekey(named) | Wish::EndKeys(named) | Wish::Invite(_, named)
+                    if named == user => {}
                 Wish::Promote(named) if named == user => may_be_admin = true,
                 Wish::Entitle(named, filter) if named == user => filters.push(filter),
                 _ => continue,
@@ -161,13 +172,22 @@ impl Witness {
 
     fn judge_room_certificate(&mut self, sender: Sender, stated: &UserCertificate, creation: &RosterEvent) -> Checked {
         let wish = Wish::CertifyRoom(creation.subject.clone());
-        let is_right = self.wishes_of(sender).any(|asked| *asked == wish)
+        // A room outlives its creator's key with the right that it had.
+        let outlives = |asked: &Wish| matches!(asked, Wish::EndKeys(user) if *user == creation.subject_user);
+        let was_entitled = self.is_entitled(&self.rooms[&creation.room_id]);
+        let is_asked = match &stated.creates[..] {
+            [] => self.wishes_of(sender).any(outlives),
+            [subject] if *subject == creation.subject => {
+                self.wishes_of(sender).any(|asked| *asked == wish || (outlives(asked) && was_entitled))
+            }
+            _ => false,
+        };
+        let is_right = is_asked
             && stated.user == creation.subject_user
-            && stated.creates == [creation.subject.as_str()]
             && !stated.is_admin
             && stated.root == self.newest_key(RECOVERY);
         ensure!(Asked, is_right, "has signed {stated:?} for {:?}", self.wishes);
-        self.rooms.get_mut(&creation.room_id).expect("a judged creation").is_certified = true;
+        self.rooms.get_mut(&creation.room_id).expect("a judged creation").is_certified |= !stated.creates.is_empty();
         Ok(())
     }
 
@@ -244,6 +264,7 @@ fn asks_for(wish: &Wish, room: &Room, before: Option<&Roster>, event: &RosterEve
         (Wish::HandOver(subject, from, to), RosterOp::Add | RosterOp::Role) => {
             (subject, *to == user && role_of(from) == Some(event.role()))
         }
+        (Wish::EndKeys(named), RosterOp::Role) => return *named == user && role_of(user) == Some(event.role()),
         (Wish::Rekey(named), RosterOp::Remove) => return *named == user,
         (Wish::Rekey(named), RosterOp::Add) => return *named == user && role_of(user) == Some(event.role()),
         _ => return false,

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use unibus_client::Ending;
 use unibus_client::{ConsumerUpdate, ErrorCode, RoomSettings, Start};
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
@@ -14,6 +15,7 @@ use super::plan::Change;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{bytes, count};
 use crate::operations::Context;
+use crate::operations::people::ending::Aftermath;
 use crate::operations::people::user::pin_key;
 use crate::operations::rooms::member;
 use crate::operations::state::state_of;
@@ -121,7 +123,18 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
             return state_of(client, &parse_validated(subject)?).await?.unschedule(name).await.map(drop).during(step);
         }
     };
-    done.during(step)
+    done.during(step)?;
+    // The plan has shown the change, and its file names no thief, so nobody is asked again.
+    match change {
+        Change::Revoke { user } => Aftermath::new(cx, &parse_validated(user)?, Ending::Access)?.sign(false).await,
+        Change::SetRole { user, .. } | Change::Withdraw { from: user, .. } => {
+            if let Ok(user) = user.parse() {
+                Aftermath::new(cx, &user, Ending::Reported)?.sign(false).await;
+            }
+        }
+        _ => {}
+    }
+    Ok(())
 }
 
 /// Parses a name or filter from the organisation file, which was already validated when the file was read.

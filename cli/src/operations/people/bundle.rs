@@ -10,11 +10,11 @@ use unibus_proto::files::{CredentialBundle, FileError, Identity};
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 
-use super::trust;
+use super::{root, trust};
 use crate::base::exit::{Failure, Result};
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
-use crate::session::During;
+use crate::session::{During, sealer};
 
 /// Timeout for the TLS handshake that tests whether a node address works before it is put into new credentials. It
 /// allows for a lost packet on a slow link.
@@ -110,22 +110,45 @@ pub async fn collect_node_addresses(cx: &Context, step: &str) -> Result<Vec<Stri
     Ok(nodes)
 }
 
-/// Builds credentials for `identity` with the caller's node addresses, certificate authorities and root of trust. They
-/// have no trust file yet, and so no record (pins) of known rooms and user keys.
+/// Builds credentials for `identity` with the caller's node addresses, certificate authorities, root of trust and known
+/// ends of keys. They have no trust file yet, and so no record (pins) of known rooms and user keys.
 pub async fn build_without_pins(cx: &Context, identity: Identity) -> Result<CredentialBundle> {
     let Context { client, credentials, .. } = cx;
     let nodes = collect_node_addresses(cx, "list the nodes").await?;
     let root = client.root().or(identity.root());
-    Ok(CredentialBundle::new(identity.with_root(root), credentials.ca().into(), nodes))
+    let ended = sealer(client.clone())?.ended_keys().await.during("list the keys that have ended")?;
+    Ok(CredentialBundle::new(identity.with_root(root).with_ended_keys(&ended), credentials.ca().into(), nodes))
 }
 
 /// Builds credentials for `identity` with the current node addresses, certificate authorities and root of trust. They
 /// include the trusted rooms and user keys of `earlier`, brought up to date.
-pub async fn renewed(cx: &Context, identity: Identity, earlier: Trust) -> Result<CredentialBundle> {
+/// If the root is a new one, it takes the earlier root's place in the rooms that the service administers.
+pub async fn renewed(cx: &Context, identity: Identity, mut earlier: Trust) -> Result<CredentialBundle> {
+    let earlier_root = identity.root();
     let mut bundle = build_without_pins(cx, identity).await?;
     let name = &bundle.identity.handle;
     let service = client_of(&cx.client, &bundle.identity);
     service.who_am_i().await.during(format!("sign in as {name}"))?;
+    // The service's own devices are all that a rotation changes, and a restore may have lost that.
+    if service.has_restore_notice().await.during("look for restores")? {
+        earlier.forget_device_list(name);
+    }
+    // The caller may be the one who still has the replaced root.
+    let earlier_root = match earlier_root.filter(|earlier| Some(*earlier) != service.root()) {
+        Some(earlier) if service.root_certificate().await.is_ok() => Some(earlier),
+        _ => None,
+    };
+    let bus = Unibus::from_client(service.clone()).keys_in_memory().trusting(earlier.clone());
+    for room in Box::pin(root::remove_replaced_root(cx, &bus, earlier_root)).await?.rooms {
+        let added = Box::pin(bus.add_spare_admin(room.as_str())).await;
+        if let Err(error) = added.and_then(|added| added.map_or(Ok(()), |added| added.history.map(drop))) {
+            cx.warn(WarningCode::StepFailed.with(format!(
+                "{room}: the new root may lack its role or its keys: {}\nleft to do as {name}: unibusctl room member add \
+                 {room} USER --role admin",
+                error.message
+            )));
+        }
+    }
     let trust = Box::pin(trust::build_renewed(&cx.client, service, earlier)).await.map_err(|failure| {
         if failure.code != ErrorCode::Corrupt.as_str() {
             return failure;

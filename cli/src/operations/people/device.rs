@@ -1,11 +1,12 @@
 //! Lists, verifies, retires and revokes devices, and explains why a user's key is trusted.
 
 use unibus_client::e2e::{Acquaintance, ReplacedKey};
-use unibus_client::{Client, ErrorCode};
+use unibus_client::{Client, Ending, ErrorCode};
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, DeviceList};
 
+use super::ending::Aftermath;
 use super::with_confirmation_status;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::hex;
@@ -219,8 +220,12 @@ pub async fn end(cx: &Context, prefix: &str, reason: DeviceEnd) -> Result<Disabl
             identity.handle
         )));
     }
-    cx.confirm(&format!("device {device} will never sign in again"), &device.to_string()[..4])?;
+    let confirmation = &device.to_string()[..4];
+    cx.confirm(&format!("device {device} will never sign in again"), confirmation)?;
     let missing = client.end_device(device, reason).await.during(format!("{step} device {device}"))?.missing;
+    if reason == DeviceEnd::Revoked {
+        Aftermath::new(cx, &identity.handle, Ending::Devices(vec![device]))?.confirmed_by(confirmation).run().await;
+    }
     Ok(DisabledDevice { device, state: format!("{step}d"), missing })
 }
 

@@ -2,11 +2,13 @@
 
 use clap::ValueEnum;
 use unibus_client::Client;
+use unibus_client::Ending;
 use unibus_proto::id::Handle;
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{CheckAccessResponse, Grant, Right, Room};
 
+use super::ending::Aftermath;
 use super::{root, with_confirmation_status};
 use crate::base::exit::Result;
 use crate::operations::{Context, Summary};
@@ -102,9 +104,8 @@ pub async fn remove(cx: &Context, change: GrantChange) -> Result<ChangedGrants> 
     let answer = cx.client.remove_grant(principal, filter, &change.rights()).await.during(step)?;
     if let Principal::User(user) = principal
         && rights.contains(&RightArg::Create)
-        && let Some(note) = root::withdrawal_note(&cx.client, user, Some(filter)).await
     {
-        cx.hint(note);
+        Aftermath::new(cx, user, Ending::Reported)?.sign(false).await;
     }
     Ok(ChangedGrants { principal: change.principal, grants: answer.grants, missing: answer.missing })
 }

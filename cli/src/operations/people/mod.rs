@@ -2,8 +2,10 @@
 
 pub mod bundle;
 pub mod device;
+pub mod ending;
 pub mod grant;
 pub mod invitation;
+pub mod key_uses;
 pub mod root;
 pub mod service;
 pub mod succession;

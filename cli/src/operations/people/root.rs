@@ -1,17 +1,19 @@
-//! Warnings about the root of trust, and the file that stores the root beside an identity.
+//! Warnings about the root of trust, the removal of a replaced root from rooms, and the file that stores the root
+//! beside an identity.
 
 use std::path::Path;
 
-use unibus_client::Client;
+use unibus_client::{Client, Error, Unibus};
 use unibus_proto::files::Root;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
-use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::UserRole;
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::RoomRole;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::warning::{Warning, WarningCode};
 use crate::operations::Context;
+use crate::session::During;
 
 /// The advice on how to add the cluster's root of trust to a user's credentials. It does not quote the root's
 /// fingerprint, because that would come from a node, which could lie.
@@ -37,26 +39,6 @@ pub async fn warn_if_missing(cx: &Context) {
     }
 }
 
-/// Returns a note for an admin who has just withdrawn a user's right to create rooms, if that user's certificate still
-/// states the right. The note says that the user now needs a personal grant to create those rooms.
-///
-/// `filter` selects the affected rooms, and is `None` if the admin role was withdrawn. Errors give `None`, because this
-/// is only advice.
-pub async fn withdrawal_note(client: &Client, user: &Handle, filter: Option<&SubjectFilter>) -> Option<String> {
-    client.cluster_root().await.ok()??;
-    let found = client.user(user).await.ok()?;
-    let certified = client.certified(user, sha256(&found.user_key)).await.ok()?;
-    let covers = |held: &SubjectFilter| filter.is_some_and(|filter| held.covers(filter));
-    let was_entitled = certified.is_some_and(|it| it.is_admin || it.creates.iter().any(covers));
-    (was_entitled && found.role() != UserRole::Admin).then(|| {
-        let place = filter.map(|filter| format!(" under {filter}")).unwrap_or_default();
-        format!(
-            "note: services still trust this key, so {user} can create rooms{place} only with a grant by name. Give one \
-             with `unibusctl grant add {user} create FILTER`, or a new key with `unibusctl user rekey {user}`"
-        )
-    })
-}
-
 /// Returns a warning if `user` has the key of a former root of trust. Errors give `None`, because this is only advice.
 pub async fn former_root_warning(client: &Client, user: &Handle) -> Option<Warning> {
     let found = client.user(user).await.ok()?;
@@ -67,6 +49,59 @@ pub async fn former_root_warning(client: &Client, user: &Handle) -> Option<Warni
              bundle can use its role and read its rooms; to end that, run: unibusctl user revoke {user}"
         ))
     })
+}
+
+/// The result of removing a replaced root from the rooms that one user administers.
+#[derive(Default)]
+pub struct RootRemoval {
+    /// The rooms that it was removed from.
+    pub rooms: Vec<Subject>,
+    /// True if it may remain in some room.
+    pub has_failed: bool,
+}
+
+/// Removes the user of the `earlier` root of trust from the rooms that the user of `bus` administers.
+pub async fn remove_replaced_root(cx: &Context, bus: &Unibus, earlier: Option<Root>) -> Result<RootRemoval> {
+    let mut removal = RootRemoval::default();
+    let is_replaced = |earlier: &Root| ![bus.client().root(), Some(Root::of(bus.identity()))].contains(&Some(*earlier));
+    let Some(earlier) = earlier.filter(is_replaced) else { return Ok(removal) };
+    let mut rooms = bus.client().list_rooms(None).await.during("list your rooms")?;
+    rooms.retain(|room| room.own_role() == RoomRole::Admin);
+
+    for subject in rooms.iter().filter_map(|room| room.subject.parse::<Subject>().ok()) {
+        match Box::pin(remove_root_from_room(bus, &subject, earlier)).await {
+            Ok(None) => {}
+            Ok(Some(user)) => {
+                cx.hint(format!("removed {user} from {subject}"));
+                removal.rooms.push(subject);
+            }
+            Err(error) if error.is_transient() => {
+                return Err(error).during(format!("remove the earlier root from room {subject}"));
+            }
+            Err(error) => {
+                cx.warn(WarningCode::FormerRoot.with(format!(
+                    "the earlier root may remain in {subject}: {}\nleft to do for an admin of the room: \
+                     unibusctl room member remove {subject} USER",
+                    error.message
+                )));
+                removal.has_failed = true;
+            }
+        }
+    }
+    Ok(removal)
+}
+
+/// Removes the member with the key `root` from a room, and returns that member if there was one.
+async fn remove_root_from_room(
+    bus: &Unibus,
+    subject: &Subject,
+    root: Root,
+) -> std::result::Result<Option<Handle>, Error> {
+    let members = bus.members(subject.as_str()).await?;
+    let holder = members.iter().find(|member| member.key_fingerprint[..] == root.0);
+    let Some(user) = holder.and_then(|member| member.user.parse().ok()) else { return Ok(None) };
+    bus.client().remove_replaced_root(subject, &user).await?;
+    Ok(Some(user))
 }
 
 /// Saves the cluster's root of trust, if there is one, in a file next to the identity file `identity`.

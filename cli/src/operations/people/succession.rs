@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use unibus_client::{Client, Handover, RoomSettings};
+use unibus_client::{Client, Ending, Handover, RoomSettings};
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Dependency, RoomPolicy, RoomRole, User};
 
+use super::ending::Aftermath;
 use super::user::record;
 use super::{root, with_confirmation_status};
 use crate::base::exit::{Failure, Result};
@@ -52,8 +53,19 @@ impl RevokedUser {
 pub async fn revoke(cx: &Context, user: &Handle) -> Result<RevokedUser> {
     cx.confirm(&format!("{user} will lose all access, and their open streams will be closed"), user.as_str())?;
     let answer = cx.client.revoke_user(user).await.during(format!("revoke user {user}"))?;
-    let rooms = try_list(cx, user).await;
+    let rooms = list_and_follow_up(cx, user, Ending::Access).await?;
     Ok(RevokedUser { user: answer.user.unwrap_or_default(), missing: answer.missing, rooms })
+}
+
+/// Lists the rooms of a user whose key has just ended, and then runs the [`Aftermath`] if every shard has answered.
+pub async fn list_and_follow_up(cx: &Context, user: &Handle, ending: Ending) -> Result<Option<Vec<Dependency>>> {
+    let rooms = try_list(cx, user).await;
+    let aftermath = Aftermath::new(cx, user, ending)?;
+    match rooms {
+        Some(_) => aftermath.run().await,
+        None => aftermath.postpone(),
+    }
+    Ok(rooms)
 }
 
 /// A user who has access again.
@@ -87,6 +99,8 @@ pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
     if let Some(warning) = root::former_root_warning(client, user).await {
         cx.warn(warning);
     }
+    // The new certificate must be later than any end in the key store, even one that a restore has lost.
+    sealer(client.clone())?.ended_keys().await.ok();
     let answer = client.reinstate_user(user).await.during(format!("reinstate user {user}"))?;
     let keys = sealer(client.clone())?.share_with_returned(user).await.unwrap_or_else(|error| {
         cx.warn(WarningCode::KeysNotShared.with(format!(

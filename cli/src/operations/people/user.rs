@@ -1,11 +1,13 @@
 //! Changes a user's cluster role, pins user keys, and formats users for display.
 
 use clap::ValueEnum;
+use unibus_client::Ending;
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyChange, User, UserRole, UserStatus};
 
+use super::ending::Aftermath;
 use super::{root, with_confirmation_status};
 use crate::base::exit::Result;
 use crate::base::output::hex;
@@ -38,7 +40,6 @@ pub struct RoleChanged {
     /// The nodes that have not confirmed the change.
     pub missing: Vec<String>,
     former_root_warning: Option<Warning>,
-    withdrawal_note: Option<String>,
 }
 
 impl RoleChanged {
@@ -48,7 +49,6 @@ impl RoleChanged {
         let summary =
             Summary::line(record(user)).hint(format!("{} is {} of the cluster", user.handle, role_name(user.role())));
         let summary = self.former_root_warning.iter().cloned().fold(summary, Summary::warn);
-        let summary = self.withdrawal_note.iter().fold(summary, Summary::hint);
         with_confirmation_status(summary, &self.missing, "unibusctl user list")
     }
 }
@@ -59,11 +59,13 @@ pub async fn set_role(cx: &Context, handle: &Handle, role: RoleArg) -> Result<Ro
     let role = UserRole::from(role);
     let answer = client.set_user_role(handle, role).await.during(format!("make user {handle} {}", role_name(role)))?;
     root::warn_if_missing(cx).await;
+    if role != UserRole::Admin {
+        Aftermath::new(cx, handle, Ending::Reported)?.sign(false).await;
+    }
     Ok(RoleChanged {
         user: answer.user.unwrap_or_default(),
         missing: answer.missing,
         former_root_warning: root::former_root_warning(client, handle).await,
-        withdrawal_note: root::withdrawal_note(client, handle, None).await,
     })
 }
 

@@ -11,7 +11,7 @@ use unibus_client::Client;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::{Room, RoomPolicy, RoomRole};
+use unibus_proto::v1::{Room, RoomPolicy, RoomRole, RosterEvent, RosterOp};
 
 use self::own_rooms::is_scratch_room;
 use crate::base::exit::Result;
@@ -112,4 +112,21 @@ pub fn only_admin_advice(rooms: &str) -> String {
         "note: you are the only admin of {rooms}; so that a room outlives your key, run: unibusctl room member add \
          SUBJECT USER --role admin"
     )
+}
+
+/// Describes a change of a room's members or settings, such as "added bob as member", without naming who made it.
+pub fn describe_roster_event(event: &RosterEvent) -> String {
+    let (user, role) = (&event.subject_user, role_name(event.role()));
+    match event.op() {
+        RosterOp::Unspecified => "unknown roster event".into(),
+        RosterOp::Create => format!("made the room {}", event.subject),
+        RosterOp::Add if event.invitation.is_some() => format!("{user} joined as {role}, by invitation"),
+        RosterOp::Add => format!("added {user} as {role}"),
+        RosterOp::Remove => format!("removed {user}"),
+        RosterOp::Leave => format!("{user} left"),
+        RosterOp::Role if !event.ended_devices.is_empty() => format!("recorded that a device of {user} is revoked"),
+        RosterOp::Role => format!("made {user} {role}"),
+        RosterOp::Policy => "changed the policy".into(),
+        RosterOp::Close => "removed the room".into(),
+    }
 }

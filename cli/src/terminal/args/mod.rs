@@ -91,7 +91,7 @@ pub use service::{ServiceCommand, ServiceNewArgs, ServiceRefreshArgs, ServiceRot
 pub use subscribe::{ExplainArgs, SubArgs};
 pub use tools::{CompletionsArgs, ManArgs, ProfileAddArgs, ProfileCommand};
 pub use top::{SupportBundleArgs, TopArgs};
-pub use trust::{TrustCommand, TrustExportArgs, TrustInitArgs, TrustRoomArgs, TrustRootArgs};
+pub use trust::{TrustCommand, TrustExportArgs, TrustInitArgs, TrustRoomArgs, TrustRootArgs, TrustShowArgs};
 
 use crate::base::exit::EXIT_CODES;
 pub use crate::session::Global;

@@ -17,6 +17,8 @@ pub enum TrustCommand {
     #[allow(missing_docs)]
     Room(TrustRoomArgs),
     #[allow(missing_docs)]
+    Show(TrustShowArgs),
+    #[allow(missing_docs)]
     Export(TrustExportArgs),
 }
 
@@ -35,6 +37,9 @@ pub enum TrustCommand {
 /// existing rooms. --yes confirms all four, and therefore trusts the keys and rights that the nodes report; however, it
 /// certifies only rooms that you have trusted before. Any certified admin can repeat the command later, without the
 /// root's bundle. The exit code is 3 if further steps are needed.
+///
+/// The command also signs the end of each key, device or right that a user has lost, if the command that took it away
+/// could not. It first lists the users and rooms that depend on that key, and certifies them again.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -57,7 +62,7 @@ pub struct TrustInitArgs {
     /// exist
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// Certify only this user, and leave existing rooms as they are. Repeat the option for more users
+    /// Certify only this user, end only this user's lost keys, and leave other rooms as they are. Repeat the option for more users
     #[arg(long = "user", value_name = "HANDLE")]
     pub users: Vec<Handle>,
 }
@@ -81,13 +86,40 @@ pub struct TrustRootArgs {
     /// Replace your saved root with this one, and remove the old root from the rooms that you administer
     #[arg(long, requires = "fingerprint")]
     pub replace: bool,
+    /// From now on, refuse a room that is new to this device if its creator is not certified, instead of warning of it.
+    /// A node could have invented such a room
+    #[arg(long)]
+    pub certified_only: bool,
+}
+
+/// Lists the keys that open an encrypted room, or what a user's keys hold and have signed
+///
+/// With a room, the command lists every device, keeper, root and invitation for which a new message or value is encrypted,
+/// your own key backup, and the members who are given no keys. With --user, it lists that user's memberships, the members
+/// and roles that the user has given, schedules, invitations and certificates, and says which of them belong to a key
+/// that has ended. Without either, it lists your own.
+///
+/// Your device computes both answers from signed data, so a node can neither add a reader nor hide one. The list for a user
+/// covers the rooms that you can read. The exit code is 3 if some of them could not be examined.
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:\n  unibusctl trust show billing.cards\n  unibusctl trust show --user bob",
+    after_help = "Next: unibusctl room member list SUBJECT"
+)]
+pub struct TrustShowArgs {
+    /// Name of an encrypted room
+    pub subject: Option<Subject>,
+    /// List what this user's keys hold and have signed
+    #[arg(long, value_name = "HANDLE", conflicts_with = "subject")]
+    pub user: Option<Handle>,
 }
 
 /// Certifies rooms, so that services and agents accept them no matter who created them (admins only)
 ///
 /// Use this command if a room's creator was revoked or has a new key. The command shows each room's creator, the
 /// creator's key and, if you may see them, the room's members. It then asks for confirmation. Each certificate covers
-/// only one room, and is valid until the root of trust is replaced. Services accept the room without being redeployed.
+/// only one room, and is valid until the root of trust is replaced. Services accept the room without being redeployed,
+/// also in place of an earlier room of that name which their bundles pin.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  unibusctl trust room billing.cards billing.refunds",

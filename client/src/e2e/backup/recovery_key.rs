@@ -130,7 +130,7 @@ impl RecoveryKey {
 
     /// Returns the unsigned description of a new backup under this recovery key.
     pub(in crate::e2e) fn describe_backup(&self, user: &Handle, version: u64, created_ms: u64) -> KeyBackup {
-        KeyBackup { user: user.to_string(), version, key_check: self.check_tag(), created_ms }
+        KeyBackup { user: user.to_string(), version, key_check: self.check_tag(), created_ms, revoked_devices: None }
     }
 
     fn cipher_for_session(&self, session_id: &[u8]) -> XChaCha20Poly1305 {

@@ -3,7 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 use unibus_proto::signed::SignatureError;
-use unibus_proto::v1::{BackedUpKey, KeyBackup, ReadBackupResponse, Signed};
+use unibus_proto::v1::{BackedUpKey, DeviceEnd, KeyBackup, ReadBackupResponse, Signed};
+use unibus_proto::warning::WarningCode;
 
 use super::recovery_key::{BackupSlot, RecoveryKey};
 use crate::e2e::keyrings::giving::KeyringCursor;
@@ -13,11 +14,14 @@ use crate::e2e::messages::reading::save_inbound_session;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
 use crate::transport::platform::{Platform, random};
-use crate::{Error, ErrorCode};
+use crate::{Ending, Error, ErrorCode};
 
 const BACKUP_RECORD_NAME: &str = "backup";
 /// The maximum number of keys that one request adds to a backup.
 const KEYS_PER_REQUEST: usize = 250;
+
+const EXPOSED_BACKUP: &str = "a device was revoked after the key backup began, and may have its recovery key, so no keys \
+    are added to it; on the machine with your first identity file, run: unibusctl key backup create --replace";
 
 /// The key store's record of the backup to which this device adds its keys.
 #[derive(Serialize, Deserialize)]
@@ -29,6 +33,13 @@ struct LocalBackupState {
     missing: Vec<String>,
     /// The error of the last attempt to add keys to the backup, if that attempt failed.
     trouble: Option<String>,
+    /// The number of the user's revoked devices when the backup began or, for a backup of an earlier release, when this
+    /// device first compared it.
+    #[serde(default)]
+    revoked_devices: Option<u32>,
+    /// True once a later revocation is known. The revoked device may have the recovery key, so no keys are added.
+    #[serde(default)]
+    is_exposed: bool,
 }
 
 /// The local record that a keyring (a secret that protects a room's message keys) is in the user's key backup. It
@@ -153,7 +164,7 @@ impl<P: Platform> Sealer<P> {
             created_ms: backup.created_ms,
             keys: answer.keys,
             missing: kept.as_ref().map(|kept| kept.missing.len() + keyrings),
-            trouble: kept.and_then(|kept| kept.trouble),
+            trouble: kept.and_then(|kept| if kept.is_exposed { Some(EXPOSED_BACKUP.into()) } else { kept.trouble }),
             of_earlier_key,
         }))
     }
@@ -168,9 +179,11 @@ impl<P: Platform> Sealer<P> {
         let version = self.fetch_verified_backup().await?.map_or(0, |(backup, ..)| backup.version) + 1;
         let platform = &self.client.core.platform;
         let key = RecoveryKey::generate(platform);
-        let backup = key.describe_backup(&identity.handle, version, platform.wall_ms());
+        let revoked_devices = Some(self.count_revoked_devices().await?);
+        let backup =
+            KeyBackup { revoked_devices, ..key.describe_backup(&identity.handle, version, platform.wall_ms()) };
         self.client.begin_backup(Signed::sign(self.client.cluster_id(), &backup, &[signer])).await?;
-        self.start_adding_to_backup(version, &key).await?;
+        self.start_adding_to_backup(&backup, &key).await?;
         Ok(key)
     }
 
@@ -188,14 +201,70 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Makes this device add its keys to the backup from now on.
-    async fn start_adding_to_backup(&self, version: u64, key: &RecoveryKey) -> Result<(), Error> {
+    async fn start_adding_to_backup(&self, backup: &KeyBackup, key: &RecoveryKey) -> Result<(), Error> {
+        let KeyBackup { version, revoked_devices, .. } = *backup;
         self.change(|records| {
             let missing = records.names(InboundSession::RECORD_PREFIX)?;
-            records.put(BACKUP_RECORD_NAME, &LocalBackupState { version, key: key.clone(), missing, trouble: None });
+            let key = key.clone();
+            let kept = LocalBackupState { version, key, missing, trouble: None, revoked_devices, is_exposed: false };
+            records.put(BACKUP_RECORD_NAME, &kept);
             Ok(())
         })
         .await?;
-        self.update_backup().await
+        if self.note_revocations(false).await? { Ok(()) } else { self.update_backup().await }
+    }
+
+    async fn count_revoked_devices(&self) -> Result<u32, Error> {
+        let (_, list, _) = self.client.own_devices().await?;
+        Ok(list.ended.iter().filter(|ended| ended.reason() == DeviceEnd::Revoked).count() as u32)
+    }
+
+    /// Returns whether this device adds no more keys to its backup, because a device was revoked after the backup
+    /// began. `is_revoking` says that the caller has just revoked one.
+    async fn note_revocations(&self, is_revoking: bool) -> Result<bool, Error> {
+        let Some(kept) = self.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await? else {
+            return Ok(false);
+        };
+        if kept.is_exposed {
+            return Ok(true);
+        }
+        let count = self.count_revoked_devices().await?;
+        let is_exposed = is_revoking || kept.revoked_devices.is_some_and(|at_first| count > at_first);
+        if is_exposed || kept.revoked_devices.is_none() {
+            self.change(|records| {
+                let stored = records.get::<LocalBackupState>(BACKUP_RECORD_NAME)?;
+                if let Some(stored) = stored.filter(|stored| stored.version == kept.version) {
+                    let revoked_devices = stored.revoked_devices.or(Some(count));
+                    let is_exposed = is_exposed || stored.is_exposed;
+                    records.put(BACKUP_RECORD_NAME, &LocalBackupState { revoked_devices, is_exposed, ..stored });
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        if is_exposed && !is_revoking {
+            self.client.core.warn(WarningCode::NotSaved.with(EXPOSED_BACKUP));
+        }
+        Ok(is_exposed)
+    }
+
+    /// Returns whether a revoked device may have the recovery key of the user's key backup, or `None` if the user has no
+    /// backup.
+    pub(crate) async fn is_backup_exposed(&self, ending: &Ending) -> Result<Option<bool>, Error> {
+        let Some((backup, _, of_earlier_key)) = self.fetch_verified_backup().await? else { return Ok(None) };
+        let is_revoking = matches!(ending, Ending::Devices(_));
+        let count = self.count_revoked_devices().await?;
+        let is_outdated = backup.revoked_devices.is_some_and(|at_first| count > at_first);
+        let was_noted = self.note_revocations(is_revoking).await? && backup.revoked_devices.is_none();
+        Ok(Some(of_earlier_key || is_revoking || is_outdated || was_noted))
+    }
+
+    /// Adds encrypted keys to the backup with this `version`, unless a revoked device may have its recovery key.
+    async fn add_to_backup(&self, version: u64, keys: Vec<BackedUpKey>) -> Result<(), Error> {
+        if Box::pin(self.note_revocations(false)).await? {
+            return Err(Error::new(ErrorCode::Forbidden, EXPOSED_BACKUP));
+        }
+        self.client.put_backup(version, keys).await.map(drop)
     }
 
     /// Uploads all keys that this device can decrypt to the user's key backup, if this device has begun or restored
@@ -252,7 +321,7 @@ impl<P: Platform> Sealer<P> {
             kept.key.seal_keyring(of, keyring, random(&self.client.core.platform))
         };
         let keys = keyrings.iter().map(seal).collect();
-        self.client.put_backup(version, keys).await?;
+        self.add_to_backup(version, keys).await?;
         self.change(|records| {
             for keyring in keyrings {
                 records.put(&keyring_record_name(&keyring.id()), &BackedUpKeyring { version, secret: *keyring.secret });
@@ -275,7 +344,7 @@ impl<P: Platform> Sealer<P> {
         while let Some(UploadBatch { version, keys, record_names }) =
             self.read(|records| self.next_upload_batch(records)).await?
         {
-            let failed = self.client.put_backup(version, keys).await.err();
+            let failed = self.add_to_backup(version, keys).await.err();
             let note_result = |records: &mut Records<'_, P>| {
                 let Some(mut kept) =
                     records.get::<LocalBackupState>(BACKUP_RECORD_NAME)?.filter(|kept| kept.version == version)
@@ -364,7 +433,7 @@ impl<P: Platform> Sealer<P> {
             state.read_ranges.clear();
         }
         if !of_earlier_key {
-            self.start_adding_to_backup(backup.version, key).await?;
+            self.start_adding_to_backup(&backup, key).await?;
         }
         Ok(restored)
     }

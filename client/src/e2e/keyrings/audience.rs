@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
+use unibus_machine::mutants;
+use unibus_proto::ended::KeyId;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::{INVITEES_MAX, ROOM_MEMBERS_MAX};
 use unibus_proto::signed::{sha256, stand_in_device};
@@ -41,6 +43,8 @@ pub(in crate::e2e) struct Audience {
     pub letter_readers: Vec<Recipient>,
     /// The id of the keyring that this device stored last, according to the nodes.
     pub stored_keyring_id: Bytes,
+    /// The number of times that the client had learnt ends of keys when the readers were verified.
+    pub known_end_changes: u64,
 }
 
 /// Returns the key of an invitation as a reader, if the invitation is still open and the device that signed it is among
@@ -72,6 +76,7 @@ impl<P: Platform> Sealer<P> {
             let met = self.read(Acquaintance::list_pinned_users).await?;
             let known = self.load_user_pins(&met).await?;
             let Some(mut answer) = self.fetch_audience(state, room).await? else { continue };
+            self.client.notice_key_ends(answer.roster.as_ref().map_or(0, |page| page.key_ends)).await;
             self.read_roster_from_page(state, room, answer.roster.take()).await?;
 
             let roster = &state.rosters[&room];
@@ -120,11 +125,12 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<Audience, Error> {
         let shown: BTreeMap<&str, &AudienceMember> =
             answer.members.iter().filter_map(|member| Some((&*member.user.as_ref()?.handle, member))).collect();
+        let known_end_changes = self.client.core.ends.lock().changes();
         let mut members = Vec::new();
         for (user, fingerprint) in state.rosters[&room].readers() {
             members.extend(self.verify_member_devices(room, shown.get(user.as_str()).copied(), user, fingerprint)?);
         }
-        let mut admitted = self.select_trusted_member_devices(room, known, members).await?;
+        let mut admitted = self.select_trusted_member_devices(&state.rosters[&room], known, members).await?;
         admitted.sort_by(|one, other| one.user.cmp(&other.user));
 
         let mut hashed = Vec::new();
@@ -146,6 +152,9 @@ impl<P: Platform> Sealer<P> {
         let proofs = answer.invitations.iter().take(INVITEES_MAX);
         let mut invitees: Vec<_> =
             proofs.filter_map(|proof| reader_key_of_invitation(roster, &readers, proof, now_ms)).collect();
+        // The stand-in for an invitation's device has the id of the invitation's key.
+        invitees
+            .retain(|invitee| !self.client.has_ended(KeyId(invitee.device.0)) || mutants::is(mutants::ENDED_KEY_READS));
         invitees.sort_by_key(|invitee| invitee.key);
         invitees.dedup_by_key(|invitee| invitee.key);
         hashed.extend(invitees.iter().flat_map(|invitee| invitee.key));
@@ -169,7 +178,15 @@ impl<P: Platform> Sealer<P> {
             audience_hash: Bytes::copy_from_slice(&sha256(&hashed)),
             is_for_state: false,
         };
-        Ok(Audience { room, terms, state_readers, readers, letter_readers, stored_keyring_id: answer.keyring_id })
+        Ok(Audience {
+            room,
+            terms,
+            state_readers,
+            readers,
+            letter_readers,
+            stored_keyring_id: answer.keyring_id,
+            known_end_changes,
+        })
     }
 
     /// Verifies the devices that a node has returned (`shown`) for a member of the signed roster. Returns `None` for a

@@ -16,6 +16,7 @@ use super::audience::Audience;
 use super::keyring::{Keyring, KeyringWrapper, ReaderKey};
 use crate::e2e::letters::recipients::Recipient;
 use crate::e2e::sealer::{Sealer, SealerState};
+use crate::e2e::trust::ended::load_ended_keys;
 use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
 use crate::transport::platform::Platform;
@@ -42,6 +43,8 @@ pub(in crate::e2e) struct WritingKeyring {
     /// The hash of the newest membership event that may have taken a right away (the [anchor](Roster::anchor)), at the
     /// time when the keyring was made.
     anchor: Option<[u8; 32]>,
+    /// See [`Audience::known_end_changes`].
+    known_end_changes: u64,
     /// True once the keyring must no longer be used, because the room's readers have changed or it was evicted from the
     /// cache.
     is_retired: AtomicBool,
@@ -95,19 +98,23 @@ impl<P: Platform> Sealer<P> {
         if uses_runs { RUNS_LEVEL } else { 0 }
     }
 
-    fn follows_policy(&self, writer: &WritingKeyring) -> bool {
+    /// Returns whether a keyring follows the policy on the oldest client, and no key is known to have ended since.
+    fn is_up_to_date(&self, writer: &WritingKeyring) -> bool {
         writer.client_level == self.client_level_for(&writer.letter_readers)
+            && writer.known_end_changes == self.client.core.ends.lock().changes()
     }
 
     /// Retires a keyring if the key store shows that another program of this device has since seen a roster change that
-    /// may remove a reader, or if the cluster's policy on the oldest client has changed.
+    /// may remove a reader, or the end of a key, or if the cluster's policy on the oldest client has changed.
     pub(in crate::e2e) async fn retire_keyring_if_outdated(
         &self,
         room: RoomId,
         writer: &Arc<WritingKeyring>,
     ) -> Result<(), Error> {
-        let seen = self.read(|records| rosters::load_anchor(records, room)).await?;
-        if (seen.is_some() && seen != writer.anchor) || !self.follows_policy(writer) {
+        let (seen, ended) =
+            self.read(|records| Ok((rosters::load_anchor(records, room)?, load_ended_keys(records)?))).await?;
+        self.exchange_loaded_ends(ended).await?;
+        if (seen.is_some() && seen != writer.anchor) || !self.is_up_to_date(writer) {
             self.retire_writing_keyring(room, writer);
         }
         Ok(())
@@ -125,7 +132,7 @@ impl<P: Platform> Sealer<P> {
         }
         let now_ms = self.client.core.platform.wall_ms();
         let is_usable = |known: &Arc<WritingKeyring>| {
-            known.is_made_for(&state.rosters[&room]) && now_ms < known.first_expiry_ms && self.follows_policy(known)
+            known.is_made_for(&state.rosters[&room]) && now_ms < known.first_expiry_ms && self.is_up_to_date(known)
         };
         let known = self.cached_writing_keyring(room).filter(is_usable);
         match known {
@@ -167,7 +174,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     async fn store_keyring(&self, audience: Audience, anchor: Option<[u8; 32]>) -> Result<Arc<WritingKeyring>, Error> {
-        let Audience { room, terms, readers, letter_readers, stored_keyring_id, .. } = audience;
+        let Audience { room, terms, readers, letter_readers, stored_keyring_id, known_end_changes, .. } = audience;
         let client_level = self.client_level_for(&letter_readers);
         let keyring = self.derive_keyring(room, terms, client_level)?;
         if stored_keyring_id != keyring.id()[..] {
@@ -187,6 +194,7 @@ impl<P: Platform> Sealer<P> {
                 client_level,
                 first_expiry_ms,
                 anchor,
+                known_end_changes,
                 is_retired: false.into(),
             },
         ))

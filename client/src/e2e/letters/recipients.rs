@@ -69,7 +69,8 @@ impl<P: Platform> Sealer<P> {
         let known = self.load_user_pins(members.iter().map(|(user, _)| user)).await?;
         let found = members.into_iter().map(|(user, fingerprint)| self.fetch_reported_member(user, fingerprint));
         let found = futures::future::try_join_all(found).await?;
-        let admitted = self.select_trusted_member_devices(room, &known, found.into_iter().flatten().collect()).await?;
+        let found = found.into_iter().flatten().collect();
+        let admitted = self.select_trusted_member_devices(&state.rosters[&room], &known, found).await?;
         Ok(admitted.into_iter().flat_map(|devices| active_recipients(room, devices)).collect())
     }
 
@@ -78,12 +79,18 @@ impl<P: Platform> Sealer<P> {
     /// before fetching the members from the nodes.
     pub(in crate::e2e) async fn select_trusted_member_devices(
         &self,
-        room: RoomId,
+        roster: &Roster,
         known: &BTreeMap<Handle, Acquaintance>,
         members: Vec<ReportedMember>,
     ) -> Result<Vec<VerifiedDevices>, Error> {
+        let mut unended = Vec::new();
+        for mut member in members {
+            if self.drop_ended_devices(roster, &mut member.devices).await? {
+                unended.push(member);
+            }
+        }
         let (usual, others): (Vec<ReportedMember>, Vec<ReportedMember>) =
-            members.into_iter().partition(|member| member.has_roster_key && member.replaced.is_none());
+            unended.into_iter().partition(|member| member.has_roster_key && member.replaced.is_none());
 
         let mut admitted: Vec<VerifiedDevices> = usual.into_iter().map(|member| member.devices).collect();
         self.check_and_pin_users(known, &mut admitted, None).await?;
@@ -99,6 +106,7 @@ impl<P: Platform> Sealer<P> {
             } else if replaced.is_none() {
                 return Err(key_mismatch_error(&devices.user));
             } else if devices.user == self.client.identity().handle {
+                let room = roster.subject();
                 let message = format!(
                     "room {room}: you cannot publish here, because your user key was replaced and the room's member \
                      list still has your earlier key, so other members would reject your messages. You can publish \
@@ -143,6 +151,9 @@ impl<P: Platform> Sealer<P> {
             return Ok(Vec::new());
         };
         known.values().for_each(|known| devices.exclude_ended(known));
+        if !self.drop_ended_devices(&state.rosters[&room], &mut devices).await? {
+            return Ok(Vec::new());
+        }
         match (has_roster_key, replaced) {
             (true, _) => Ok(active_recipients(room, devices).collect()),
             (false, Some(_)) => Ok(Vec::new()),

@@ -206,6 +206,11 @@ impl InboundSession {
         self.device == other.device
     }
 
+    /// The id of the device that owns the session.
+    pub fn device(&self) -> &[u8] {
+        &self.device
+    }
+
     /// SHA-256 of the user key that vouches for the sending device.
     pub fn fingerprint(&self) -> [u8; 32] {
         self.fingerprint
@@ -353,7 +358,7 @@ impl InboundSession {
             Some((role, fingerprint)) => fingerprint == self.fingerprint && (role >= RoomRole::Member || takes_guests),
             None => takes_guests,
         };
-        if !may_publish {
+        if !may_publish || roster.has_ended_device(shown.device, shown.sequence) {
             return Err(Refusal::GhostSender);
         }
         if roster.has_event_before(&self.roster, shown.sequence) { Ok(()) } else { Err(Refusal::Forked) }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use unibus_proto::ended::KeyId;
 use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::state::PROOF_HEADER;
@@ -12,7 +13,7 @@ use unibus_proto::v1::{
     DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey, device_letter::Content,
 };
 
-use super::inbound::{InboundSession, ReportedMessage};
+use super::inbound::{Hex, InboundSession, ReportedMessage};
 use crate::e2e::Refusal;
 use crate::e2e::backup::room_keys;
 use crate::e2e::letters::olm::OlmAccount;
@@ -168,7 +169,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Returns whether a decrypted message comes from a guest whose identity is unverified: the guest's user key
-    /// differs from the one that this device knows, or is unknown and not certified.
+    /// has ended, differs from the one that this device knows, or is unknown and not certified.
     async fn is_unverified_guest(&self, state: &SealerState, message: &Received) -> Result<bool, Error> {
         let is_guest = |roster: &Roster| {
             roster.takes_guests_at(roster_sequence_of(message))
@@ -183,7 +184,10 @@ impl<P: Platform> Sealer<P> {
         if shown == Some(sha256(self.client.identity().user_key.as_bytes())) && user == self.client.identity().handle {
             return Ok(false);
         }
-        let Some(shown) = shown else { return Ok(true) };
+        let has_ended = |key: &[u8; 32]| {
+            [KeyId::of(key), KeyId::of_device(key, &message.device.0)].map(|id| self.client.has_ended(id))
+        };
+        let Some(shown) = shown.filter(|key| has_ended(key) == [false; 2]) else { return Ok(true) };
         Ok(match self.known(&user).await? {
             Some(known) => known.fingerprint != shown,
             None => !Box::pin(self.is_certified_guest(user, shown)).await,
@@ -251,7 +255,7 @@ impl<P: Platform> Sealer<P> {
             None => is_read,
         };
         loop {
-            if self.load_key(state, session_cache_key(message, sealed), sealed).await? {
+            if self.load_key(state, message, sealed, is_read).await? {
                 return Ok(None);
             }
             if !self.is_lasting().await? {
@@ -277,9 +281,22 @@ impl<P: Platform> Sealer<P> {
 
     /// Loads a session's key from the key store into the cache in `state`. Returns true if the cache did not have that
     /// key yet, and the key can decrypt `sealed`. A key that decrypts only later messages is cached too.
-    async fn load_key(&self, state: &mut SealerState, name: Vec<u8>, sealed: &SealedBody) -> Result<bool, Error> {
-        let id = &sealed.session_id[..];
-        let kept: Option<InboundSession> = self.read(|records| records.get(&InboundSession::record_name(id))).await?;
+    ///
+    /// Another member may have claimed the session's id, so that member's key is taken only once `is_mailbox_read`.
+    async fn load_key(
+        &self,
+        state: &mut SealerState,
+        message: &Received,
+        sealed: &SealedBody,
+        is_mailbox_read: bool,
+    ) -> Result<bool, Error> {
+        let name = session_cache_key(message, sealed);
+        let kept =
+            self.read(|records| records.get(&session_record_name(records, &sealed.session_id, &message.device.0)?));
+        let mut kept: Option<InboundSession> = kept.await?;
+        if kept.is_none() && is_mailbox_read {
+            kept = self.read(|records| records.get(&InboundSession::record_name(&sealed.session_id))).await?;
+        }
         let Some(kept) = kept else { return Ok(false) };
         let reaches = kept.can_decrypt(&sealed.ciphertext);
         let is_news = match state.inbound_sessions.get_mut(&name) {
@@ -372,7 +389,7 @@ impl<P: Platform> Sealer<P> {
         self.change(|records| {
             for name in seen {
                 let Some(opening) = state.inbound_sessions.get_mut(&name) else { continue };
-                let place = InboundSession::record_name(session_id_of_cache_key(&name));
+                let place = session_record_name(records, session_id_of_cache_key(&name), opening.device())?;
                 // Another program may have saved the key from an earlier message on.
                 let Some(saved) = records.get::<InboundSession>(&place)? else { continue };
                 if !saved.has_same_owner(opening) {
@@ -401,14 +418,27 @@ fn session_id_of_cache_key(name: &[u8]) -> &[u8] {
     &name[..name.len() - size_of::<DeviceId>()]
 }
 
-/// Saves an inbound session if it is new, or decrypts earlier messages than the saved one. Returns whether it was
-/// saved. A different key under the same session id does not replace the key that its owner has sent.
+/// Returns the name of the record for a session of `device`. Any member can claim another one's session id, so the
+/// device that comes second gets a record of its own, which is neither backed up nor passed on.
+fn session_record_name<P: Platform>(
+    records: &Records<'_, P>,
+    session_id: &[u8],
+    device: &[u8],
+) -> Result<String, Error> {
+    let first = InboundSession::record_name(session_id);
+    let is_taken = records.get::<InboundSession>(&first)?.is_some_and(|saved| saved.device() != device);
+    Ok(if is_taken { format!("rival/{}/{}", Hex(session_id), Hex(device)) } else { first })
+}
+
+/// Saves an inbound session if it is new, or decrypts earlier messages than the saved one. Returns whether the first
+/// record of its id has changed. A different key under the same session id does not replace the key that its owner has
+/// sent.
 pub(in crate::e2e) fn save_inbound_session<P: Platform>(
     records: &mut Records<'_, P>,
     session_id: &[u8],
     opening: InboundSession,
 ) -> Result<bool, Error> {
-    let place = InboundSession::record_name(session_id);
+    let place = session_record_name(records, session_id, opening.device())?;
     let kept = match records.get::<InboundSession>(&place)? {
         None => opening,
         Some(mut known) => match known.extend(opening) {
@@ -417,7 +447,7 @@ pub(in crate::e2e) fn save_inbound_session<P: Platform>(
         },
     };
     records.put(&place, &kept);
-    Ok(true)
+    Ok(place.starts_with(InboundSession::RECORD_PREFIX))
 }
 
 impl SealerState {

@@ -181,6 +181,7 @@ fn verify_message_signature(
         return Err(Refusal::Forged);
     }
     match roster.role_and_key_at(&message.user, roster_sequence_of(message)) {
+        _ if roster.has_ended_device(&message.device.0, roster_sequence_of(message)) => Err(Refusal::GhostSender),
         Some((role, pinned)) if role >= RoomRole::Member && pinned == fingerprint => Ok(signature),
         _ => Err(Refusal::GhostSender),
     }

@@ -139,8 +139,10 @@ impl<P: Platform> Sealer<P> {
         };
 
         let may_publish = |state: &SealerState| {
-            let standing = state.rosters[&room].role_and_key_at(&message.user, message.sequence.0);
+            let roster = &state.rosters[&room];
+            let standing = roster.role_and_key_at(&message.user, message.sequence.0);
             standing.is_some_and(|(role, pinned)| role >= RoomRole::Member && pinned == author.fingerprint)
+                && !roster.has_ended_device(&message.device.0, message.sequence.0)
         };
         if !may_publish(state) {
             self.read_roster(state, room).await?;

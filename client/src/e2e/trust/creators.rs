@@ -1,32 +1,34 @@
-//! Checks that a room's creator is entitled, for services and agents that have a root of trust. Such a program cannot
-//! ask a person, and may see every room for the first time. Refusals are not cached, so a new certificate takes effect
-//! at the next attempt.
+//! Checks a room's creator against the root of trust. A service or an agent cannot ask a person, and may see every room
+//! for the first time, so it needs a creator who is entitled to the subject. A person's device needs only a certified
+//! one. Refusals are not cached, so a new certificate takes effect at the next attempt.
 
 use unibus_proto::id::RoomId;
 use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
+use unibus_proto::warning::WarningCode;
 
 use super::roster::Roster;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use crate::e2e::store::Store;
 use crate::rpc::spare_admin::is_agent_answer_room;
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomCreation};
 
 impl<P: Platform> Sealer<P> {
-    /// Fails if a room's creator has no certified right to create it, or if the nodes' `reported` policy drops the
-    /// encryption or signing with which the room was created. Only services and agents that have a root of trust make
-    /// this check. They skip it for the rooms that their trust file lists.
+    /// Fails if a room's creator is not certified as this device requires, or if the nodes' `reported` policy drops the
+    /// encryption or signing with which the room was created. It does nothing without a root of trust, and for the rooms
+    /// that the trust file lists or that a person's device has pinned.
     pub(crate) async fn check_creator(&self, subject: &Subject, id: RoomId, reported: RoomPolicy) -> Result<(), Error> {
-        let is_unattended = self.client.identity().kind != DeviceKind::Person;
-        if self.client.root().is_none() || !is_unattended || self.shared.trust.room(subject).is_some() {
+        if self.client.root().is_none() || self.shared.trust.room(subject).is_some() {
             return Ok(());
         }
         let accepted =
             self.shared.accepted_creations.lock().get(&id).filter(|it| it.subject == *subject).map(|it| it.policy);
         let created = match accepted {
             Some(policy) => policy,
+            None if self.is_person() && Box::pin(self.pins_room(subject, id)).await => return Ok(()),
             None => Box::pin(self.accept_creation(subject, id)).await?,
         };
 
@@ -41,12 +43,37 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
+    pub(in crate::e2e) fn is_person(&self) -> bool {
+        self.client.identity().kind == DeviceKind::Person
+    }
+
+    /// Returns whether the key store pins this room under its subject. An unusable store pins nothing.
+    async fn pins_room(&self, subject: &Subject, id: RoomId) -> bool {
+        self.store().await.is_ok_and(Store::exists)
+            && self.load_pinned_room_id(subject.as_str()).await.is_ok_and(|pinned| pinned == Some(id.to_string()))
+    }
+
     /// Verifies and remembers a room's creation, and returns its policy.
     async fn accept_creation(&self, subject: &Subject, id: RoomId) -> Result<RoomPolicy, Error> {
+        // Plaintext rooms work without a key store, and the other rooms fail with its error later.
+        self.exchange_ends().await.ok();
         let creation = self.client.room_creation(subject, id).await?;
-        let is_own = creation.fingerprint == sha256(self.client.identity().user_key.as_bytes());
-        if !(creation.is_entitled || is_own || self.shared.trust.names_creator(subject, creation.fingerprint)) {
-            return Err(self.client.not_certified_error(not_entitled_message(&creation)).await);
+        self.exchange_ends().await.ok();
+
+        let identity = self.client.identity();
+        let is_chosen = creation.fingerprint == sha256(identity.user_key.as_bytes())
+            || self.shared.trust.names_creator(subject, creation.fingerprint);
+        let is_vouched_for = if self.is_person() { creation.is_certified } else { creation.is_entitled };
+        if !(is_vouched_for || (is_chosen && !creation.has_ended_signer)) {
+            if !self.is_person() {
+                return Err(self.client.not_certified_error(not_entitled_message(&creation)).await);
+            }
+            let message = not_certified_message(&creation);
+            if identity.refuses_uncertified() {
+                return Err(self.client.not_certified_error(message).await);
+            }
+            let remedy = "To refuse such rooms on this device, run: unibusctl trust root --certified-only";
+            self.client.core.warn(WarningCode::UserUncertified.with(format!("{message}. {remedy}")));
         }
         let policy = creation.policy;
         self.shared.accepted_creations.lock().insert(id, creation);
@@ -80,6 +107,14 @@ impl<P: Platform> Sealer<P> {
             _ => Ok(()),
         }
     }
+}
+
+fn not_certified_message(RoomCreation { subject, creator, .. }: &RoomCreation) -> String {
+    format!(
+        "{subject}: the key that created the room {NOT_CERTIFIED} for {creator}, so a node may have invented the room. If \
+         it is genuine, an admin of the cluster runs `unibusctl trust init`, or `unibusctl trust room {subject}` if \
+         {creator} is revoked or has a new key"
+    )
 }
 
 fn not_entitled_message(creation: &RoomCreation) -> String {

@@ -236,6 +236,15 @@ impl Trust {
         Self { rules: self.rules.clone(), ..Self::default() }
     }
 
+    /// Keeps the pin of a user's key, but accepts any version of that user's device list.
+    #[doc(hidden)]
+    pub fn forget_device_list(&mut self, user: &Handle) {
+        if let Some(pinned) = self.users.get_mut(user.as_str()) {
+            pinned.list_version = 0;
+            pinned.list_hash = HexHash([0; 32]);
+        }
+    }
+
     /// Returns a trust file for `cluster` that has the rules of this one, but no pins of rooms or users.
     pub(in crate::e2e) fn with_rules_only_for(&self, cluster: ClusterId) -> Self {
         Self { cluster: Some(cluster), ..self.without_pins() }

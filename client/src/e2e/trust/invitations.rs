@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use unibus_machine::verify_invitation;
+use unibus_proto::ended::{End, KeyId};
 use unibus_proto::feature::INVITEES_LEVEL;
 use unibus_proto::files::{InvitationToken, Root};
 use unibus_proto::id::{Handle, RoomId};
@@ -103,10 +104,12 @@ impl<P: Platform> Sealer<P> {
             };
             invitation.rooms.push(Signed::sign(cluster, &room, &[&identity.device_key]));
         }
+        let replaced = self.fetch_open_invitation_key(&token.user).await?.filter(|replaced| replaced[..] != key);
         self.client.create_invitation(Signed::sign(cluster, &invitation, &[&identity.device_key, &token.key])).await?;
         self.put(&invitation_record_name(&token.user), &key).await?;
         let certificate = UserCertificate { is_invitation: true, ..unsigned_certificate(&token.user, sha256(&key)) };
         self.client.certify_change(certificate).await?;
+        self.end_invitation(&token.user, replaced).await?;
 
         for (subject, _) in &terms.rooms {
             let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
@@ -186,8 +189,30 @@ impl<P: Platform> Sealer<P> {
         Err(Error::new(ErrorCode::VersionSkew, message))
     }
 
-    /// Deletes the unused invitation of a user. Needs the cluster's admin role.
+    /// Returns the key of a user's unused invitation, if this client has a root under which to end it.
+    async fn fetch_open_invitation_key(&self, user: &Handle) -> Result<Option<Bytes>, Error> {
+        if self.client.root().is_none() {
+            return Ok(None);
+        }
+        let stored = match self.client.fetch_invitation(user).await {
+            Err(error) if error.code == ErrorCode::UserNotFound => return Ok(None),
+            answer => answer?.invitation.unwrap_or_default(),
+        };
+        let signed = stored.invitation.filter(|_| stored.acceptance.is_none()).unwrap_or_default();
+        let verified = verify_invitation(self.client.cluster_id(), &signed, &stored.actor.unwrap_or_default()).ok();
+        Ok(verified.map(|(it, _)| it).filter(|it| it.user == user.as_str()).map(|it| it.invitation_key))
+    }
+
+    async fn end_invitation(&self, user: &Handle, key: Option<Bytes>) -> Result<(), Error> {
+        let Some(key) = key else { return Ok(()) };
+        Box::pin(self.client.end_invitation_key(user, &key)).await.map_err(Error::after_partial_effect)?;
+        self.exchange_ends().await
+    }
+
+    /// Deletes the unused invitation of a user. With a root, it also signs the end of the token's key. Needs the
+    /// cluster's admin role.
     pub async fn withdraw_invitation(&self, user: &Handle) -> Result<(), Error> {
+        let key = self.fetch_open_invitation_key(user).await?;
         let withdrawn = self.client.withdraw_invitation(user).await;
         // Another admin may have withdrawn it, and this device must not wait for its acceptance for ever.
         if withdrawn.as_ref().map_or_else(|error| error.code == ErrorCode::UserNotFound, |()| true) {
@@ -197,7 +222,8 @@ impl<P: Platform> Sealer<P> {
             })
             .await?;
         }
-        withdrawn
+        withdrawn?;
+        self.end_invitation(user, key).await
     }
 
     /// Returns the fingerprint of the key under which `user` is added to a room: the key that this device
@@ -210,14 +236,18 @@ impl<P: Platform> Sealer<P> {
     pub async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
         if self.client.root().is_none() {
             return match self.known(user).await? {
-                Some(known) => Ok(Some(known.fingerprint)),
+                Some(known) => {
+                    self.check_key_is_proven(user, known.fingerprint).await.map(|()| Some(known.fingerprint))
+                }
                 None => self.fetch_invitee_fingerprint(user).await,
             };
         }
         if *user == self.client.identity().handle {
             return Ok(Some(sha256(self.client.identity().user_key.as_bytes())));
         }
-        if let Some(compared) = self.compared_key(user).await? {
+        self.exchange_ends().await?;
+        let is_unended = |key: &[u8; 32]| !self.client.end_of(KeyId::of(key)).is_some_and(End::is_permanent);
+        if let Some(compared) = self.compared_key(user).await?.filter(is_unended) {
             return Ok(Some(compared));
         }
         match Box::pin(self.fetch_certified_fingerprint(user)).await {

@@ -2,12 +2,14 @@
 
 pub(super) mod acquaintance;
 pub(super) mod creators;
+pub(super) mod ended;
 pub(super) mod file;
 pub(super) mod invitations;
 pub(super) mod own_changes;
 pub(super) mod people;
 pub(super) mod pins;
 pub(super) mod plaintext;
+pub(super) mod readers;
 pub(super) mod roster;
 pub(super) mod rosters;
 pub(super) mod trail;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::mpsc;
+use unibus_proto::ended::{End, KeyId};
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
@@ -35,6 +36,12 @@ pub(in crate::e2e) type GuestCache = BTreeMap<(Handle, [u8; 32]), (bool, u64)>;
 /// which this device encrypts has a separate record, because it follows the rooms' signed membership.
 fn compared_key_record_name(user: &Handle) -> String {
     format!("compared/{user}")
+}
+
+/// Returns the name of the key store's record for a key that has replaced a known one on a device without a root. Any key
+/// can sign such a change, so the new key is not signed into other rooms before a person has compared it.
+fn unproven_key_record_name(user: &Handle) -> String {
+    format!("unproven/{user}")
 }
 
 /// Loads the record of a user's key that a person has verified on this device. If there is none, loads the record of a
@@ -79,11 +86,27 @@ impl<P: Platform> Sealer<P> {
             .map(|compared| compared.fingerprint))
     }
 
-    /// Returns the fingerprint of a user's certified key. Certificates of replaced keys stay valid, so a key that
-    /// differs from the one that this device knows is accepted only if an admin has signed the change.
+    /// Fails if `key` has replaced the key that this device knew for a user, and no person has compared it.
+    pub(in crate::e2e) async fn check_key_is_proven(&self, user: &Handle, key: [u8; 32]) -> Result<(), Error> {
+        let unproven = self.read(|records| records.get::<[u8; 32]>(&unproven_key_record_name(user))).await?;
+        if unproven != Some(key) || self.compared_key(user).await? == Some(key) {
+            return Ok(());
+        }
+        let message = format!(
+            "{user} has a new key, and without a root this device cannot tell whether an admin has made that change; \
+             nothing was signed. Ask {user} for their device id, and run: unibusctl device verify ID {user}"
+        );
+        Err(Error::new(ErrorCode::Forbidden, message))
+    }
+
+    /// Returns the fingerprint of a user's certified key. A node can hide the end of a replaced key, so a key that
+    /// differs from the one that this device knows is accepted only if an admin has signed the change, or the known
+    /// key's end.
     pub(in crate::e2e) async fn fetch_certified_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
         let fingerprint = self.client.fetch_reported_fingerprint(user).await?;
-        if self.known(user).await?.is_none_or(|known| known.fingerprint == fingerprint) {
+        let has_ended =
+            |known: &Acquaintance| self.client.end_of(KeyId::of(&known.fingerprint)).is_some_and(End::is_permanent);
+        if self.known(user).await?.is_none_or(|known| known.fingerprint == fingerprint || has_ended(&known)) {
             return Ok(fingerprint);
         }
         let seen = self.read(|records| records.get::<ReplacedKey>(&format!("{REPLACED_KEY_PREFIX}{user}"))).await?;
@@ -213,6 +236,9 @@ impl<P: Platform> Sealer<P> {
                     }
                     records.put(&compared_key_record_name(user), &earlier);
                     uncompared.push(user.clone());
+                }
+                if is_new_key && known.contains_key(user) && self.client.root().is_none() {
+                    records.put(&unproven_key_record_name(user), &person.fingerprint);
                 }
                 // A record that another program has changed meanwhile may be newer, so it is not overwritten.
                 if Acquaintance::load(records, user)?.as_ref() == known.get(user) {

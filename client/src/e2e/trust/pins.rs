@@ -268,6 +268,8 @@ impl<P: Platform> Sealer<P> {
         Ok(self.read_verified_roster(state, room).await?.is_some_and(Roster::is_closed))
     }
 
+    /// Returns whether `room` was created later than a pinned room, by one of that room's admins. For a service or an
+    /// agent, a certificate of the room itself can stand in for that admin.
     async fn is_successor(
         &self,
         state: &mut SealerState,
@@ -278,7 +280,20 @@ impl<P: Platform> Sealer<P> {
         if !state.rosters.contains_key(&room) {
             self.read_verified_roster(state, room).await?;
         }
-        Ok(state.rosters.get(&room).is_some_and(|roster| roster.subject() == subject && roster.is_successor_of(of)))
+        let Some(roster) = state.rosters.get(&room).filter(|roster| roster.subject() == subject) else {
+            return Ok(false);
+        };
+        if roster.is_successor_of(of) {
+            return Ok(true);
+        }
+
+        // Pins know only the admins of their day, and a program cannot ask a person about a later one.
+        let is_later = roster.lineage().created_ms > of.created_ms;
+        let subject = subject.parse().ok().filter(|_| is_later && self.client.root().is_some() && !self.is_person());
+        let Some(subject) = subject else { return Ok(false) };
+        self.exchange_ends().await?;
+        let creation = Box::pin(self.client.room_creation(&subject, room)).await?;
+        Ok(creation.has_own_certificate && creation.is_entitled && roster.creation() == Some(creation.hash))
     }
 
     /// Reads and verifies the current roster of a room. Returns `None` if the nodes show no roster, or an invalid one.
@@ -393,7 +408,10 @@ impl<P: Platform> Sealer<P> {
 
     /// Verifies an encrypted or signed room from a listing, and returns its id with a state that holds its roster.
     /// Returns `None` for other rooms, and if this user has lost access since the listing.
-    async fn verify_listed_protected(&self, room: &Room) -> Result<Option<(RoomId, SealerState)>, Error> {
+    pub(in crate::e2e) async fn verify_listed_protected(
+        &self,
+        room: &Room,
+    ) -> Result<Option<(RoomId, SealerState)>, Error> {
         let subject = room.subject.parse().map_err(|error| Error::new(ErrorCode::VersionSkew, format!("{error}")))?;
         let mut state = SealerState::default();
         match self.verify_room(&mut state, &subject, room, LookupPurpose::Read).await {

@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use unibus_machine::{Entry, Machine, MemoryRows, mutants, uses_keyrings};
+use unibus_machine::{Entry, Machine, MemoryRows, devices_ended_by, mutants, uses_keyrings};
+use unibus_proto::ended::KeyId;
 use unibus_proto::feature::FEATURE_LEVEL;
-use unibus_proto::id::{ClusterId, GroupId, Handle, RoomId};
+use unibus_proto::id::{ClusterId, DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
 use unibus_proto::log::{FeatureLevel, Proposal, RoomCreate, RosterAppend};
 use unibus_proto::row::RoomRow;
+use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
     EpochBump, ReadRosterResponse, RoomInvitation, RoomInvitationProof, RoomMember, RoomPolicy, RoomRole, RosterEntry,
     RosterEvent, RosterOp, Signed,
@@ -81,6 +83,12 @@ pub(in crate::e2e) struct Roster {
     /// The ids of the periods of membership that this device knows to have ended, even if a restore of the cluster has
     /// since lost the member's removal.
     ended_membership_ids: BTreeSet<u64>,
+    /// For each device that the roster names as revoked, the sequence of the first event that does.
+    ended_devices: BTreeMap<DeviceId, u64>,
+    /// The keys of the invitations with which members have joined.
+    invitation_keys: Vec<KeyId>,
+    /// The sequence of the newest event.
+    head_sequence: u64,
 }
 
 impl Roster {
@@ -117,6 +125,9 @@ impl Roster {
             history: 0,
             membership_ids: BTreeMap::new(),
             ended_membership_ids: BTreeSet::new(),
+            ended_devices: BTreeMap::new(),
+            invitation_keys: Vec::new(),
+            head_sequence: 0,
         }
     }
 
@@ -283,6 +294,9 @@ impl Roster {
             let why = match applied.reply.reply {
                 Some(Reply::Rejected(reject)) => Some(reject.message),
                 _ if !is_its_own => Some("it belongs to another room, or to another place in the roster".into()),
+                _ if self.height > 0 && sequence <= self.head_sequence => {
+                    Some("it stands before the event that it follows".into())
+                }
                 _ => None,
             };
             if let Some(why) = why {
@@ -301,6 +315,12 @@ impl Roster {
             if event.op() == RosterOp::Remove && !event.returning_key.is_empty() {
                 self.rekey_removal_heights.insert(self.height);
             }
+            for device in devices_ended_by(&event) {
+                self.ended_devices.entry(device).or_insert(sequence);
+            }
+            let invitation = event.invitation.as_ref().and_then(|it| it.invitation.as_ref()?.decode_unverified().ok());
+            self.invitation_keys.extend(invitation.map(|it: RoomInvitation| KeyId::of(&sha256(&it.invitation_key))));
+            self.head_sequence = sequence;
             self.had_keyrings |= uses_keyrings(&self.room_row);
             if self.height == 0 {
                 self.creator = event.subject_key_fingerprint[..].try_into().unwrap_or_default();
@@ -450,6 +470,17 @@ impl Roster {
     /// stored.
     pub fn takes_guests_at(&self, sequence: u64) -> bool {
         value_before(&self.guest_setting_changes, sequence).is_some_and(|guests| *guests)
+    }
+
+    /// Returns whether an event before `sequence` has named a device as revoked. Pass `u64::MAX` for the present.
+    pub fn has_ended_device(&self, device: &[u8], sequence: u64) -> bool {
+        let ended_at = DeviceId::from_bytes(device).ok().and_then(|device| self.ended_devices.get(&device));
+        ended_at.is_some_and(|at| *at < sequence) && !mutants::is(mutants::ENDED_DEVICE_SIGNS)
+    }
+
+    /// Returns the keys of the invitations with which members have joined.
+    pub fn invitation_keys(&self) -> &[KeyId] {
+        &self.invitation_keys
     }
 
     /// Returns a user's role and key fingerprint at `sequence`, if the user was a member then. Pass `u64::MAX` for the

@@ -19,6 +19,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::ReadRosterResponse;
 use unibus_proto::warning::WarningCode;
 
+use super::ended::load_ended_keys;
 use super::file::PinnedRoom;
 use super::pins::room_pin_record_name;
 use super::roster::{Lineage, Roster};
@@ -163,7 +164,10 @@ impl<P: Platform> Sealer<P> {
         let Some(mut roster) = new.or(state.drop_roster(room)) else { return Ok(()) };
         self.shared.trust.check_roster(room, &roster)?;
         self.check_accepted_creation(room, &roster)?;
-        let mut seen = self.read(|records| RosterPins::load(records, room)).await?;
+        let (mut seen, ended) =
+            self.read(|records| Ok((RosterPins::load(records, room)?, load_ended_keys(records)?))).await?;
+        self.exchange_loaded_ends(ended).await?;
+        self.check_invitations_unended(&roster)?;
         let mut read_in = None;
         loop {
             let trail = self.compare_roster_with_pins(room, &mut roster, &seen).await?;

@@ -247,7 +247,7 @@ impl v1::room_service_server::RoomService for Server {
         let event = request.into_inner().event.unwrap();
         let device = super::alice().device_key.verifying_key();
         let event: v1::RosterEvent = event.verify(CLUSTER, &[device.as_bytes()]).unwrap();
-        assert_eq!((event.height, event.actor_list_version), (0, 1));
+        assert_eq!(event.height, 0);
         let id = RoomId::from_bytes(&event.room_id).unwrap();
         let mut state = self.cluster.lock();
         let created = !state.rooms.contains_key(&id);

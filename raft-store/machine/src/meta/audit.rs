@@ -6,19 +6,20 @@ use unibus_proto::audit::hash;
 use unibus_proto::feature::client_version;
 use unibus_proto::limits::AUDIT_ENTRIES_MAX;
 use unibus_proto::log::{
-    CertificatePut, ClusterFound, GrantChange, InvitationPut, InvitationWithdraw, NodeAdd, NodeDrain, NodeHeal,
-    NodeMove, NodeRekey, NodeRemove, OldestClientSet, PlannedNode, PolicySet, QuotaSet, RoomReclaim, SparesSet,
-    UserAdd, UserChange, UserRekey,
+    CertificatePut, ClusterFound, GrantChange, InvitationPut, InvitationWithdraw, KeyEndPut, NodeAdd, NodeDrain,
+    NodeHeal, NodeMove, NodeRekey, NodeRemove, OldestClientSet, PlannedNode, PolicySet, QuotaSet, RoomReclaim,
+    SparesSet, UserAdd, UserChange, UserRekey,
 };
 use unibus_proto::row::AuditRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::quota_change::Quota;
 use unibus_proto::v1::{
-    Acceptance, AuditEntry, Invitation, KeyChange, NodeSpares, RoomInvitation, UserRole, UserStatus,
+    Acceptance, AuditEntry, Invitation, KeyChange, KeyEndExtent, NodeSpares, RoomInvitation, UserRole, UserStatus,
 };
 
+use crate::certificate::decode_certificate;
 use crate::key::Key;
-use crate::meta::certificate;
+use crate::meta::key_end;
 use crate::meta::user::LOCAL_ACTOR;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
@@ -117,7 +118,7 @@ audited!(InvitationPut, |it| "user.invite", {
     if subjects.is_empty() { invitation.user } else { format!("{} to {}", invitation.user, subjects.join(" ")) }
 });
 audited!(CertificatePut, |it| "user.certify", {
-    let certificate = it.link.as_ref().map(certificate::decode_certificate).unwrap_or_default();
+    let certificate = it.link.as_ref().map(decode_certificate).unwrap_or_default();
     let rights = match () {
         () if certificate.key_fingerprint == certificate.root => " root".into(),
         () if certificate.is_admin => " admin".into(),
@@ -126,6 +127,15 @@ audited!(CertificatePut, |it| "user.certify", {
         () => format!(" creates {}", certificate.creates.join(" ")),
     };
     format!("{} key {}{rights}", certificate.user, short_hex(&certificate.key_fingerprint))
+});
+audited!(KeyEndPut, |it| "user.end-key", {
+    let end = it.proof.as_ref().map(key_end::decode_end).unwrap_or_default();
+    let extent = match end.extent() {
+        KeyEndExtent::Permanent => "permanently",
+        KeyEndExtent::Access => "access",
+        _ => "earlier certificates",
+    };
+    format!("{} key {} {extent}", end.user, short_hex(&end.key_id))
 });
 audited!(InvitationWithdraw, |it| "user.uninvite", it.user.clone());
 

@@ -1,26 +1,31 @@
 //! Stores the cluster's root of trust, and the certificates of user keys. Each certificate is stored with its whole
-//! path to the root, so one row answers a device's query however many users there are. A certificate is kept after its
-//! user loses the rights that it states, because the user's rooms remain. A certificate for a single room has the hash
-//! of the room's creation event in place of a key.
+//! path to the root, so one row answers a device's query however many users there are. A certificate counts until an
+//! admin signs the end of a key on its path. A certificate for a single room has the hash of the room's creation event
+//! in place of a key.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::ended::KeyId;
+use unibus_proto::feature::KEY_ENDS_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{CERTIFICATE_FILTERS_MAX, CERTIFICATE_LINKS_MAX, CERTIFICATE_PATHS_MAX};
 use unibus_proto::log::CertificatePut;
-use unibus_proto::row::{CertificatesRow, DirectoryRow, SubjectRow};
+use unibus_proto::row::{CertificatesRow, ClusterRow, DirectoryRow, SubjectRow};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    Acceptance, CertificateLink, CertificatePath, ClusterRoot, Invitation, Reject, Right, Signed, StoredInvitation,
-    User, UserCertificate, UserRole, UserStatus,
+    Acceptance, ActorProof, CertificateLink, CertificatePath, ClusterRoot, Invitation, Reject, Right, RosterEntry,
+    Signed, StoredInvitation, User, UserCertificate, UserRole, UserStatus,
 };
 
 use crate::apply::Machine;
-use crate::certificate::{Certified, verify_certificate_chain};
+use crate::certificate::{
+    Certified, decode_certificate, is_void, passes_through, signer_ids, verify_certificate_chain,
+};
 use crate::fields::{invalid, parse_hash, reject, require};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
+use crate::meta::key_end::{self, read_end};
 use crate::meta::user;
 use crate::request::run_audited_once;
 use crate::room::access;
@@ -37,15 +42,58 @@ impl<R: Rows> Machine<R> {
         read_root(&self.rows)
     }
 
-    /// Returns the certificate paths from a user key to a root. `key` and `root` are fingerprints. Call it only on the
-    /// cluster's metadata group.
+    /// Returns the certificate paths from a user key to a root, except void ones. `key` and `root` are fingerprints.
+    /// Call it only on the cluster's metadata group.
     pub fn certificates(&self, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
         read_certificate_paths(&self.rows, key, root)
     }
 
-    /// Refuses a new room if the creator still has a certificate for creating rooms with this subject, but has since
-    /// lost that right. Services check only the certificate, and would otherwise trust the room. Call it only on the
-    /// cluster's metadata group.
+    /// Returns the paths that vouch for a room's `creation`: the room's own, or its creator's if those give more. Call
+    /// it only on the cluster's metadata group.
+    pub fn room_certificates(&self, creation: &RosterEntry, root: [u8; 32]) -> Vec<CertificatePath> {
+        let (Some(event), Some(actor)) = (&creation.event, &creation.actor) else { return Vec::new() };
+        let own = self.certificates(event.payload_hash(), root);
+        let entitles = own.iter().filter_map(stated_rights).any(|rights| !rights.creates.is_empty());
+        if entitles || read_end(&self.rows, root, signer_ids(actor)[1]).is_some() {
+            return own;
+        }
+        Some(self.certificates(sha256(&actor.user_key), root)).filter(|paths| !paths.is_empty()).unwrap_or(own)
+    }
+
+    /// Returns whether the room of `subject` would lose a certificate or its creator's right if `keys` ended. Call it
+    /// only on the cluster's metadata group.
+    pub fn room_depends_on(&self, subject: &Subject, creation: &RosterEntry, keys: &[KeyId]) -> bool {
+        let (Some(root), Some(event), Some(actor)) = (root_fingerprint(&self.rows), &creation.event, &creation.actor)
+        else {
+            return false;
+        };
+        // No path ranks lowest, and one that entitles ranks highest.
+        let best =
+            |paths: &[CertificatePath]| paths.iter().filter_map(stated_rights).map(|it| it.may_create(subject)).max();
+        let own = self.certificates(event.payload_hash(), root);
+        let (lost, remaining): (Vec<_>, Vec<_>) = own.into_iter().partition(|path| passes_through(path, keys));
+        let is_affected = !lost.is_empty() || signer_ids(actor).iter().any(|id| keys.contains(id));
+        is_affected && best(&remaining) < best(&self.room_certificates(creation, root))
+    }
+
+    /// Returns up to `limit` fingerprints of keys and rooms that follow `after`, each with its paths to the cluster's
+    /// root. Call it only on the cluster's metadata group.
+    pub fn certificates_page(&self, after: Option<[u8; 32]>, limit: usize) -> Vec<([u8; 32], Vec<CertificatePath>)> {
+        let Some(root) = root_fingerprint(&self.rows) else { return Vec::new() };
+        let (first, to) = key::range_of_kind(ordinal::CERTIFICATES);
+        let from = after.map_or(first, |key| key::after(&Key::Certificates(key, [u8::MAX; 32])));
+        let mut keys = Vec::new();
+        for (place, _) in self.rows.scan(&from, &to, limit) {
+            if let Some(Key::Certificates(key, _)) = Key::parse(&place) {
+                keys.push(key);
+            }
+        }
+        keys.dedup();
+        keys.into_iter().map(|key| (key, self.certificates(key, root))).collect()
+    }
+
+    /// Refuses a new room if its creator has lost a right that a certificate still states for this subject. Call it
+    /// only on the cluster's metadata group.
     pub fn check_entitlement(&self, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
         check_creator_entitlement(&self.rows, creator, subject)
     }
@@ -74,8 +122,22 @@ fn read_root<R: Rows>(rows: &R) -> Option<ClusterRoot> {
     rows::get(rows, &Key::Root)
 }
 
+pub(crate) fn root_fingerprint<R: Rows>(rows: &R) -> Option<[u8; 32]> {
+    read_root(rows)?.fingerprint[..].try_into().ok()
+}
+
+/// Reads the paths of a key that are not void.
 fn read_certificate_paths<R: Rows>(rows: &R, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
-    rows::get::<CertificatesRow>(rows, &Key::Certificates(key, root)).unwrap_or_default().paths
+    let mut paths = rows::get::<CertificatesRow>(rows, &Key::Certificates(key, root)).unwrap_or_default().paths;
+    paths.retain(|path| !is_void(path, |id| read_end(rows, root, id)));
+    paths
+}
+
+/// Returns whether a certificate of a user's key states a right that the user no longer has.
+pub(crate) fn states_lost_right<R: Rows>(rows: &R, user: &User, root: [u8; 32]) -> bool {
+    let Some(current) = current_rights(rows, user) else { return false };
+    let paths = read_certificate_paths(rows, sha256(&user.user_key), root);
+    paths.iter().filter_map(stated_rights).any(|stated| !current.includes(&stated))
 }
 
 /// Returns a key's certificate paths, grouped by the fingerprint of their root. A cluster may have had several roots.
@@ -86,11 +148,6 @@ fn read_paths_by_root<R: Rows>(rows: &R, key: [u8; 32]) -> Vec<([u8; 32], Vec<Ce
         Some((root, rows::decode::<CertificatesRow>(&place, value).paths))
     });
     found.collect()
-}
-
-/// Decodes the certificate in one link of a certificate chain, without checking its signature.
-pub(crate) fn decode_certificate(link: &CertificateLink) -> UserCertificate {
-    link.certificate.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
 
 /// Returns the user and the rights that a stored certificate path confirms. The path was verified when it was stored.
@@ -113,19 +170,16 @@ fn current_rights<R: Rows>(rows: &R, user: &User) -> Option<Certified> {
 
 pub(crate) fn put_certificate<R: Rows>(step: &mut Step<'_, R>, put: &CertificatePut) -> Result<CommandReply, Reject> {
     run_audited_once(step, put, |step| {
-        user::require_admin_actor(step.rows, &put.actor)?;
         let link = put.link.clone().unwrap_or_default();
-        let issuer = link.issuer.clone().unwrap_or_default().user_key;
-        require(user::find_user(step.rows, &put.actor).is_some_and(|admin| admin.user_key == issuer), || {
-            reject(ErrorCode::Forbidden, format!("certificate: it is not signed by {}, who sends it", put.actor))
-        })?;
+        let issuer = require_admin_issuer(step.rows, &put.actor, link.issuer.as_ref())?;
         let certificate = decode_certificate(&link);
         let root = parse_hash(&certificate.root, "root of a certificate")?;
         let key = parse_hash(&certificate.key_fingerprint, "key of a certificate")?;
         let makes_root = key == root;
         check_root(step.rows, root, makes_root.then_some(&put.replaced_root[..]))?;
 
-        let links = [vec![link], find_issuer_chain(step.rows, &put.actor, sha256(&issuer), root)?].concat();
+        let ending: Vec<KeyId> = put.ending_key_ids.iter().map(|id| KeyId::of(id)).collect();
+        let links = [vec![link], find_issuer_chain(step.rows, &put.actor, issuer, root, &ending)?].concat();
         verify_certificate_chain(step.cluster, &root, &links).map_err(invalid)?;
         let stated = Certified::stated_by(&certificate).map_err(invalid)?;
         require(!makes_root || (stated.is_admin && certificate.user == put.actor), || {
@@ -133,23 +187,39 @@ pub(crate) fn put_certificate<R: Rows>(step: &mut Step<'_, R>, put: &Certificate
         })?;
         let (key, acceptance) = match certificate.is_invitation {
             true => invitee_fingerprint_and_acceptance(step.rows, &stated.user, key)?,
-            false if is_room_certificate(step.rows, &stated, key) => (key, None),
+            false if is_room_certificate(step.rows, &stated, key, &put.subject) => (key, None),
             false => check_stated_rights(step.rows, &stated, key).map(|()| (key, None))?,
         };
 
-        store_certificate_path(step.rows, key, root, CertificatePath { links, acceptance })?;
+        store_certificate_path(step.rows, key, root, CertificatePath { links, acceptance }, &ending)?;
         if makes_root {
-            rows::put(step.rows, &Key::Root, &ClusterRoot { user: certificate.user, fingerprint: certificate.root });
+            let key_ends = key_end::combined_marks(step.rows, root);
+            let row = ClusterRoot { user: certificate.user, fingerprint: certificate.root, key_ends };
+            rows::put(step.rows, &Key::Root, &row);
         }
         Ok(done())
     })
 }
 
+/// Checks that `actor` is an active admin whose user key is that of `issuer`, and returns the key's fingerprint.
+pub(crate) fn require_admin_issuer<R: Rows>(
+    rows: &R,
+    actor: &str,
+    issuer: Option<&ActorProof>,
+) -> Result<[u8; 32], Reject> {
+    user::require_admin_actor(rows, actor)?;
+    let key = issuer.map(|issuer| issuer.user_key.clone()).unwrap_or_default();
+    require(user::find_user(rows, actor).is_some_and(|admin| admin.user_key == key), || {
+        reject(ErrorCode::Forbidden, format!("certificate: it is not signed by {actor}, who sends it"))
+    })?;
+    Ok(sha256(&key))
+}
+
 /// Checks that `named`, the root of trust that a certificate names, is the cluster's root. A certificate that sets a
 /// new root passes the old one as `replaced`. It is also accepted if that is the cluster's root, or if the cluster has
 /// none.
-fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[u8]>) -> Result<(), Reject> {
-    let Some(ClusterRoot { user, fingerprint }) = read_root(rows) else {
+pub(crate) fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[u8]>) -> Result<(), Reject> {
+    let Some(ClusterRoot { user, fingerprint, .. }) = read_root(rows) else {
         return require(replaced.is_some(), || {
             let message = "certificate: the cluster has no root; an admin must run: unibusctl trust init";
             reject(ErrorCode::Forbidden, message)
@@ -166,26 +236,39 @@ fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[u8]>) -> Re
     Err(reject(code, message))
 }
 
-/// Returns the shortest certificate chain that certifies the issuer `name` as an admin. The chain is empty if the
-/// issuer is the root.
+/// Returns the links of the shortest path that certifies the key of `name` as an admin, and avoids the `ending` keys.
+pub(crate) fn find_admin_path<R: Rows>(
+    rows: &R,
+    name: &str,
+    key: [u8; 32],
+    root: [u8; 32],
+    ending: &[KeyId],
+) -> Result<Vec<CertificateLink>, Reject> {
+    let mut paths = read_certificate_paths(rows, key, root);
+    paths.retain(|path| stated_rights(path).is_some_and(|it| it.is_admin));
+    let condition = if paths.is_empty() { "" } else { " without the key that is ending" };
+    paths.retain(|path| !passes_through(path, ending));
+    paths.into_iter().map(|path| path.links).min_by_key(Vec::len).ok_or_else(|| {
+        let message = format!(
+            "certificate: {name} is not certified as an admin{condition}; the root or a certified admin must run: \
+             unibusctl trust init"
+        );
+        reject(ErrorCode::Forbidden, message)
+    })
+}
+
+/// Returns the links that follow a new certificate from the issuer `name`. There are none if the issuer is the root.
 fn find_issuer_chain<R: Rows>(
     rows: &R,
     name: &str,
     key: [u8; 32],
     root: [u8; 32],
+    ending: &[KeyId],
 ) -> Result<Vec<CertificateLink>, Reject> {
     if key == root {
         return Ok(Vec::new());
     }
-    let as_admin = read_certificate_paths(rows, key, root)
-        .into_iter()
-        .filter(|path| stated_rights(path).is_some_and(|it| it.is_admin));
-    let links = as_admin.map(|path| path.links).min_by_key(Vec::len).ok_or_else(|| {
-        let message = format!(
-            "certificate: {name} is not certified as an admin; the root or a certified admin must run: unibusctl trust init"
-        );
-        reject(ErrorCode::Forbidden, message)
-    })?;
+    let links = find_admin_path(rows, name, key, root, ending)?;
     require(links.len() < CERTIFICATE_LINKS_MAX, || {
         let message = format!(
             "certificate: its path through {name} would exceed the limit of {CERTIFICATE_LINKS_MAX} links; the root must \
@@ -196,11 +279,16 @@ fn find_issuer_chain<R: Rows>(
     Ok(links)
 }
 
-/// Returns whether a certificate entitles a user to exactly one existing room: it must name that room's creator and
-/// subject, and give no admin rights. `creation` must be the hash of the event that created the room.
-fn is_room_certificate<R: Rows>(rows: &R, stated: &Certified, creation: [u8; 32]) -> bool {
-    let [subject] = &stated.creates[..] else { return false };
-    let entry = rows::get::<SubjectRow>(rows, &Key::Subject(subject.as_str()))
+/// Returns whether a certificate is for exactly one existing room: it must name that room's creator, and give no right
+/// but that to the room's subject. `creation` must be the hash of the event that created the room. A certificate without
+/// any right is for the room of `subject`.
+fn is_room_certificate<R: Rows>(rows: &R, stated: &Certified, creation: [u8; 32], subject: &str) -> bool {
+    let subject = match &stated.creates[..] {
+        [] => subject,
+        [filter] => filter.as_str(),
+        _ => return false,
+    };
+    let entry = rows::get::<SubjectRow>(rows, &Key::Subject(subject))
         .and_then(|row| RoomId::from_bytes(&row.room_id).ok())
         .and_then(|room| rows::get::<DirectoryRow>(rows, &Key::Directory(room)));
     entry.is_some_and(|entry| {
@@ -253,13 +341,14 @@ fn accepted_key_fingerprint(row: &StoredInvitation) -> Option<[u8; 32]> {
     Some(sha256(&row.acceptance.as_ref()?.decode_unverified::<Acceptance>().ok()?.user_key))
 }
 
-/// Stores a verified certificate path, and deletes the paths that it supersedes. Does nothing if an existing path
-/// supersedes the new one.
+/// Stores a verified certificate path, and deletes the void paths and those that it supersedes. Does nothing if a path
+/// that avoids the `ending` keys supersedes the new one.
 fn store_certificate_path<R: Rows>(
     rows: &mut R,
     key: [u8; 32],
     root: [u8; 32],
     new: CertificatePath,
+    ending: &[KeyId],
 ) -> Result<(), Reject> {
     let mut paths = read_certificate_paths(rows, key, root);
     let user = |path: &CertificatePath| stated_rights(path).map(|stated| stated.user);
@@ -276,7 +365,7 @@ fn store_certificate_path<R: Rows>(
         let is_as_short = one.links.len() <= other.links.len();
         is_as_short && stated_rights(one).zip(stated_rights(other)).is_some_and(|(one, other)| says_all(one, other))
     };
-    if paths.iter().any(|known| supersedes(known, &new)) {
+    if paths.iter().any(|known| supersedes(known, &new) && !passes_through(known, ending)) {
         return Ok(());
     }
 
@@ -306,28 +395,29 @@ pub(crate) fn retire_invitation_certificates<R: Rows>(rows: &mut R, invitation: 
         let Some(user_key) = accepted_key_fingerprint(invitation) else { continue };
         for path in paths {
             // An invitee who brings another user's key stays uncertified, which `status` reports.
-            store_certificate_path(
-                rows,
-                user_key,
-                root,
-                CertificatePath { acceptance: invitation.acceptance.clone(), ..path },
-            )
-            .ok();
+            let accepted = CertificatePath { acceptance: invitation.acceptance.clone(), ..path };
+            store_certificate_path(rows, user_key, root, accepted, &[]).ok();
         }
     }
 }
 
-/// Refuses a new room if the creator still has a certificate for creating rooms with this subject, but has since lost
-/// that right. Services check only the certificate, and would otherwise trust the room.
+/// Refuses a new room if its creator has lost a right that a certificate still states for this subject, because services
+/// would trust the room. That lasts until an admin signs the end of those certificates, which clients of 0.3 do not.
 pub(crate) fn check_creator_entitlement<R: Rows>(rows: &R, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
     let user = user::require_user(rows, creator)?;
-    let mut paths = read_paths_by_root(rows, sha256(&user.user_key)).into_iter().flat_map(|(_, paths)| paths);
-    let is_certified = paths.any(|path| stated_rights(&path).is_some_and(|stated| stated.may_create(subject)));
+    let key = sha256(&user.user_key);
+    let level = rows::get::<ClusterRow>(rows, &Key::Cluster).map_or(0, |cluster| cluster.feature_level);
+    // Nobody can sign an end under a replaced root.
+    let paths: Vec<_> = match root_fingerprint(rows).filter(|_| level >= KEY_ENDS_LEVEL) {
+        Some(root) => read_certificate_paths(rows, key, root),
+        None => read_paths_by_root(rows, key).into_iter().flat_map(|(_, paths)| paths).collect(),
+    };
+    let is_certified = paths.iter().filter_map(stated_rights).any(|stated| stated.may_create(subject));
     require(!is_certified || current_rights(rows, &user).is_some_and(|rights| rights.may_create(subject)), || {
         let message = format!(
             "{creator} may not create {subject}: services would trust the room because of a role or grant that {creator} \
              no longer has. An admin can allow it with `unibusctl grant add {creator} create {subject}`, or end that \
-             trust by giving {creator} a new key with `unibusctl user rekey`"
+             trust with `unibusctl trust init --user {creator}`"
         );
         reject(ErrorCode::Forbidden, message)
     })
@@ -357,5 +447,6 @@ pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
         let stated: Vec<_> = row.paths.iter().filter_map(|path| path.links.first()).map(decode_certificate).collect();
         ensure(!stated.is_empty() && stated.len() == row.paths.len(), || "it or one of its paths is empty".into())?;
         ensure(stated.iter().all(|it| it.root == root[..] && it.user == stated[0].user), || "its paths differ".into())
-    })
+    })?;
+    key_end::check_invariants(rows)
 }

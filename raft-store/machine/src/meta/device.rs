@@ -73,7 +73,8 @@ pub fn verify_bundle(
         invalid(format!("device bundle: it is of user {:?}, expected {user}", bundle.user))
     })?;
     require(bundle.user_key_fingerprint == sha256(user_key)[..], || {
-        let what = "it was made with another key than the user has; use the identity file that was made last";
+        let what = "it was made with another key than the user has; use the identity file that was made last. If a \
+                    restore has lost that key, another admin or the root must repeat `unibusctl user rekey`";
         invalid(format!("device bundle of {user}: {what}"))
     })?;
     signatures::verify_cached::<DeviceBundle>(cluster, signed, &[&key, user_key]).map_err(invalid)?;

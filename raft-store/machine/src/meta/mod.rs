@@ -7,6 +7,7 @@ pub(crate) mod device;
 pub(crate) mod directory;
 pub(crate) mod grant;
 pub(crate) mod invitation;
+pub(crate) mod key_end;
 pub(crate) mod node;
 pub(crate) mod oldest_client;
 pub(crate) mod policy;

@@ -16,7 +16,7 @@ use crate::fields::{invalid, parse, parse_public_key, reject, require, require_a
 use crate::key::{self, Key, ordinal};
 use crate::meta::certificate;
 use crate::meta::device::verify_bundle;
-use crate::meta::{grant, invitation};
+use crate::meta::{grant, invitation, key_end};
 use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::signatures;
@@ -49,6 +49,7 @@ fn add_new_user<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<Comman
         })?;
         return Ok(user_reply(user, false, 0));
     }
+    key_end::check_key_is_unended(step.rows, &handle, &add.user_key)?;
     Ok(insert_active_user(step, handle, add.user_key.clone(), role))
 }
 
@@ -151,6 +152,7 @@ fn rekey_existing_user<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Re
             format!("user {handle} got another key meanwhile; nothing was changed; look at it and sign again");
         reject(ErrorCode::SequenceMismatch, message)
     })?;
+    key_end::check_key_is_unended(step.rows, &handle, &change.user_key)?;
     let status = UserStatus::Revoked.into();
     let user = User { user_key: change.user_key, status, key_change: rekey.change.clone(), ..before };
     Ok(store_user(step, handle, user, false))

@@ -95,7 +95,7 @@ pub(crate) fn delete_last_rows<R: Rows>(
         retention::schedule_check(step, (id, room), now.saturating_add(PRODUCER_CHECK_INTERVAL_MS));
         return false;
     }
-    let kinds = [ordinal::MEMBER, ordinal::INVITEE, ordinal::EPOCH_BUMP, ordinal::ROSTER];
+    let kinds = [ordinal::MEMBER, ordinal::INVITEE, ordinal::EPOCH_BUMP, ordinal::ENDED_DEVICE, ordinal::ROSTER];
     if step.has_gaps_level() && !consumer::delete_for_removed_room(step.rows, id, budget)
         || !state::delete_for_removed_room(step, id, budget)
         || !kinds.into_iter().all(|kind| budget.delete(step.rows, range_of_room(kind, id)))

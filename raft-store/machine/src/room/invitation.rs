@@ -11,13 +11,13 @@ use unibus_proto::limits::INVITATION_EVENTS_MAX;
 use unibus_proto::row::{GroupRow, RoomRow, RosterRow};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
-    ActorProof, Reject, RoomInvitation, RoomInvitationProof, RoomRole, RosterEvent, RosterOp, Signed,
+    ActorProof, DeviceBundle, Reject, RoomInvitation, RoomInvitationProof, RoomRole, RosterEvent, RosterOp, Signed,
 };
 
 use crate::fields::{invalid, parse, parse_hash, reject, require, room_not_found};
 use crate::key::Key;
 use crate::meta::device::verify_bundle;
-use crate::room::{access, closing, roster};
+use crate::room::{access, closing, ended_devices, roster};
 use crate::rows::{self, Rows};
 use crate::signatures;
 
@@ -83,6 +83,9 @@ pub(crate) fn check_still_valid<R: Rows>(
         member.role() == RoomRole::Admin && member.key_fingerprint == sha256(&proof.user_key)[..]
     });
     require(is_admin && access.manage, || void(&format!("{inviter} is no longer an admin of the room")))?;
+    let device = proof.bundle.as_ref().and_then(|bundle| bundle.decode_unverified::<DeviceBundle>().ok());
+    ended_devices::check_not_ended(rows, id, &device.unwrap_or_default().device_id)
+        .map_err(|_| void("the device that signed it was revoked"))?;
     require(room.roster_height - invitation.roster_height <= INVITATION_EVENTS_MAX, || {
         void(&format!("the room has changed more than {INVITATION_EVENTS_MAX} times since"))
     })?;

@@ -5,6 +5,7 @@ pub(crate) mod abandoned;
 pub(crate) mod access;
 pub(crate) mod action;
 pub(crate) mod closing;
+pub(crate) mod ended_devices;
 pub(crate) mod epoch;
 pub(crate) mod files;
 pub(crate) mod gaps;
@@ -128,6 +129,7 @@ fn apply_roster_change<R: Rows>(
     row.roster_hash = hash.to_vec().into();
     let keyrings = keyrings_setting_of(step, &event);
     let guests = guests_setting_of(step, &event);
+    ended_devices::record(step.rows, room, &event.decode_unverified().unwrap_or_default());
     let sequence = append_roster_event(step, room, &mut row, height, event, actor);
     let may_give_access = matches!(effect, RosterEffect::Add { .. } | RosterEffect::Role { .. });
     match effect {

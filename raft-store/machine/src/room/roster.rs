@@ -20,6 +20,7 @@ use crate::key::Key;
 use crate::meta::device::{VerifiedDevice, verify_bundle};
 use crate::room::access;
 use crate::room::closing;
+use crate::room::ended_devices;
 use crate::room::invitation;
 use crate::rows::{self, Rows};
 use crate::signatures;
@@ -164,6 +165,7 @@ pub fn verify_roster<R: Rows>(
         invitation::check_actor_is_invited(rows, cluster, (id, &room), proof, (event, &document), actor)?;
         check_event_continues_chain(&room, &document)?;
         verify_device(cluster, event, actor, &document)?.check_live(now_ms)?;
+        ended_devices::check_not_ended(rows, id, &document.actor_device)?;
         let effect = validate_event_effect(rows, id, &room, &document)?;
         return Ok(RosterCheck::Next(RosterChange { room: id, effect, height: document.height, hash }));
     }
@@ -185,6 +187,7 @@ pub fn verify_roster<R: Rows>(
         )
     })?;
     verify_device(cluster, event, actor, &document)?.check_live(now_ms)?;
+    ended_devices::check_not_ended(rows, id, &document.actor_device)?;
     let leaves = document.op() == RosterOp::Leave;
     require(leaves || access.manage, || {
         reject(

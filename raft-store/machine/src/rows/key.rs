@@ -64,6 +64,7 @@
 //! | 59 | Invitee: room id, handle | `RoomInvitationProof` | shard |
 //! | 60 | SkipPage: room id, page | `SkipPageRow`: entries that consumers skip | shard |
 //! | 61 | Expiring: time, room id, page | `ExpiringRow`: messages that consumers will skip once they expire | shard |
+//! | 62 | EndedDevice: room id, device id | empty: the room's roster has ended the device | shard |
 //! | 70 | RoomState: room id | `RoomStateRow` | shard |
 //! | 71 | Entry: room id, kind, name | `StateEntry`: a key, a lock or a schedule | shard |
 //! | 72 | Change: room id, revision | `ChangesRow`: changes that are kept for watchers | shard |
@@ -75,6 +76,7 @@
 //! | 128 | Root | `ClusterRoot`; none until there is one | meta |
 //! | 129 | Certificates: fingerprints of key and root | `CertificatesRow` | meta |
 //! | 130 | OlderClients: handle | `OlderClientsRow` | meta |
+//! | 131 | KeyEnd: fingerprint of the root, key id | `KeyEndProof`: the key's newest end | meta |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -214,6 +216,8 @@ pub enum Key<'a> {
     /// The expiry times of the messages in one page (a fixed range of a room's sequences). The fields are the earliest
     /// of these times, the room and the page number.
     Expiring(u64, RoomId, u64),
+    /// Marks a device that a roster event of the room has ended.
+    EndedDevice(RoomId, DeviceId),
     /// The counts and sizes of a room's keys, locks and schedules.
     RoomState(RoomId),
     /// A key, a lock or a schedule, by its kind and name.
@@ -239,6 +243,8 @@ pub enum Key<'a> {
     Certificates([u8; 32], [u8; 32]),
     /// The devices of a user that have signed in with an older client.
     OlderClients(&'a str),
+    /// The newest end of a key. The fields are the fingerprint of the root of trust, and the key's id.
+    KeyEnd([u8; 32], [u8; 16]),
 }
 
 /// The first byte of each kind of key.
@@ -305,6 +311,7 @@ pub mod ordinal {
     pub const INVITEE: u8 = 59;
     pub const SKIP_PAGE: u8 = 60;
     pub const EXPIRING: u8 = 61;
+    pub const ENDED_DEVICE: u8 = 62;
     pub const ROOM_STATE: u8 = 70;
     pub const ENTRY: u8 = 71;
     pub const CHANGE: u8 = 72;
@@ -316,6 +323,7 @@ pub mod ordinal {
     pub const ROOT: u8 = 128;
     pub const CERTIFICATES: u8 = 129;
     pub const OLDER_CLIENTS: u8 = 130;
+    pub const KEY_END: u8 = 131;
 }
 
 impl<'a> Key<'a> {
@@ -339,6 +347,8 @@ impl<'a> Key<'a> {
             Self::Root => ordinal::ROOT,
             Self::Certificates(..) => ordinal::CERTIFICATES,
             Self::OlderClients(_) => ordinal::OLDER_CLIENTS,
+            Self::KeyEnd(..) => ordinal::KEY_END,
+            Self::EndedDevice(..) => ordinal::ENDED_DEVICE,
             Self::RoomCount(_) => ordinal::ROOM_COUNT,
             Self::Room(_) => ordinal::ROOM,
             Self::Member(..) => ordinal::MEMBER,
@@ -404,6 +414,8 @@ impl<'a> Key<'a> {
         match *self {
             Self::Group | Self::Cluster | Self::Quotas | Self::Root => head.to_vec(),
             Self::Certificates(key, root) => [head, &key, &root].concat(),
+            Self::KeyEnd(root, id) => [head, &root, &id].concat(),
+            Self::EndedDevice(room, device) => [head, &room.0, &device.0].concat(),
             Self::Node(node) => [head, &number(node.0)].concat(),
             Self::User(name)
             | Self::Invitation(name)
@@ -508,6 +520,8 @@ impl<'a> Key<'a> {
             ordinal::ROOT => Self::Root,
             ordinal::CERTIFICATES => Self::Certificates(rest.array()?, rest.array()?),
             ordinal::OLDER_CLIENTS => Self::OlderClients(rest.name()?),
+            ordinal::KEY_END => Self::KeyEnd(rest.array()?, rest.array()?),
+            ordinal::ENDED_DEVICE => Self::EndedDevice(RoomId(rest.array()?), DeviceId(rest.array()?)),
             ordinal::ROOM_COUNT => Self::RoomCount(rest.name()?),
             ordinal::ROOM => Self::Room(RoomId(rest.array()?)),
             ordinal::MEMBER => Self::Member(RoomId(rest.array()?), rest.name()?),

@@ -85,7 +85,7 @@ fn vector(name: &str, user: &str, paths: Vec<CertificatePath>, error: &str) -> V
         "cluster": hex::encode(CLUSTER.0),
         "root": hex::encode(key(ROOT)),
         "key": hex::encode(key(user)),
-        "response": hex::encode(GetCertificatesResponse { paths, root: None }.encode_to_vec()),
+        "response": hex::encode(GetCertificatesResponse { paths, root: None, end: None }.encode_to_vec()),
         "error": error,
     });
     if let Ok(certified) = verified {
@@ -192,7 +192,7 @@ fn replace(log: &mut Log, issuer: &str, certificate: &UserCertificate, replaced_
         link,
         replaced_root,
         actor: issuer.into(),
-        origin: String::new(),
+        ..CertificatePut::default()
     };
     code(log.answer(Command::CertificatePut(put)))
 }

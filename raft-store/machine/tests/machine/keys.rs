@@ -247,7 +247,7 @@ fn letters_come_in_order_once_and_stay_until_they_are_taken() {
 
 fn begin_backup(of: &Person, signer: &Person, version: u64) -> Command {
     let key_check = vec![version as u8; 32].into();
-    let backup = KeyBackup { user: of.handle.to_string(), version, key_check, created_ms: 1 };
+    let backup = KeyBackup { user: of.handle.to_string(), version, key_check, created_ms: 1, revoked_devices: None };
     Command::BackupBegin(BackupBegin { backup: Some(Signed::sign(CLUSTER, &backup, &[&signer.user_key])) })
 }
 

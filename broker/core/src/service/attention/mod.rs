@@ -47,11 +47,12 @@ enum FindingKind {
     NoAdmin,
     NoRoot,
     Uncertified,
+    Unended,
     NoSpare,
 }
 
 /// All kinds of items with their names in the API, in the order in which they are listed.
-const KIND_NAMES: [(FindingKind, &str); 11] = [
+const KIND_NAMES: [(FindingKind, &str); 12] = [
     (FindingKind::Certificate, "certificate"),
     (FindingKind::Authority, "authority"),
     (FindingKind::Backup, "backup"),
@@ -62,6 +63,7 @@ const KIND_NAMES: [(FindingKind, &str); 11] = [
     (FindingKind::NoAdmin, "no-admin"),
     (FindingKind::NoRoot, "no-root"),
     (FindingKind::Uncertified, "uncertified"),
+    (FindingKind::Unended, "unended"),
     (FindingKind::NoSpare, "no-spare"),
 ];
 

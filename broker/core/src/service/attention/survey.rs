@@ -8,7 +8,7 @@ use tokio::task::yield_now;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::MISSED_REPORTED_FOR;
 use unibus_proto::row::RoomRow;
-use unibus_proto::v1::{Consumer, Quotas, StateEntry};
+use unibus_proto::v1::{Consumer, Quotas, RoomRole, StateEntry, UserStatus};
 use unibus_raft_store::env::{Env, timeout};
 
 use super::{Finding, FindingKind, LISTED_PER_KIND_MAX, Visibility, format_count, format_rough_duration};
@@ -163,7 +163,7 @@ impl<E: Env> Service<E> {
         survey: &mut Survey,
     ) -> Outcome<()> {
         let replica = self.shards().group(room.shard)?;
-        let has_admin = replica.view(|machine| !machine.working_admins(room.id).is_empty());
+        let admins = replica.view(|machine| machine.working_admins(room.id));
         let schedules = replica.view(|machine| machine.schedules(room.id));
         let consumers = replica.view(|machine| machine.consumers_of_all(room.id));
         survey.examined_objects += u64::from(room.row.members) + (schedules.len() + consumers.len()) as u64;
@@ -171,13 +171,35 @@ impl<E: Env> Service<E> {
         survey.add(room.near_quota_finding(quotas));
         // The members of a room for an agent's answers never change: after a new key, the answers move to another room.
         let is_for_answers = room.row.subject.strip_prefix("agent.").is_some_and(|rest| rest.contains(".to."));
-        survey.add((!has_admin && !is_for_answers).then(|| room.no_admin_finding()));
+        survey.add((admins.is_empty() && !is_for_answers).then(|| room.no_admin_finding()));
+        if !admins.is_empty() && admins.len() < room.row.admins as usize && !is_for_answers {
+            survey.add(self.ended_admin_finding(room, &admins)?);
+        }
         survey.add(self.stopped_schedule_findings(room, &schedules, quotas)?);
         for consumer in consumers {
             survey.add(room.missed_jobs_finding(&consumer, self.shards().log_time_now(room.shard)));
             survey.add(self.no_worker_finding(room, consumer, census).await);
         }
         Ok(())
+    }
+
+    /// Reports an admin of an encrypted or signed room who is revoked or has a new key. Members' devices accept that
+    /// key's changes for as long as the roster names it.
+    fn ended_admin_finding(&self, room: &SurveyedRoom, working: &[Handle]) -> Outcome<Option<Finding>> {
+        let members = self.shards().group(room.shard)?.view(|machine| machine.members(room.id, None, usize::MAX));
+        let is_protected = room.row.policy.is_some_and(|policy| policy.encrypt || policy.sign);
+        let ended = members.iter().find(|(user, member)| member.role() == RoomRole::Admin && !working.contains(user));
+        let Some((user, _)) = ended.filter(|_| is_protected) else { return Ok(None) };
+
+        let subject = &room.row.subject;
+        let about = self.shards().meta().view(|machine| machine.user(user));
+        let (condition, command) = match about.is_some_and(|about| about.status() == UserStatus::Revoked) {
+            true => ("who is revoked", format!("room member remove {subject} {user}")),
+            false => ("under a replaced key", format!("user readmit {user} --key {user}.pub")),
+        };
+        let problem = format!("room {subject} still has the admin {user}, {condition}");
+        let remedy = format!("{} runs `unibusctl {command}`", working[0]);
+        Ok(Some(room.finding(FindingKind::Unended, problem, remedy)))
     }
 
     /// Reports a room's schedules that are suspended, or will be suspended when they are due. Returns one finding per
@@ -280,6 +302,19 @@ impl<E: Env> Service<E> {
                         missing.user
                     ),
                     object: missing.user,
+                }));
+                survey.add(self.lacks_key_end(&user).then(|| Finding {
+                    kind: FindingKind::Unended,
+                    audience: Visibility::AdminsOnly,
+                    problem: format!(
+                        "user {} has lost a key, a device, a right or their access, but only the nodes enforce that",
+                        user.handle
+                    ),
+                    remedy: format!(
+                        "the root, or an admin whom that user has not certified, runs `unibusctl trust init --user {}`",
+                        user.handle
+                    ),
+                    object: user.handle,
                 }));
             }
             yield_now().await;

@@ -2,17 +2,20 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::CERTIFICATES_LEVEL;
+use unibus_proto::ended::KeyId;
+use unibus_proto::feature::{CERTIFICATES_LEVEL, KEY_ENDS_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::log::{CertificatePut, proposal::Command};
-use unibus_proto::signed::sha256;
+use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    DeviceBundle, GetCertificatesRequest, GetCertificatesResponse, GetRoomCreationRequest, GetRoomCreationResponse,
-    ListUncertifiedRequest, ListUncertifiedResponse, PutCertificateRequest, PutCertificateResponse, Signed,
+    ActorProof, DeviceBundle, GetCertificatesRequest, GetCertificatesResponse, GetRoomCreationRequest,
+    GetRoomCreationResponse, ListUncertifiedRequest, ListUncertifiedResponse, PutCertificateRequest,
+    PutCertificateResponse,
 };
 use unibus_raft_store::env::Env;
 
+use super::key_ends::parse_key_ids;
 use crate::service::permit::{Action, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
@@ -25,26 +28,27 @@ impl<E: Env> Service<E> {
     ) -> Outcome<PutCertificateResponse> {
         const STEP: &str = "certify a key";
         let admin = self.admin_permit(caller, STEP).await?;
-        let (_, device) = caller.user()?;
-        let PutCertificateRequest { request_id, link, replaced_root } = request;
+        let PutCertificateRequest { request_id, link, replaced_root, ending_key_ids, subject } = request;
         check::parse_request_id(&request_id)?;
         parse_optional_fingerprint("replaced_root", &replaced_root)?;
         let link = link.unwrap_or_default();
         check::require_signed("certificate", &link.certificate)?;
-        let bundle = link.issuer.clone().unwrap_or_default().bundle;
-        let bundle: DeviceBundle = check::require_signed("issuer's bundle", &bundle)?.decode_unverified()?;
-        let signer = DeviceId::from_bytes(&bundle.device_id)?;
-        if signer != device {
-            return Err(Failure::forbidden(format!("certificate: it is signed by device {signer}, expected {device}")));
+        check_issuer_is_caller(caller, link.issuer.as_ref())?;
+        parse_key_ids("ending_key_ids", &ending_key_ids)?;
+        if !subject.is_empty() {
+            subject.parse::<Subject>()?;
         }
 
-        self.enable_feature_level(STEP, CERTIFICATES_LEVEL).await?;
+        let is_for_end = !ending_key_ids.is_empty() || !subject.is_empty();
+        self.enable_feature_level(STEP, if is_for_end { KEY_ENDS_LEVEL } else { CERTIFICATES_LEVEL }).await?;
         let put = CertificatePut {
             request_id,
             link: Some(link),
             replaced_root,
             actor: admin.actor(),
             origin: self.audit_origin(admin),
+            ending_key_ids,
+            subject,
         };
         self.shards().propose_and_see(GroupId::META, Command::CertificatePut(put)).await?;
         Ok(PutCertificateResponse {})
@@ -55,11 +59,15 @@ impl<E: Env> Service<E> {
         let root = parse_optional_fingerprint("root", &request.root)?;
         let key = parse_optional_fingerprint("key_fingerprint", &request.key_fingerprint)?;
         self.shards().barrier(GroupId::META).await?;
-        Ok(self.certificates_of(key, root))
+        Ok(self.shards().meta().view(|machine| GetCertificatesResponse {
+            paths: key.zip(root).map(|(key, root)| machine.certificates(key, root)).unwrap_or_default(),
+            root: machine.root(),
+            end: key.zip(root).and_then(|(key, root)| machine.key_end(root, KeyId::of(&key))),
+        }))
     }
 
-    /// Returns the signed event that created a room, and the certificates that vouch for that room. If the room has
-    /// none, returns the certificates of its creator's key instead.
+    /// Returns the signed event that created a room, and the certificates that vouch for that room or for its
+    /// creator's key.
     pub async fn get_room_creation(
         &self,
         caller: &Caller,
@@ -77,14 +85,15 @@ impl<E: Env> Service<E> {
         let mut first = self.shards().group(permit.shard)?.view(|machine| machine.roster(permit.room, 0, 1));
         let creation = first.pop().ok_or_else(|| wanted.not_found())?;
 
-        let mut certificates = self.certificates_of(creation.event.as_ref().map(Signed::payload_hash), root);
-        if certificates.paths.is_empty() {
-            certificates = self.certificates_of(creation.actor.as_ref().map(|actor| sha256(&actor.user_key)), root);
-        }
+        let certificates = self.shards().meta().view(|machine| GetCertificatesResponse {
+            paths: root.map(|root| machine.room_certificates(&creation, root)).unwrap_or_default(),
+            root: machine.root(),
+            end: None,
+        });
         Ok(GetRoomCreationResponse { creation: Some(creation), creator: Some(certificates) })
     }
 
-    /// Lists the users whose key or rights are not certified, among one page of users.
+    /// Lists the users whose key or rights are not certified, and those who lack the end of a key, among one page of users.
     pub async fn list_uncertified(
         &self,
         caller: &Caller,
@@ -96,23 +105,30 @@ impl<E: Env> Service<E> {
         let size = PAGE_MAX as usize;
         let mut page: Vec<_> = self.shards().meta().view(|machine| {
             let users = machine.users(after.as_ref(), size + 1);
-            users.into_iter().map(|user| (machine.missing_certificate(&user), user.handle)).collect()
+            users.into_iter().map(|user| (machine.missing_certificate(&user), user)).collect()
         });
         let is_more =
             check::truncate_to_page(&mut page, size, |(missing, _)| missing.as_ref().map_or(0, Message::encoded_len));
-        let next_page_token = page.last().filter(|_| is_more).map_or(String::new(), |(_, user)| user.clone());
+        let next_page_token = page.last().filter(|_| is_more).map_or(String::new(), |(_, user)| user.handle.clone());
+        let unended = page.iter().filter(|(_, user)| self.lacks_key_end(user)).map(|(_, user)| user.handle.clone());
         Ok(ListUncertifiedResponse {
+            unended: unended.collect(),
             missing: page.into_iter().filter_map(|(missing, _)| missing).collect(),
             next_page_token,
         })
     }
+}
 
-    fn certificates_of(&self, key: Option<[u8; 32]>, root: Option<[u8; 32]>) -> GetCertificatesResponse {
-        self.shards().meta().view(|machine| GetCertificatesResponse {
-            paths: key.zip(root).map(|(key, root)| machine.certificates(key, root)).unwrap_or_default(),
-            root: machine.root(),
-        })
+/// Fails unless `issuer` names the device with which the caller has signed in.
+pub(super) fn check_issuer_is_caller(caller: &Caller, issuer: Option<&ActorProof>) -> Outcome<()> {
+    let (_, device) = caller.user()?;
+    let bundle = issuer.and_then(|issuer| issuer.bundle.clone());
+    let bundle: DeviceBundle = check::require_signed("issuer's bundle", &bundle)?.decode_unverified()?;
+    let signer = DeviceId::from_bytes(&bundle.device_id)?;
+    if signer != device {
+        return Err(Failure::forbidden(format!("certificate: it is signed by device {signer}, expected {device}")));
     }
+    Ok(())
 }
 
 /// Parses an optional 32-byte fingerprint from a request field; `None` if the field is empty.

@@ -9,6 +9,7 @@ pub(super) mod enrollment;
 pub(super) mod fence;
 pub(super) mod grants;
 mod invitations;
+mod key_ends;
 pub(super) mod keys;
 pub(super) mod sign_in;
 pub(super) mod users;

@@ -174,7 +174,8 @@ impl<E: Env> Service<E> {
         let has_more_bumps = check::truncate_to_page(&mut bumps, size, Message::encoded_len);
         let is_complete = !has_more_entries && !has_more_bumps;
         let history = self.history_id_of(permit.shard)?;
-        Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&permit.row), history })
+        let key_ends = self.shards().meta().view(|machine| machine.root()).map_or(0, |root| root.key_ends);
+        Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&permit.row), history, key_ends })
     }
 
     /// Appends a signed change of members or settings to a room's roster, the history of such changes.

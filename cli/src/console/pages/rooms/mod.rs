@@ -1,6 +1,7 @@
-//! The list of rooms, and the [`members`] and [`settings`] of each.
+//! The list of rooms, and the [`members`], [`readers`] and [`settings`] of each.
 
 mod members;
+mod readers;
 mod settings;
 
 use axum::response::{IntoResponse, Redirect, Response};
@@ -87,6 +88,7 @@ pub fn routes() -> Routes {
         .route("/rooms", page_handler(rooms_page))
         .route("/rooms/{subject}", get(redirect_to_messages))
         .route("/rooms/{subject}/members", page_handler(members::members_page))
+        .route("/rooms/{subject}/readers", page_handler(readers::readers_page))
         .route("/rooms/{subject}/settings", page_handler(settings::settings_page))
 }
 

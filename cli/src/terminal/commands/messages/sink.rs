@@ -12,13 +12,13 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use unibus_client::e2e::Refusal;
 use unibus_client::{FileReader, Item, Position, Received, RosterChange, Unibus};
-use unibus_proto::v1::{Blob, RosterEvent, RosterOp};
+use unibus_proto::v1::Blob;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes, count, preview, with_schema};
 use crate::base::time::rfc3339;
 use crate::base::warning::WarningCode;
-use crate::operations::rooms::role_name;
+use crate::operations::rooms::{describe_roster_event, role_name};
 use crate::operations::state::times::fired_early;
 use crate::session::During;
 use crate::terminal::reader::Reader;
@@ -347,22 +347,6 @@ fn text_line(message: &Received, body: &str) -> String {
     format!("{time}\t{}\t{place}\t{}{mark}\t{body}", message.subject, message.user)
 }
 
-/// Describes a change of a room's members or settings, such as "added bob as member", without naming who made it.
-pub fn describe_roster_event(event: &RosterEvent) -> String {
-    let (user, role) = (&event.subject_user, role_name(event.role()));
-    match event.op() {
-        RosterOp::Unspecified => "unknown roster event".into(),
-        RosterOp::Create => format!("made the room {}", event.subject),
-        RosterOp::Add if event.invitation.is_some() => format!("{user} joined as {role}, by invitation"),
-        RosterOp::Add => format!("added {user} as {role}"),
-        RosterOp::Remove => format!("removed {user}"),
-        RosterOp::Leave => format!("{user} left"),
-        RosterOp::Role => format!("made {user} {role}"),
-        RosterOp::Policy => "changed the policy".into(),
-        RosterOp::Close => "removed the room".into(),
-    }
-}
-
 /// The sequence of a message; `None` in an ephemeral room.
 fn stored_sequence(message: &Received) -> Option<u64> {
     (!message.ephemeral).then_some(message.sequence.0)
@@ -413,7 +397,7 @@ fn roster_change_json(change: &RosterChange) -> Value {
 mod tests {
     use unibus_proto::id::RoomId;
     use unibus_proto::position::Sequence;
-    use unibus_proto::v1::{Header, RoomRole, RosterEntry};
+    use unibus_proto::v1::{Header, RoomRole, RosterEntry, RosterEvent, RosterOp};
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use unibus_client::ErrorCode;
-use unibus_proto::files::root_path;
+use unibus_proto::files::{Root, root_path};
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::{DeviceBundle, DeviceEnd};
 
@@ -92,6 +92,9 @@ async fn add_device(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: O
     device.save(path).map_err(|error| creation_failure(&error))?;
     let added = async {
         root::save_beside(path, client.root())?;
+        if identity.refuses_uncertified() {
+            Root::save_refusal_beside(path).map_err(|error| Failure::local(format!("add a device: {error}")))?;
+        }
         client.add_device(&device).await.during("add a device")
     };
     if let Err(error) = added.await {

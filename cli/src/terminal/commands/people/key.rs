@@ -158,7 +158,8 @@ fn backup_status_text(backup: Option<&BackupStatus>) -> String {
                 .into()
         }
         (None, _) => "this device does not add its keys; to enable that, run: unibusctl key backup restore".into(),
-        (Some(0), _) => "all of this device are in it".into(),
+        (Some(0), Some(trouble)) => trouble.clone(),
+        (Some(0), None) => "all of this device are in it".into(),
         (Some(missing), trouble) => {
             let why = trouble.as_ref().map(|trouble| format!(" ({trouble})")).unwrap_or_default();
             format!("{} of this device not in it yet{why}", count(missing as u64, "key"))

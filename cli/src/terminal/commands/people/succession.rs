@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use unibus_client::e2e::KeyStore;
-use unibus_client::{Client, Error, ErrorCode, Handover, Unibus};
+use unibus_client::{Client, Ending, Error, ErrorCode, Handover, Unibus};
 use unibus_proto::files::{Identity, PublicCard};
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
@@ -17,7 +17,7 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Output, count};
 use crate::operations::Summary;
 use crate::operations::people::succession::{
-    self, ask_admins_advice, describe_dependencies, has_work, list, needs_successor, schedule_names, try_list,
+    self, ask_admins_advice, describe_dependencies, has_work, list, needs_successor, schedule_names,
 };
 use crate::operations::people::user::{pin_key, record};
 use crate::operations::people::{root, with_confirmation_status};
@@ -177,7 +177,7 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
         Box::pin(resume_schedules_as(client, identity, file, &mut done)).await.map_err(Failure::partly)?;
     }
 
-    let rooms = try_list(cx, user).await;
+    let rooms = succession::list_and_follow_up(cx, user, Ending::Reported).await?;
     let more = json!({
         "missing": answer.missing,
         "rooms": rooms.as_deref().map(dependent_rooms_json),

@@ -23,6 +23,7 @@ pub async fn run(command: &TrustCommand, global: &Global, out: Output) -> Result
         TrustCommand::Init(args) => Box::pin(root::init(args, global, out)).await?,
         TrustCommand::Root(args) => Box::pin(root::adopt_or_print_root(args, global, out)).await?,
         TrustCommand::Room(args) => Box::pin(root::certify_rooms(args, global, out)).await?,
+        TrustCommand::Show(args) => Box::pin(root::show(args, global, out)).await?,
         TrustCommand::Export(args) => Box::pin(export_trust_file(args, global, out)).await.map(|()| Exit::Done)?,
     };
     Ok(exit.number())

@@ -67,6 +67,7 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Invitee(ROOM, "alice"), 59),
         (Key::SkipPage(ROOM, 2), 60),
         (Key::Expiring(5, ROOM, 2), 61),
+        (Key::EndedDevice(ROOM, DeviceId([3; 16])), 62),
         (Key::RoomState(ROOM), 70),
         (Key::Entry(ROOM, 1, "db/host"), 71),
         (Key::Change(ROOM, 7), 72),
@@ -78,6 +79,7 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Root, 128),
         (Key::Certificates([1; 32], [2; 32]), 129),
         (Key::OlderClients("alice"), 130),
+        (Key::KeyEnd([1; 32], [2; 16]), 131),
     ]
 }
 

@@ -31,7 +31,7 @@ use unibus_proto::v1::{
     Delivery, RoomMember, RoomPolicy, RoomRole, RosterEntry, RosterEvent, StoredMessage, delivery::Entry,
 };
 
-use super::members::Members;
+use super::members::{self, Members};
 use super::moved_parts::SequenceMap;
 use super::saved_files::SavedFiles;
 use super::saved_room::SavedRoom;
@@ -93,6 +93,9 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     omissions.record_unsupported_items(&saved, args);
 
     let id = create_destination_room(&client, new, &saved, &roster).await?;
+    if policy.encrypt && room == new {
+        Box::pin(members::vouch_for_copy(&client, new, id, &roster, out)).await?;
+    }
     let level = client.room(id).await.during(format!("read {new}"))?.feature_level;
     let files = if level >= UPLOADS_LEVEL { files } else { SavedFiles::default() };
     let importer = open_importer(&client, new, &producer_name(&saved, &unreadable, &files)).await?;
@@ -144,12 +147,6 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
 
     if policy.sign {
         out.notify(format!("note: {room} was signed, but {new} is not, because a signature holds for one room only"));
-    }
-    if policy.encrypt && room == new && !has_role(client.identity().handle.as_str(), RoomRole::Admin) {
-        out.warn(WarningCode::RoomRefused.with(format!(
-            "you were no admin of {room}, so services whose bundles pin it refuse the copy; remove the copy, and \
-             let one of its admins run this command"
-        )));
     }
     print_extract_result(args, counts, &if args.with_members { members } else { Members::default() }, &omissions, out)
 }
@@ -544,8 +541,9 @@ async fn survey_messages(
 fn undecryptable_error(message: &Received, refusal: Refusal) -> Failure {
     let why = format!("sequence {} cannot be decrypted on this device: {refusal}", message.sequence);
     Failure::of_code(Error::unreadable(message, refusal).code, why).remedy(
-        "run this command as a member who can decrypt all messages of the room; if that member's keys are missing on this \
-         device, first run `unibusctl key backup restore`. To copy only the other messages, add --skip-unreadable",
+        "run this command as a member who could decrypt all messages of the room when the backup was made, such as the spare \
+         admin with UNIBUS_CREDENTIALS_FILE=recovery.credentials; if that member's keys are missing on this device, first \
+         run `unibusctl key backup restore`. To copy only the other messages, add --skip-unreadable",
     )
 }
 

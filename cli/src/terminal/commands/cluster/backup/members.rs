@@ -1,13 +1,15 @@
-//! Adds the members of a saved room to the new room, for `backup extract --with-members`.
+//! Lets the members of a saved room use the copy that `backup extract` makes of it.
 
 use unibus_client::Client;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::Handle;
+use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomMember, RoomRole, RosterEvent, UserStatus};
 
 use crate::base::exit::{Failure, Result};
+use crate::base::output::Output;
+use crate::base::warning::WarningCode;
 use crate::session::{During, sealer};
 
 /// The members of the room in the backup, other than the caller, split by whether they can join the new room.
@@ -67,4 +69,42 @@ impl Members {
         }
         Ok(())
     }
+}
+
+/// Makes services accept the room `id` in place of the encrypted room of the same subject, whose members were `saved`.
+/// Their bundles pin the admins of that room as they were at the time of writing, so the caller certifies the copy. If the
+/// caller cannot, and may not be among those admins, it warns.
+pub async fn vouch_for_copy(
+    client: &Client,
+    subject: &Subject,
+    id: RoomId,
+    saved: &[RoomMember],
+    out: Output,
+) -> Result<()> {
+    let step = format!("certify room {subject}");
+    let own_key = sha256(client.identity().user_key.as_bytes());
+    let can_certify = match client.check_can_certify(&step).await {
+        Err(error) if error.code == ErrorCode::Forbidden => false,
+        checked => checked.map(|()| client.root().is_some()).during(&step)?,
+    };
+    if can_certify {
+        let creation = client.room_creation(subject, id).await.during(&step)?;
+        if creation.fingerprint == own_key && creation.check_certifiable().is_ok() {
+            return client.certify_room(&creation).await.during(&step);
+        }
+    }
+
+    let was_admin =
+        saved.iter().any(|member| member.role() == RoomRole::Admin && member.key_fingerprint == own_key[..]);
+    let has_new_key = client.user(&client.identity().handle).await.during(&step)?.key_change.is_some();
+    if !was_admin || has_new_key {
+        let remedy = match client.root() {
+            Some(_) => format!("a certified admin of the cluster runs: unibusctl trust room {subject}"),
+            None => "run `unibusctl service refresh --forget-pins FILE` for each, and deploy it".into(),
+        };
+        out.warn(WarningCode::RoomRefused.with(format!(
+            "services refuse the copy if their bundles pin {subject} from a time when your key was no admin of it; {remedy}"
+        )));
+    }
+    Ok(())
 }

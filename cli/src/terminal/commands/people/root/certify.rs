@@ -8,6 +8,7 @@ use unibus_proto::v1::UserCertificate;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
 use crate::base::warning::WarningCode;
+use crate::operations::people::key_uses::describe_certificate;
 use crate::operations::people::root::former_root_warning;
 use crate::session::During;
 use crate::terminal::args::Global;
@@ -60,11 +61,7 @@ pub async fn certify_uncertified_users(
             Some(_) => "this device knows the key",
             None => "only the nodes name this key",
         };
-        out.notify(format!(
-            "{user}  {}  {} ({origin})",
-            hex::encode(&certificate.key_fingerprint),
-            format_rights(&certificate)
-        ));
+        out.notify(format!("{} ({origin})", describe_certificate(&certificate)));
         shown.push(certificate);
     }
     if shown.is_empty() {
@@ -101,12 +98,4 @@ fn validate_proposed_certificate(reported: UserCertificate) -> Result<(Handle, U
             Failure::of_code(ErrorCode::Corrupt, message).remedy("distrust that node, and choose another with --node")
         })?;
     Ok((handle, UserCertificate { user, key_fingerprint, is_admin, creates, ..UserCertificate::default() }))
-}
-
-fn format_rights(certificate: &UserCertificate) -> String {
-    let role = if certificate.is_admin { "admin" } else { "member" };
-    match &certificate.creates[..] {
-        [] => role.into(),
-        filters => format!("{role}, creates {}", filters.join(" ")),
-    }
 }

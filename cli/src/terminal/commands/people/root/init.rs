@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use unibus_client::{Client, ErrorCode};
+use unibus_client::{Client, Ending, ErrorCode, Unibus};
 use unibus_proto::files::{CredentialBundle, Identity, Root};
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
@@ -20,10 +20,11 @@ use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
-use crate::operations::people::root::{ADOPT_ROOT_ADVICE, save_beside};
+use crate::operations::people::ending::Aftermath;
+use crate::operations::people::root::{ADOPT_ROOT_ADVICE, remove_replaced_root, save_beside};
 use crate::operations::people::service::shares_certificate;
 use crate::operations::people::succession::try_list;
-use crate::session::During;
+use crate::session::{self, During};
 use crate::terminal::args::{Global, TrustInitArgs};
 use crate::terminal::confirm_loss;
 use crate::terminal::context;
@@ -57,7 +58,10 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     let bus = super::bus_trusting_root(cx, root)?;
     let certificate = super::fetch_root_certificate(bus.client(), STEP).await?;
     let earlier = creations::PriorTrust::read(client).await.map_err(Failure::partly)?;
-    let is_removed = rooms::remove_replaced_root(&bus, client.root().filter(|own| *own != root), out).await?;
+    // The caller's rooms are not certified under the new root yet, so the check of their creators must not get in the way.
+    let lenient = client.identity().clone().with_root(Some(root)).refusing_uncertified(false);
+    let is_removed =
+        !remove_replaced_root(cx, &session::bus(client.as_user(lenient))?, client.root()).await?.has_failed;
     if client.root() != Some(root) {
         match super::identity_file(cx) {
             Some(identity) => save_beside(&identity, Some(root)).map_err(Failure::partly)?,
@@ -76,6 +80,7 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
             .map_err(Failure::partly)?,
         false => Vec::new(),
     };
+    Box::pin(end_lost_keys(cx, &bus, &args.users)).await.map_err(Failure::partly)?;
     let offered = match args.no_spare_admin || !args.users.is_empty() {
         true => rooms::SpareAdminOutcome::default(),
         false => rooms::offer_spare_admin(&bus, &certificate, global, out).await.map_err(Failure::partly)?,
@@ -106,6 +111,17 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         ));
     }
     Ok(if is_removed && users.uncertified.is_empty() && !offered.has_failed { Exit::Done } else { Exit::Partly })
+}
+
+/// Signs the ends that are due for the `named` users, or for all users if `named` is empty. That includes a root that
+/// was just replaced.
+async fn end_lost_keys(cx: &Context, bus: &Unibus, named: &[Handle]) -> Result<()> {
+    let mut users = bus.client().list_unended().await.during("list the keys that have not ended")?;
+    users.retain(|user| named.is_empty() || named.contains(user));
+    for user in &users {
+        Aftermath::on(bus.clone(), cx, user, Ending::Reported).run().await;
+    }
+    Ok(())
 }
 
 /// The inputs for creating a root of trust, or for finishing an interrupted creation.

@@ -1,9 +1,10 @@
-//! The root of trust: `trust init`, `trust root` and `trust room`.
+//! The root of trust: `trust init`, `trust root`, `trust room` and `trust show`.
 
 mod certify;
 pub mod creations;
 mod init;
 mod rooms;
+mod show;
 
 use std::path::PathBuf;
 
@@ -15,19 +16,25 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
-use crate::operations::people::root::{ADOPT_ROOT_ADVICE, save_beside};
+use crate::operations::people::root::{ADOPT_ROOT_ADVICE, remove_replaced_root, save_beside};
 use crate::session::{During, bus};
 use crate::terminal::args::{Global, TrustRootArgs};
 use crate::terminal::context;
 
 pub use creations::certify_rooms;
 pub use init::init;
+pub use show::show;
 
 /// Runs `trust root`, which saves a root of trust in the caller's credentials, or prints the saved one.
 pub async fn adopt_or_print_root(args: &TrustRootArgs, global: &Global, out: Output) -> Result<Exit> {
     const STEP: &str = "trust the root";
     let cx = &context(global, out)?;
-    let Some(root) = args.fingerprint else { return print_saved_root(cx, out).map(|()| Exit::Done) };
+    let Some(root) = args.fingerprint else {
+        if args.certified_only && cx.client.root().is_some() {
+            refuse_uncertified_rooms(cx, out)?;
+        }
+        return print_saved_root(cx, out).map(|()| Exit::Done);
+    };
 
     let earlier = cx.client.root().filter(|earlier| *earlier != root);
     if let Some(earlier) = earlier.filter(|_| !args.replace) {
@@ -43,9 +50,12 @@ pub async fn adopt_or_print_root(args: &TrustRootArgs, global: &Global, out: Out
     let bus = bus_trusting_root(cx, root)?;
     let certificate = fetch_root_certificate(bus.client(), STEP).await?;
 
-    let is_removed = rooms::remove_replaced_root(&bus, earlier, out).await?;
+    let is_removed = !remove_replaced_root(cx, &bus, earlier).await?.has_failed;
     if let Some(file) = file.filter(|_| is_new) {
         save_beside(&file, Some(root))?;
+    }
+    if args.certified_only {
+        refuse_uncertified_rooms(cx, out).map_err(Failure::partly)?;
     }
     out.hint(describe_root(&certificate));
     let offered = rooms::offer_spare_admin(&bus, &certificate, global, out).await.map_err(Failure::partly)?;
@@ -58,6 +68,18 @@ pub async fn adopt_or_print_root(args: &TrustRootArgs, global: &Global, out: Out
     });
     out.json_or_text("trust_root", || value, || root.to_string())?;
     Ok(if is_removed && !offered.has_failed { Exit::Done } else { Exit::Partly })
+}
+
+/// Makes this device refuse the rooms whose creators are not certified, from the next command on.
+fn refuse_uncertified_rooms(cx: &Context, out: Output) -> Result<()> {
+    const STEP: &str = "--certified-only";
+    let identity = identity_file(cx).ok_or_else(|| {
+        Failure::local(format!("{STEP}: {} names no identity file to save it beside", cx.credentials.source()))
+            .remedy("use a profile; services and agents with a root refuse such rooms anyway")
+    })?;
+    let file = Root::save_refusal_beside(&identity).map_err(|error| Failure::local(format!("{STEP}: {error}")))?;
+    out.hint(format!("this device refuses the rooms of uncertified creators; to undo that, delete {}", file.display()));
+    Ok(())
 }
 
 fn print_saved_root(cx: &Context, out: Output) -> Result<()> {

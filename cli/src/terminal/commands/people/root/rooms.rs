@@ -1,10 +1,7 @@
-//! Adds the user of the root of trust to the caller's existing rooms as their spare (second) admin, and removes a
-//! replaced root from them.
+//! Adds the user of the root of trust to the caller's existing rooms as their spare (second) admin.
 
-use unibus_client::{Certified, Error, Unibus};
-use unibus_proto::files::Root;
+use unibus_client::{Certified, Unibus};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::RoomRole;
 
 use crate::base::exit::Result;
 use crate::base::output::{Output, count};
@@ -76,43 +73,4 @@ pub async fn offer_spare_admin(
         count(offered.added.len() as u64, "room")
     ));
     Ok(offered)
-}
-
-/// Removes the user of the `earlier` root of trust from the rooms that the caller administers. Returns false if that
-/// user may remain in some room.
-pub async fn remove_replaced_root(bus: &Unibus, earlier: Option<Root>, out: Output) -> Result<bool> {
-    let Some(earlier) = earlier.filter(|earlier| *earlier != Root::of(bus.identity())) else { return Ok(true) };
-    let mut rooms = bus.client().list_rooms(None).await.during("list your rooms")?;
-    rooms.retain(|room| room.own_role() == RoomRole::Admin);
-
-    let mut is_complete = true;
-    for subject in rooms.iter().filter_map(|room| room.subject.parse::<Subject>().ok()) {
-        match Box::pin(remove_root_from_room(bus, &subject, earlier, out)).await {
-            Err(error) if !error.is_transient() => {
-                out.warn(WarningCode::FormerRoot.with(format!(
-                    "the earlier root may remain in {subject}: {}\nleft to do for an admin of the room: \
-                     unibusctl room member remove {subject} USER",
-                    error.message
-                )));
-                is_complete = false;
-            }
-            removed => removed.during(format!("remove the earlier root from room {subject}"))?,
-        }
-    }
-    Ok(is_complete)
-}
-
-async fn remove_root_from_room(
-    bus: &Unibus,
-    subject: &Subject,
-    root: Root,
-    out: Output,
-) -> std::result::Result<(), Error> {
-    let members = bus.members(subject.as_str()).await?;
-    let holder = members.iter().find(|member| member.key_fingerprint[..] == root.0);
-    if let Some(user) = holder.and_then(|member| member.user.parse().ok()) {
-        bus.client().remove_replaced_root(subject, &user).await?;
-        out.hint(format!("removed {user} from {subject}"));
-    }
-    Ok(())
 }

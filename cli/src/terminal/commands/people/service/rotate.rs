@@ -5,26 +5,26 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use unibus_client::e2e::Trust;
 use unibus_client::state::{Entry, RoomState, StateKind};
-use unibus_client::{Client, Credentials, EndedDevices, ErrorCode, Unibus, is_keeper};
+use unibus_client::{Client, Credentials, EndedDevices, Ending, ErrorCode, Unibus, is_keeper};
 use unibus_proto::files::{CredentialBundle, Identity, trust_path};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{Room, RosterEvent, User, UserStatus};
+use unibus_proto::v1::{Room, User, UserStatus};
 
 use super::rekey;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
 use crate::base::random::fill;
-use crate::base::time::rfc3339;
+use crate::base::time::{now_ms, rfc3339};
 use crate::base::warning::WarningCode;
 use crate::operations::people::bundle::{self, file_failure};
+use crate::operations::people::ending::Aftermath;
 use crate::operations::people::{trust, user, with_confirmation_status};
 use crate::operations::state::times::describe_times;
 use crate::operations::{Context, Summary};
 use crate::session::During;
 use crate::session::profile::ProfileStore;
 use crate::terminal::args::ServiceRotateArgs;
-use crate::terminal::commands::messages::sink::describe_roster_event;
 
 /// Maximum number of characters of a schedule's body that the confirmation shows.
 const BODY_PREVIEW_CHARACTERS: usize = 200;
@@ -200,8 +200,22 @@ impl Rotation<'_> {
             ended = keeper.revoke().await.during("revoke the earlier bundles")?;
             left.extend(ended.missing.iter().map(|place| format!("the revocation is not confirmed yet: {place}")));
         }
+        if is_new_key || self.args.leaked {
+            let ending = if is_new_key { Ending::Reported } else { Ending::Devices(ended.devices.clone()) };
+            let as_service = bundle::bus_of(client, &stored)?;
+            Aftermath::new(self.cx, &self.args.name, ending)?.also_as(as_service).run().await;
+        }
+        let began_ms = now_ms();
         let identity = if is_new_key { keeper.current().await } else { keeper.rotate().await };
         let identity = identity.during("add the new device")?;
+
+        if !is_new_key && identity.created_ms < began_ms {
+            self.out.notify(format!(
+                "note: the rotation of {} was never finished, so this is its secret again, and no new one; for a new one, \
+                 first run the command with --finish",
+                rfc3339(identity.created_ms)
+            ));
+        }
 
         let trust = self.merged_trust(&stored)?;
         let bundle = Box::pin(bundle::renewed(self.cx, identity, trust)).await?;
@@ -211,13 +225,14 @@ impl Rotation<'_> {
         self.save_new_secret(&bundle)?;
         let service = bundle::bus_of(client, &bundle)?;
         let rooms = service.client().list_rooms(None).await.during("list its rooms")?;
-        Box::pin(self.warn_about_rooms(&service, &bundle, &rooms)).await?;
+        Box::pin(self.warn_about_rooms(&bundle, &rooms)).await;
         if !overlaps {
             left.extend(Box::pin(self.sign_schedules(&service, &rooms)).await);
         }
 
         let mut renewed = bundle.clone();
-        renewed.identity = stored.identity.with_root(bundle.identity.root());
+        renewed.identity =
+            stored.identity.with_root(bundle.identity.root()).with_ended_keys(bundle.identity.ended_keys());
         // A keeper may be on a read-only medium. Only a new one must record that it is complete.
         if let Err(error) = renewed.replace(&self.keeper_file)
             && is_new_key
@@ -250,10 +265,8 @@ impl Rotation<'_> {
         }
     }
 
-    /// Warns about the rooms that the service cannot use as before with its new credentials. With `--leaked`, it also
-    /// lists the changes of members and settings that were made in the service's name.
-    async fn warn_about_rooms(&self, service: &Unibus, bundle: &CredentialBundle, rooms: &[Room]) -> Result<()> {
-        let name = self.args.name.as_str();
+    /// Warns about the rooms that the service cannot use as before with its new credentials.
+    async fn warn_about_rooms(&self, bundle: &CredentialBundle, rooms: &[Room]) {
         for room in rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings) {
             self.out.warn(WarningCode::ForwardSecretRoom.with(format!(
                 "room {} is forward-secret, so the new secret reads only what is published after its first use",
@@ -262,26 +275,6 @@ impl Rotation<'_> {
         }
         let subjects: Vec<Subject> = rooms.iter().filter_map(|room| room.subject.parse().ok()).collect();
         bundle::warn_of_refusals(self.cx, bundle, &subjects).await;
-        if !self.args.leaked {
-            return Ok(());
-        }
-
-        for subject in &subjects {
-            let entries = match service.client().roster(subject, 0).await {
-                Err(error)
-                    if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed | ErrorCode::Forbidden) =>
-                {
-                    continue;
-                }
-                entries => entries.during(format!("read the roster of {subject}"))?,
-            };
-            let events = entries.into_iter().filter_map(|entry| entry.event?.decode_unverified::<RosterEvent>().ok());
-            for event in events.filter(|event| event.actor_user == name) {
-                let time = rfc3339(event.created_ms);
-                self.out.notify(format!("check: in {subject}, {name} {} at {time}", describe_roster_event(&event)));
-            }
-        }
-        Ok(())
     }
 
     /// Lists the service's schedules and, after confirmation, signs them again with its new secret. Returns a

@@ -13,7 +13,6 @@ use unibus_machine::{Machine, MemoryRows};
 use unibus_proto::delivery::DeliveryBatch;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::{PAGE_BYTES_MAX, PAGE_DEFAULT, TOKEN_LIFETIME_MAX};
-use unibus_proto::signed::sha256;
 use unibus_proto::v1::subscribe_response::Item;
 use unibus_proto::v1::{self, Delivery, page_request, room_ref, start_from};
 
@@ -151,23 +150,22 @@ impl BackupContents {
         let bumps = shard.epoch_bumps(room.id, request.from_epoch, size);
         let is_complete = entries.len() < size && bumps.len() < size;
         let keyrings = room.description.keyrings;
-        Ok(v1::ReadRosterResponse { entries, bumps, is_complete, keyrings, history: shard.restored_ms() })
+        Ok(v1::ReadRosterResponse { entries, bumps, is_complete, keyrings, history: shard.restored_ms(), key_ends: 0 })
     }
 
     fn room_creation(&self, request: v1::GetRoomCreationRequest) -> Result<v1::GetRoomCreationResponse> {
         let room = self.room(request.room)?;
         let creation = self.shard(room).roster(room.id, 0, 1).pop().ok_or_else(missing_room_error)?;
-        let mut creator = self.certificates(creation.event.as_ref().map(v1::Signed::payload_hash), &request.root);
-        if creator.paths.is_empty() {
-            creator = self.certificates(creation.actor.as_ref().map(|actor| sha256(&actor.user_key)), &request.root);
-        }
+        let root = <[u8; 32]>::try_from(&request.root[..]).ok();
+        let paths = root.map(|root| self.meta.room_certificates(&creation, root)).unwrap_or_default();
+        let creator = v1::GetCertificatesResponse { paths, root: self.meta.root(), end: None };
         Ok(v1::GetRoomCreationResponse { creation: Some(creation), creator: Some(creator) })
     }
 
     fn certificates(&self, key: Option<[u8; 32]>, root: &[u8]) -> v1::GetCertificatesResponse {
         let root = <[u8; 32]>::try_from(root).ok();
         let paths = key.zip(root).map(|(key, root)| self.meta.certificates(key, root)).unwrap_or_default();
-        v1::GetCertificatesResponse { paths, root: self.meta.root() }
+        v1::GetCertificatesResponse { paths, root: self.meta.root(), end: None }
     }
 
     fn keyring(&self, request: v1::GetKeyringRequest) -> Result<v1::GetKeyringResponse> {

@@ -1,0 +1,174 @@
+//! The steps that follow the end of a key, a device or a right, whichever command has caused it. They repair what the
+//! caller may, and name the rest. The command itself has succeeded by then, so they only warn, and keep its exit code.
+
+use unibus_client::{EndPlan, Ending, KeyUse, Unibus, Use};
+use unibus_proto::id::Handle;
+
+use super::key_uses::{describe_certificate, describe_use};
+use crate::base::exit::{Failure, Result};
+use crate::base::output::count;
+use crate::base::warning::WarningCode;
+use crate::operations::Context;
+use crate::session::{During, bus};
+
+/// Maximum number of lines of one list. `trust show` has all of them.
+const LISTED_MAX: usize = 20;
+
+/// The aftermath of one command that has ended something of a user.
+pub struct Aftermath<'a> {
+    cx: &'a Context,
+    user: &'a Handle,
+    ending: Ending,
+    /// The text that confirms new certificates. The console asks once, so it is the one of the command itself.
+    confirmation: String,
+    /// The caller's bus, and further ones whose rooms are examined and repaired too.
+    buses: Vec<Unibus>,
+}
+
+impl<'a> Aftermath<'a> {
+    /// Prepares the steps for the change `ending` of `user`.
+    pub fn new(cx: &'a Context, user: &'a Handle, ending: Ending) -> Result<Self> {
+        Ok(Self::on(bus(cx.client.clone())?, cx, user, ending))
+    }
+
+    /// Like [`new`](Self::new), for a `caller` whose bus has another root than the credentials.
+    pub fn on(caller: Unibus, cx: &'a Context, user: &'a Handle, ending: Ending) -> Self {
+        Self { cx, user, ending, confirmation: user.to_string(), buses: vec![caller] }
+    }
+
+    /// Also examines and repairs the rooms of another identity, such as a service's keeper.
+    pub fn also_as(mut self, other: Unibus) -> Self {
+        self.buses.push(other);
+        self
+    }
+
+    /// Sets the text that confirms new certificates, which is the user's name by default.
+    pub fn confirmed_by(self, confirmation: &str) -> Self {
+        Self { confirmation: confirmation.into(), ..self }
+    }
+
+    /// Runs all steps: records revoked devices in rosters, names what the ended keys hold or have signed, and signs
+    /// their ends.
+    pub async fn run(&self) {
+        let all = async {
+            Box::pin(self.end_devices_in_rooms()).await?;
+            Box::pin(self.name_uses()).await?;
+            Box::pin(self.sign_ends(true)).await
+        };
+        self.warn_unless_done(all.await);
+    }
+
+    /// Only signs the ends that are due. With `asks`, a person first confirms the users and rooms that depend on them.
+    /// That is needless if the key stays with its user, who has only lost a right.
+    pub async fn sign(&self, asks: bool) {
+        self.warn_unless_done(Box::pin(self.sign_ends(asks)).await);
+    }
+
+    /// Warns that the steps are still to do, because the cluster cannot answer them now.
+    pub fn postpone(&self) {
+        if self.buses[0].client().root().is_some() {
+            self.warn_unless_done(Err(Failure::local("a shard has not answered")));
+        }
+    }
+
+    fn warn_unless_done(&self, result: Result<()>) {
+        let Err(failure) = result else { return };
+        let user = self.user;
+        let next = match self.buses[0].client().root() {
+            Some(_) => format!(
+                "an admin whom {user} has not certified, or the root with UNIBUS_CREDENTIALS_FILE=recovery.credentials, \
+                 runs: unibusctl trust init --user {user}"
+            ),
+            None => format!("unibusctl trust show --user {user}"),
+        };
+        self.cx.warn(WarningCode::KeyNotEnded.with(format!(
+            "so far only the nodes enforce what {user} has lost: {}\nleft to do: {next}",
+            failure.message
+        )));
+    }
+
+    async fn end_devices_in_rooms(&self) -> Result<()> {
+        for bus in &self.buses {
+            let done = bus.end_devices_in_rooms(self.user, &self.ending).await.during("record the revoked devices")?;
+            if !done.rooms.is_empty() {
+                self.cx.hint(format!("recorded the revoked devices in {}", count(done.rooms.len() as u64, "room")));
+            }
+            for (room, error) in done.left {
+                let message = format!("{room} does not name the revoked devices: {}", error.message);
+                self.cx.warn(WarningCode::KeyNotEnded.with(message));
+            }
+        }
+        Ok(())
+    }
+
+    async fn name_uses(&self) -> Result<()> {
+        let user = self.user;
+        let mut uses: Vec<KeyUse> = Vec::new();
+        for bus in &self.buses {
+            let found = bus.key_uses(user, &self.ending).await.during(format!("list what {user} has signed"))?;
+            let is_new = |it: &KeyUse| self.concerns(it) && !uses.contains(it);
+            uses.extend(found.uses.into_iter().filter(is_new).collect::<Vec<_>>());
+            for (room, error) in found.failed {
+                self.cx.warn(WarningCode::StepFailed.with(format!("{room} was not examined: {}", error.message)));
+            }
+        }
+
+        let lines = uses.iter().map(|found| {
+            let (what, remedy) = describe_use(user, found);
+            let place = found.subject.as_ref().map(|subject| format!("in {subject}, ")).unwrap_or_default();
+            format!("check: {place}{user} {what}; {remedy}")
+        });
+        self.list(lines.collect());
+        Ok(())
+    }
+
+    /// Returns whether a use belongs to the keys that this command has ended.
+    fn concerns(&self, found: &KeyUse) -> bool {
+        match &self.ending {
+            Ending::Devices(devices) => {
+                found.what == Use::KeyBackup || found.device.is_some_and(|device| devices.contains(&device))
+            }
+            _ => found.has_ended,
+        }
+    }
+
+    fn list(&self, lines: Vec<String>) {
+        lines.iter().take(LISTED_MAX).for_each(|line| self.cx.notify(line));
+        if lines.len() > LISTED_MAX {
+            self.cx.notify(format!("and {} more: unibusctl trust show --user {}", lines.len() - LISTED_MAX, self.user));
+        }
+    }
+
+    async fn sign_ends(&self, asks: bool) -> Result<()> {
+        let user = self.user;
+        let caller = &self.buses[0];
+        let plan = caller.plan_key_ends(user, &self.ending).await?;
+        if plan.ends.is_empty() {
+            return Ok(());
+        }
+        if asks && !(plan.certificates.is_empty() && plan.rooms.is_empty()) {
+            self.confirm(&plan)?;
+        }
+        caller.end_keys(&plan).await.during(format!("end the keys of {user}"))?;
+        self.cx
+            .hint(format!("signed the end of what {user} has lost; `unibusctl service refresh` tells services of it"));
+        Ok(())
+    }
+
+    /// Shows the users and rooms that would be certified again, and asks.
+    fn confirm(&self, plan: &EndPlan) -> Result<()> {
+        let users = plan.certificates.iter().map(|it| format!("certify again: {}", describe_certificate(it)));
+        let rooms =
+            plan.rooms.iter().map(|room| format!("certify again: room {}, created by {}", room.subject, room.creator));
+        // Each of them needs a look, and no other command lists them.
+        users.chain(rooms).for_each(|line| self.cx.notify(line));
+
+        let consequence = format!(
+            "the users and rooms above depend on what {} has lost, and will be certified in your name. If a thief has \
+             added one, decline, and first revoke or remove it",
+            self.user
+        );
+        let declined = |_| Failure::local("the users and rooms that depend on it were not confirmed");
+        self.cx.confirm(&consequence, &self.confirmation).map_err(declined)
+    }
+}

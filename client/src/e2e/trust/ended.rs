@@ -1,0 +1,116 @@
+//! Keeps the ends of keys in the key store, and withholds room keys from what has ended.
+
+use unibus_machine::mutants;
+use unibus_proto::ended::{EndedKeys, KeyId};
+use unibus_proto::reason::phrase::NODE_LIES;
+use unibus_proto::warning::WarningCode;
+
+use super::acquaintance::VerifiedDevices;
+use super::roster::Roster;
+use crate::e2e::sealer::Sealer;
+use crate::e2e::store::Records;
+use crate::transport::platform::Platform;
+use crate::{Error, ErrorCode};
+
+const RECORD_NAME: &str = "ended-keys";
+
+/// Loads the ends that any program of this device has learnt.
+pub(in crate::e2e) fn load_ended_keys<P: Platform>(records: &Records<'_, P>) -> Result<EndedKeys, Error> {
+    Ok(records.get(RECORD_NAME)?.unwrap_or_default())
+}
+
+impl<P: Platform> Sealer<P> {
+    /// Fetches the newest ends, and returns all that this device knows, for a credential bundle.
+    #[doc(hidden)]
+    pub async fn ended_keys(&self) -> Result<EndedKeys, Error> {
+        self.exchange_ends().await?;
+        if self.client.root().is_some() {
+            self.client.cluster_root().await?;
+        }
+        self.exchange_ends().await?;
+        Ok(self.client.known_ends())
+    }
+
+    /// Gives the client the ends in the key store, and the key store those that the client has learnt.
+    pub(crate) async fn exchange_ends(&self) -> Result<(), Error> {
+        if self.client.root().is_none() {
+            return Ok(());
+        }
+        let stored = match self.store().await?.exists() {
+            true => self.read(load_ended_keys).await?,
+            false => EndedKeys::default(),
+        };
+        self.exchange_loaded_ends(stored).await
+    }
+
+    /// Like [`exchange_ends`](Self::exchange_ends), with the ends that the caller has loaded from the key store.
+    pub(in crate::e2e) async fn exchange_loaded_ends(&self, mut stored: EndedKeys) -> Result<(), Error> {
+        let is_stored_behind = {
+            let mut known = self.client.core.ends.lock();
+            known.merge(&stored);
+            stored.merge(known.keys())
+        };
+        if !is_stored_behind {
+            return Ok(());
+        }
+        self.change(|records| {
+            stored.merge(&load_ended_keys(records)?);
+            records.put(RECORD_NAME, &stored);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Fails if somebody has joined a room with an invitation that an admin has withdrawn. Only a node that helps the
+    /// token's holder shows such a roster.
+    pub(in crate::e2e) fn check_invitations_unended(&self, roster: &Roster) -> Result<(), Error> {
+        if !roster.invitation_keys().iter().any(|key| self.client.has_ended(*key)) {
+            return Ok(());
+        }
+        let message = format!(
+            "{}: in the room's roster, somebody has joined with an invitation that was withdrawn. This means that {NODE_LIES} (it \
+             is faulty or compromised), so nothing was sent; use another node, and tell the cluster's admins",
+            roster.subject()
+        );
+        Err(Error::new(ErrorCode::Corrupt, message))
+    }
+
+    /// Takes the devices that have ended out of those that the nodes report for a member. Returns false if the member's
+    /// key itself has ended, and must be given nothing.
+    pub(in crate::e2e) async fn drop_ended_devices(
+        &self,
+        roster: &Roster,
+        devices: &mut VerifiedDevices,
+    ) -> Result<bool, Error> {
+        if mutants::is(mutants::ENDED_KEY_READS) {
+            return Ok(true);
+        }
+        let key = devices.fingerprint;
+        devices.live.retain(|device| {
+            !roster.has_ended_device(&device.id.0, u64::MAX)
+                && !self.client.has_ended(KeyId::of_device(&key, &device.id.0))
+        });
+
+        let id = KeyId::of(&key);
+        if self.client.end_of(id).is_some_and(|end| end.ends_access() && !end.is_permanent()) {
+            // The user may have been reinstated a moment ago.
+            Box::pin(self.client.fetch_key_ends()).await?;
+        }
+        let Some(end) = self.client.end_of(id).filter(|end| end.ends_access()) else { return Ok(true) };
+        let user = &devices.user;
+        let remedy = match end.is_permanent() {
+            true => {
+                format!("If a restore has lost the user's new key, an admin must repeat `unibusctl user rekey {user}`")
+            }
+            false => format!(
+                "If {user} should have access, a certified admin runs `unibusctl user reinstate {user}`, and otherwise \
+                 `unibusctl user revoke {user}`"
+            ),
+        };
+        self.client.core.warn(WarningCode::KeysNotShared.with(format!(
+            "{}: {user} is given no keys, because an admin has ended the key that the nodes report as active. {remedy}",
+            roster.subject()
+        )));
+        Ok(false)
+    }
+}
