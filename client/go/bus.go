@@ -475,7 +475,7 @@ func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*
 		e.SpareAdmin = new(true)
 	}
 
-	event, actor, err := b.keys.SignEvent(ctx, e)
+	event, actor, err := b.keys.SignEvent(e)
 	if err != nil {
 		return nil, err
 	}

@@ -207,7 +207,7 @@ func (s *scene) changeRoster() {
 // inventedRoster returns a roster that eve has signed for the id and the subject of the scene's room.
 func (s *scene) inventedRoster() []*v1.RosterEntry {
 	eve := s.eve.connect(s.T)
-	event, actor, err := eve.keys.SignEvent(s.ctx, &v1.RosterEvent{
+	event, actor, err := eve.keys.SignEvent(&v1.RosterEvent{
 		RoomId:                []byte(s.room.id),
 		Op:                    v1.RosterOp_ROSTER_OP_CREATE,
 		Subject:               s.room.Subject(),

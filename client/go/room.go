@@ -214,7 +214,7 @@ func (r *Room) change(ctx context.Context, e *v1.RosterEvent) error {
 // appendEvent signs and stores an event that has its place in the roster, and pins it.
 func (r *Room) appendEvent(ctx context.Context, e *v1.RosterEvent) error {
 	e.RoomId = []byte(r.id)
-	event, actor, err := r.bus.keys.SignEvent(ctx, e)
+	event, actor, err := r.bus.keys.SignEvent(e)
 	if err != nil {
 		return err
 	}

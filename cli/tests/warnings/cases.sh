@@ -380,6 +380,8 @@ alone_root() {
   warns USER_UNCERTIFIED 'u export'
   q trust init
   warns ROOT_MISMATCH 'u --profile eve whoami'
+  q service new billing
+  warns KEY_NOT_ENDED 'as billing u device revoke $(cat device)' 'as billing u device add --out $mode.identity >device'
 
   as recovery q room create "$room"
   warns LAST_ADMIN 'u trust init --replace'

@@ -1053,7 +1053,9 @@ type ReadRosterResponse struct {
 	// See Room.keyrings.
 	Keyrings bool `protobuf:"varint,4,opt,name=keyrings,proto3" json:"keyrings,omitempty"`
 	// The cluster's history (see RestoreService). Pages of different histories do not continue each other.
-	History       uint64 `protobuf:"fixed64,5,opt,name=history,proto3" json:"history,omitempty"`
+	History uint64 `protobuf:"fixed64,5,opt,name=history,proto3" json:"history,omitempty"`
+	// See ClusterRoot.key_ends. A client that finds another value than before asks for the ends that it lacks.
+	KeyEnds       uint64 `protobuf:"fixed64,6,opt,name=key_ends,json=keyEnds,proto3" json:"key_ends,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1119,6 +1121,13 @@ func (x *ReadRosterResponse) GetKeyrings() bool {
 func (x *ReadRosterResponse) GetHistory() uint64 {
 	if x != nil {
 		return x.History
+	}
+	return 0
+}
+
+func (x *ReadRosterResponse) GetKeyEnds() uint64 {
+	if x != nil {
+		return x.KeyEnds
 	}
 	return 0
 }
@@ -1534,14 +1543,15 @@ const file_unibus_v1_room_proto_rawDesc = "" +
 	"\vRosterEntry\x12'\n" +
 	"\x05event\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\x05event\x12+\n" +
 	"\x05actor\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\x12\x1a\n" +
-	"\bsequence\x18\x03 \x01(\x04R\bsequence\"\xc9\x01\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\"\xe4\x01\n" +
 	"\x12ReadRosterResponse\x120\n" +
 	"\aentries\x18\x01 \x03(\v2\x16.unibus.v1.RosterEntryR\aentries\x12*\n" +
 	"\x05bumps\x18\x02 \x03(\v2\x14.unibus.v1.EpochBumpR\x05bumps\x12\x1f\n" +
 	"\vis_complete\x18\x03 \x01(\bR\n" +
 	"isComplete\x12\x1a\n" +
 	"\bkeyrings\x18\x04 \x01(\bR\bkeyrings\x12\x18\n" +
-	"\ahistory\x18\x05 \x01(\x06R\ahistory\"Z\n" +
+	"\ahistory\x18\x05 \x01(\x06R\ahistory\x12\x19\n" +
+	"\bkey_ends\x18\x06 \x01(\x06R\akeyEnds\"Z\n" +
 	"\tEpochBump\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12#\n" +
 	"\rfrom_sequence\x18\x02 \x01(\x04R\ffromSequence\x12\x12\n" +

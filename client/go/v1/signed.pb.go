@@ -323,7 +323,7 @@ func (x *Signature) GetSignature() []byte {
 type Signed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// "device-bundle", "device-list", "roster-event", "one-time-key", "session-cert", "key-backup", "key-change",
-	// "keyring", "invitation", "room-invitation", "acceptance", "user-certificate" or "token".
+	// "keyring", "invitation", "room-invitation", "acceptance", "user-certificate", "key-end" or "token".
 	Type string `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
 	// The encoded document of that type.
 	Payload []byte `protobuf:"bytes,2,opt,name=payload,proto3" json:"payload,omitempty"`
@@ -818,7 +818,7 @@ type RosterEvent struct {
 	ActorUser string `protobuf:"bytes,8,opt,name=actor_user,json=actorUser,proto3" json:"actor_user,omitempty"`
 	// Device id of the device that signs (16 bytes).
 	ActorDevice []byte `protobuf:"bytes,9,opt,name=actor_device,json=actorDevice,proto3" json:"actor_device,omitempty"`
-	// Version of the actor's device list at the time of signing.
+	// Version of the actor's device list at the time of signing, or 0. Nobody checks it, because the signer chooses it.
 	ActorListVersion uint64 `protobuf:"varint,10,opt,name=actor_list_version,json=actorListVersion,proto3" json:"actor_list_version,omitempty"`
 	// The new policy, for create and policy.
 	Policy *RoomPolicy `protobuf:"bytes,11,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -844,7 +844,10 @@ type RosterEvent struct {
 	SpareAdmin *bool `protobuf:"varint,26,opt,name=spare_admin,json=spareAdmin,proto3,oneof" json:"spare_admin,omitempty"`
 	// For remove: SHA-256 of the user's new key (32 bytes), with which an admin adds the user again next. The user may be
 	// given the keys of the messages in between. When a replaced root is removed, it is the new root.
-	ReturningKey  []byte `protobuf:"bytes,30,opt,name=returning_key,json=returningKey,proto3" json:"returning_key,omitempty"`
+	ReturningKey []byte `protobuf:"bytes,30,opt,name=returning_key,json=returningKey,proto3" json:"returning_key,omitempty"`
+	// For role: the ids of revoked devices of the member (16 bytes each). They can sign no later event, invitation or
+	// message of this room, and are given no keys. Needs feature level 14; clients of 0.3 or older ignore this field.
+	EndedDevices  [][]byte `protobuf:"bytes,31,rep,name=ended_devices,json=endedDevices,proto3" json:"ended_devices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1008,6 +1011,13 @@ func (x *RosterEvent) GetSpareAdmin() bool {
 func (x *RosterEvent) GetReturningKey() []byte {
 	if x != nil {
 		return x.ReturningKey
+	}
+	return nil
+}
+
+func (x *RosterEvent) GetEndedDevices() [][]byte {
+	if x != nil {
+		return x.EndedDevices
 	}
 	return nil
 }
@@ -1503,9 +1513,12 @@ type KeyBackup struct {
 	// this backup, and nothing else about it.
 	KeyCheck []byte `protobuf:"bytes,3,opt,name=key_check,json=keyCheck,proto3" json:"key_check,omitempty"`
 	// Time of the beginning, milliseconds since the Unix epoch, by the device's clock.
-	CreatedMs     uint64 `protobuf:"varint,4,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CreatedMs uint64 `protobuf:"varint,4,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
+	// Number of the user's devices that were revoked at that time. Devices add no keys once there are more, because a
+	// revoked device may have the recovery key. Clients of 0.3 or older do not set it.
+	RevokedDevices *uint32 `protobuf:"varint,5,opt,name=revoked_devices,json=revokedDevices,proto3,oneof" json:"revoked_devices,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *KeyBackup) Reset() {
@@ -1562,6 +1575,13 @@ func (x *KeyBackup) GetKeyCheck() []byte {
 func (x *KeyBackup) GetCreatedMs() uint64 {
 	if x != nil {
 		return x.CreatedMs
+	}
+	return 0
+}
+
+func (x *KeyBackup) GetRevokedDevices() uint32 {
+	if x != nil && x.RevokedDevices != nil {
+		return *x.RevokedDevices
 	}
 	return 0
 }
@@ -1712,7 +1732,7 @@ const file_unibus_v1_signed_proto_rawDesc = "" +
 	"\x04sign\x18\x03 \x01(\bR\x04sign\x12#\n" +
 	"\rshare_history\x18\x04 \x01(\bR\fshareHistory\x126\n" +
 	"\tretention\x18\n" +
-	" \x01(\v2\x18.unibus.v1.RoomRetentionR\tretention\"\x8b\x06\n" +
+	" \x01(\v2\x18.unibus.v1.RoomRetentionR\tretention\"\xb0\x06\n" +
 	"\vRosterEvent\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x16\n" +
 	"\x06height\x18\x02 \x01(\x04R\x06height\x12#\n" +
@@ -1739,7 +1759,8 @@ const file_unibus_v1_signed_proto_rawDesc = "" +
 	"invitation\x12$\n" +
 	"\vspare_admin\x18\x1a \x01(\bH\x03R\n" +
 	"spareAdmin\x88\x01\x01\x12#\n" +
-	"\rreturning_key\x18\x1e \x01(\fR\freturningKeyB\x0e\n" +
+	"\rreturning_key\x18\x1e \x01(\fR\freturningKey\x12#\n" +
+	"\rended_devices\x18\x1f \x03(\fR\fendedDevicesB\x0e\n" +
 	"\f_until_ackedB\v\n" +
 	"\t_keyringsB\t\n" +
 	"\a_guestsB\x0e\n" +
@@ -1790,13 +1811,15 @@ const file_unibus_v1_signed_proto_rawDesc = "" +
 	"rosterHash\x12\x1c\n" +
 	"\talgorithm\x18\a \x01(\tR\talgorithm\x12\x1d\n" +
 	"\n" +
-	"created_ms\x18\b \x01(\x04R\tcreatedMs\"u\n" +
+	"created_ms\x18\b \x01(\x04R\tcreatedMs\"\xb7\x01\n" +
 	"\tKeyBackup\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1b\n" +
 	"\tkey_check\x18\x03 \x01(\fR\bkeyCheck\x12\x1d\n" +
 	"\n" +
-	"created_ms\x18\x04 \x01(\x04R\tcreatedMs\"\xd5\x01\n" +
+	"created_ms\x18\x04 \x01(\x04R\tcreatedMs\x12,\n" +
+	"\x0frevoked_devices\x18\x05 \x01(\rH\x00R\x0erevokedDevices\x88\x01\x01B\x12\n" +
+	"\x10_revoked_devices\"\xd5\x01\n" +
 	"\tKeyChange\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x128\n" +
 	"\x18previous_key_fingerprint\x18\x02 \x01(\fR\x16previousKeyFingerprint\x12\x19\n" +
@@ -1894,6 +1917,7 @@ func file_unibus_v1_signed_proto_init() {
 		return
 	}
 	file_unibus_v1_signed_proto_msgTypes[7].OneofWrappers = []any{}
+	file_unibus_v1_signed_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -39,6 +39,10 @@ type Credentials struct {
 	Trust *string
 	// Root is the fingerprint of the key to which certificates must lead, or nil if there is none.
 	Root *signed.Hash
+	// EndedKeys had ended when the bundle was written.
+	EndedKeys signed.EndedKeys
+	// RefusesUncertified makes a person's device refuse a room whose creator is not certified, instead of warning of it.
+	RefusesUncertified bool
 	// KeyStore is the directory for pins. It is empty if they stay in memory.
 	KeyStore string
 }
@@ -177,7 +181,7 @@ func keyStore(usual string) string {
 
 // assemble checks the parts of credentials. A missing trust text or root is read from its file beside identityPath.
 func assemble(content bundle, identityPath string) (*Credentials, error) {
-	found := &Credentials{KeyStore: keyStore("")}
+	found := &Credentials{KeyStore: keyStore(""), EndedKeys: content.EndedKeys}
 	var err error
 	if strings.Contains(content.Identity, sealedFormat) {
 		if content.Identity, err = unsealWithFile(content.Identity); err != nil {
@@ -220,6 +224,11 @@ func assemble(content bundle, identityPath string) (*Credentials, error) {
 			return nil, fmt.Errorf("root (%s, or the .root file beside the identity): %w", rootVariable, err)
 		}
 	}
+	marker, err := orBeside("", identityPath, ".certified-only")
+	if err != nil {
+		return nil, err
+	}
+	found.RefusesUncertified = marker != nil
 	return found, nil
 }
 

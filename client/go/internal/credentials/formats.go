@@ -65,6 +65,8 @@ type bundle struct {
 	Nodes    []string
 	Trust    string
 	Root     string
+
+	EndedKeys signed.EndedKeys `json:"ended_keys"`
 }
 
 // parseRoot accepts a fingerprint as unibusctl prints it, in any case and with any white space or colons.

@@ -37,6 +37,8 @@ type audience struct {
 	invitees []recipient
 	// stored is the id of the keyring that this device stored last, as nodes say.
 	stored []byte
+	// endChanges is the count of knownEnds before the readers were verified.
+	endChanges uint64
 }
 
 // readers returns the keys for a keyring. Invitees read the room's state, and its messages if it shares its history.
@@ -48,7 +50,7 @@ func (a *audience) readers(isForState bool) []recipient {
 }
 
 // admitInvitees takes the invitations that are open, and whose signing device is still among the recipients.
-func (a *audience) admitInvitees(proofs []*v1.RoomInvitationProof) {
+func (a *audience) admitInvitees(proofs []*v1.RoomInvitationProof, ended signed.EndedKeys) {
 	byKey := map[string]recipient{}
 	for _, proof := range proofs[:min(len(proofs), inviteesMax)] {
 		invitation, device, err := a.roster.openInvitation(proof, nowMs())
@@ -58,7 +60,8 @@ func (a *audience) admitInvitees(proofs []*v1.RoomInvitationProof) {
 		isSigner := func(to recipient) bool {
 			return to.name.User == device.User && bytes.Equal(to.name.DeviceId, device.DeviceId)
 		}
-		if slices.ContainsFunc(a.recipients, isSigner) {
+		isWithdrawn := ended[signed.IDOf(signed.Sum(invitation.InvitationKey))].EndsAccess()
+		if slices.ContainsFunc(a.recipients, isSigner) && !isWithdrawn {
 			name := &v1.DeviceName{User: invitation.User, DeviceId: signed.ShortID(invitation.InvitationKey)}
 			key := signed.Montgomery(invitation.InvitationKey)
 			byKey[string(key)] = recipient{name: name, key: key, expiresMs: invitation.ExpiresMs}
@@ -76,6 +79,8 @@ type userPin struct {
 	Ended       map[string]bool
 	// ReplacedMs is the time of the change that gave the user this key, or 0.
 	ReplacedMs uint64 `json:",omitempty"`
+	// IsUnproven says that the key has replaced a known one on a device without a root. Any key can sign such a change.
+	IsUnproven bool `json:",omitempty"`
 }
 
 // loadedPin is a pin as it was before nodes were asked.
@@ -177,7 +182,7 @@ func (k *Keys) verifyAudience(
 	own := k.identity.Device
 	isGuest := r.current(own.User).role == noRole
 
-	found := &audience{roster: r, stored: answer.KeyringId}
+	found := &audience{roster: r, stored: answer.KeyringId, endChanges: k.ends.changes.Load()}
 	var hashed []byte
 	for _, user := range r.readers() {
 		member := shown[user]
@@ -202,7 +207,7 @@ func (k *Keys) verifyAudience(
 		}
 	}
 
-	found.admitInvitees(answer.Invitations)
+	found.admitInvitees(answer.Invitations, k.ended())
 	for _, to := range found.invitees {
 		hashed = append(hashed, to.key...)
 	}
@@ -294,6 +299,9 @@ func (k *Keys) admit(ctx context.Context, r *roster, member *v1.AudienceMember, 
 	}
 	if member.User.Status == v1.UserStatus_USER_STATUS_REVOKED {
 		return nil, nil
+	}
+	if isUnended, err := k.dropEnded(ctx, r, found); !isUnended {
+		return nil, err
 	}
 	change, err := k.changeTo(ctx, member.User, found.fingerprint)
 
@@ -395,7 +403,8 @@ func (k *Keys) meet(ctx context.Context, d *devices, pin loadedPin, change *v1.K
 	// A key that a person has verified outweighs the one that Go programs have met.
 	isVerified := compared == d.fingerprint && met.Fingerprint == d.fingerprint
 	if pin.stored == nil || isNewKey && (isReplaced || isVerified) {
-		pin.userPin = userPin{Fingerprint: d.fingerprint}
+		isUnproven := k.root == nil && pin.known != hash{} && pin.known != d.fingerprint
+		pin.userPin = userPin{Fingerprint: d.fingerprint, IsUnproven: isUnproven}
 	}
 	if err := k.compareDevices(ctx, d, &pin.userPin); err != nil {
 		return err
@@ -406,7 +415,7 @@ func (k *Keys) meet(ctx context.Context, d *devices, pin loadedPin, change *v1.K
 	})
 	// A record that another process has changed meanwhile may be newer, so it is left as it is.
 	lists := pin.Lists.learn(d.listHash, d.version, history)
-	learnt := userPin{d.fingerprint, lists, d.ended, max(pin.ReplacedMs, change.GetCreatedMs())}
+	learnt := userPin{d.fingerprint, lists, d.ended, max(pin.ReplacedMs, change.GetCreatedMs()), pin.IsUnproven}
 	_, err := k.pins.swap(userRecord(d.user), pin.stored, learnt)
 	return err
 }

@@ -59,18 +59,21 @@ func (k *Keys) fetchCreation(ctx context.Context, subject, id string) (*creation
 	return &creation{e, signed.Sum(entry.Event.Payload), answer.GetCreator()}, nil
 }
 
-// CheckCreator keeps a service or an agent with a root from a room whose creator is not entitled. A subject that the
-// trust file pins is left to that pin. Refusals are not remembered, so a new certificate takes effect at once.
+func (k *Keys) isPerson() bool { return k.identity.Device.Kind == v1.DeviceKind_DEVICE_KIND_PERSON }
+
+// CheckCreator checks a room's creator against the root. A service or an agent needs a creator who is entitled to the
+// subject, and a person's device only a certified one. A subject that the trust file or a person's device pins is left
+// to that pin. Refusals are not remembered, so a new certificate takes effect at once.
 func (k *Keys) CheckCreator(ctx context.Context, subject string, room *v1.Room) error {
 	id := string(room.GetRoomId())
 	accepted := &k.state(id).creation
-	isUnattended := k.identity.Device.Kind != v1.DeviceKind_DEVICE_KIND_PERSON
-	if accepted.Load() == nil && k.root != nil && isUnattended && !k.trust.pinsSubject(subject) {
+	isOpen := accepted.Load() == nil && k.root != nil && !k.trust.pinsSubject(subject)
+	if isOpen && (!k.isPerson() || !k.pinsRoom(subject, id)) {
 		found, err := k.fetchCreation(ctx, subject, id)
 		if err != nil {
 			return err
 		}
-		if err := k.checkEntitled(found); err != nil {
+		if err := k.checkCreation(ctx, found); err != nil {
 			return err
 		}
 		accepted.CompareAndSwap(nil, found)
@@ -88,18 +91,42 @@ func (k *Keys) CheckCreator(ctx context.Context, subject string, room *v1.Room) 
 	return nil
 }
 
-func (k *Keys) checkEntitled(created *creation) error {
+func (k *Keys) checkCreation(ctx context.Context, created *creation) error {
 	subject := created.Subject
 	creator := created.creator()
-	c, err := k.verifyCertificate(created.certifiedHash(), created.certificates)
+	c, err := k.verifyCertificate(ctx, created.certifiedHash(), created.certificates)
 	if err != nil {
 		return err
 	}
+
+	// A thief could have signed the creation after the end, unless the room has a certificate of its own.
+	ended := k.ended()
 	isCertified := c.User == created.ActorUser
-	if isCertified && c.MayCreate(subject) || creator == k.ownKey() || k.trust.namesCreator(subject, creator) {
+	hasOwnCertificate := isCertified && created.certifiedHash() == created.hash
+	hasEndedSigner := !hasOwnCertificate && ended[signed.IDOfDevice(creator, created.ActorDevice)].EndsAccess() ||
+		!isCertified && ended[signed.IDOf(creator)].EndsAccess()
+	isChosen := creator == k.ownKey() || k.trust.namesCreator(subject, creator)
+	switch {
+	case !hasEndedSigner && (isChosen || isCertified && (k.isPerson() || c.MayCreate(subject))):
 		return nil
+	case !k.isPerson():
+		return k.refuseUnentitled(c, created, isCertified && !hasEndedSigner)
 	}
 
+	problem := subject + ": the key that created the room is not certified for " + created.ActorUser +
+		", so a node may have invented the room"
+	remedy := "if it is genuine, an admin of the cluster runs `unibusctl trust init`, or `unibusctl trust room " +
+		subject + "` if " + created.ActorUser + " is revoked or has a new key"
+	if k.refusesUncertified {
+		return k.refuse(c, problem, remedy)
+	}
+	fault.Warn("USER_UNCERTIFIED", "a room's creator is not certified, so a node may have invented the room",
+		"room", subject, "remedy", remedy+"; to refuse such rooms, run `unibusctl trust root --certified-only`")
+	return nil
+}
+
+func (k *Keys) refuseUnentitled(c certificate, created *creation, isCertified bool) error {
+	subject := created.Subject
 	const ask = "if the room is genuine, an admin of the cluster must run "
 	certify := ask + "`unibusctl trust room " + subject + "`, or entitle the current key of " + created.ActorUser + " with "
 	grant := fmt.Sprintf("`unibusctl grant add %s create %s`; otherwise", created.ActorUser, subject)

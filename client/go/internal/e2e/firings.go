@@ -160,7 +160,8 @@ func (r *Reader) openFiring(ctx context.Context, room *readRoom, e Entry, opened
 		return refusal, err
 	}
 	refusal, err = r.withRoster(ctx, room, e, func(current *roster) Refusal {
-		if !author.isBy(current.standingAfter(e.Message.User, current.heightAt(e.Sequence))) {
+		height := current.heightAt(e.Sequence)
+		if !author.isBy(current.standingAfter(e.Message.User, height)) || current.hasEndedDevice(e.Message.DeviceId, height) {
 			return GhostSender
 		}
 		return ""

@@ -53,6 +53,9 @@ type Keys struct {
 	store       keyStore
 	// root is nil for credentials without one.
 	root *hash
+	ends knownEnds
+	// refusesUncertified is the choice of a person's device. Other devices always refuse.
+	refusesUncertified bool
 
 	mu    sync.Mutex
 	rooms map[string]*roomState
@@ -83,7 +86,10 @@ func New(conn Conn, cluster signed.Cluster, given *credentials.Credentials, trus
 		root:        given.Root,
 		pins:        &pins{memory: map[string][]byte{}},
 		rooms:       map[string]*roomState{},
+
+		refusesUncertified: given.RefusesUncertified,
 	}
+	k.ends.merge(given.EndedKeys)
 	if given.KeyStore != "" {
 		name := fmt.Sprintf("%x-%x", []byte(cluster), k.identity.Device.DeviceId)
 		folders := pinFolders(given.Authorities)
@@ -100,22 +106,14 @@ func (k *Keys) CheckNewRoom(subject string, policy *v1.RoomPolicy) error {
 }
 
 // SignEvent completes a roster event with this device as its actor and with its time, and signs it.
-func (k *Keys) SignEvent(ctx context.Context, e *v1.RosterEvent) (*v1.Signed, *v1.ActorProof, error) {
-	own := k.identity.Device
-	devices, err := v1.NewDeviceServiceClient(k.conn).GetDeviceList(ctx, &v1.GetDeviceListRequest{User: own.User})
-	if err != nil {
-		return nil, nil, err
-	}
-	list := &v1.DeviceList{}
-	if err := k.cluster.Verify(devices.DeviceList, list, k.identity.UserKey); err != nil {
-		return nil, nil, deviceLie(own.User, err.Error())
-	}
+func (k *Keys) SignEvent(e *v1.RosterEvent) (*v1.Signed, *v1.ActorProof, error) {
+	var err error
 	if e.CreatedMs, err = k.timeOf(e); err != nil {
 		return nil, nil, err
 	}
+	own := k.identity.Device
 	e.ActorUser = own.User
 	e.ActorDevice = own.DeviceId
-	e.ActorListVersion = list.Version
 	return k.cluster.Sign(e, k.identity.Signer), k.proof, nil
 }
 
@@ -186,7 +184,7 @@ func (k *Keys) refresh(ctx context.Context, room string, seen *v1.RosterEntry) (
 		r, err := k.fetchRoster(ctx, room, state.roster.Load(), seen)
 		if err == nil {
 			r.stored = stored
-			err = cmp.Or(k.compareRoster(ctx, r, &pin), k.compareRoster(ctx, r, &stored.roomPin))
+			err = cmp.Or(k.checkInvitations(r), k.compareRoster(ctx, r, &pin), k.compareRoster(ctx, r, &stored.roomPin))
 		}
 		if err != nil {
 			if fault.Of(err).Code == fault.Corrupt {
@@ -258,7 +256,7 @@ func (k *Keys) fetchRoster(ctx context.Context, room string, known *roster, seen
 		case len(r.events) == 0:
 			return nil, fault.New(fault.Corrupt, "roster of room %x: it lacks its creation, so "+fault.PhraseNodeLies, room)
 		case isLast:
-			return r, nil
+			return r, k.noticeEnds(ctx, page.KeyEnds)
 		}
 	}
 	return nil, keepsChanging(room)
@@ -334,10 +332,12 @@ func (k *Keys) Resolve(ctx context.Context, subject string, room *v1.Room) (Prot
 		r = nil
 	}
 
-	if err := k.trust.checkRoom(subject, id, r); err != nil {
+	c := claim{subject, id, r}
+	succeeds := func(earlier lineage) (bool, error) { return k.isSuccessor(ctx, subject, r, earlier) }
+	if err := k.trust.checkRoom(c, succeeds); err != nil {
 		return 0, err
 	}
-	if err := k.pinSubject(ctx, claim{subject, id, r}); err != nil {
+	if err := k.pinSubject(ctx, c); err != nil {
 		return 0, err
 	}
 	switch {

@@ -202,7 +202,9 @@ func (s keyStore) user(user string) (storedUser, error) {
 	var replaced struct {
 		AtMs uint64 `json:"at_ms"`
 	}
+	var unproven [32]byte
 	err := s.load(map[string]any{
+		"unproven/" + user: &unproven,
 		"user/" + user:     &met,
 		"compared/" + user: &given,
 		"replaced/" + user: &replaced,
@@ -213,7 +215,8 @@ func (s keyStore) user(user string) (storedUser, error) {
 	for _, it := range met.Trail {
 		steps = append(steps, step{it.Pin.hash, it.Pin.version, it.LearntMs, it.History})
 	}
-	found.met = userPin{met.Fingerprint, steps.endingIn(met.Hash, met.Version), map[string]bool{}, replaced.AtMs}
+	lists := steps.endingIn(met.Hash, met.Version)
+	found.met = userPin{met.Fingerprint, lists, map[string]bool{}, replaced.AtMs, unproven == met.Fingerprint}
 	for _, device := range met.Ended {
 		found.met.Ended[hex.EncodeToString(device[:])] = true
 	}

@@ -116,19 +116,20 @@ func (o *ownKeyring) put(ctx context.Context) error {
 }
 
 // isCurrent reports whether the keyring may encrypt more. Nodes reject an outdated keyring, but a writer does not rely
-// on that: it also gives up once this device has seen a later roster. It is not safe for concurrent use.
+// on that: it also gives up once this device has seen a later roster, or the end of a key. It is not safe for
+// concurrent use.
 func (o *ownKeyring) isCurrent() bool {
 	made := o.audience.roster
 	now := nowMs()
 	if now-o.comparedMs >= comparePinsEveryMs {
 		o.comparedMs = now
-		if o.keys.hasPinnedMore(made) {
+		if o.keys.hasPinnedMore(made) || o.keys.exchangeEnds() != nil {
 			o.untilMs = 0
 		}
 	}
 	r := o.state.roster.Load()
 	return r != nil && r.head() == made.head() && r.epoch() == made.epoch() && r.history == made.history &&
-		now < o.untilMs && o.removals == o.state.removals.Load()
+		now < o.untilMs && o.removals == o.state.removals.Load() && o.audience.endChanges == o.keys.ends.changes.Load()
 }
 
 // hasPinnedMore reports whether a program of this device may have pinned a change that a roster lacks.

@@ -36,7 +36,7 @@ const (
 	newMemberMs = 15_000
 )
 
-// UnverifiedHeader marks the message of a guest whose user key is neither known nor certified.
+// UnverifiedHeader marks the message of a guest whose user key has ended, or is neither known nor certified.
 const UnverifiedHeader = "unibus-unverified"
 
 // Entry is a message as a node shows it.
@@ -344,7 +344,10 @@ func (r *Reader) markGuest(ctx context.Context, user string, s *session, opened 
 	if own := r.keys.identity; user == own.Device.User {
 		known = signed.Sum(own.UserKey)
 	}
-	if known != s.fingerprint && (known != hash{} || !r.isCertifiedGuest(ctx, user, s)) {
+	ended := r.keys.ended()
+	hasEnded := ended[signed.IDOf(s.fingerprint)].EndsAccess() ||
+		ended[signed.IDOfDevice(s.fingerprint, s.terms.DeviceId)].EndsAccess()
+	if hasEnded || known != s.fingerprint && (known != hash{} || !r.isCertifiedGuest(ctx, user, s)) {
 		// The sender must not be able to choose the value.
 		isMark := func(header *v1.Header) bool { return header.Name == UnverifiedHeader }
 		opened.Headers = slices.DeleteFunc(slices.Clone(opened.Headers), isMark)
@@ -372,7 +375,7 @@ func (s *session) checkSender(r *roster, e Entry, sealed *v1.SealedBody) Refusal
 		return Stale
 	case !isOwn || s.terms.Epoch != state.epoch:
 		return BadCert
-	case !mayPublish:
+	case !mayPublish || r.hasEndedDevice(e.Message.DeviceId, height):
 		return GhostSender
 	case !isKnown || madeAt > height:
 		return Forked

@@ -3,6 +3,7 @@ package e2e
 // This file fetches certificates, and decides with which key a user is added to a room.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 
@@ -35,11 +36,18 @@ func (k *Keys) fetchCertificate(ctx context.Context, key hash) (certificate, err
 	if err != nil && !errors.Is(err, fault.VersionSkew) {
 		return certificate{}, fault.Harmless(err)
 	}
-	return k.verifyCertificate(key, answer)
+	return k.verifyCertificate(ctx, key, answer)
 }
 
-func (k *Keys) verifyCertificate(key hash, answer *v1.GetCertificatesResponse) (certificate, error) {
-	certified, err := k.cluster.Certificates(*k.root, key, answer.GetPaths())
+func (k *Keys) verifyCertificate(ctx context.Context, key hash, answer *v1.GetCertificatesResponse) (certificate, error) {
+	if err := k.noticeEnds(ctx, answer.GetRoot().GetKeyEnds()); err != nil {
+		return certificate{}, err
+	}
+	paths, err := k.unendedPaths(ctx, answer.GetPaths())
+	if err != nil {
+		return certificate{}, fault.Harmless(err)
+	}
+	certified, err := k.cluster.Certificates(*k.root, key, paths)
 	if err != nil && !errors.Is(err, signed.ErrMissing) {
 		const problem = "certificates of the key %x: %v, so " + fault.PhraseNodeLies + "; nothing was signed or sent"
 		const remedy = "use another node, and ask an admin of the cluster to run `unibusctl status` and to check this one"
@@ -101,13 +109,22 @@ func (k *Keys) ownKey() hash { return signed.Sum(k.identity.UserKey) }
 // has accepted this device's invitation. Without one, the nodes' word counts for a user whom the device does not know.
 func (k *Keys) Fingerprint(ctx context.Context, user string) (hash, error) {
 	pin, err := k.loadUser(user)
+	err = cmp.Or(err, k.exchangeEnds())
 	wasInvited := pin.inKeyStore.invitationKey != nil
+	isUnproven := func(met userPin) bool { return met.IsUnproven && met.Fingerprint == pin.known }
 	switch {
 	case err != nil:
 		return hash{}, err
 	case user == k.identity.Device.User:
 		return k.ownKey(), nil
-	case pin.inKeyStore.compared != hash{}, k.root == nil && pin.known != hash{}:
+	case pin.inKeyStore.compared != hash{} && !k.hasEndedForGood(pin.known):
+		return pin.known, nil
+	case k.root == nil && pin.known != hash{}:
+		if isUnproven(pin.userPin) || isUnproven(pin.inKeyStore.met) {
+			const problem = "%s has a new key, and without a root this device cannot tell whether an admin has made " +
+				"that change; nothing was signed"
+			return hash{}, fault.Advise(fault.New(fault.Forbidden, problem, user), verifyRemedy(user))
+		}
 		return pin.known, nil
 	case k.root == nil && wasInvited:
 		return k.invitedKey(ctx, user, pin)
@@ -140,8 +157,8 @@ func (k *Keys) invitedKey(ctx context.Context, user string, pin loadedPin) (hash
 	return key, nil
 }
 
-// checkCertified refuses a key that is not certified for a user. Certificates outlive their keys, so the key takes the
-// place of a known one only if an admin has signed the change.
+// checkCertified refuses a key that is not certified for a user. A node can hide the end of a replaced key, so the key
+// takes the place of a known one only if an admin has signed the change, or the known key's end.
 func (k *Keys) checkCertified(ctx context.Context, user string, key hash, pin loadedPin) error {
 	c, err := k.fetchCertificate(ctx, key)
 	switch {
@@ -150,7 +167,7 @@ func (k *Keys) checkCertified(ctx context.Context, user string, key hash, pin lo
 	case c.User != user:
 		return k.refuse(c, "the key that the nodes report for "+user+" is not certified, so nothing was signed",
 			"an admin of the cluster must confirm the key's fingerprint with "+user+", and run: unibusctl trust init")
-	case pin.known == hash{} || pin.known == key:
+	case pin.known == hash{} || pin.known == key || k.hasEndedForGood(pin.known):
 		return nil
 	}
 

@@ -75,6 +75,10 @@ type roster struct {
 	admins    int
 	// ended holds the memberships whose end this device has seen, here or before a restore.
 	ended map[hash]bool
+	// endedDevices has the height of the first event that names each device as revoked.
+	endedDevices map[string]int
+	// invitationKeys are those with which members have joined.
+	invitationKeys []signed.KeyID
 	// stored is the pin of the key store with which the roster was compared.
 	stored storedRoom
 
@@ -91,6 +95,8 @@ func newRoster(cluster signed.Cluster, room string) *roster {
 		heights:   map[hash]int{},
 		standings: map[string][]standing{},
 		ended:     map[hash]bool{},
+
+		endedDevices: map[string]int{},
 	}
 }
 
@@ -101,6 +107,8 @@ func (r *roster) clone() *roster {
 	clone.heights = maps.Clone(r.heights)
 	clone.standings = maps.Clone(r.standings)
 	clone.ended = maps.Clone(r.ended)
+	clone.endedDevices = maps.Clone(r.endedDevices)
+	clone.invitationKeys = slices.Clip(r.invitationKeys)
 	return &clone
 }
 
@@ -150,6 +158,12 @@ func (r *roster) standingAfter(user string, height int) standing {
 
 func (r *roster) current(user string) standing { return r.standingAfter(user, len(r.events)) }
 
+// hasEndedDevice reports whether the event at a height, or an earlier one, names a device as revoked.
+func (r *roster) hasEndedDevice(device []byte, height int) bool {
+	endedAt, hasEnded := r.endedDevices[string(device)]
+	return hasEnded && endedAt <= height
+}
+
 // readers returns the members in order of their names, except those whose removal a restore has lost.
 func (r *roster) readers() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.standings)), func(user string) bool {
@@ -179,11 +193,6 @@ func (r *roster) lineage() lineage {
 		}
 	}
 	return found
-}
-
-// succeeds reports whether an admin of an earlier room has created this one under its subject, and later.
-func (r *roster) succeeds(subject string, earlier lineage) bool {
-	return r.subject == subject && r.createdMs > earlier.CreatedMs && slices.Contains(earlier.Admins, r.creator)
 }
 
 // take applies a page, and reports whether it was the last.
@@ -223,6 +232,8 @@ func (r *roster) apply(entry *v1.RosterEntry) error {
 		err = checkCreation(e, entry.Actor)
 	case !signed.IsLive(device, e.CreatedMs):
 		return errors.New("its device had expired")
+	case r.hasEndedDevice(e.ActorDevice, len(r.events)):
+		return errors.New("its device had been revoked")
 	default:
 		err = errors.Join(r.checkActor(entry, e), r.checkEffect(e))
 	}
@@ -309,6 +320,8 @@ func (r *roster) openInvitation(
 		err = errors.New("its invitation is for another room")
 	case inviter.role != adminRole || inviter.fingerprint != signed.Sum(proof.UserKey):
 		err = errors.New("its invitation is not signed by an admin")
+	case r.hasEndedDevice(device.DeviceId, len(r.events)):
+		err = errors.New("the device that signed its invitation had been revoked")
 	case timeMs >= invitation.ExpiresMs || len(r.events)-1-height > invitationEventsMax:
 		err = errors.New("its invitation had expired")
 	case invitee.height > height || invitee.role != noRole:
@@ -378,6 +391,15 @@ func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
 		next.epoch++
 	case v1.RosterOp_ROSTER_OP_CLOSE:
 		r.isClosed = true
+	case v1.RosterOp_ROSTER_OP_ROLE:
+		for _, device := range e.EndedDevices {
+			if !bytes.Equal(device, e.ActorDevice) && !r.hasEndedDevice(device, len(r.events)) {
+				r.endedDevices[string(device)] = len(r.events)
+			}
+		}
+	}
+	if invitation := (&v1.RoomInvitation{}); signed.Peek(e.Invitation.GetInvitation(), invitation) == nil {
+		r.invitationKeys = append(r.invitationKeys, signed.IDOf(signed.Sum(invitation.InvitationKey)))
 	}
 	if e.Policy != nil {
 		r.policy = e.Policy

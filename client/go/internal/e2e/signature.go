@@ -96,11 +96,13 @@ func (r *Reader) verifySigned(ctx context.Context, room *readRoom, e Entry) (Ref
 		return Forged, nil
 	}
 	return r.withRoster(ctx, room, e, func(current *roster) Refusal {
-		member := current.standingAfter(e.Message.User, current.heightAt(e.place()))
+		height := current.heightAt(e.place())
+		member := current.standingAfter(e.Message.User, height)
 		switch {
 		case e.IsEphemeral == current.policy.Persist:
 			return Forged
-		case member.role < memberRole || member.fingerprint != signed.Sum(signature.UserKey):
+		case member.role < memberRole || member.fingerprint != signed.Sum(signature.UserKey),
+			current.hasEndedDevice(e.Message.DeviceId, height):
 			return GhostSender
 		case e.IsEphemeral && signature.SignedMs < nowMs()-skewMs:
 			return Stale

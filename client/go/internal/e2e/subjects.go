@@ -71,6 +71,14 @@ func (k *Keys) releaseRemedy(source pinSource, subject, command string) string {
 	return "delete " + filepath.Join(k.pins.dir, subjectRecord(subject)) + ", or without that file restart this program"
 }
 
+// pinsRoom reports whether this device has pinned a room under its subject. Unreadable pins count as none.
+func (k *Keys) pinsRoom(subject, id string) bool {
+	var own subjectPin
+	_, ownErr := k.pins.load(subjectRecord(subject), &own)
+	stored, _, storedErr := k.store.subject(subject)
+	return ownErr == nil && string(own.Room) == id || storedErr == nil && string(stored.Room) == id
+}
+
 func (k *Keys) pinSubject(ctx context.Context, c claim) error {
 	record := subjectRecord(c.subject)
 	for range AttemptsMax {
@@ -220,11 +228,34 @@ func (k *Keys) prove(ctx context.Context, room string) (*roster, error) {
 	return r, nil
 }
 
-// isReplaced reports whether an admin of a pinned room has created its successor, or a signed notice says that a
-// restore has lost the room. A former member needs this, because nodes do not show them the removal.
+// isSuccessor reports whether a room was created later than a pinned one, by one of that room's admins. Pins know only
+// the admins of their day, and a program cannot ask a person, so it also accepts a certificate of the room itself.
+func (k *Keys) isSuccessor(ctx context.Context, subject string, r *roster, earlier lineage) (bool, error) {
+	switch {
+	case r == nil || r.subject != subject || r.createdMs <= earlier.CreatedMs:
+		return false, nil
+	case slices.Contains(earlier.Admins, r.creator):
+		return true, nil
+	case k.root == nil || k.isPerson():
+		return false, nil
+	}
+	created, err := k.fetchCreation(ctx, subject, r.room)
+	if err != nil || created.hash != r.events[0].hash || created.certifiedHash() != created.hash {
+		return false, err
+	}
+	c, err := k.verifyCertificate(ctx, created.hash, created.certificates)
+	return c.User == created.ActorUser && c.MayCreate(subject), err
+}
+
+// isReplaced reports whether a pinned room has a successor, or a signed notice says that a restore has lost the
+// room. A former member needs this, because nodes do not show them the removal.
 func (k *Keys) isReplaced(ctx context.Context, c claim, pin roomPin) (bool, error) {
-	if r, err := k.prove(ctx, c.id); err != nil || r != nil && r.succeeds(c.subject, pin.Lineage) {
-		return err == nil, err
+	r, err := k.prove(ctx, c.id)
+	if err != nil {
+		return false, err
+	}
+	if isSuccessor, err := k.isSuccessor(ctx, c.subject, r, pin.Lineage); isSuccessor || err != nil {
+		return isSuccessor, err
 	}
 	notices, err := k.notices(ctx)
 	isUnrelated := func(notice *v1.RestoreNotice) bool { return !isInPeriod(notice, pin.Lineage.CreatedMs) }

@@ -109,9 +109,12 @@ func (t *Trust) checkRoster(r *roster) error {
 	return nil
 }
 
-// checkRoom checks the room that nodes name for a subject. The roster is nil for an unsigned plaintext room.
-func (t *Trust) checkRoom(subject, id string, r *roster) error {
-	isEncrypted := r != nil && r.policy.Encrypt
+// checkRoom checks the room that nodes name for a subject. succeeds reports whether it may replace a pinned room.
+func (t *Trust) checkRoom(c claim, succeeds func(lineage) (bool, error)) error {
+	subject := c.subject
+	id := c.id
+	r := c.roster
+	isEncrypted := c.isEncrypted()
 	isPinned := slices.ContainsFunc(t.Rooms, func(pinned trustedRoom) bool { return pinned.ID == id })
 	for _, rule := range t.Encrypted {
 		switch {
@@ -130,8 +133,13 @@ func (t *Trust) checkRoom(subject, id string, r *roster) error {
 		if pinned.Subject != subject {
 			continue
 		}
-		if (isEncrypted || pinned.Signed && r != nil) && (pinned.ID == id || r.succeeds(subject, pinned.lineage)) {
-			return nil
+		if isEncrypted || pinned.Signed && r != nil {
+			if pinned.ID == id {
+				return nil
+			}
+			if isSuccessor, err := succeeds(pinned.lineage); isSuccessor || err != nil {
+				return err
+			}
 		}
 		const problem = "%s: the trust file pins the %s room %x, but a node reports room %x, which is not such a " +
 			"room that one of its admins has created later"

@@ -93,6 +93,8 @@ func typeOf(document proto.Message) string {
 		return "acceptance"
 	case *v1.UserCertificate:
 		return "user-certificate"
+	case *v1.KeyEnd:
+		return "key-end"
 	case *v1.TokenClaims:
 		return "token"
 	}

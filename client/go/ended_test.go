@@ -1,0 +1,127 @@
+package unibus
+
+import (
+	"bytes"
+	"encoding/hex"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	"unibus/internal/signed"
+	v1 "unibus/v1"
+)
+
+// refreshed returns the user with a bundle that has the ends of today.
+func (u user) refreshed(t *testing.T) user {
+	path := filepath.Join(t.TempDir(), "service.credentials")
+	done(os.WriteFile(path, []byte(u.bundle), 0o600))
+	user{}.ctl("service", "refresh", path)
+	return user{u.name, string(ok(os.ReadFile(path)))}
+}
+
+// hideEnds makes the node deny that any key has ended.
+func (s *scene) hideEnds() {
+	tell(&s.liar, func(answer *v1.ListKeyEndsResponse) { answer.Ends = nil })
+}
+
+func TestARevokedUserGetsNoKeyFromAProgramThatKnowsTheEnd(t *testing.T) {
+	s := newRootedScene(t)
+	bob := s.bob.connect(t).identity.Device.DeviceId
+	done(s.room.AddMember(s.ctx, s.bob.name, RoleMember))
+	user{}.ctl("user", "revoke", s.bob.name, "--yes")
+	wrapsForBob := func(program *Bus) bool {
+		s.showBob(func(member *v1.AudienceMember) { member.User.Status = v1.UserStatus_USER_STATUS_ACTIVE })
+		// The node's state machine is honest, and may refuse the keyring. It has seen the wraps by then.
+		puts, _ := s.attempt(program)
+		return isWrapped(puts, bob)
+	}
+
+	s.hideEnds()
+	same(t, "without the end", wrapsForBob(s.diskless()), true)
+	same(t, "with the end from a node", wrapsForBob(s.diskless()), false)
+	informed := s.alice.refreshed(t)
+	s.hideEnds()
+	same(t, "with the end in the bundle", wrapsForBob(informed.connect(t, s.option())), false)
+	for i, start := range s.pinned() {
+		if isTrustFile := i == 1; !isTrustFile {
+			s.changeRoster()
+			s.hideEnds()
+			same(t, "with the end on disk", wrapsForBob(start()), false)
+		}
+	}
+
+	user{}.ctl("user", "reinstate", s.bob.name)
+	same(t, "after a reinstatement", wrapsForBob(informed.connect(t, s.option())), true)
+}
+
+func TestADemotedAdminsCertificateEntitlesNoNewRoom(t *testing.T) {
+	s := newRootedScene(t)
+	user{}.ctl("user", "role", s.eve.name, "admin", "--yes")
+	s.roomOf(s.eve.connect(t), "earlier")
+	var asAdmin *v1.GetCertificatesResponse
+	tell(&s.liar, func(answer *v1.GetRoomCreationResponse) { asAdmin = answer.Creator })
+	ok(s.diskless().Room(s.ctx, "earlier"))
+	s.beHonest()
+
+	user{}.ctl("user", "role", s.eve.name, "member", "--yes")
+	s.roomOf(s.eve.connect(t), "later")
+	ok(s.diskless().Room(s.ctx, "earlier"))
+	informed := s.alice.refreshed(t)
+
+	tell(&s.liar, func(answer *v1.GetRoomCreationResponse) { answer.Creator = asAdmin })
+	ok(s.diskless().Room(s.ctx, "later"))
+	fails(t, errorOf(informed.connect(t, s.option()).Room(s.ctx, "later")), ErrForbidden, "is not certified")
+}
+
+func TestADeviceThatTheRosterEndsGetsNoKey(t *testing.T) {
+	s := newRootedScene(t)
+	done(s.room.AddMember(s.ctx, s.bob.name, RoleAdmin))
+	s.bob.connect(t)
+	first := s.devicesOf(s.bob).Bundles[0]
+	s.bob.ctl("device", "add", "--out", filepath.Join(t.TempDir(), "laptop.identity"))
+	withLaptop := s.devicesOf(s.bob)
+	isNew := func(bundle *v1.Signed) bool { return !proto.Equal(bundle, first) }
+	laptop := &v1.DeviceBundle{}
+	done(signed.Peek(withLaptop.Bundles[slices.IndexFunc(withLaptop.Bundles, isNew)], laptop))
+	s.bob.ctl("device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
+
+	s.showBob(func(bob *v1.AudienceMember) { bob.Devices = withLaptop })
+	puts := ok(s.attempt(s.diskless()))
+	same(t, "keyring sent", len(puts) > 0, true)
+	same(t, "wrapped for the laptop", isWrapped(puts, laptop.DeviceId), false)
+}
+
+func TestAPersonsDeviceChecksTheCreatorOfANewRoom(t *testing.T) {
+	s := newRootedScene(t)
+	home := t.TempDir()
+	t.Chdir(home)
+	user{}.ctl("device", "add", "--out", "laptop.identity", "--kind", "person")
+	done(os.Remove("laptop.trust"))
+	profile := ok(os.ReadFile(filepath.Join(os.Getenv("HOME"), ".config/unibus/profiles/dev.json")))
+	before, after, _ := bytes.Cut(profile, []byte(`"identity": "`))
+	_, after, _ = bytes.Cut(after, []byte(`"`))
+	profile = slices.Concat(before, []byte(`"identity": "`+filepath.Join(home, "laptop.identity")+`"`), after)
+	done(os.WriteFile(filepath.Join(os.Getenv("HOME"), ".config/unibus/profiles/laptop.json"), profile, 0o600))
+	open := func() error { return errorOf(connect(t, Profile("laptop"), s.option()).Room(s.ctx, s.room.Subject())) }
+
+	done(os.WriteFile("laptop.certified-only", nil, 0o600))
+	done(open())
+	tell(&s.liar, func(answer *v1.GetRoomCreationResponse) { answer.Creator.Paths = nil })
+	fails(t, open(), ErrForbidden, "may have invented the room")
+	done(os.Remove("laptop.certified-only"))
+	done(open())
+}
+
+func TestACertifiedRoomTakesThePlaceOfAPinnedOne(t *testing.T) {
+	s := newRootedScene(t)
+	pinning := s.alice.refreshed(t)
+	user{}.ctl("room", "remove", s.room.Subject(), "--yes")
+	s.roomOf(s.eve.connect(t), s.room.Subject())
+
+	fails(t, errorOf(pinning.connect(t).Room(s.ctx, s.room.Subject())), ErrCorrupt, "the trust file pins")
+	user{}.ctl("trust", "room", s.room.Subject(), "--yes")
+	ok(pinning.connect(t).Room(s.ctx, s.room.Subject()))
+}
