@@ -6,6 +6,7 @@ mod cluster;
 mod console;
 mod deletion;
 mod dev;
+mod ended_keys;
 mod first_steps;
 #[path = "../../proto/tests/forms/mod.rs"]
 mod forms;

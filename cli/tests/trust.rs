@@ -346,17 +346,17 @@ fn removing_the_spare_admin_keeps_later_roots_out() {
 }
 
 #[test]
-fn a_withdrawn_right_to_create_is_announced_and_can_i_agrees() {
-    let node = node_with(&["ann", "bob"]);
-    node.ok("trust init --yes && u user role ann admin && u grant add bob create 'bob.>'");
-    warned(&node, "user role ann member", "grant add ann create");
-    warned(&node, "grant remove bob create 'bob.>'", "grant add bob create");
+fn a_lost_right_to_create_blocks_new_rooms_only_until_its_end_is_signed() {
+    let node = node_with(&["ann", "bob", "eve"]);
+    node.ok("trust init --yes && u user role ann admin && u user role eve admin && u grant add bob create 'bob.>'");
+    // Without the root, this admin signs no ends.
+    node.ok("--profile eve user role ann member && u --profile eve grant remove bob create 'bob.>'");
 
     for user in ["ann", "bob"] {
         let ask = format!("u --profile {user} auth can-i create {user}.x");
         assert_eq!(printed(&node, &ask, 1)["allowed"], false);
-        refused(&node, &format!("--profile {user} room create {user}.x"), "no longer has");
-        node.ok(&format!("grant add {user} create {user}.x && {ask} && u --profile {user} room create {user}.x"));
+        refused(&node, &format!("--profile {user} room create {user}.x"), &format!("trust init --user {user}"));
+        node.ok(&format!("trust init --user {user} --yes && {ask} && u --profile {user} room create {user}.x"));
     }
 }
 

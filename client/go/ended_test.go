@@ -53,6 +53,7 @@ func TestARevokedUserGetsNoKeyFromAProgramThatKnowsTheEnd(t *testing.T) {
 		}
 	}
 
+	done(os.Unsetenv("UNIBUS_CREDENTIALS"))
 	user{}.ctl("user", "reinstate", s.bob.name)
 	same(t, "after a reinstatement", wrapsForBob(informed.connect(t, s.option())), true)
 }

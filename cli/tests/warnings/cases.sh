@@ -381,7 +381,7 @@ alone_root() {
   q trust init
   warns ROOT_MISMATCH 'u --profile eve whoami'
   q service new billing
-  warns KEY_NOT_ENDED 'as billing u device revoke $(cat device)' 'as billing u device add --out $mode.identity >device'
+  warns KEY_NOT_ENDED 'as billing u device revoke $(cat device)' 'as billing unibusctl device add --out $mode.identity >device'
 
   as recovery q room create "$room"
   warns LAST_ADMIN 'u trust init --replace'
@@ -397,7 +397,10 @@ stopped_outage() {
 before_restore() {
   q room create log --plaintext
   q pub log kept
+  q trust init --no-spare-admin
+  q service new gone
   q backup create "$HOME/saved"
+  q user revoke gone
   q pub log lost
   q sub log --last 1 --until-end --json | field position >"$HOME/lost"
 }
@@ -405,6 +408,7 @@ before_restore() {
 restored_reader() {
   seq 3 | q pub log --lines
   warns HISTORY_CUT 'u sub log --from "$(cat "$HOME/lost")" --until-end'
+  warns KEY_NOT_ENDED 'u trust init'
 }
 
 "$name"

@@ -67,7 +67,7 @@ fn unsigned_end(user: &Handle, id: KeyId, extent: KeyEndExtent, kept: Option<Use
 }
 
 /// Returns the fingerprint of the key that a path certifies, without verifying it.
-fn certified_key(path: &CertificatePath) -> Option<[u8; 32]> {
+pub(crate) fn certified_key(path: &CertificatePath) -> Option<[u8; 32]> {
     match &path.acceptance {
         Some(signed) => Some(sha256(&signed.decode_unverified::<v1::Acceptance>().ok()?.user_key)),
         None => first_certificate(std::slice::from_ref(path))?.key_fingerprint[..].try_into().ok(),

@@ -13,6 +13,7 @@ use unibus_proto::v1::{
     ActorProof, DeviceBundle, Room, RoomRole, RosterEvent, RosterOp, StateKind, UserCertificate, UserRole, UserStatus,
 };
 
+use crate::admin::ending::certified_key;
 use crate::bus::{Unibus, parse_subject};
 use crate::e2e::SignedChange;
 use crate::{EndPlan, Ending, Error, ErrorCode, Handover, Platform};
@@ -140,10 +141,10 @@ impl<P: Platform> Unibus<P> {
             let Some(link) = path.links.first() else { continue };
             let stated: UserCertificate =
                 link.certificate.iter().find_map(|it| it.decode_unverified().ok()).unwrap_or_default();
-            let Ok(certified) = stated.key_fingerprint[..].try_into() else { continue };
+            let Some(certified) = certified_key(&path) else { continue };
             let is_its_own = link.issuer.iter().any(|issuer| signer_ids(issuer)[0] == KeyId::of(&key));
             if is_its_own
-                && !stated.is_invitation
+                && (!stated.is_invitation || path.acceptance.is_some())
                 && self.client.verify_certificate_paths(certified, std::slice::from_ref(&path)).await?.is_some()
             {
                 uses.extend(holder.signed_by(link.issuer.as_ref(), Use::Certificate(stated)));

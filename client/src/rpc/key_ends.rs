@@ -1,7 +1,7 @@
 //! Learns the ends of keys from the nodes. Answers about rosters and certificates carry a short hash of the nodes' set,
 //! so a client asks only when there is news.
 
-use unibus_machine::{is_void, signer_ids, verify_key_end};
+use unibus_machine::{has_entitled_signer, learn_key_ends, signer_ids, verify_key_end};
 use unibus_proto::ended::{End, EndedKeys, KeyId};
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, KeyEnd, KeyEndProof};
@@ -12,12 +12,6 @@ use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 unary!(read key_ends_page, TrustServiceClient, list_key_ends, v1::ListKeyEndsRequest, v1::ListKeyEndsResponse);
-
-/// Returns whether the signer of an end is still an admin according to `ended`.
-fn has_entitled_signer(proof: &KeyEndProof, ended: &EndedKeys) -> bool {
-    let has_ended = proof.issuer.iter().flat_map(signer_ids).any(|id| ended.has_ended(id));
-    !has_ended && proof.path.as_ref().is_some_and(|path| !is_void(path, |id| ended.get(id)))
-}
 
 impl<P: Platform> Client<P> {
     /// Returns the newest end of a key that this client knows.
@@ -49,36 +43,18 @@ impl<P: Platform> Client<P> {
         let Some(root) = self.root() else { return Ok(()) };
         let before = self.known_ends();
         let mut request = v1::ListKeyEndsRequest { known: before.marks().collect(), page_token: String::new() };
-        let mut pending = Vec::new();
+        let mut proofs = Vec::new();
         loop {
             let page = self.core.key_ends_page(&self.core.target(Target::Any), request.clone()).await?;
-            for proof in page.ends {
-                pending.extend(verify_key_end(self.cluster_id(), &root.0, &proof).ok().map(|end| (end, proof)));
-            }
+            proofs.extend(page.ends);
             if page.next_page_token <= request.page_token {
                 break;
             }
             request.page_token = page.next_page_token;
         }
-
-        // An end counts if its signer was an admin as far as this client knew, even if the signer's own end is among
-        // the new ones. So an admin's ends outlast that admin, and a thief can sign none once the theft is known. The
-        // signer may also be an admin again only by one of the new ends.
-        let mut after = before.clone();
-        loop {
-            let count = pending.len();
-            pending.retain(|(end, proof)| {
-                let counts = has_entitled_signer(proof, &before) || has_entitled_signer(proof, &after);
-                if counts {
-                    after.insert(KeyId::of(&end.key_id), End::of(end));
-                }
-                !counts
-            });
-            if pending.len() == count {
-                self.core.ends.lock().merge(&after);
-                return Ok(());
-            }
-        }
+        let learnt = learn_key_ends(self.cluster_id(), &root.0, &before, &proofs);
+        self.core.ends.lock().merge(&learnt);
+        Ok(())
     }
 
     /// Returns the content of the `proof` that the nodes show for the key `id`, if it is the newest end that this client

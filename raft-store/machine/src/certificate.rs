@@ -4,7 +4,7 @@
 use std::fmt;
 
 use prost::Message;
-use unibus_proto::ended::{End, KeyId};
+use unibus_proto::ended::{End, EndedKeys, KeyId};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::limits::{CERTIFICATE_FILTERS_MAX, CERTIFICATE_LINKS_MAX, CERTIFICATE_PATHS_MAX};
 use unibus_proto::signed::{Document, sha256};
@@ -255,6 +255,36 @@ pub fn verify_key_end(cluster: ClusterId, root: &[u8; 32], proof: &KeyEndProof) 
     require_authentic(is_complete, "it lacks its key or its extent")?;
     require_authentic(KeyId::of(&end.key_id) != KeyId::of(root), "the root cannot end")?;
     Ok(end)
+}
+
+/// Returns whether the signer of an end is still an admin according to `ended`.
+pub fn has_entitled_signer(proof: &KeyEndProof, ended: &EndedKeys) -> bool {
+    let has_ended = proof.issuer.iter().flat_map(signer_ids).any(|id| ended.has_ended(id));
+    !has_ended && proof.path.as_ref().is_some_and(|path| !is_void(path, |id| ended.get(id)))
+}
+
+/// Returns the `known` ends together with the valid ones among `proofs`.
+///
+/// An end counts if its signer was an admin according to `known`, even if the signer's own end is among the new ones. So
+/// an admin's ends outlast that admin, and a thief can sign none once the theft is known. The signer may also be an admin
+/// again only by one of the new ends.
+pub fn learn_key_ends(cluster: ClusterId, root: &[u8; 32], known: &EndedKeys, proofs: &[KeyEndProof]) -> EndedKeys {
+    let mut pending: Vec<_> =
+        proofs.iter().filter_map(|proof| Some((verify_key_end(cluster, root, proof).ok()?, proof))).collect();
+    let mut learnt = known.clone();
+    loop {
+        let count = pending.len();
+        pending.retain(|(end, proof)| {
+            let counts = has_entitled_signer(proof, known) || has_entitled_signer(proof, &learnt);
+            if counts {
+                learnt.insert(KeyId::of(&end.key_id), End::of(end));
+            }
+            !counts
+        });
+        if pending.len() == count {
+            return learnt;
+        }
+    }
 }
 
 /// Returns whether a path passes through a key that has ended, and so counts as missing. `end_of` returns a key's newest

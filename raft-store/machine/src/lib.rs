@@ -83,7 +83,9 @@ pub use apply::Machine;
 pub use backlog::is_search;
 pub use certificate::{CertificateError, Certified, verify_certificates};
 #[doc(hidden)]
-pub use certificate::{is_void, passes_through, signer_ids, verify_invitation_path, verify_key_end};
+pub use certificate::{
+    has_entitled_signer, is_void, learn_key_ends, passes_through, signer_ids, verify_invitation_path, verify_key_end,
+};
 pub use consumer::KEYS_AHEAD_MAX;
 pub use deletion::rewrite::{FLOORS_MAX, GAPS_MAX, Gaps, Omissions, Rewrite};
 pub use e2e::keyring::{VerifiedKeyring, takes_guests, uses_keyrings, verify_keyring};

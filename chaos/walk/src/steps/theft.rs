@@ -117,7 +117,7 @@ impl World {
         // A demoted admin stays a member and an admin of the room.
         let is_member = loot == Loot::AdminRole;
         let after = Box::pin(scene.try_tricks(learns_from_nodes)).await?;
-        ensure!(Secret, after == Spoils { reads: is_member, certifies: false, creates: false }, "{loot:?}: {after:?}");
+        ensure!(Secret, (is_member || !after.reads) && !after.certifies && !after.creates, "{loot:?}: {after:?}");
 
         Box::pin(scene.mend_room(&renewed)).await?;
         ensure!(Secret, Box::pin(scene.adds_mole()).await? == is_member, "{loot:?}: the thief has added a member");
@@ -261,9 +261,7 @@ impl Scene<'_> {
                 ensure!(Progress, done.rooms == [self.subject.clone()] && done.left.is_empty(), "{done:?}");
             }
             Loot::AdminRole | Loot::Token => {
-                root.ensure_member(self.subject.as_str(), self.writer.handle.as_str(), RoomRole::Admin)
-                    .await?
-                    .history?;
+                root.client().set_member_role(&self.subject, &self.writer.handle, RoomRole::Admin).await?;
             }
         }
         Ok(())

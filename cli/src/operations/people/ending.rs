@@ -2,11 +2,14 @@
 //! caller may, and name the rest. The command itself has succeeded by then, so they only warn, and keep its exit code.
 
 use unibus_client::{EndPlan, Ending, KeyUse, Unibus, Use};
+use unibus_proto::ended::KeyId;
 use unibus_proto::id::Handle;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{DeviceBundle, User, UserStatus};
 
 use super::key_uses::{describe_certificate, describe_use};
 use crate::base::exit::{Failure, Result};
-use crate::base::output::count;
+use crate::base::output::{count, hex};
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::session::{During, bus};
@@ -118,7 +121,9 @@ impl<'a> Aftermath<'a> {
             let place = found.subject.as_ref().map(|subject| format!("in {subject}, ")).unwrap_or_default();
             format!("check: {place}{user} {what}; {remedy}")
         });
-        self.list(lines.collect());
+        let mut lines: Vec<String> = lines.collect();
+        lines.dedup();
+        self.list(lines);
         Ok(())
     }
 
@@ -151,7 +156,7 @@ impl<'a> Aftermath<'a> {
         }
         caller.end_keys(&plan).await.during(format!("end the keys of {user}"))?;
         self.cx
-            .hint(format!("signed the end of what {user} has lost; `unibusctl service refresh` tells services of it"));
+            .hint(format!("signed the end of the key, device or right that {user} has lost; `unibusctl service refresh` tells services"));
         Ok(())
     }
 
@@ -168,7 +173,47 @@ impl<'a> Aftermath<'a> {
              added one, decline, and first revoke or remove it",
             self.user
         );
-        let declined = |_| Failure::local("the users and rooms that depend on it were not confirmed");
-        self.cx.confirm(&consequence, &self.confirmation).map_err(declined)
+        let declined = |_| Failure::local("the users and rooms that depend on it were not confirmed, as --yes would");
+        self.cx.confirm_loss(&consequence, &self.confirmation).map_err(declined)
     }
+}
+
+/// Warns of each key and device of `users` that works again after a restore, although the caller's device knows its end.
+/// The nodes have lost that end, so they cannot list it.
+pub async fn warn_of_revived_keys(cx: &Context, bus: &Unibus, users: &[User]) -> Result<()> {
+    const STEP: &str = "look for keys that a restore has brought back";
+    let ended = bus.keys().ended_keys().await.during(STEP)?;
+    if ended.is_empty() || !bus.client().has_restore_notice().await.during(STEP)? {
+        return Ok(());
+    }
+    let warn = |what: String, remedy: String| {
+        let message = format!("a restore has brought back {what}, which had ended\nleft to do: {remedy}");
+        cx.warn(WarningCode::KeyNotEnded.with(message));
+    };
+
+    for about in users.iter().filter(|user| user.status() == UserStatus::Active) {
+        let Ok(user) = about.handle.parse::<Handle>() else { continue };
+        let key = sha256(&about.user_key);
+        if let Some(end) = ended.get(KeyId::of(&key)).filter(|end| end.ends_access()) {
+            let remedy = match end.is_permanent() {
+                true => format!("unibusctl user rekey {user} --key {user}.pub"),
+                false => {
+                    format!("unibusctl user revoke {user}, or to keep the access: unibusctl user reinstate {user}")
+                }
+            };
+            warn(format!("the key of {user}"), remedy);
+            continue;
+        }
+        for signed in bus.client().device_list(&user).await.during(STEP)?.bundles {
+            let device = signed.decode_unverified::<DeviceBundle>().unwrap_or_default().device_id;
+            if ended.has_ended(KeyId::of_device(&key, &device)) {
+                let id = hex(&device);
+                let remedy = format!(
+                    "{user} runs `unibusctl device revoke {id}`; for a service: unibusctl service rotate {user} --leaked"
+                );
+                warn(format!("the device {id} of {user}"), remedy);
+            }
+        }
+    }
+    Ok(())
 }

@@ -28,6 +28,7 @@
 //! - each is shown another history: `p7_a_change_of_members_that_is_hidden_from_somebody_is_noticed`,
 //!   `p7_a_message_that_is_kept_from_a_member_is_noticed_with_the_next_one`
 //! - a message of a run is forged with the run's key, altered, moved or repeated: `runs.rs`, `keyring-lies`
+//! - a revoked device signs a change or a message, or a roster is out of order: `rosters.rs`
 //! - a weaker algorithm, plaintext: `p7_a_session_of_another_algorithm_is_refused`, `lying-nodes`
 //! - points of low order: `p7_a_one_time_key_of_low_order_is_refused`
 //! - a stolen, copied or restored store: `records_open_for_their_device_and_under_their_name_only`,
@@ -38,6 +39,7 @@ mod guests;
 mod keyrings;
 mod letters;
 mod live;
+mod rosters;
 mod runs;
 mod schedules;
 

@@ -177,8 +177,15 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Verifies a room from a listing, and returns its members and events. Returns `None` for a room without a signed
-    /// roster, and for one that this user can no longer see.
+    /// roster, and for one that this user can no longer see. It pins no subject, because nobody has chosen the room.
     pub(crate) async fn signed_room(&self, room: &Room) -> Result<Option<SignedRoom>, Error> {
+        if let (Ok(subject), Ok(id)) = (room.subject.parse(), RoomId::from_bytes(&room.room_id))
+            && !self.has_pin(&subject).await?
+        {
+            let mut state = SealerState::default();
+            Box::pin(self.read_roster(&mut state, id)).await?;
+            return self.read_signed_changes(id, &state.rosters[&id]).await.map(Some);
+        }
         let Some((id, state)) = Box::pin(self.verify_listed_protected(room)).await? else { return Ok(None) };
         self.read_signed_changes(id, &state.rosters[&id]).await.map(Some)
     }

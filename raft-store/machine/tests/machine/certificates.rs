@@ -18,13 +18,13 @@ use crate::invitations::{accept, invite, withdraw};
 use crate::plaintext::{code, meta};
 use crate::quotas::{create, last_audit, remove};
 
-const ROOT: &str = "recovery";
+pub const ROOT: &str = "recovery";
 
-fn key(name: &str) -> [u8; 32] {
+pub fn key(name: &str) -> [u8; 32] {
     Person::new(name).fingerprint()[..].try_into().unwrap()
 }
 
-fn member(name: &str) -> UserCertificate {
+pub fn member(name: &str) -> UserCertificate {
     UserCertificate {
         user: name.into(),
         key_fingerprint: Person::new(name).fingerprint(),
@@ -33,7 +33,7 @@ fn member(name: &str) -> UserCertificate {
     }
 }
 
-fn admin(name: &str) -> UserCertificate {
+pub fn admin(name: &str) -> UserCertificate {
     UserCertificate { is_admin: true, ..member(name) }
 }
 
@@ -41,7 +41,7 @@ fn creator(name: &str, filter: &str) -> UserCertificate {
     UserCertificate { creates: vec![filter.into()], ..member(name) }
 }
 
-fn invitation(name: &str) -> UserCertificate {
+pub fn invitation(name: &str) -> UserCertificate {
     UserCertificate { user: name.into(), is_invitation: true, ..member("token") }
 }
 
@@ -54,7 +54,7 @@ fn link(issuer: &str, certificate: &UserCertificate) -> CertificateLink {
 }
 
 /// A path in which each certificate is issued by the user of the next, and the last by the root.
-fn path(certificates: &[UserCertificate]) -> CertificatePath {
+pub fn path(certificates: &[UserCertificate]) -> CertificatePath {
     let issuers = certificates.iter().skip(1).map(|next| next.user.as_str()).chain([ROOT]);
     CertificatePath {
         links: issuers.zip(certificates).map(|(issuer, it)| link(issuer, it)).collect(),
@@ -63,7 +63,7 @@ fn path(certificates: &[UserCertificate]) -> CertificatePath {
 }
 
 /// The path of an invitation, with an acceptance for bob's key.
-fn accepted(certificate: UserCertificate, signers: [&str; 2]) -> CertificatePath {
+pub fn accepted(certificate: UserCertificate, signers: [&str; 2]) -> CertificatePath {
     let acceptance = Acceptance { user: "bob".into(), user_key: Person::new("bob").public_key() };
     let keys = signers.map(|name| Person::new(name).user_key);
     CertificatePath { acceptance: Some(Signed::sign(CLUSTER, &acceptance, &keys.each_ref())), ..path(&[certificate]) }
@@ -181,7 +181,7 @@ fn the_room_for_an_agents_answers_belongs_to_its_two_sides() {
     assert_eq!(of(admin("bob")).1, ["agent.scout.to.bob.smith", "agent.scout.to.eve"]);
 }
 
-fn request_id(log: &Log) -> Bytes {
+pub fn request_id(log: &Log) -> Bytes {
     u128::from(log.machine.group_row().audit_entries).to_be_bytes().to_vec().into()
 }
 
@@ -197,11 +197,11 @@ fn replace(log: &mut Log, issuer: &str, certificate: &UserCertificate, replaced_
     code(log.answer(Command::CertificatePut(put)))
 }
 
-fn put(log: &mut Log, issuer: &str, certificate: &UserCertificate) -> Option<ErrorCode> {
+pub fn put(log: &mut Log, issuer: &str, certificate: &UserCertificate) -> Option<ErrorCode> {
     replace(log, issuer, certificate, Bytes::new())
 }
 
-fn change(log: &mut Log, user: &str, role: UserRole, status: UserStatus) -> Option<ErrorCode> {
+pub fn change(log: &mut Log, user: &str, role: UserRole, status: UserStatus) -> Option<ErrorCode> {
     let change = UserChange {
         request_id: request_id(log),
         handle: user.into(),
@@ -226,7 +226,7 @@ fn grant_bob(log: &mut Log, filter: &str, removes: bool) {
 }
 
 /// A cluster whose root has certified the admin alice, but not the member bob.
-fn rooted() -> Log {
+pub fn rooted() -> Log {
     let mut log = meta();
     log.apply(user_add(&Person::new(ROOT), UserRole::Admin, 3));
     assert_eq!(put(&mut log, ROOT, &admin("alice")), Some(ErrorCode::Forbidden), "there is no root yet");
@@ -236,7 +236,7 @@ fn rooted() -> Log {
     log
 }
 
-fn certified(log: &Log, user: &str) -> Result<Certified, CertificateError> {
+pub fn certified(log: &Log, user: &str) -> Result<Certified, CertificateError> {
     verify_certificates(CLUSTER, &key(ROOT), &key(user), &log.machine.certificates(key(user), key(ROOT)))
 }
 

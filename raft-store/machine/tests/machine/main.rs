@@ -18,6 +18,7 @@ mod gaps;
 mod ids;
 mod invitations;
 mod jobs;
+mod key_ends;
 mod keyrings;
 mod keys;
 mod leases;

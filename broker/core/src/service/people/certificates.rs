@@ -28,12 +28,13 @@ impl<E: Env> Service<E> {
     ) -> Outcome<PutCertificateResponse> {
         const STEP: &str = "certify a key";
         let admin = self.admin_permit(caller, STEP).await?;
+        let (_, device) = caller.user()?;
         let PutCertificateRequest { request_id, link, replaced_root, ending_key_ids, subject } = request;
         check::parse_request_id(&request_id)?;
         parse_optional_fingerprint("replaced_root", &replaced_root)?;
         let link = link.unwrap_or_default();
         check::require_signed("certificate", &link.certificate)?;
-        check_issuer_is_caller(caller, link.issuer.as_ref())?;
+        check_issuer_is_caller(device, link.issuer.as_ref())?;
         parse_key_ids("ending_key_ids", &ending_key_ids)?;
         if !subject.is_empty() {
             subject.parse::<Subject>()?;
@@ -119,9 +120,8 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Fails unless `issuer` names the device with which the caller has signed in.
-pub(super) fn check_issuer_is_caller(caller: &Caller, issuer: Option<&ActorProof>) -> Outcome<()> {
-    let (_, device) = caller.user()?;
+/// Fails unless `issuer` names the `device` with which the caller has signed in.
+pub(super) fn check_issuer_is_caller(device: DeviceId, issuer: Option<&ActorProof>) -> Outcome<()> {
     let bundle = issuer.and_then(|issuer| issuer.bundle.clone());
     let bundle: DeviceBundle = check::require_signed("issuer's bundle", &bundle)?.decode_unverified()?;
     let signer = DeviceId::from_bytes(&bundle.device_id)?;

@@ -29,11 +29,12 @@ impl<E: Env> Service<E> {
     pub async fn put_key_end(&self, caller: &Caller, request: PutKeyEndRequest) -> Outcome<PutKeyEndResponse> {
         const STEP: &str = "end a key";
         let admin = self.admin_permit(caller, STEP).await?;
+        let (_, device) = caller.user()?;
         let PutKeyEndRequest { request_id, proof } = request;
         check::parse_request_id(&request_id)?;
         let KeyEndProof { end, issuer, .. } = proof.unwrap_or_default();
         check::require_signed("end", &end)?;
-        super::certificates::check_issuer_is_caller(caller, issuer.as_ref())?;
+        super::certificates::check_issuer_is_caller(device, issuer.as_ref())?;
 
         self.enable_feature_level(STEP, KEY_ENDS_LEVEL).await?;
         let proof = Some(KeyEndProof { end, issuer, path: None });

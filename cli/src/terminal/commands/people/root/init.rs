@@ -20,7 +20,7 @@ use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
-use crate::operations::people::ending::Aftermath;
+use crate::operations::people::ending::{Aftermath, warn_of_revived_keys};
 use crate::operations::people::root::{ADOPT_ROOT_ADVICE, remove_replaced_root, save_beside};
 use crate::operations::people::service::shares_certificate;
 use crate::operations::people::succession::try_list;
@@ -73,6 +73,7 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     }
     out.hint(super::describe_root(&certificate));
 
+    Box::pin(warn_of_revived_keys(cx, &bus, &users)).await.map_err(Failure::partly)?;
     let users = certify::certify_uncertified_users(&bus, &args.users, global, out).await.map_err(Failure::partly)?;
     let certified_rooms = match args.users.is_empty() {
         true => Box::pin(earlier.offer_room_certificates(&bus, &users.uncertified, global, out))

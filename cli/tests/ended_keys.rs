@@ -1,0 +1,156 @@
+//! The commands that end a key, and `trust show`.
+
+use serde_json::Value;
+
+use crate::console::http::Console;
+use crate::node::Node;
+use crate::trust::{node_with, refused};
+
+/// A cluster with a root, in which ann and bob are certified people.
+fn rooted() -> Node {
+    let node = node_with(&["ann", "bob"]);
+    node.ok("profile use dev && u trust init --yes");
+    node.ok("trust root >root && for user in ann bob; do u --profile $user trust root $(head -n 1 root) || exit; done");
+    node
+}
+
+/// Runs a line that must succeed, and returns its standard error.
+#[track_caller]
+fn notes(node: &Node, line: &str) -> String {
+    let said = node.shell(line);
+    assert_eq!(said.code, Some(0), "{line}: {said:?}");
+    said.err
+}
+
+/// Returns the user and the kind of each key that `trust show` lists, with a `-` before those that read nothing.
+fn keys(node: &Node, room: &str) -> Vec<String> {
+    let shown: Value = serde_json::from_str(&node.ok(&format!("trust show {room} --json"))).unwrap();
+    let describe = |key: &Value| {
+        let sign = if key["reads"] == true { "" } else { "-" };
+        format!("{sign}{} {}", key["user"].as_str().unwrap(), key["kind"].as_str().unwrap())
+    };
+    let mut keys: Vec<_> = shown["keys"].as_array().unwrap().iter().map(describe).collect();
+    keys.sort();
+    keys
+}
+
+fn unended(node: &Node) -> Vec<String> {
+    let status = node.shell("u status");
+    let lines = status.out.lines().filter(|line| line.contains("only the nodes enforce") || line.contains("still has"));
+    lines.map(str::to_string).collect()
+}
+
+const BILLING: &str = "UNIBUS_CREDENTIALS_FILE=billing.credentials u";
+
+#[test]
+fn every_key_that_opens_a_room_is_shown() {
+    let node = rooted();
+    node.ok("room create team --share-history && u room member add team ann && u room member add team bob");
+    node.ok(
+        "service new billing --room team --keeper billing.keeper && u user invite erin --room team --new-clients-only",
+    );
+    node.ok("--profile ann whoami && u user revoke bob --yes && u key backup create >recovery.key");
+    let expected = "-bob revoked,alice key backup,alice person,ann person,billing keeper,billing service,erin invitation,recovery root";
+    assert_eq!(keys(&node, "team").join(","), expected);
+
+    let console = Console::start(&node, &[]);
+    assert!(console.page("rooms/team/members").contains("rooms/team/readers"));
+    let page = console.page("rooms/team/readers");
+    assert!(["keeper", "invitation", "root", "reads nothing new"].iter().all(|word| page.contains(word)), "{page}");
+
+    node.ok("user invitation withdraw erin");
+    assert!(!keys(&node, "team").contains(&"erin invitation".into()));
+    node.ok("room create open --plaintext");
+    refused(&node, "trust show open", "open");
+}
+
+#[test]
+fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
+    let node = rooted();
+    node.ok("user role ann admin --yes && u --profile ann service new billing");
+    let create = |room: &str| {
+        node.ok(&format!("--profile ann room create {room} && u --profile ann room member add {room} billing"));
+    };
+    create("earlier");
+
+    node.ok("user role ann member --yes");
+    create("later");
+    notes(&node, &format!("{BILLING} pub earlier accepted"));
+    assert!(node.shell(&format!("{BILLING} pub later refused")).err.contains("lacks a certificate"));
+
+    // A script certifies nothing unless it agrees.
+    assert!(notes(&node, "u user revoke ann").contains("KEY_NOT_ENDED"));
+    node.ok("trust init --user ann --yes");
+    notes(&node, &format!("{BILLING} pub earlier accepted"));
+    assert!(unended(&node).iter().all(|line| line.contains("still has the admin ann")), "{:?}", unended(&node));
+    assert_eq!(unended(&node).len(), 2);
+
+    node.ok("user reinstate ann");
+    notes(&node, &format!("{BILLING} pub earlier again"));
+    assert_eq!(node.ok("--profile ann sub earlier --last 1 --until-end --raw").trim(), "again");
+    assert_eq!(unended(&node), [""; 0]);
+}
+
+#[test]
+fn a_revoked_device_is_recorded_and_what_it_has_signed_is_named() {
+    let node = rooted();
+    node.ok("--profile ann room create minutes --forward-secret && u --profile ann key backup create >recovery.key");
+    let laptop = node.ok("--profile ann device add --out laptop.identity");
+    notes(
+        &node,
+        "sed 's/ann.identity/laptop.identity/' config/unibus/profiles/ann.json >config/unibus/profiles/laptop.json",
+    );
+    node.ok("--profile laptop room member add minutes bob");
+
+    let said = notes(&node, &format!("u --profile ann device revoke {} --yes", laptop.trim()));
+    for expected in ["added bob", "key backup create --replace", "KEY_NOT_ENDED", "trust init --user ann"] {
+        assert!(said.contains(expected), "{expected}: {said}");
+    }
+    assert!(node.ok("--profile ann trust show").contains("ended"));
+    assert_eq!(unended(&node).len(), 1);
+    node.ok("trust init --user ann --yes");
+    assert_eq!(unended(&node), [""; 0]);
+
+    node.ok("--profile ann pub minutes later && u --profile ann device add --out other.identity");
+    notes(
+        &node,
+        "sed 's/ann.identity/other.identity/' config/unibus/profiles/ann.json >config/unibus/profiles/other.json",
+    );
+    node.ok("--profile other key backup restore <recovery.key");
+    let read = node.shell("u --profile other sub minutes --from earliest --until-end --raw");
+    assert!(!read.out.contains("later"), "the stolen recovery key opens a later message: {read:?}");
+}
+
+#[test]
+fn a_person_is_warned_of_an_uncertified_creator_or_refuses_the_room() {
+    let node = rooted();
+    // An admin without the root adds a user who has no certificate.
+    node.ok("user role ann admin --yes && rm ann.root && u --profile ann service new stranger");
+    let stranger = "UNIBUS_CREDENTIALS_FILE=stranger.credentials u";
+    notes(
+        &node,
+        &format!(
+            "for room in one two; do {stranger} room create $room && {stranger} room member add $room bob || exit; done"
+        ),
+    );
+
+    assert!(notes(&node, "u --profile bob pub one hello").contains("USER_UNCERTIFIED"));
+    node.ok("--profile bob trust root --certified-only");
+    refused(&node, "--profile bob pub two hello", "may have invented the room");
+    assert!(!notes(&node, "u --profile bob pub one again").contains("USER_UNCERTIFIED"));
+
+    notes(&node, "UNIBUS_CREDENTIALS_FILE=recovery.credentials u trust init --yes");
+    node.ok("--profile bob pub two hello");
+}
+
+#[test]
+fn a_new_root_takes_the_place_of_the_replaced_one_in_a_services_room() {
+    let node = rooted();
+    node.ok("service new billing --creates 'billing.>'");
+    notes(&node, &format!("{BILLING} room create billing.cards"));
+    node.ok("trust init --replace --yes && u service refresh billing.credentials");
+
+    let members = node.shell(&format!("{BILLING} room member list billing.cards")).out;
+    let names: Vec<_> = members.lines().filter_map(|line| line.split_whitespace().next()).collect();
+    assert_eq!(names, ["billing", "recovery-2"]);
+}
