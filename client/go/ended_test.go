@@ -97,6 +97,7 @@ func TestADeviceThatTheRosterEndsGetsNoKey(t *testing.T) {
 
 func TestAPersonsDeviceChecksTheCreatorOfANewRoom(t *testing.T) {
 	s := newRootedScene(t)
+	done(s.roomOf(s.eve.connect(t), "lounge").AddMember(s.ctx, s.admin.identity.Device.User, RoleMember))
 	home := t.TempDir()
 	t.Chdir(home)
 	user{}.ctl("device", "add", "--out", "laptop.identity", "--kind", "person")
@@ -106,7 +107,7 @@ func TestAPersonsDeviceChecksTheCreatorOfANewRoom(t *testing.T) {
 	_, after, _ = bytes.Cut(after, []byte(`"`))
 	profile = slices.Concat(before, []byte(`"identity": "`+filepath.Join(home, "laptop.identity")+`"`), after)
 	done(os.WriteFile(filepath.Join(os.Getenv("HOME"), ".config/unibus/profiles/laptop.json"), profile, 0o600))
-	open := func() error { return errorOf(connect(t, Profile("laptop"), s.option()).Room(s.ctx, s.room.Subject())) }
+	open := func() error { return errorOf(connect(t, Profile("laptop"), s.option()).Room(s.ctx, "lounge")) }
 
 	done(os.WriteFile("laptop.certified-only", nil, 0o600))
 	done(open())
@@ -118,9 +119,9 @@ func TestAPersonsDeviceChecksTheCreatorOfANewRoom(t *testing.T) {
 
 func TestACertifiedRoomTakesThePlaceOfAPinnedOne(t *testing.T) {
 	s := newRootedScene(t)
-	pinning := s.alice.refreshed(t)
+	pinning := user{"billing", user{}.ctl("service", "new", "billing", "--room", s.room.Subject(), "--out", "-")}
 	user{}.ctl("room", "remove", s.room.Subject(), "--yes")
-	s.roomOf(s.eve.connect(t), s.room.Subject())
+	done(s.roomOf(s.eve.connect(t), s.room.Subject()).AddMember(s.ctx, pinning.name, RoleMember))
 
 	fails(t, errorOf(pinning.connect(t).Room(s.ctx, s.room.Subject())), ErrCorrupt, "the trust file pins")
 	user{}.ctl("trust", "room", s.room.Subject(), "--yes")

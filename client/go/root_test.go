@@ -233,14 +233,24 @@ func TestACertifiedChangeReplacesAKnownKey(t *testing.T) {
 	ok(s.attempt(alice))
 	done(room.RemoveMember(s.ctx, s.bob.name))
 	earlier := s.devicesOf(s.bob).UserKey
+	fingerprint := signed.Sum(earlier)
+	request := &v1.GetCertificatesRequest{Root: alice.keys.Root(), KeyFingerprint: fingerprint[:]}
+	earlierPaths := ok(v1.NewTrustServiceClient(s.admin.conn).GetCertificates(s.ctx, request)).Paths
 	t.Chdir(t.TempDir())
 	user{}.ctl("identity", "new", s.bob.name)
 	user{}.ctl("user", "rekey", s.bob.name, "--key", s.bob.name+".pub", "--yes")
 
 	done(room.AddMember(s.ctx, s.bob.name, RoleMember))
 	same(t, "wrapped", isWrapped(ok(s.attempt(alice)), signed.ShortID(s.devicesOf(s.bob).UserKey)), true)
+
+	// Another program meets the new key, but does not learn of the earlier one's end.
+	s.hideEnds()
+	uninformed := ok(s.diskless().Room(s.ctx, s.room.Subject()))
+	ok(uninformed.Publish(s.ctx, []byte("for the new key")))
 	tell(&s.liar, func(answer *v1.GetDeviceListResponse) { answer.UserKey = earlier })
-	fails(t, room.AddMember(s.ctx, s.bob.name, RoleMember), ErrCorrupt, "no admin has signed the change")
+	tell(&s.liar, func(answer *v1.GetCertificatesResponse) { answer.Paths = earlierPaths })
+	fails(t, uninformed.AddMember(s.ctx, s.bob.name, RoleMember), ErrCorrupt, "no admin has signed the change")
+	fails(t, room.AddMember(s.ctx, s.bob.name, RoleMember), ErrForbidden, "is not certified")
 }
 
 func TestACertifiedGuestIsVerified(t *testing.T) {
