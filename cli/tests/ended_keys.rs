@@ -34,10 +34,10 @@ fn keys(node: &Node, room: &str) -> Vec<String> {
     keys
 }
 
-fn unended(node: &Node) -> Vec<String> {
-    let status = node.shell("u status");
-    let lines = status.out.lines().filter(|line| line.contains("only the nodes enforce") || line.contains("still has"));
-    lines.map(str::to_string).collect()
+/// Returns the number of items of the kind `unended` under "Needs attention".
+fn unended(node: &Node) -> u64 {
+    let status: Value = serde_json::from_str(&node.ok("status --json")).unwrap();
+    status["attention"]["totals"]["unended"].as_u64().unwrap_or(0)
 }
 
 const BILLING: &str = "UNIBUS_CREDENTIALS_FILE=billing.credentials u";
@@ -82,13 +82,12 @@ fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
     assert!(notes(&node, "u user revoke ann").contains("KEY_NOT_ENDED"));
     node.ok("trust init --user ann --yes");
     notes(&node, &format!("{BILLING} pub earlier accepted"));
-    assert!(unended(&node).iter().all(|line| line.contains("still has the admin ann")), "{:?}", unended(&node));
-    assert_eq!(unended(&node).len(), 2);
+    assert_eq!(unended(&node), 2, "ann is still an admin of both rooms");
 
     node.ok("user reinstate ann");
     notes(&node, &format!("{BILLING} pub earlier again"));
     assert_eq!(node.ok("--profile ann sub earlier --last 1 --until-end --raw").trim(), "again");
-    assert_eq!(unended(&node), [""; 0]);
+    assert_eq!(unended(&node), 0);
 }
 
 #[test]
@@ -107,9 +106,9 @@ fn a_revoked_device_is_recorded_and_what_it_has_signed_is_named() {
         assert!(said.contains(expected), "{expected}: {said}");
     }
     assert!(node.ok("--profile ann trust show").contains("ended"));
-    assert_eq!(unended(&node).len(), 1);
+    assert_eq!(unended(&node), 1);
     node.ok("trust init --user ann --yes");
-    assert_eq!(unended(&node), [""; 0]);
+    assert_eq!(unended(&node), 0);
 
     node.ok("--profile ann pub minutes later && u --profile ann device add --out other.identity");
     notes(

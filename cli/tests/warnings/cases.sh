@@ -408,6 +408,7 @@ before_restore() {
 restored_reader() {
   seq 3 | q pub log --lines
   warns HISTORY_CUT 'u sub log --from "$(cat "$HOME/lost")" --until-end'
+  cp "$HOME/dev/admin.root" "$HOME/again2"
   warns KEY_NOT_ENDED 'u trust init'
 }
 
