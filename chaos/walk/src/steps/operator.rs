@@ -13,6 +13,7 @@ use unibus_sim::plan::healing::SILENCE_MS;
 use unibus_sim::sim::grpc::authority_signature;
 
 use super::consumers::all_rooms;
+use super::theft::is_of_theft;
 use crate::coverage::api;
 use crate::route::{NodeChange, RECOVERY, STRANGER, Scope, User};
 use crate::site::sleep;
@@ -33,7 +34,7 @@ impl World {
         site.heal().await?;
 
         let mut users = site.insist(async || client.list_users().await).await?;
-        users.retain(|user| user.handle != RECOVERY && user.handle != STRANGER);
+        users.retain(|user| user.handle != RECOVERY && user.handle != STRANGER && !is_of_theft(&user.handle));
         let found: Vec<_> = users.iter().map(|it| (it.handle.as_str(), it.status() == UserStatus::Active)).collect();
         let expected: Vec<_> = self.programs.keys().map(|user| (user.name(), self.is_active(*user))).collect();
         ensure!(Counts, found == expected, "the users are {found:?}, expected {expected:?}");

@@ -61,6 +61,11 @@ struct Spoils {
     creates: bool,
 }
 
+/// Returns whether a theft has added this user, who is not part of the model.
+pub(super) fn is_of_theft(user: &str) -> bool {
+    ["victim", "writer", "mole"].iter().any(|role| user.starts_with(role))
+}
+
 fn fingerprint(identity: &Identity) -> [u8; 32] {
     sha256(identity.user_key.as_bytes())
 }
