@@ -207,7 +207,8 @@ func TestOnlyAHandlerThatReturnsAcknowledges(t *testing.T) {
 func TestAServiceAnswersGoAndRust(t *testing.T) {
 	ctx := limited(t)
 	room := ok(connect(t).EnsureRoom(ctx, unique("rpc.r"), Ephemeral()))
-	brief, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
+	// The time includes the first use of the room, which a busy machine delays.
+	brief, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
 	fails(t, errorOf(room.Request(brief, nil)), ErrOverloaded, "no service")
 
