@@ -62,7 +62,7 @@ impl<'a> Aftermath<'a> {
     }
 
     /// Only signs the ends that are due. With `asks`, a person first confirms the users and rooms that depend on them.
-    /// That is needless if the key stays with its user, who has only lost a right.
+    /// Pass false if the user has only lost a right: the key was not stolen, so its certificates need no review.
     pub async fn sign(&self, asks: bool) {
         self.warn_unless_done(Box::pin(self.sign_ends(asks)).await);
     }

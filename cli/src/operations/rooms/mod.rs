@@ -116,7 +116,8 @@ pub fn only_admin_advice(rooms: &str) -> String {
 
 /// Describes a change of a room's members or settings, such as "added bob as member", without naming who made it.
 pub fn describe_roster_event(event: &RosterEvent) -> String {
-    let (user, role) = (&event.subject_user, role_name(event.role()));
+    let user = &event.subject_user;
+    let role = role_name(event.role());
     match event.op() {
         RosterOp::Unspecified => "unknown roster event".into(),
         RosterOp::Create => format!("made the room {}", event.subject),
