@@ -685,7 +685,7 @@ type NodeStatus struct {
 	RefusesEntries bool `protobuf:"varint,17,opt,name=refuses_entries,json=refusesEntries,proto3" json:"refuses_entries,omitempty"`
 	// The certificates of its ports.
 	Certificates []*NodeCertificate `protobuf:"bytes,18,rep,name=certificates,proto3" json:"certificates,omitempty"`
-	// The newest level of commands that its program supports; 0 = the first.
+	// The newest level of commands that it accepts; 0 = the first. Unless it holds the level, that of its program.
 	FeatureLevel uint32 `protobuf:"varint,19,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	// Messages that it has stored for its clients since its start. Earlier versions do not set it.
 	Published *uint64 `protobuf:"varint,20,opt,name=published,proto3,oneof" json:"published,omitempty"`
@@ -697,6 +697,10 @@ type NodeStatus struct {
 	Links []*LinkStatus `protobuf:"bytes,23,rep,name=links,proto3" json:"links,omitempty"`
 	// Its place in the network; leaderships go to the best placed nodes.
 	Placement Placement `protobuf:"varint,24,opt,name=placement,proto3,enum=unibus.v1.Placement" json:"placement,omitempty"`
+	// The node bundle that it runs from. Not set by a node without a bundle, or by earlier versions.
+	Bundle *NodeBundleStatus `protobuf:"bytes,25,opt,name=bundle,proto3" json:"bundle,omitempty"`
+	// True if its operator has told it to keep the cluster at its current feature level, although it supports a newer one.
+	HoldsFeatureLevel bool `protobuf:"varint,26,opt,name=holds_feature_level,json=holdsFeatureLevel,proto3" json:"holds_feature_level,omitempty"`
 	// Messages that the schedules of all shards have ever published, as far as its replicas know.
 	Firings uint64 `protobuf:"varint,30,opt,name=firings,proto3" json:"firings,omitempty"`
 	// On the leader of meta: the conditions that current changes of membership wait for.
@@ -903,6 +907,20 @@ func (x *NodeStatus) GetPlacement() Placement {
 	return Placement_PLACEMENT_UNSPECIFIED
 }
 
+func (x *NodeStatus) GetBundle() *NodeBundleStatus {
+	if x != nil {
+		return x.Bundle
+	}
+	return nil
+}
+
+func (x *NodeStatus) GetHoldsFeatureLevel() bool {
+	if x != nil {
+		return x.HoldsFeatureLevel
+	}
+	return false
+}
+
 func (x *NodeStatus) GetFirings() uint64 {
 	if x != nil {
 		return x.Firings
@@ -915,6 +933,61 @@ func (x *NodeStatus) GetMoving() []string {
 		return x.Moving
 	}
 	return nil
+}
+
+// The node bundle that a node has loaded last.
+type NodeBundleStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A hash of the bundle's content. Empty if version 0.3 has written the bundle.
+	Edition string `protobuf:"bytes,1,opt,name=edition,proto3" json:"edition,omitempty"`
+	// Describes how the bundle's list of nodes differs from the cluster's, such as "lacks node n4". Empty if it does not.
+	Difference    string `protobuf:"bytes,2,opt,name=difference,proto3" json:"difference,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeBundleStatus) Reset() {
+	*x = NodeBundleStatus{}
+	mi := &file_unibus_v1_cluster_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeBundleStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeBundleStatus) ProtoMessage() {}
+
+func (x *NodeBundleStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_cluster_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeBundleStatus.ProtoReflect.Descriptor instead.
+func (*NodeBundleStatus) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *NodeBundleStatus) GetEdition() string {
+	if x != nil {
+		return x.Edition
+	}
+	return ""
+}
+
+func (x *NodeBundleStatus) GetDifference() string {
+	if x != nil {
+		return x.Difference
+	}
+	return ""
 }
 
 // A node's measurements of its link to another node.
@@ -934,7 +1007,7 @@ type LinkStatus struct {
 
 func (x *LinkStatus) Reset() {
 	*x = LinkStatus{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[9]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -946,7 +1019,7 @@ func (x *LinkStatus) String() string {
 func (*LinkStatus) ProtoMessage() {}
 
 func (x *LinkStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[9]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -959,7 +1032,7 @@ func (x *LinkStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LinkStatus.ProtoReflect.Descriptor instead.
 func (*LinkStatus) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{9}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LinkStatus) GetNodeId() uint64 {
@@ -1005,7 +1078,7 @@ type ConnectedUser struct {
 
 func (x *ConnectedUser) Reset() {
 	*x = ConnectedUser{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[10]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +1090,7 @@ func (x *ConnectedUser) String() string {
 func (*ConnectedUser) ProtoMessage() {}
 
 func (x *ConnectedUser) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[10]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,7 +1103,7 @@ func (x *ConnectedUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConnectedUser.ProtoReflect.Descriptor instead.
 func (*ConnectedUser) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{10}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ConnectedUser) GetUser() string {
@@ -1071,7 +1144,7 @@ type NodeCertificate struct {
 
 func (x *NodeCertificate) Reset() {
 	*x = NodeCertificate{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[11]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1083,7 +1156,7 @@ func (x *NodeCertificate) String() string {
 func (*NodeCertificate) ProtoMessage() {}
 
 func (x *NodeCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[11]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1096,7 +1169,7 @@ func (x *NodeCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeCertificate.ProtoReflect.Descriptor instead.
 func (*NodeCertificate) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{11}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeCertificate) GetPort() string {
@@ -1168,7 +1241,7 @@ type ReplicaStatus struct {
 
 func (x *ReplicaStatus) Reset() {
 	*x = ReplicaStatus{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[12]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1180,7 +1253,7 @@ func (x *ReplicaStatus) String() string {
 func (*ReplicaStatus) ProtoMessage() {}
 
 func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[12]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1193,7 +1266,7 @@ func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStatus.ProtoReflect.Descriptor instead.
 func (*ReplicaStatus) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReplicaStatus) GetGroup() uint32 {
@@ -1324,7 +1397,7 @@ type FollowerStatus struct {
 
 func (x *FollowerStatus) Reset() {
 	*x = FollowerStatus{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[13]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1409,7 @@ func (x *FollowerStatus) String() string {
 func (*FollowerStatus) ProtoMessage() {}
 
 func (x *FollowerStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[13]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1422,7 @@ func (x *FollowerStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowerStatus.ProtoReflect.Descriptor instead.
 func (*FollowerStatus) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FollowerStatus) GetNodeId() uint64 {
@@ -1392,7 +1465,7 @@ type GetStatusResponse struct {
 
 func (x *GetStatusResponse) Reset() {
 	*x = GetStatusResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[14]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1404,7 +1477,7 @@ func (x *GetStatusResponse) String() string {
 func (*GetStatusResponse) ProtoMessage() {}
 
 func (x *GetStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[14]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1417,7 +1490,7 @@ func (x *GetStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetStatusResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetStatusResponse) GetClusterId() []byte {
@@ -1468,7 +1541,7 @@ type ClusterPolicy struct {
 
 func (x *ClusterPolicy) Reset() {
 	*x = ClusterPolicy{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[15]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1480,7 +1553,7 @@ func (x *ClusterPolicy) String() string {
 func (*ClusterPolicy) ProtoMessage() {}
 
 func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[15]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1493,7 +1566,7 @@ func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterPolicy.ProtoReflect.Descriptor instead.
 func (*ClusterPolicy) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ClusterPolicy) GetForbidsPlaintext() bool {
@@ -1523,7 +1596,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[16]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1535,7 +1608,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[16]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1548,7 +1621,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TransferLeaderRequest) GetGroup() uint32 {
@@ -1578,7 +1651,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[17]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1590,7 +1663,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[17]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1603,7 +1676,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *TransferLeaderResponse) GetLeader() uint64 {
@@ -1629,7 +1702,7 @@ type SnapshotRequest struct {
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[18]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1641,7 +1714,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[18]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1654,7 +1727,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 // The new snapshots.
@@ -1668,7 +1741,7 @@ type SnapshotResponse struct {
 
 func (x *SnapshotResponse) Reset() {
 	*x = SnapshotResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[19]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1680,7 +1753,7 @@ func (x *SnapshotResponse) String() string {
 func (*SnapshotResponse) ProtoMessage() {}
 
 func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[19]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1693,7 +1766,7 @@ func (x *SnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SnapshotResponse) GetReplicas() []*ReplicaStatus {
@@ -1712,7 +1785,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[20]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1724,7 +1797,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[20]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1737,7 +1810,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 // The groups.
@@ -1753,7 +1826,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[21]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1765,7 +1838,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[21]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1778,7 +1851,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*GroupInfo {
@@ -1814,7 +1887,7 @@ type GroupInfo struct {
 
 func (x *GroupInfo) Reset() {
 	*x = GroupInfo{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[22]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +1899,7 @@ func (x *GroupInfo) String() string {
 func (*GroupInfo) ProtoMessage() {}
 
 func (x *GroupInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[22]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1839,7 +1912,7 @@ func (x *GroupInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupInfo.ProtoReflect.Descriptor instead.
 func (*GroupInfo) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GroupInfo) GetGroup() uint32 {
@@ -1902,7 +1975,7 @@ type GroupMember struct {
 
 func (x *GroupMember) Reset() {
 	*x = GroupMember{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[23]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1914,7 +1987,7 @@ func (x *GroupMember) String() string {
 func (*GroupMember) ProtoMessage() {}
 
 func (x *GroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[23]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1927,7 +2000,7 @@ func (x *GroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMember.ProtoReflect.Descriptor instead.
 func (*GroupMember) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GroupMember) GetNodeId() uint64 {
@@ -1995,7 +2068,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[24]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2007,7 +2080,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[24]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2020,7 +2093,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 // The comparison.
@@ -2034,7 +2107,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[25]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2046,7 +2119,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[25]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2059,7 +2132,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *VerifyResponse) GetGroups() []*GroupVerification {
@@ -2088,7 +2161,7 @@ type GroupVerification struct {
 
 func (x *GroupVerification) Reset() {
 	*x = GroupVerification{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[26]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2100,7 +2173,7 @@ func (x *GroupVerification) String() string {
 func (*GroupVerification) ProtoMessage() {}
 
 func (x *GroupVerification) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[26]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2113,7 +2186,7 @@ func (x *GroupVerification) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupVerification.ProtoReflect.Descriptor instead.
 func (*GroupVerification) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GroupVerification) GetGroup() uint32 {
@@ -2170,7 +2243,7 @@ type ReplicaContent struct {
 
 func (x *ReplicaContent) Reset() {
 	*x = ReplicaContent{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[27]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2182,7 +2255,7 @@ func (x *ReplicaContent) String() string {
 func (*ReplicaContent) ProtoMessage() {}
 
 func (x *ReplicaContent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[27]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2195,7 +2268,7 @@ func (x *ReplicaContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaContent.ProtoReflect.Descriptor instead.
 func (*ReplicaContent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReplicaContent) GetNodeId() uint64 {
@@ -2248,7 +2321,7 @@ type SealedSegment struct {
 
 func (x *SealedSegment) Reset() {
 	*x = SealedSegment{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[28]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2260,7 +2333,7 @@ func (x *SealedSegment) String() string {
 func (*SealedSegment) ProtoMessage() {}
 
 func (x *SealedSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[28]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2273,7 +2346,7 @@ func (x *SealedSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealedSegment.ProtoReflect.Descriptor instead.
 func (*SealedSegment) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SealedSegment) GetId() uint64 {
@@ -2306,7 +2379,7 @@ type GetConfigRequest struct {
 
 func (x *GetConfigRequest) Reset() {
 	*x = GetConfigRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[29]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2318,7 +2391,7 @@ func (x *GetConfigRequest) String() string {
 func (*GetConfigRequest) ProtoMessage() {}
 
 func (x *GetConfigRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[29]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2331,7 +2404,7 @@ func (x *GetConfigRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConfigRequest.ProtoReflect.Descriptor instead.
 func (*GetConfigRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 // The configuration.
@@ -2349,7 +2422,7 @@ type GetConfigResponse struct {
 
 func (x *GetConfigResponse) Reset() {
 	*x = GetConfigResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[30]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2361,7 +2434,7 @@ func (x *GetConfigResponse) String() string {
 func (*GetConfigResponse) ProtoMessage() {}
 
 func (x *GetConfigResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[30]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2374,7 +2447,7 @@ func (x *GetConfigResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConfigResponse.ProtoReflect.Descriptor instead.
 func (*GetConfigResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetConfigResponse) GetNodeId() uint64 {
@@ -2413,7 +2486,7 @@ type ConfigValue struct {
 
 func (x *ConfigValue) Reset() {
 	*x = ConfigValue{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[31]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2425,7 +2498,7 @@ func (x *ConfigValue) String() string {
 func (*ConfigValue) ProtoMessage() {}
 
 func (x *ConfigValue) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[31]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2438,7 +2511,7 @@ func (x *ConfigValue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigValue.ProtoReflect.Descriptor instead.
 func (*ConfigValue) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ConfigValue) GetKey() string {
@@ -2492,14 +2565,18 @@ type NodeInfo struct {
 	// Time of the last change of its wanted state, milliseconds since the Unix epoch.
 	ChangedMs uint64 `protobuf:"varint,13,opt,name=changed_ms,json=changedMs,proto3" json:"changed_ms,omitempty"`
 	// The ids of its unused spares (SpareService).
-	Spares        []uint64 `protobuf:"varint,14,rep,packed,name=spares,proto3" json:"spares,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Spares []uint64 `protobuf:"varint,14,rep,packed,name=spares,proto3" json:"spares,omitempty"`
+	// True if it is meant to heal a lost disk with a spare. That includes a node that a recovery has removed.
+	ExpectsSpares bool `protobuf:"varint,15,opt,name=expects_spares,json=expectsSpares,proto3" json:"expects_spares,omitempty"`
+	// The ids of the spares that an admin has withdrawn from it.
+	WithdrawnSpares []uint64 `protobuf:"varint,16,rep,packed,name=withdrawn_spares,json=withdrawnSpares,proto3" json:"withdrawn_spares,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[32]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2511,7 +2588,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[32]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2524,7 +2601,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *NodeInfo) GetNodeId() uint64 {
@@ -2625,6 +2702,20 @@ func (x *NodeInfo) GetSpares() []uint64 {
 	return nil
 }
 
+func (x *NodeInfo) GetExpectsSpares() bool {
+	if x != nil {
+		return x.ExpectsSpares
+	}
+	return false
+}
+
+func (x *NodeInfo) GetWithdrawnSpares() []uint64 {
+	if x != nil {
+		return x.WithdrawnSpares
+	}
+	return nil
+}
+
 // Requests the nodes.
 type ListNodesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2634,7 +2725,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[33]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2646,7 +2737,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[33]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2659,7 +2750,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 // The nodes.
@@ -2675,7 +2766,7 @@ type ListNodesResponse struct {
 
 func (x *ListNodesResponse) Reset() {
 	*x = ListNodesResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[34]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +2778,7 @@ func (x *ListNodesResponse) String() string {
 func (*ListNodesResponse) ProtoMessage() {}
 
 func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[34]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2700,7 +2791,7 @@ func (x *ListNodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesResponse.ProtoReflect.Descriptor instead.
 func (*ListNodesResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListNodesResponse) GetNodes() []*NodeInfo {
@@ -2730,7 +2821,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[35]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2742,7 +2833,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[35]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2755,7 +2846,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *AddNodeRequest) GetRequestId() []byte {
@@ -2783,7 +2874,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[36]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2795,7 +2886,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[36]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2808,7 +2899,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AddNodeResponse) GetNode() *NodeInfo {
@@ -2831,7 +2922,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[37]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2843,7 +2934,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[37]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2856,7 +2947,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DrainNodeRequest) GetRequestId() []byte {
@@ -2884,7 +2975,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[38]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2896,7 +2987,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[38]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2909,7 +3000,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DrainNodeResponse) GetNode() *NodeInfo {
@@ -2932,7 +3023,7 @@ type UndrainNodeRequest struct {
 
 func (x *UndrainNodeRequest) Reset() {
 	*x = UndrainNodeRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[39]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2944,7 +3035,7 @@ func (x *UndrainNodeRequest) String() string {
 func (*UndrainNodeRequest) ProtoMessage() {}
 
 func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[39]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2957,7 +3048,7 @@ func (x *UndrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*UndrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *UndrainNodeRequest) GetRequestId() []byte {
@@ -2985,7 +3076,7 @@ type UndrainNodeResponse struct {
 
 func (x *UndrainNodeResponse) Reset() {
 	*x = UndrainNodeResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[40]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2997,7 +3088,7 @@ func (x *UndrainNodeResponse) String() string {
 func (*UndrainNodeResponse) ProtoMessage() {}
 
 func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[40]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3010,7 +3101,7 @@ func (x *UndrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*UndrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *UndrainNodeResponse) GetNode() *NodeInfo {
@@ -3037,7 +3128,7 @@ type MoveNodeRequest struct {
 
 func (x *MoveNodeRequest) Reset() {
 	*x = MoveNodeRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[41]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3049,7 +3140,7 @@ func (x *MoveNodeRequest) String() string {
 func (*MoveNodeRequest) ProtoMessage() {}
 
 func (x *MoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[41]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3062,7 +3153,7 @@ func (x *MoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*MoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MoveNodeRequest) GetRequestId() []byte {
@@ -3104,7 +3195,7 @@ type MoveNodeResponse struct {
 
 func (x *MoveNodeResponse) Reset() {
 	*x = MoveNodeResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[42]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3116,7 +3207,7 @@ func (x *MoveNodeResponse) String() string {
 func (*MoveNodeResponse) ProtoMessage() {}
 
 func (x *MoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[42]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3129,7 +3220,7 @@ func (x *MoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*MoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *MoveNodeResponse) GetNode() *NodeInfo {
@@ -3152,7 +3243,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[43]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3164,7 +3255,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[43]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3177,7 +3268,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RemoveNodeRequest) GetRequestId() []byte {
@@ -3205,7 +3296,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[44]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3217,7 +3308,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[44]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3230,7 +3321,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RemoveNodeResponse) GetNode() *NodeInfo {
@@ -3255,7 +3346,7 @@ type ReplaceNodeRequest struct {
 
 func (x *ReplaceNodeRequest) Reset() {
 	*x = ReplaceNodeRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[45]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3267,7 +3358,7 @@ func (x *ReplaceNodeRequest) String() string {
 func (*ReplaceNodeRequest) ProtoMessage() {}
 
 func (x *ReplaceNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[45]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3280,7 +3371,7 @@ func (x *ReplaceNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceNodeRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceNodeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReplaceNodeRequest) GetRequestId() []byte {
@@ -3315,7 +3406,7 @@ type ReplaceNodeResponse struct {
 
 func (x *ReplaceNodeResponse) Reset() {
 	*x = ReplaceNodeResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[46]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3327,7 +3418,7 @@ func (x *ReplaceNodeResponse) String() string {
 func (*ReplaceNodeResponse) ProtoMessage() {}
 
 func (x *ReplaceNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[46]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3340,7 +3431,7 @@ func (x *ReplaceNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceNodeResponse.ProtoReflect.Descriptor instead.
 func (*ReplaceNodeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ReplaceNodeResponse) GetNode() *NodeInfo {
@@ -3365,7 +3456,7 @@ type RenewCertificatesRequest struct {
 
 func (x *RenewCertificatesRequest) Reset() {
 	*x = RenewCertificatesRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[47]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3377,7 +3468,7 @@ func (x *RenewCertificatesRequest) String() string {
 func (*RenewCertificatesRequest) ProtoMessage() {}
 
 func (x *RenewCertificatesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[47]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3390,7 +3481,7 @@ func (x *RenewCertificatesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewCertificatesRequest.ProtoReflect.Descriptor instead.
 func (*RenewCertificatesRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *RenewCertificatesRequest) GetFiles() []*FolderFile {
@@ -3424,7 +3515,7 @@ type RenewCertificatesResponse struct {
 
 func (x *RenewCertificatesResponse) Reset() {
 	*x = RenewCertificatesResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[48]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3436,7 +3527,7 @@ func (x *RenewCertificatesResponse) String() string {
 func (*RenewCertificatesResponse) ProtoMessage() {}
 
 func (x *RenewCertificatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[48]
+	mi := &file_unibus_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3449,7 +3540,7 @@ func (x *RenewCertificatesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewCertificatesResponse.ProtoReflect.Descriptor instead.
 func (*RenewCertificatesResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *RenewCertificatesResponse) GetNodeId() uint64 {
@@ -3518,7 +3609,7 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\x05nodes\x18\x02 \x03(\v2\x17.unibus.v1.NodeEndpointR\x05nodes\x120\n" +
 	"\aleaders\x18\x03 \x03(\v2\x16.unibus.v1.GroupLeaderR\aleaders\x12\x17\n" +
 	"\anode_id\x18\x04 \x01(\x04R\x06nodeId\"\x12\n" +
-	"\x10GetStatusRequest\"\xe1\a\n" +
+	"\x10GetStatusRequest\"\xc6\b\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x12\n" +
@@ -3545,13 +3636,20 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\tdelivered\x18\x15 \x01(\x04H\x01R\tdelivered\x88\x01\x01\x12.\n" +
 	"\x05users\x18\x16 \x03(\v2\x18.unibus.v1.ConnectedUserR\x05users\x12+\n" +
 	"\x05links\x18\x17 \x03(\v2\x15.unibus.v1.LinkStatusR\x05links\x122\n" +
-	"\tplacement\x18\x18 \x01(\x0e2\x14.unibus.v1.PlacementR\tplacement\x12\x18\n" +
+	"\tplacement\x18\x18 \x01(\x0e2\x14.unibus.v1.PlacementR\tplacement\x123\n" +
+	"\x06bundle\x18\x19 \x01(\v2\x1b.unibus.v1.NodeBundleStatusR\x06bundle\x12.\n" +
+	"\x13holds_feature_level\x18\x1a \x01(\bR\x11holdsFeatureLevel\x12\x18\n" +
 	"\afirings\x18\x1e \x01(\x04R\afirings\x12\x16\n" +
 	"\x06moving\x18( \x03(\tR\x06movingB\f\n" +
 	"\n" +
 	"_publishedB\f\n" +
 	"\n" +
-	"_delivered\"\x9c\x01\n" +
+	"_delivered\"L\n" +
+	"\x10NodeBundleStatus\x12\x18\n" +
+	"\aedition\x18\x01 \x01(\tR\aedition\x12\x1e\n" +
+	"\n" +
+	"difference\x18\x02 \x01(\tR\n" +
+	"difference\"\x9c\x01\n" +
 	"\n" +
 	"LinkStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12%\n" +
@@ -3659,7 +3757,7 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\vConfigValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\x12\x16\n" +
-	"\x06origin\x18\x03 \x01(\tR\x06origin\"\xb3\x03\n" +
+	"\x06origin\x18\x03 \x01(\tR\x06origin\"\x85\x04\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12%\n" +
@@ -3677,7 +3775,9 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\treachable\x18\f \x01(\bR\treachable\x12\x1d\n" +
 	"\n" +
 	"changed_ms\x18\r \x01(\x04R\tchangedMs\x12\x16\n" +
-	"\x06spares\x18\x0e \x03(\x04R\x06spares\"\x12\n" +
+	"\x06spares\x18\x0e \x03(\x04R\x06spares\x12%\n" +
+	"\x0eexpects_spares\x18\x0f \x01(\bR\rexpectsSpares\x12)\n" +
+	"\x10withdrawn_spares\x18\x10 \x03(\x04R\x0fwithdrawnSpares\"\x12\n" +
 	"\x10ListNodesRequest\"V\n" +
 	"\x11ListNodesResponse\x12)\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x13.unibus.v1.NodeInfoR\x05nodes\x12\x16\n" +
@@ -3776,7 +3876,7 @@ func file_unibus_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_unibus_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_unibus_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
 var file_unibus_v1_cluster_proto_goTypes = []any{
 	(Placement)(0),                    // 0: unibus.v1.Placement
 	(NodeState)(0),                    // 1: unibus.v1.NodeState
@@ -3789,113 +3889,115 @@ var file_unibus_v1_cluster_proto_goTypes = []any{
 	(*GetTopologyResponse)(nil),       // 8: unibus.v1.GetTopologyResponse
 	(*GetStatusRequest)(nil),          // 9: unibus.v1.GetStatusRequest
 	(*NodeStatus)(nil),                // 10: unibus.v1.NodeStatus
-	(*LinkStatus)(nil),                // 11: unibus.v1.LinkStatus
-	(*ConnectedUser)(nil),             // 12: unibus.v1.ConnectedUser
-	(*NodeCertificate)(nil),           // 13: unibus.v1.NodeCertificate
-	(*ReplicaStatus)(nil),             // 14: unibus.v1.ReplicaStatus
-	(*FollowerStatus)(nil),            // 15: unibus.v1.FollowerStatus
-	(*GetStatusResponse)(nil),         // 16: unibus.v1.GetStatusResponse
-	(*ClusterPolicy)(nil),             // 17: unibus.v1.ClusterPolicy
-	(*TransferLeaderRequest)(nil),     // 18: unibus.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),    // 19: unibus.v1.TransferLeaderResponse
-	(*SnapshotRequest)(nil),           // 20: unibus.v1.SnapshotRequest
-	(*SnapshotResponse)(nil),          // 21: unibus.v1.SnapshotResponse
-	(*ListGroupsRequest)(nil),         // 22: unibus.v1.ListGroupsRequest
-	(*ListGroupsResponse)(nil),        // 23: unibus.v1.ListGroupsResponse
-	(*GroupInfo)(nil),                 // 24: unibus.v1.GroupInfo
-	(*GroupMember)(nil),               // 25: unibus.v1.GroupMember
-	(*VerifyRequest)(nil),             // 26: unibus.v1.VerifyRequest
-	(*VerifyResponse)(nil),            // 27: unibus.v1.VerifyResponse
-	(*GroupVerification)(nil),         // 28: unibus.v1.GroupVerification
-	(*ReplicaContent)(nil),            // 29: unibus.v1.ReplicaContent
-	(*SealedSegment)(nil),             // 30: unibus.v1.SealedSegment
-	(*GetConfigRequest)(nil),          // 31: unibus.v1.GetConfigRequest
-	(*GetConfigResponse)(nil),         // 32: unibus.v1.GetConfigResponse
-	(*ConfigValue)(nil),               // 33: unibus.v1.ConfigValue
-	(*NodeInfo)(nil),                  // 34: unibus.v1.NodeInfo
-	(*ListNodesRequest)(nil),          // 35: unibus.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),         // 36: unibus.v1.ListNodesResponse
-	(*AddNodeRequest)(nil),            // 37: unibus.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),           // 38: unibus.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),          // 39: unibus.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),         // 40: unibus.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),        // 41: unibus.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),       // 42: unibus.v1.UndrainNodeResponse
-	(*MoveNodeRequest)(nil),           // 43: unibus.v1.MoveNodeRequest
-	(*MoveNodeResponse)(nil),          // 44: unibus.v1.MoveNodeResponse
-	(*RemoveNodeRequest)(nil),         // 45: unibus.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 46: unibus.v1.RemoveNodeResponse
-	(*ReplaceNodeRequest)(nil),        // 47: unibus.v1.ReplaceNodeRequest
-	(*ReplaceNodeResponse)(nil),       // 48: unibus.v1.ReplaceNodeResponse
-	(*RenewCertificatesRequest)(nil),  // 49: unibus.v1.RenewCertificatesRequest
-	(*RenewCertificatesResponse)(nil), // 50: unibus.v1.RenewCertificatesResponse
-	(*FolderFile)(nil),                // 51: unibus.v1.FolderFile
+	(*NodeBundleStatus)(nil),          // 11: unibus.v1.NodeBundleStatus
+	(*LinkStatus)(nil),                // 12: unibus.v1.LinkStatus
+	(*ConnectedUser)(nil),             // 13: unibus.v1.ConnectedUser
+	(*NodeCertificate)(nil),           // 14: unibus.v1.NodeCertificate
+	(*ReplicaStatus)(nil),             // 15: unibus.v1.ReplicaStatus
+	(*FollowerStatus)(nil),            // 16: unibus.v1.FollowerStatus
+	(*GetStatusResponse)(nil),         // 17: unibus.v1.GetStatusResponse
+	(*ClusterPolicy)(nil),             // 18: unibus.v1.ClusterPolicy
+	(*TransferLeaderRequest)(nil),     // 19: unibus.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),    // 20: unibus.v1.TransferLeaderResponse
+	(*SnapshotRequest)(nil),           // 21: unibus.v1.SnapshotRequest
+	(*SnapshotResponse)(nil),          // 22: unibus.v1.SnapshotResponse
+	(*ListGroupsRequest)(nil),         // 23: unibus.v1.ListGroupsRequest
+	(*ListGroupsResponse)(nil),        // 24: unibus.v1.ListGroupsResponse
+	(*GroupInfo)(nil),                 // 25: unibus.v1.GroupInfo
+	(*GroupMember)(nil),               // 26: unibus.v1.GroupMember
+	(*VerifyRequest)(nil),             // 27: unibus.v1.VerifyRequest
+	(*VerifyResponse)(nil),            // 28: unibus.v1.VerifyResponse
+	(*GroupVerification)(nil),         // 29: unibus.v1.GroupVerification
+	(*ReplicaContent)(nil),            // 30: unibus.v1.ReplicaContent
+	(*SealedSegment)(nil),             // 31: unibus.v1.SealedSegment
+	(*GetConfigRequest)(nil),          // 32: unibus.v1.GetConfigRequest
+	(*GetConfigResponse)(nil),         // 33: unibus.v1.GetConfigResponse
+	(*ConfigValue)(nil),               // 34: unibus.v1.ConfigValue
+	(*NodeInfo)(nil),                  // 35: unibus.v1.NodeInfo
+	(*ListNodesRequest)(nil),          // 36: unibus.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),         // 37: unibus.v1.ListNodesResponse
+	(*AddNodeRequest)(nil),            // 38: unibus.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),           // 39: unibus.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),          // 40: unibus.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),         // 41: unibus.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),        // 42: unibus.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),       // 43: unibus.v1.UndrainNodeResponse
+	(*MoveNodeRequest)(nil),           // 44: unibus.v1.MoveNodeRequest
+	(*MoveNodeResponse)(nil),          // 45: unibus.v1.MoveNodeResponse
+	(*RemoveNodeRequest)(nil),         // 46: unibus.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 47: unibus.v1.RemoveNodeResponse
+	(*ReplaceNodeRequest)(nil),        // 48: unibus.v1.ReplaceNodeRequest
+	(*ReplaceNodeResponse)(nil),       // 49: unibus.v1.ReplaceNodeResponse
+	(*RenewCertificatesRequest)(nil),  // 50: unibus.v1.RenewCertificatesRequest
+	(*RenewCertificatesResponse)(nil), // 51: unibus.v1.RenewCertificatesResponse
+	(*FolderFile)(nil),                // 52: unibus.v1.FolderFile
 }
 var file_unibus_v1_cluster_proto_depIdxs = []int32{
 	2,  // 0: unibus.v1.ReadAuditResponse.entries:type_name -> unibus.v1.AuditEntry
 	6,  // 1: unibus.v1.GetTopologyResponse.nodes:type_name -> unibus.v1.NodeEndpoint
 	7,  // 2: unibus.v1.GetTopologyResponse.leaders:type_name -> unibus.v1.GroupLeader
-	14, // 3: unibus.v1.NodeStatus.replicas:type_name -> unibus.v1.ReplicaStatus
-	13, // 4: unibus.v1.NodeStatus.certificates:type_name -> unibus.v1.NodeCertificate
-	12, // 5: unibus.v1.NodeStatus.users:type_name -> unibus.v1.ConnectedUser
-	11, // 6: unibus.v1.NodeStatus.links:type_name -> unibus.v1.LinkStatus
+	15, // 3: unibus.v1.NodeStatus.replicas:type_name -> unibus.v1.ReplicaStatus
+	14, // 4: unibus.v1.NodeStatus.certificates:type_name -> unibus.v1.NodeCertificate
+	13, // 5: unibus.v1.NodeStatus.users:type_name -> unibus.v1.ConnectedUser
+	12, // 6: unibus.v1.NodeStatus.links:type_name -> unibus.v1.LinkStatus
 	0,  // 7: unibus.v1.NodeStatus.placement:type_name -> unibus.v1.Placement
-	15, // 8: unibus.v1.ReplicaStatus.followers:type_name -> unibus.v1.FollowerStatus
-	10, // 9: unibus.v1.GetStatusResponse.nodes:type_name -> unibus.v1.NodeStatus
-	17, // 10: unibus.v1.GetStatusResponse.policy:type_name -> unibus.v1.ClusterPolicy
-	14, // 11: unibus.v1.SnapshotResponse.replicas:type_name -> unibus.v1.ReplicaStatus
-	24, // 12: unibus.v1.ListGroupsResponse.groups:type_name -> unibus.v1.GroupInfo
-	25, // 13: unibus.v1.GroupInfo.members:type_name -> unibus.v1.GroupMember
-	28, // 14: unibus.v1.VerifyResponse.groups:type_name -> unibus.v1.GroupVerification
-	29, // 15: unibus.v1.GroupVerification.replicas:type_name -> unibus.v1.ReplicaContent
-	30, // 16: unibus.v1.ReplicaContent.segments:type_name -> unibus.v1.SealedSegment
-	33, // 17: unibus.v1.GetConfigResponse.values:type_name -> unibus.v1.ConfigValue
-	1,  // 18: unibus.v1.NodeInfo.state:type_name -> unibus.v1.NodeState
-	34, // 19: unibus.v1.ListNodesResponse.nodes:type_name -> unibus.v1.NodeInfo
-	34, // 20: unibus.v1.AddNodeResponse.node:type_name -> unibus.v1.NodeInfo
-	34, // 21: unibus.v1.DrainNodeResponse.node:type_name -> unibus.v1.NodeInfo
-	34, // 22: unibus.v1.UndrainNodeResponse.node:type_name -> unibus.v1.NodeInfo
-	34, // 23: unibus.v1.MoveNodeResponse.node:type_name -> unibus.v1.NodeInfo
-	34, // 24: unibus.v1.RemoveNodeResponse.node:type_name -> unibus.v1.NodeInfo
-	34, // 25: unibus.v1.ReplaceNodeResponse.node:type_name -> unibus.v1.NodeInfo
-	51, // 26: unibus.v1.RenewCertificatesRequest.files:type_name -> unibus.v1.FolderFile
-	5,  // 27: unibus.v1.ClusterService.GetTopology:input_type -> unibus.v1.GetTopologyRequest
-	9,  // 28: unibus.v1.ClusterService.GetStatus:input_type -> unibus.v1.GetStatusRequest
-	18, // 29: unibus.v1.ClusterService.TransferLeader:input_type -> unibus.v1.TransferLeaderRequest
-	20, // 30: unibus.v1.ClusterService.Snapshot:input_type -> unibus.v1.SnapshotRequest
-	22, // 31: unibus.v1.ClusterService.ListGroups:input_type -> unibus.v1.ListGroupsRequest
-	26, // 32: unibus.v1.ClusterService.Verify:input_type -> unibus.v1.VerifyRequest
-	31, // 33: unibus.v1.ClusterService.GetConfig:input_type -> unibus.v1.GetConfigRequest
-	35, // 34: unibus.v1.ClusterService.ListNodes:input_type -> unibus.v1.ListNodesRequest
-	37, // 35: unibus.v1.ClusterService.AddNode:input_type -> unibus.v1.AddNodeRequest
-	39, // 36: unibus.v1.ClusterService.DrainNode:input_type -> unibus.v1.DrainNodeRequest
-	41, // 37: unibus.v1.ClusterService.UndrainNode:input_type -> unibus.v1.UndrainNodeRequest
-	43, // 38: unibus.v1.ClusterService.MoveNode:input_type -> unibus.v1.MoveNodeRequest
-	45, // 39: unibus.v1.ClusterService.RemoveNode:input_type -> unibus.v1.RemoveNodeRequest
-	47, // 40: unibus.v1.ClusterService.ReplaceNode:input_type -> unibus.v1.ReplaceNodeRequest
-	49, // 41: unibus.v1.ClusterService.RenewCertificates:input_type -> unibus.v1.RenewCertificatesRequest
-	3,  // 42: unibus.v1.ClusterService.ReadAudit:input_type -> unibus.v1.ReadAuditRequest
-	8,  // 43: unibus.v1.ClusterService.GetTopology:output_type -> unibus.v1.GetTopologyResponse
-	16, // 44: unibus.v1.ClusterService.GetStatus:output_type -> unibus.v1.GetStatusResponse
-	19, // 45: unibus.v1.ClusterService.TransferLeader:output_type -> unibus.v1.TransferLeaderResponse
-	21, // 46: unibus.v1.ClusterService.Snapshot:output_type -> unibus.v1.SnapshotResponse
-	23, // 47: unibus.v1.ClusterService.ListGroups:output_type -> unibus.v1.ListGroupsResponse
-	27, // 48: unibus.v1.ClusterService.Verify:output_type -> unibus.v1.VerifyResponse
-	32, // 49: unibus.v1.ClusterService.GetConfig:output_type -> unibus.v1.GetConfigResponse
-	36, // 50: unibus.v1.ClusterService.ListNodes:output_type -> unibus.v1.ListNodesResponse
-	38, // 51: unibus.v1.ClusterService.AddNode:output_type -> unibus.v1.AddNodeResponse
-	40, // 52: unibus.v1.ClusterService.DrainNode:output_type -> unibus.v1.DrainNodeResponse
-	42, // 53: unibus.v1.ClusterService.UndrainNode:output_type -> unibus.v1.UndrainNodeResponse
-	44, // 54: unibus.v1.ClusterService.MoveNode:output_type -> unibus.v1.MoveNodeResponse
-	46, // 55: unibus.v1.ClusterService.RemoveNode:output_type -> unibus.v1.RemoveNodeResponse
-	48, // 56: unibus.v1.ClusterService.ReplaceNode:output_type -> unibus.v1.ReplaceNodeResponse
-	50, // 57: unibus.v1.ClusterService.RenewCertificates:output_type -> unibus.v1.RenewCertificatesResponse
-	4,  // 58: unibus.v1.ClusterService.ReadAudit:output_type -> unibus.v1.ReadAuditResponse
-	43, // [43:59] is the sub-list for method output_type
-	27, // [27:43] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	11, // 8: unibus.v1.NodeStatus.bundle:type_name -> unibus.v1.NodeBundleStatus
+	16, // 9: unibus.v1.ReplicaStatus.followers:type_name -> unibus.v1.FollowerStatus
+	10, // 10: unibus.v1.GetStatusResponse.nodes:type_name -> unibus.v1.NodeStatus
+	18, // 11: unibus.v1.GetStatusResponse.policy:type_name -> unibus.v1.ClusterPolicy
+	15, // 12: unibus.v1.SnapshotResponse.replicas:type_name -> unibus.v1.ReplicaStatus
+	25, // 13: unibus.v1.ListGroupsResponse.groups:type_name -> unibus.v1.GroupInfo
+	26, // 14: unibus.v1.GroupInfo.members:type_name -> unibus.v1.GroupMember
+	29, // 15: unibus.v1.VerifyResponse.groups:type_name -> unibus.v1.GroupVerification
+	30, // 16: unibus.v1.GroupVerification.replicas:type_name -> unibus.v1.ReplicaContent
+	31, // 17: unibus.v1.ReplicaContent.segments:type_name -> unibus.v1.SealedSegment
+	34, // 18: unibus.v1.GetConfigResponse.values:type_name -> unibus.v1.ConfigValue
+	1,  // 19: unibus.v1.NodeInfo.state:type_name -> unibus.v1.NodeState
+	35, // 20: unibus.v1.ListNodesResponse.nodes:type_name -> unibus.v1.NodeInfo
+	35, // 21: unibus.v1.AddNodeResponse.node:type_name -> unibus.v1.NodeInfo
+	35, // 22: unibus.v1.DrainNodeResponse.node:type_name -> unibus.v1.NodeInfo
+	35, // 23: unibus.v1.UndrainNodeResponse.node:type_name -> unibus.v1.NodeInfo
+	35, // 24: unibus.v1.MoveNodeResponse.node:type_name -> unibus.v1.NodeInfo
+	35, // 25: unibus.v1.RemoveNodeResponse.node:type_name -> unibus.v1.NodeInfo
+	35, // 26: unibus.v1.ReplaceNodeResponse.node:type_name -> unibus.v1.NodeInfo
+	52, // 27: unibus.v1.RenewCertificatesRequest.files:type_name -> unibus.v1.FolderFile
+	5,  // 28: unibus.v1.ClusterService.GetTopology:input_type -> unibus.v1.GetTopologyRequest
+	9,  // 29: unibus.v1.ClusterService.GetStatus:input_type -> unibus.v1.GetStatusRequest
+	19, // 30: unibus.v1.ClusterService.TransferLeader:input_type -> unibus.v1.TransferLeaderRequest
+	21, // 31: unibus.v1.ClusterService.Snapshot:input_type -> unibus.v1.SnapshotRequest
+	23, // 32: unibus.v1.ClusterService.ListGroups:input_type -> unibus.v1.ListGroupsRequest
+	27, // 33: unibus.v1.ClusterService.Verify:input_type -> unibus.v1.VerifyRequest
+	32, // 34: unibus.v1.ClusterService.GetConfig:input_type -> unibus.v1.GetConfigRequest
+	36, // 35: unibus.v1.ClusterService.ListNodes:input_type -> unibus.v1.ListNodesRequest
+	38, // 36: unibus.v1.ClusterService.AddNode:input_type -> unibus.v1.AddNodeRequest
+	40, // 37: unibus.v1.ClusterService.DrainNode:input_type -> unibus.v1.DrainNodeRequest
+	42, // 38: unibus.v1.ClusterService.UndrainNode:input_type -> unibus.v1.UndrainNodeRequest
+	44, // 39: unibus.v1.ClusterService.MoveNode:input_type -> unibus.v1.MoveNodeRequest
+	46, // 40: unibus.v1.ClusterService.RemoveNode:input_type -> unibus.v1.RemoveNodeRequest
+	48, // 41: unibus.v1.ClusterService.ReplaceNode:input_type -> unibus.v1.ReplaceNodeRequest
+	50, // 42: unibus.v1.ClusterService.RenewCertificates:input_type -> unibus.v1.RenewCertificatesRequest
+	3,  // 43: unibus.v1.ClusterService.ReadAudit:input_type -> unibus.v1.ReadAuditRequest
+	8,  // 44: unibus.v1.ClusterService.GetTopology:output_type -> unibus.v1.GetTopologyResponse
+	17, // 45: unibus.v1.ClusterService.GetStatus:output_type -> unibus.v1.GetStatusResponse
+	20, // 46: unibus.v1.ClusterService.TransferLeader:output_type -> unibus.v1.TransferLeaderResponse
+	22, // 47: unibus.v1.ClusterService.Snapshot:output_type -> unibus.v1.SnapshotResponse
+	24, // 48: unibus.v1.ClusterService.ListGroups:output_type -> unibus.v1.ListGroupsResponse
+	28, // 49: unibus.v1.ClusterService.Verify:output_type -> unibus.v1.VerifyResponse
+	33, // 50: unibus.v1.ClusterService.GetConfig:output_type -> unibus.v1.GetConfigResponse
+	37, // 51: unibus.v1.ClusterService.ListNodes:output_type -> unibus.v1.ListNodesResponse
+	39, // 52: unibus.v1.ClusterService.AddNode:output_type -> unibus.v1.AddNodeResponse
+	41, // 53: unibus.v1.ClusterService.DrainNode:output_type -> unibus.v1.DrainNodeResponse
+	43, // 54: unibus.v1.ClusterService.UndrainNode:output_type -> unibus.v1.UndrainNodeResponse
+	45, // 55: unibus.v1.ClusterService.MoveNode:output_type -> unibus.v1.MoveNodeResponse
+	47, // 56: unibus.v1.ClusterService.RemoveNode:output_type -> unibus.v1.RemoveNodeResponse
+	49, // 57: unibus.v1.ClusterService.ReplaceNode:output_type -> unibus.v1.ReplaceNodeResponse
+	51, // 58: unibus.v1.ClusterService.RenewCertificates:output_type -> unibus.v1.RenewCertificatesResponse
+	4,  // 59: unibus.v1.ClusterService.ReadAudit:output_type -> unibus.v1.ReadAuditResponse
+	44, // [44:60] is the sub-list for method output_type
+	28, // [28:44] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_cluster_proto_init() }
@@ -3911,7 +4013,7 @@ func file_unibus_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_cluster_proto_rawDesc), len(file_unibus_v1_cluster_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   49,
+			NumMessages:   50,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -64,10 +64,13 @@ impl<P: Platform> Client<P> {
         let nodes = self.status(None).await?.nodes;
         let old = nodes.iter().find(|node| node.reachable && node.feature_level < level);
         old.map_or(Ok(()), |node| {
-            let message = format!(
-                "{step}: node {} has version {}, which cannot {what}; nothing was changed; upgrade the node first",
-                node.name, node.version
-            );
+            let v1::NodeStatus { name, version, feature_level, .. } = node;
+            let (found, remedy) = match node.holds_feature_level {
+                true => (format!("holds the feature level at {feature_level}"), "finish the upgrade"),
+                false => (format!("has version {version}"), "upgrade the node"),
+            };
+            let message =
+                format!("{step}: node {name} {found}, which cannot {what}; nothing was changed; {remedy} first");
             Err(Error::new(ErrorCode::VersionSkew, message))
         })
     }

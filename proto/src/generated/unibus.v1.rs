@@ -11099,7 +11099,7 @@ pub struct NodeStatus {
     /// The certificates of its ports.
     #[prost(message, repeated, tag = "18")]
     pub certificates: ::prost::alloc::vec::Vec<NodeCertificate>,
-    /// The newest level of commands that its program supports; 0 = the first.
+    /// The newest level of commands that it accepts; 0 = the first. Unless it holds the level, that of its program.
     #[prost(uint32, tag = "19")]
     pub feature_level: u32,
     /// Messages that it has stored for its clients since its start. Earlier versions do not set it.
@@ -11117,12 +11117,28 @@ pub struct NodeStatus {
     /// Its place in the network; leaderships go to the best placed nodes.
     #[prost(enumeration = "Placement", tag = "24")]
     pub placement: i32,
+    /// The node bundle that it runs from. Not set by a node without a bundle, or by earlier versions.
+    #[prost(message, optional, tag = "25")]
+    pub bundle: ::core::option::Option<NodeBundleStatus>,
+    /// True if its operator has told it to keep the cluster at its current feature level, although it supports a newer one.
+    #[prost(bool, tag = "26")]
+    pub holds_feature_level: bool,
     /// Messages that the schedules of all shards have ever published, as far as its replicas know.
     #[prost(uint64, tag = "30")]
     pub firings: u64,
     /// On the leader of meta: the conditions that current changes of membership wait for.
     #[prost(string, repeated, tag = "40")]
     pub moving: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The node bundle that a node has loaded last.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeBundleStatus {
+    /// A hash of the bundle's content. Empty if version 0.3 has written the bundle.
+    #[prost(string, tag = "1")]
+    pub edition: ::prost::alloc::string::String,
+    /// Describes how the bundle's list of nodes differs from the cluster's, such as "lacks node n4". Empty if it does not.
+    #[prost(string, tag = "2")]
+    pub difference: ::prost::alloc::string::String,
 }
 /// A node's measurements of its link to another node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11489,6 +11505,12 @@ pub struct NodeInfo {
     /// The ids of its unused spares (SpareService).
     #[prost(uint64, repeated, tag = "14")]
     pub spares: ::prost::alloc::vec::Vec<u64>,
+    /// True if it is meant to heal a lost disk with a spare. That includes a node that a recovery has removed.
+    #[prost(bool, tag = "15")]
+    pub expects_spares: bool,
+    /// The ids of the spares that an admin has withdrawn from it.
+    #[prost(uint64, repeated, tag = "16")]
+    pub withdrawn_spares: ::prost::alloc::vec::Vec<u64>,
 }
 /// Requests the nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -17725,7 +17747,7 @@ pub mod space_service_server {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttentionItem {
     /// "certificate", "authority", "backup", "schedule", "no-worker", "missed", "quota", "no-admin", "no-root",
-    /// "uncertified", "unended" or "no-spare". Later versions may add kinds.
+    /// "uncertified", "unended", "no-spare", "bundle" or "held". Later versions may add kinds.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// The name of the node, room or user; empty if the item is about the cluster.

@@ -46,7 +46,9 @@ impl Bundle {
         Self::parse(&read_text(path)?).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
     }
 
-    fn parse(text: &str) -> Result<Self, String> {
+    /// Decodes the text of a bundle file, as [`load`](Self::load) does.
+    #[doc(hidden)]
+    pub fn parse(text: &str) -> Result<Self, String> {
         let mut line = Zeroizing::new(text.to_owned());
         line.retain(|character| !character.is_whitespace() && !matches!(character, '"' | '\''));
         let Some(encoded) = line.strip_prefix(V1_PREFIX) else {
@@ -77,6 +79,12 @@ impl Bundle {
     /// Adds a file to the bundle, under the relative path `path`.
     pub fn insert(&mut self, path: PathBuf, content: &str) {
         self.0.insert(path, content.into());
+    }
+
+    /// Returns the content of the file with the relative path `path`; `None` if the bundle has no such file.
+    #[doc(hidden)]
+    pub fn get(&self, path: &Path) -> Option<&str> {
+        self.0.get(path).map(String::as_str)
     }
 
     /// Returns the names of the nodes whose configuration and keys the bundle contains.

@@ -113,8 +113,7 @@ impl<E: Env> Node<E> {
     /// this returns: [`not_ready`](Self::not_ready) says what it waits for, and [`fault`](Self::fault) resolves if it
     /// gives up.
     pub async fn start(env: E, config: NodeConfig, sign_key: SigningKey) -> Result<Self, NodeError> {
-        // Opening the store makes a large future, which callers need not hold.
-        Box::pin(Self::open(env, config, sign_key, None)).await
+        Self::launch(env, config, sign_key, None, false).await
     }
 
     /// Starts a node that runs from a node bundle, like [`start`](Self::start). `env`, `config.node` and `sign_key`
@@ -126,11 +125,25 @@ impl<E: Env> Node<E> {
         sign_key: SigningKey,
         provisions: Provisions,
     ) -> Result<Self, NodeError> {
-        let config = match provisions.plan_of_spare(&config.plan, config.node) {
+        Self::launch(env, config, sign_key, Some(provisions), false).await
+    }
+
+    /// Starts a node with or without a bundle. If `holds_feature_level` is set, the cluster does not raise its feature
+    /// level while this node runs.
+    #[doc(hidden)]
+    pub async fn launch(
+        env: E,
+        config: NodeConfig,
+        sign_key: SigningKey,
+        provisions: Option<Provisions>,
+        holds_feature_level: bool,
+    ) -> Result<Self, NodeError> {
+        let config = match provisions.as_ref().and_then(|it| it.plan_of_spare(&config.plan, config.node)) {
             Some(plan) => NodeConfig { plan, join: true, ..config },
             None => config,
         };
-        Box::pin(Self::open(env, config, sign_key, Some(provisions))).await
+        // Opening the store makes a large future, which callers need not hold.
+        Box::pin(Self::open(env, config, sign_key, provisions, holds_feature_level)).await
     }
 
     async fn open(
@@ -138,6 +151,7 @@ impl<E: Env> Node<E> {
         config: NodeConfig,
         sign_key: SigningKey,
         provisions: Option<Provisions>,
+        holds_feature_level: bool,
     ) -> Result<Self, NodeError> {
         let NodeConfig { node, plan, join, data_dir, store, version } = config;
         let (identity, lock) = Identity::open(&env, &data_dir, plan.cluster, node).await?;
@@ -164,7 +178,7 @@ impl<E: Env> Node<E> {
         let members = Arc::new(members.ok_or_else(|| StoreError::Config("the store has no Raft groups".into()))?);
         let vitals = NodeVitals::new(env.clone(), node, data_dir, store.clone(), formation.clone(), members.clone());
         let vitals = Arc::new(vitals);
-        let service = Service::new(ServiceParts {
+        let parts = ServiceParts {
             env: env.clone(),
             store: store.clone(),
             identity,
@@ -173,7 +187,8 @@ impl<E: Env> Node<E> {
             version,
             members: members.clone(),
             vitals: vitals.clone(),
-        });
+        };
+        let service = Service::start(parts, holds_feature_level);
         let (fault_sender, fault_receiver) = mpsc::channel(1);
         let inner = NodeInner {
             identity,

@@ -40,6 +40,7 @@ use crate::delivery::fanout::{self, Registry};
 pub use crate::failure::{Failure, Outcome};
 use crate::shard::Shards;
 use attention::AttentionState;
+use cluster::bundle::LoadedBundle;
 use figures::ScrapeState;
 pub use parts::{NoVitals, ServiceParts, Vitals};
 pub use people::auth::Caller;
@@ -81,6 +82,9 @@ struct ServiceInner<E: Env> {
     started: InstantOf<E>,
     config: OnceLock<Vec<ConfigValue>>,
     certificates: InUse,
+    bundle: Mutex<Option<LoadedBundle>>,
+    /// True if this node keeps the cluster from raising its feature level.
+    holds_feature_level: bool,
     /// Held while this node registers a signing key, so that concurrent sign-ins register it once.
     sign_key_lock: tokio::sync::Mutex<()>,
     rate_limiter: OnceLock<RateLimiter>,
@@ -100,6 +104,11 @@ impl<E: Env> Service<E> {
     /// Starts the service of a node with its background tasks, which connect to the peers, deliver entries to
     /// subscribers, batch writes, expire data, and resume interrupted operations.
     pub fn new(parts: ServiceParts<E>) -> Self {
+        Self::start(parts, false)
+    }
+
+    /// Like [`new`](Self::new). `holds_feature_level` must be known before the first status goes to a peer.
+    pub(crate) fn start(parts: ServiceParts<E>, holds_feature_level: bool) -> Self {
         let nodes = parts.nodes.iter().map(|node| NodeId(node.node_id));
         let peers = Peers::connect(&parts.env, parts.identity, nodes);
         let (groups, counters) = (parts.store.groups().collect(), Arc::<Counters>::default());
@@ -124,6 +133,8 @@ impl<E: Env> Service<E> {
                 started: now::<E>(),
                 config: OnceLock::new(),
                 certificates: InUse::default(),
+                bundle: Mutex::default(),
+                holds_feature_level,
                 sign_key_lock: tokio::sync::Mutex::default(),
                 rate_limiter: OnceLock::new(),
                 space_quotas: Mutex::default(),

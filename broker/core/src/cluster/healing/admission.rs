@@ -101,9 +101,9 @@ fn choose_spare<E: Env>(
         ));
     }
     Err(format!(
-        "a spare: {name} has lost its data, and its bundle has no unused spare that the cluster has registered. If all \
-         are used up, write and deploy a bundle with more (`unibus-node plan --out plan/ --bundle FILE --spares N`). \
-         Then run `unibusctl node spares --plan plan/`"
+        "a spare: {name} has lost its data, and its bundle has no unused spare that the cluster has registered. Run \
+         `unibus-node install cluster.toml`, with --bundle FILE if you deploy the bundle yourself. If you have \
+         withdrawn the spares, then run `unibusctl node spares`"
     ))
 }
 
@@ -145,8 +145,8 @@ fn find_replaceable_node<'a, E: Env>(
 ) -> Result<&'a NodeRow, String> {
     let lost = spare_holder(rows, name).ok_or_else(|| {
         format!(
-            "an admin: {name} was removed from the cluster, and its spares are void. Stop this node, or create a new \
-             one with `unibus-node plan --add`"
+            "an admin: {name} was removed from the cluster, and its spares are void. Stop this node, or add it \
+             again with `unibus-node install cluster.toml`"
         )
     })?;
     if state(lost) != NodeState::Removed {

@@ -1,5 +1,5 @@
 //! Finds the items of "Needs attention" that concern the whole cluster: expiring certificates, overdue backups, a
-//! missing root of trust, and nodes without spares.
+//! missing root of trust, nodes without spares or with an outdated bundle, and a held feature level.
 
 use std::sync::atomic::Ordering;
 
@@ -9,6 +9,7 @@ use unibus_raft_store::env::Env;
 
 use super::{Finding, FindingKind, Visibility, format_rough_duration};
 use crate::service::Service;
+use crate::service::cluster::feature_level::{END_HOLD_REMEDY, describe_hold};
 
 const HOUR_MS: u64 = 3_600_000;
 /// A node's certificate is listed as needing attention this long before it expires, as in `unibusctl cert status`.
@@ -19,15 +20,21 @@ const AUTHORITY_EXPIRY_WARNING_MS: u64 = 90 * 24 * HOUR_MS;
 /// The last backup is listed as overdue once it is older than this. A daily backup may take most of a day, or fail
 /// once.
 const BACKUP_AGE_MAX_MS: u64 = 50 * HOUR_MS;
+/// The command that gives the nodes a new bundle.
+const INSTALL_COMMAND: &str =
+    "`unibus-node install cluster.toml`, with --bundle FILE if you deploy the bundle yourself";
 
 impl<E: Env> Service<E> {
     pub(super) fn cluster_findings(&self) -> Vec<Finding> {
-        let mut findings = expiry_findings(&self.status().nodes, self.now_ms());
+        let nodes = self.status().nodes;
+        let mut findings = expiry_findings(&nodes, self.now_ms());
         if !self.inner.attention.is_development.load(Ordering::Relaxed) {
             findings.extend(self.overdue_backup_finding());
             findings.extend(self.missing_root_finding());
         }
         findings.extend(self.missing_spare_findings());
+        findings.extend(nodes.iter().filter_map(outdated_bundle_finding));
+        findings.extend(held_level_finding(&nodes));
         findings
     }
 
@@ -39,10 +46,7 @@ impl<E: Env> Service<E> {
             audience: Visibility::AdminsOnly,
             problem: format!("node {name} has no spare left, so it cannot heal if it loses its disk"),
             object: name,
-            remedy:
-                "run `unibusctl node spares --plan plan/`; if the plan's spares are used up, first deploy a bundle \
-                     with more, from `unibus-node plan --out plan/ --bundle FILE --spares N`"
-                    .into(),
+            remedy: format!("run {INSTALL_COMMAND}"),
         };
         rows.into_iter().filter_map(|row| row.node).map(|node| finding(node.name)).collect()
     }
@@ -83,6 +87,27 @@ impl<E: Env> Service<E> {
     }
 }
 
+fn outdated_bundle_finding(node: &NodeStatus) -> Option<Finding> {
+    let bundle = node.bundle.as_ref().filter(|bundle| node.reachable && !bundle.difference.is_empty())?;
+    Some(Finding {
+        kind: FindingKind::Bundle,
+        audience: Visibility::AdminsOnly,
+        object: node.name.clone(),
+        problem: format!("the bundle of node {} {}", node.name, bundle.difference),
+        remedy: format!("list the current nodes in cluster.toml, and run {INSTALL_COMMAND}"),
+    })
+}
+
+fn held_level_finding(nodes: &[NodeStatus]) -> Option<Finding> {
+    Some(Finding {
+        kind: FindingKind::Held,
+        audience: Visibility::AdminsOnly,
+        object: String::new(),
+        problem: format!("{}, so new features are off, and a downgrade is possible", describe_hold(nodes)?),
+        remedy: END_HOLD_REMEDY.into(),
+    })
+}
+
 /// Returns one finding for each node whose certificate expires soon, and one if a certificate authority does, since all
 /// nodes share the authorities.
 fn expiry_findings(nodes: &[NodeStatus], now_ms: u64) -> Vec<Finding> {
@@ -92,19 +117,21 @@ fn expiry_findings(nodes: &[NodeStatus], now_ms: u64) -> Vec<Finding> {
     };
     let of_node = |node: &NodeStatus| {
         let expires_ms = node.certificates.iter().map(|certificate| certificate.expires_ms).min()?;
-        let remedy = match expires_ms > now_ms {
-            true => "run `unibusctl cert rotate` on the machine that has the folder from `unibus-node plan`",
-            false => {
-                "run `unibus-node plan --out plan/ --renew certificates`, and copy the node's *.crt and *.key files from \
-                 that folder to its host"
-            }
+        let remedy = if node.bundle.is_some() {
+            format!("run `unibus-node plan --renew certificates`, and then {INSTALL_COMMAND}")
+        } else if expires_ms > now_ms {
+            "run `unibusctl cert rotate` on the machine that has the folder from `unibus-node plan`".into()
+        } else {
+            "run `unibus-node plan --out plan/ --renew certificates`, and copy the node's *.crt and *.key files from \
+             that folder to its host"
+                .into()
         };
         (expires_ms < now_ms + CERTIFICATE_EXPIRY_WARNING_MS).then(|| Finding {
             kind: FindingKind::Certificate,
             audience: Visibility::Everybody,
             object: node.name.clone(),
             problem: format!("a certificate of node {} {}", node.name, ends(expires_ms)),
-            remedy: remedy.into(),
+            remedy,
         })
     };
 

@@ -49,10 +49,12 @@ enum FindingKind {
     Uncertified,
     Unended,
     NoSpare,
+    Bundle,
+    Held,
 }
 
 /// All kinds of items with their names in the API, in the order in which they are listed.
-const KIND_NAMES: [(FindingKind, &str); 12] = [
+const KIND_NAMES: [(FindingKind, &str); 14] = [
     (FindingKind::Certificate, "certificate"),
     (FindingKind::Authority, "authority"),
     (FindingKind::Backup, "backup"),
@@ -65,6 +67,8 @@ const KIND_NAMES: [(FindingKind, &str); 12] = [
     (FindingKind::Uncertified, "uncertified"),
     (FindingKind::Unended, "unended"),
     (FindingKind::NoSpare, "no-spare"),
+    (FindingKind::Bundle, "bundle"),
+    (FindingKind::Held, "held"),
 ];
 
 /// The users who may see an item of "Needs attention", in addition to the cluster's admins.

@@ -1,6 +1,10 @@
 //! Feature levels. An older node refuses unknown commands in its log while newer nodes apply them, and their states
 //! would differ. New kinds of commands are therefore proposed only when the cluster's level, stored in meta, says
 //! that every node knows them (P14).
+//!
+//! An operator can hold the level, so that an upgrade can be undone. The log cannot record that, because the older
+//! version would have to read the record. A node that holds the level therefore reports the cluster's current level as
+//! its own, which nodes of every version respect.
 
 use std::time::Duration;
 
@@ -25,7 +29,19 @@ const LEVEL_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a waiting request checks the cluster's feature level.
 const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The advice for a cluster whose feature level is held.
+pub(in crate::service) const END_HOLD_REMEDY: &str = "to finish the upgrade for good, restart those nodes one at a \
+    time without UNIBUS_HOLD_FEATURE_LEVEL or --hold-feature-level";
+
 impl<E: Env> Service<E> {
+    /// Returns the feature level that this node reports to the others.
+    pub(super) fn accepted_feature_level(&self) -> u32 {
+        match self.inner.holds_feature_level {
+            true => self.shards().feature_level().clamp(FIRST_LEVEL, FEATURE_LEVEL),
+            false => FEATURE_LEVEL,
+        }
+    }
+
     /// Raises the cluster's feature level to the newest one that every node supports. The leader of the metadata group
     /// calls this periodically. A request that needs a new feature calls it too, to avoid waiting.
     pub(in crate::service) async fn raise_feature_level(&self) {
@@ -131,6 +147,10 @@ impl<E: Env> Service<E> {
             let patience =
                 if old.iter().any(|node| node.reachable) { LEVEL_REPORT_TIMEOUT } else { LEVEL_RAISE_TIMEOUT };
             if began.elapsed() > patience {
+                if let Some(holding) = describe_hold(&old) {
+                    let message = format!("{what}: this needs feature level {level}, but {holding}; {END_HOLD_REMEDY}");
+                    return Err(Failure::new(ErrorCode::VersionSkew, message));
+                }
                 let old: Vec<_> =
                     old.iter().map(|node| format!("{} ({})", node.name, describe_version(node))).collect();
                 if old.is_empty() {
@@ -149,6 +169,14 @@ impl<E: Env> Service<E> {
         }
         Ok(())
     }
+}
+
+/// Names those of `nodes` that hold the feature level; `None` if there are none.
+pub(in crate::service) fn describe_hold(nodes: &[NodeStatus]) -> Option<String> {
+    let holding = nodes.iter().filter(|node| node.holds_feature_level);
+    let level = holding.clone().map(|node| node.feature_level).max()?;
+    let names: Vec<&str> = holding.map(|node| node.name.as_str()).collect();
+    Some(format!("the feature level is held at {level} by {}", names.join(", ")))
 }
 
 /// Returns the newest feature level that all `nodes` support; 0 while any of them is unreachable.

@@ -2,6 +2,7 @@
 
 pub(super) mod agreement;
 pub(super) mod backup;
+pub(super) mod bundle;
 pub(super) mod feature_level;
 pub(super) mod groups;
 pub(super) mod nodes;
@@ -172,6 +173,7 @@ impl<E: Env> Service<E> {
         let parts = &self.inner.parts;
         let node = self.nodes().remove(&self.node()).unwrap_or_default();
         let counted = self.counters().now();
+        let feature_level = self.accepted_feature_level();
         NodeStatus {
             node_id: self.node().0,
             name: node.name,
@@ -179,7 +181,9 @@ impl<E: Env> Service<E> {
             peer_address: node.peer_address,
             reachable: true,
             version: parts.version.clone(),
-            feature_level: FEATURE_LEVEL,
+            feature_level,
+            holds_feature_level: feature_level < FEATURE_LEVEL,
+            bundle: self.bundle_status(),
             uptime_ms: self.inner.started.elapsed().as_millis() as u64,
             disk_used_bytes: parts.vitals.disk_used_bytes(),
             disk_free_bytes: parts.vitals.disk_free_bytes(),

@@ -237,6 +237,8 @@ impl<E: Env> Service<E> {
             groups_moved: count(&moved),
             leads: count(&leads),
             spares: row.spares.iter().map(|spare| spare.node_id).collect(),
+            expects_spares: row.expects_spares,
+            withdrawn_spares: row.withdrawn_spares,
             ..self.basic_node_info(row.node.unwrap_or_default())
         }
     }

@@ -9,6 +9,7 @@ use unibus_proto::principal::Principal;
 use unibus_proto::v1::{NodeSpares, SetSparesRequest, SetSparesResponse};
 use unibus_raft_store::env::Env;
 
+use super::feature_level::describe_hold;
 use crate::cluster::healing::FirstAdmin;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
@@ -49,7 +50,10 @@ impl<E: Env> Service<E> {
                 self.raise_feature_level().await;
             }
             if self.shards().feature_level() < SPARES_LEVEL {
-                return Err("all nodes to be running, so that the first admin can be added".into());
+                return Err(match describe_hold(&self.status().nodes) {
+                    Some(holding) => format!("the first admin, who cannot be added while {holding}"),
+                    None => "all nodes to be running, so that the first admin can be added".into(),
+                });
             }
             let found = ClusterFound {
                 handle: admin.handle.clone(),

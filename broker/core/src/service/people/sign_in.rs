@@ -171,6 +171,12 @@ impl<E: Env> Service<E> {
     async fn check_user_may_sign_in(&self, user: &Handle) -> Outcome<()> {
         if self.require_active_user_locally(user).is_err() {
             self.shards().barrier(GroupId::META).await?;
+            // A cluster that forms from a bundle becomes ready only with its first admin, who may be this user.
+            let is_ready = self.inner.parts.vitals.not_ready().is_empty();
+            if !is_ready && self.shards().meta().view(|machine| machine.users(None, 1).is_empty()) {
+                let message = "sign-in: the cluster is still forming, and has no user yet; try again";
+                return Err(Failure::new(ErrorCode::NoLeader, message));
+            }
         }
         self.require_active_user_locally(user).map(drop).map_err(during_sign_in)
     }
