@@ -17,6 +17,7 @@ use crate::base::exit::{Failure, Happened, Result};
 use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
+use crate::operations::rooms::settings::{self, NewRoom};
 use crate::operations::rooms::{member, role_name};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
@@ -27,6 +28,8 @@ pub struct NewService {
     pub name: Handle,
     /// The rooms that the service joins, each with its role.
     pub rooms: Vec<Membership>,
+    /// Those of `rooms` that are created if they do not exist.
+    pub new_rooms: Vec<Subject>,
     /// The file to which the credential bundle is written. If it is `None`, the result has the only copy of the bundle.
     pub file: Option<PathBuf>,
     /// The file for the service's keeper, a second secret with which admins can rotate the service's credentials.
@@ -127,8 +130,19 @@ async fn run_creation_steps<'a>(
         Some(path) => load_earlier_keeper(input, path, output, deployed.as_ref())?,
         None => deployed.clone(),
     };
-    let forward_secret = check_can_add_members(client, &input.rooms).await?;
+    let CheckedRooms { forward_secret, missing } = check_can_add_members(client, input).await?;
     let user_existed = check_user_is_new_or_resumed(client, input, earlier.as_ref()).await?;
+    if let Some(subject) = missing.first().filter(|_| earlier.as_ref().is_some_and(|bundle| bundle.trust.is_some())) {
+        // A start script would otherwise put an empty room in the place of one that was removed by mistake.
+        let message = format!("room {subject} does not exist, and --new-room creates rooms only for a new service");
+        return Err(Failure::of_code(ErrorCode::RoomNotFound, message).remedy(format!(
+            "if it was removed, bring it back with `unibusctl backup extract`; otherwise: unibusctl room create {subject}"
+        )));
+    }
+    for subject in missing {
+        let created = Box::pin(settings::create(cx, NewRoom::encrypted(subject.clone()))).await?;
+        cx.notify(format!("created the encrypted room {}", created.room.subject));
+    }
     if earlier.as_ref().is_none_or(|bundle| bundle.trust.is_none()) {
         confirm_unentitled_rooms(cx, input).await?;
     }
@@ -246,15 +260,28 @@ pub fn shares_certificate(ours: &str, theirs: &str) -> bool {
     certificates.filter_map(|rest| rest.split_once("-----END")).any(|(digits, _)| theirs.contains(digits))
 }
 
-/// Checks that the caller can add a member to each of `rooms`, before anything is changed. Returns the subjects of
-/// those rooms that are forward-secret.
-async fn check_can_add_members<'a>(client: &Client, rooms: &'a [Membership]) -> Result<Vec<&'a Subject>> {
-    let mut forward_secret = Vec::new();
+/// The rooms of a new service that need a step or a warning.
+#[derive(Default)]
+struct CheckedRooms<'a> {
+    forward_secret: Vec<&'a Subject>,
+    missing: Vec<&'a Subject>,
+}
+
+/// Checks that the caller can add a member to each of the service's rooms, before anything is changed.
+async fn check_can_add_members<'a>(client: &Client, input: &'a NewService) -> Result<CheckedRooms<'a>> {
+    let rooms = &input.rooms;
+    let mut checked = CheckedRooms::default();
     for (index, Membership { subject, .. }) in rooms.iter().enumerate() {
         if rooms[..index].iter().any(|earlier| earlier.subject == *subject) {
             return Err(Failure::usage(format!("--room: found {subject} twice, expected each room once")));
         }
-        let room = client.room(subject).await.during(format!("room {subject}"))?;
+        let room = match client.room(subject).await {
+            Err(error) if error.code == ErrorCode::RoomNotFound && input.new_rooms.contains(subject) => {
+                checked.missing.push(subject);
+                continue;
+            }
+            found => found.during(format!("room {subject}"))?,
+        };
         let role = room.own_role();
         if role != RoomRole::Admin {
             let message = format!("room {subject}: your role is {}, expected admin", role_name(role));
@@ -264,10 +291,10 @@ async fn check_can_add_members<'a>(client: &Client, rooms: &'a [Membership]) -> 
             )));
         }
         if room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings {
-            forward_secret.push(subject);
+            checked.forward_secret.push(subject);
         }
     }
-    Ok(forward_secret)
+    Ok(checked)
 }
 
 /// Checks that no user has the service's name, unless an interrupted earlier run created that user. Returns whether the

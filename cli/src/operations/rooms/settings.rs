@@ -37,6 +37,21 @@ pub struct NewRoom {
 }
 
 impl NewRoom {
+    /// Describes the room that `room create` makes without options.
+    pub fn encrypted(subject: Subject) -> Self {
+        Self {
+            subject,
+            plaintext: false,
+            sign: false,
+            ephemeral: false,
+            share_history: false,
+            forward_secret: false,
+            guests: false,
+            private: false,
+            retain: RetentionChange::default(),
+        }
+    }
+
     fn settings(&self) -> Result<RoomSettings> {
         let Self { plaintext, sign, ephemeral, share_history, forward_secret, guests, private, retain, .. } = *self;
         let rules = [

@@ -33,7 +33,7 @@ pub enum ServiceCommand {
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
-  unibusctl service new billing --room jobs.invoices --keeper billing.keeper
+  unibusctl service new billing --new-room jobs.invoices --keeper billing.keeper
   unibusctl service new archive --room ops.log:reader --out /etc/credstore/unibus
   unibusctl service new billing --room jobs.invoices --out - | pass insert -m unibus/billing",
     after_help = "Next: UNIBUS_CREDENTIALS_FILE=NAME.credentials unibusctl whoami"
@@ -44,6 +44,9 @@ pub struct ServiceNewArgs {
     /// Add the service to this room. ROLE is reader, member (the default) or admin. Repeat the option for more rooms
     #[arg(long = "room", value_name = "SUBJECT[:ROLE]", value_parser = membership)]
     pub rooms: Vec<Membership>,
+    /// Like --room, but first create the room, encrypted and with the default settings, unless it exists
+    #[arg(long = "new-room", value_name = "SUBJECT[:ROLE]", value_parser = membership)]
+    pub new_rooms: Vec<Membership>,
     /// Output file for the bundle (mode 0600), or `-` for standard output; by default NAME.credentials. An existing
     /// file is never overwritten
     #[arg(long, value_name = "FILE")]

@@ -35,7 +35,7 @@ pub const NEW_SERVICE: Action = Action {
 async fn create_service(cx: &Context, values: &Values) -> Result<Summary> {
     let name = values.required("name", str::parse)?;
     let rooms = values.repeated("room", membership)?;
-    let input = NewService { name, rooms, file: None, keeper: None, creates: Vec::new() };
+    let input = NewService { name, rooms, new_rooms: Vec::new(), file: None, keeper: None, creates: Vec::new() };
     let created = service::create(cx, &input, &|bundle| cx.notify(bundle)).await?;
     created.warn_of_obstacles(cx).await;
     Ok(created.summary())

@@ -21,7 +21,7 @@ pub async fn invite(args: &InviteArgs, global: &Global, out: Output) -> Result<(
         new_clients_only: args.new_clients_only,
     };
     let invited = invitation::invite(&context(global, out)?, input).await?;
-    let token = invited.token.to_text();
+    let token = invited.text();
     let expires = rfc3339(invited.expires_ms);
     let value = || json!({ "handle": args.handle.as_str(), "token": token.as_str(), "expires": expires });
     out.report("invitation", value, &invited.summary())

@@ -33,7 +33,8 @@ async fn create_service(cx: &Context, args: &ServiceNewArgs, out: Output) -> Res
     let name = &args.name;
     let input = NewService {
         name: name.clone(),
-        rooms: args.rooms.clone(),
+        rooms: [&args.rooms[..], &args.new_rooms].concat(),
+        new_rooms: args.new_rooms.iter().map(|room| room.subject.clone()).collect(),
         file: output_file(name, args.out.as_deref()),
         keeper: args.keeper.clone(),
         creates: args.creates.clone(),
