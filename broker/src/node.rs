@@ -17,6 +17,17 @@ pub fn start(
     Box::pin(Node::start(env, config, sign_key))
 }
 
+/// Starts a node as [`Node::launch`] does. Like [`start`], this function boxes its future.
+pub(crate) fn launch(
+    env: ProductionEnv,
+    config: NodeConfig,
+    sign_key: SigningKey,
+    provisions: Option<Provisions>,
+    holds_feature_level: bool,
+) -> BoxFuture<'static, Result<Node<ProductionEnv>, NodeError>> {
+    Box::pin(Node::launch(env, config, sign_key, provisions, holds_feature_level))
+}
+
 /// Starts a node that runs from a node bundle, as [`Node::start_with`] does. `provisions` holds the bundle's spare
 /// identities and first admin. Like [`start`], this function boxes its future.
 pub fn start_with(

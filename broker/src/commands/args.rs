@@ -3,19 +3,23 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::builder::ArgPredicate::IsPresent;
+use clap::builder::FalseyValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use unibus_proto::feature::parse_client_version;
+use unibus_proto::id::Handle;
 use unibus_proto::limits::SHARDS_MAX;
 use unibus_proto::version::VERSION;
 
+use super::bundled::INSTALLED_CONFIG;
 use crate::setup::config::Override;
 use crate::setup::plan::{Host, Renewal};
 
 /// Sets up, checks and runs the nodes of a unibus cluster.
 #[derive(Debug, Parser)]
 #[command(name = "unibus-node", version = VERSION, arg_required_else_help = true, after_help = EXAMPLES)]
+// A new variant of `Command` would break the programs that match on it.
+#[command(subcommands = [Install::augment_args(clap::Command::new(INSTALL))])]
 pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
@@ -25,17 +29,11 @@ pub struct Cli {
 const EXAMPLES: &str = "\
 Examples:
   unibus-node dev                              try out a local cluster
-  unibus-node plan cluster.toml --out plan/    create a folder per host
-  unibus-node plan --out plan/ --send          copy the folders over ssh
-  unibus-node plan --out plan/ --add n4 --host 10.0.0.4 --replaces n3
   unibus-node check-host --peer 10.0.0.1:7401  test this machine and a link
-  unibus-node check-config /etc/unibus/node.toml
-  unibus-node run --config /etc/unibus/node.toml
-  unibus-node plan cluster.toml --bundle nodes.bundle --admin alice.pub
-  unibus-node run --bundle nodes.bundle --name n1
-  unibus-node probe readyz --config /etc/unibus/node.toml
-  unibus-node join n4.token                    add this host as a node
-  unibus-node admin add --config /etc/unibus/node.toml --key alice.pub
+  unibus-node install cluster.toml --admin alice   install a cluster over ssh
+  unibus-node install cluster.toml             carry out changes of that file
+  unibus-node plan --renew certificates        renew them, before `install`
+  sudo unibus-node probe readyz                ask the node on this host
 
 Exit codes: 0 success, 1 refused or failed, 2 wrong command line.
 
@@ -51,8 +49,8 @@ pub enum Command {
     /// Start a local cluster as `unibus-node dev` does, then demonstrate unibusctl by sending and reading an encrypted
     /// message
     Demo(Dev),
-    /// Prepare a new cluster from a list of hosts: write one folder per host, with that node's configuration, keys and
-    /// certificates. Together, these folders are called the plan
+    /// Create or change the plan, the folder with each node's configuration, keys and certificates, without installing
+    /// anything. Use it to renew certificates
     #[command(args = arguments::<PlanOptions>())]
     Plan(PlanArgs),
     /// Check a node's configuration, keys, certificates, ports and host names without starting it
@@ -89,6 +87,40 @@ pub enum Command {
     Man(Man),
 }
 
+/// Name of the command whose arguments are [`Install`].
+pub(super) const INSTALL: &str = "install";
+
+/// Install a cluster on the hosts that cluster.toml lists, or carry out a change of that file
+///
+/// Each host needs the unibus package, and ssh as root or with sudo. The first run creates the admin's identity and
+/// profile and the folder with the cluster's keys, called the plan. It then starts the nodes, and sets up the root of
+/// trust.
+///
+/// Later runs send renewed certificates and changed settings, add and move nodes, and set up rebuilt hosts and
+/// restored clusters. You can interrupt the command and repeat it. It never forms a cluster a second time.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  unibus-node install cluster.toml --admin alice
+  unibus-node install cluster.toml --out /mnt/stick/plan
+  unibus-node install cluster.toml --admin alice --bundle nodes.bundle")]
+pub(super) struct Install {
+    /// TOML file with one `[[node]]` entry for each host, and the settings of all nodes
+    pub cluster: PathBuf,
+    /// Name of a new cluster's first admin, whose identity is NAME.identity in the current directory
+    #[arg(long, value_name = "NAME")]
+    pub admin: Option<Handle>,
+    /// The plan: the folder with the cluster's keys
+    #[arg(long, value_name = "DIR", default_value = "plan")]
+    pub out: PathBuf,
+    /// Use no ssh: write the nodes' bundle to this file, for Helm, Compose or a provisioning tool. If the file changes,
+    /// the command stops there. Deploy it, and repeat the command, which then waits for the nodes and finishes
+    #[arg(long, value_name = "FILE")]
+    pub bundle: Option<PathBuf>,
+    /// Add and move nodes without asking for confirmation
+    #[arg(long)]
+    pub yes: bool,
+}
+
 /// Arguments of `completions`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
@@ -120,15 +152,11 @@ pub enum Admin {
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   unibusctl identity new alice
-  sudo unibus-node admin add --config /etc/unibus/node.toml --key alice.pub")]
+  sudo unibus-node admin add --key alice.pub")]
 pub struct AdminAdd {
-    /// Configuration file (node.toml) of the node on this host
+    /// Configuration file of a node that has no bundle
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
-    #[arg(
-        required = false,
-        required_unless_present = "bundle",
-        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
-    )]
+    #[arg(default_value = INSTALLED_CONFIG)]
     pub config: PathBuf,
     /// The admin's public key file, written by `unibusctl identity new`
     #[arg(long, value_name = "FILE")]
@@ -181,31 +209,29 @@ fn arguments<T: Args>() -> Vec<clap::Arg> {
     command.get_arguments().cloned().collect()
 }
 
-/// Placeholder for the path of `node.toml` when `--bundle` is given. It is replaced once the node has been chosen from
-/// the bundle.
-const BUNDLE_CONFIG_PLACEHOLDER: &str = "-";
-
 /// Options that take a node's configuration from a node bundle instead of a `node.toml`.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Bundle")]
 pub(super) struct BundleOptions {
-    /// Read the node's configuration and keys from this node bundle, written by `unibus-node plan --bundle`, instead of
-    /// a folder with node.toml
+    /// The node bundle with the node's configuration and keys [default: /etc/unibus/nodes.bundle, if it exists]
     #[arg(long, value_name = "FILE", env = "UNIBUS_NODE_BUNDLE", hide_env_values = true)]
     pub bundle: Option<PathBuf>,
     /// Name of this node in the bundle [default: the bundle's only node, or else the host name]
-    #[arg(long, env = "UNIBUS_NODE_NAME", requires = "bundle")]
+    #[arg(long, env = "UNIBUS_NODE_NAME")]
     pub name: Option<String>,
 }
 
-/// Options of `run` that apply only with `--bundle`.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Bundle")]
+/// Further options of `run`.
+#[derive(Debug, Default, Args)]
 pub(super) struct RunOptions {
+    /// Keep the cluster at its current feature level, so that you can still go back to the version before an upgrade
+    // Older versions refuse every unknown variable that begins with UNIBUS_NODE_.
+    #[arg(long, env = "UNIBUS_HOLD_FEATURE_LEVEL", value_parser = FalseyValueParser::new())]
+    pub hold_feature_level: bool,
     /// Allow nodes with blank data directories to form a new, empty cluster until this time, such as
     /// 2030-01-31T12:00:00Z. The time may be at most a day ahead. Set it only for the cluster's first start; once the
     /// time has passed, the option has no effect
-    #[arg(long, value_name = "TIME", env = "UNIBUS_NODE_FORM_UNTIL", requires = "bundle")]
+    #[arg(long, value_name = "TIME", env = "UNIBUS_NODE_FORM_UNTIL", help_heading = "Bundle")]
     pub form_until: Option<String>,
 }
 
@@ -261,8 +287,7 @@ pub struct PlanArgs {
     #[arg(long, default_value = "plan")]
     pub out: PathBuf,
     /// Renew the nodes' certificates, or replace the certificate authorities, in the folder given by --out. Afterwards,
-    /// send the new files to the nodes with `unibusctl cert rotate`, or copy them to the hosts yourself; the nodes load
-    /// them without a restart
+    /// send the new files to the nodes with `unibus-node install`; the nodes load them without a restart
     #[arg(long, value_enum, conflicts_with_all = ["cluster", "add"])]
     pub renew: Option<Renewal>,
     /// Generate the folder for one more node with this name, in the --out folder of an existing cluster. Requires
@@ -395,12 +420,8 @@ pub(super) struct AdmitOptions {
 /// Arguments of `check-config`.
 #[derive(Debug, Args)]
 pub struct CheckConfig {
-    /// The node's configuration file (node.toml)
-    #[arg(
-        required = false,
-        required_unless_present = "bundle",
-        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
-    )]
+    /// Configuration file of a node that has no bundle
+    #[arg(default_value = INSTALLED_CONFIG)]
     pub config: PathBuf,
 }
 
@@ -412,18 +433,14 @@ pub struct CheckConfig {
                   that node.toml names, with TLS if that port is configured for it.
 
 Example:
-  sudo unibus-node probe readyz --config /etc/unibus/node.toml")]
+  sudo unibus-node probe readyz")]
 pub struct Probe {
     /// Which HTTP endpoint of the node to query; the command prints the node's response
     #[arg(value_enum)]
     pub what: Question,
-    /// Configuration file (node.toml) of the node on this host
+    /// Configuration file of a node that has no bundle
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
-    #[arg(
-        required = false,
-        required_unless_present = "bundle",
-        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
-    )]
+    #[arg(default_value = INSTALLED_CONFIG)]
     pub config: PathBuf,
 }
 
@@ -484,17 +501,12 @@ pub struct CheckHost {
                   owns the node's keys. Without --others-are-lost, the command only reports what it would do.
 
 Examples:
-  sudo unibus-node recover --config /etc/unibus/node.toml
-  sudo unibus-node recover --config /etc/unibus/node.toml \\
-    --others-are-lost")]
+  sudo unibus-node recover
+  sudo unibus-node recover --others-are-lost")]
 pub struct Recover {
-    /// Configuration file (node.toml) of the node on this host
+    /// Configuration file of a node that has no bundle
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
-    #[arg(
-        required = false,
-        required_unless_present = "bundle",
-        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
-    )]
+    #[arg(default_value = INSTALLED_CONFIG)]
     pub config: PathBuf,
     /// Carry out the recovery: confirm that all other nodes are lost forever, and remove them from the cluster
     /// permanently. Without this option, the command only reports what it would do
@@ -546,13 +558,9 @@ pub struct Restore {
 /// Arguments of `run`. Options that are not given come from the environment (`UNIBUS_NODE_*`) or the file.
 #[derive(Debug, Default, Args)]
 pub struct Run {
-    /// The node's configuration file (node.toml)
+    /// Configuration file of a node that has no bundle
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
-    #[arg(
-        required = false,
-        required_unless_present = "bundle",
-        default_value_if("bundle", IsPresent, BUNDLE_CONFIG_PLACEHOLDER)
-    )]
+    #[arg(default_value = INSTALLED_CONFIG)]
     pub config: PathBuf,
     /// Directory in which the node stores its data
     #[arg(long)]

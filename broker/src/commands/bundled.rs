@@ -14,7 +14,12 @@ use crate::cluster::healing::{FirstAdmin, Provisions};
 use crate::env::OfflineEnv;
 use crate::setup::bundle::{self, Bundle};
 use crate::setup::config::{self, NodeFile, NodeSection};
-use crate::setup::plan::{Ledger, Plan};
+use crate::setup::plan::{EDITION_FILE, Ledger, Plan, PlanNode};
+
+/// The bundle of the node on this host, unless an option names another.
+pub(super) const INSTALLED_BUNDLE: &str = "/etc/unibus/nodes.bundle";
+/// The configuration of the node on a host that has no bundle.
+pub(super) const INSTALLED_CONFIG: &str = "/etc/unibus/node.toml";
 
 /// Maximum time by which `--form-until`, the deadline for forming a new cluster, may be in the future. A deadline that
 /// is left in a deployment must expire before the cluster holds valuable data.
@@ -140,6 +145,9 @@ impl BundleContents {
     /// to delete data: if the wrong node bundle was deployed, every node would give that advice.
     fn remedy_for_unexpected_id(&self, id: NodeId) -> String {
         match self.ledger.name_of(id) {
+            Some(name) if !self.ledger.is_id_of(name, id.0) => {
+                format!("it is the directory of an earlier node {name}, which has left the cluster; move it aside")
+            }
             Some(name) => format!("it is the directory of {name}, so check --name and the data directory"),
             None if self.ledger.is_before_restore(id) => {
                 "the bundle is from a later restore than the directory. If that restore is to replace this cluster, \
@@ -152,6 +160,15 @@ impl BundleContents {
                 .into(),
         }
     }
+}
+
+/// Returns the edition of the bundle at `path`, and all its nodes and spares; `None` if the bundle is damaged.
+pub(super) fn read_edition_and_identities(path: &Path) -> Option<(String, Vec<PlanNode>)> {
+    let bundle = Bundle::load(path).ok()?;
+    let ledger = Ledger::of_bundle(&bundle)?;
+    let contents = BundleContents { plan: ledger.plan(path).ok()?, ledger };
+    let identities = [contents.provisions(0).ok()?.spares, contents.plan.nodes].concat();
+    Some((bundle.get(Path::new(EDITION_FILE)).unwrap_or_default().into(), identities))
 }
 
 /// Reads the cluster id and node id stored in a data directory; `None` if the directory is blank.

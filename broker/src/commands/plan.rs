@@ -11,10 +11,12 @@ use unibus_proto::limits::SPARES_MAX;
 use unibus_proto::v1::NodeApplication;
 
 use super::args::{Admit, HostPlace, PlanArgs, PlanOptions};
+use super::ctl::Ctl;
 use super::send;
 use super::write_bundle::{self, BundleSource};
 use crate::env::SystemRng;
-use crate::setup::plan::{self, ClusterFile, Ledger, PackOptions, Plan, PlanNode, Renewal, Tuning};
+use crate::setup::config::SharedSettings;
+use crate::setup::plan::{self, ClusterFile, HostList, Ledger, PackOptions, Plan, PlanNode, Renewal, Tuning};
 
 /// Runs `plan`: creates or changes a plan and, with `--send`, copies its folders to the hosts.
 pub fn run(args: &PlanArgs) -> Result<(), String> {
@@ -30,16 +32,29 @@ pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), Str
                 .into(),
         );
     }
-    let list = args.cluster.as_deref().map(plan::read_with_aliases).transpose().map_err(|error| error.to_string())?;
-    let packing = validate_bundle_options(args, options, list.as_ref().map(|(cluster, _)| cluster))?;
+    let list = args.cluster.as_deref().map(HostList::read).transpose().map_err(|error| error.to_string())?;
+    let packing = validate_bundle_options(args, options, list.as_ref().map(|list| &list.cluster))?;
 
-    let is_changed = args.cluster.is_some() || args.add.is_some() || args.renew.is_some();
+    let changes_nodes = args.cluster.is_some() || args.add.is_some();
+    let writes_bundle = options.bundle.is_some();
+    let mut cluster = None;
+    if plan::is_plan(&args.out) && (writes_bundle || (changes_nodes && has_bundles(&args.out))) {
+        match Ctl::for_plan(&args.out) {
+            Ok(ctl) => cluster = ctl.follow_cluster()?.map(|view| (ctl, view)),
+            Err(_) => eprintln!("note: no profile is for this plan's cluster, so the plan was not compared with it"),
+        }
+    }
+    let is_changed = changes_nodes || args.renew.is_some();
     if is_changed {
         create_or_change_plan(args, list, options)?;
     }
     if let Some(bundle) = &options.bundle {
         write_bundle::write_node_bundle(bundle, &args.out, &packing)?;
-        if !is_changed {
+        let registered = cluster.map_or(Ok(false), |(ctl, view)| ctl.register_spares(&view));
+        let is_registered = registered.inspect_err(|why| eprintln!("warning: {why}")).unwrap_or(false);
+        if !is_changed && is_registered {
+            eprintln!("Deploy the bundle. Its spares are registered.");
+        } else if !is_changed {
             eprintln!(
                 "Deploy the bundle. If the cluster has formed already, then register new spares:\n  \
                  unibusctl node spares --plan {}",
@@ -48,6 +63,23 @@ pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), Str
         }
     }
     if args.send { send::run(&args.out, args.yes) } else { Ok(()) }
+}
+
+/// Returns true if a bundle was ever written from the plan in `out`.
+fn has_bundles(out: &Path) -> bool {
+    Ledger::load(out).is_ok_and(|ledger| !ledger.spare.is_empty() || ledger.spares_per_node.is_some())
+}
+
+/// Warns of settings that only a `node.toml` of the plan in `out` has, and that `lacking` nodes therefore do not get.
+pub(super) fn warn_of_unshared_settings(out: &Path, shared: Option<&SharedSettings>, lacking: &str) {
+    let keys = Vec::from_iter(plan::list_unshared_settings(out, shared));
+    if !keys.is_empty() {
+        eprintln!(
+            "warning: {lacking} have the defaults for {}, which other nodes set in their node.toml. To keep these \
+             settings, write them into cluster.toml, and pass it to `unibus-node install` or `plan`",
+            keys.join(", ")
+        );
+    }
 }
 
 /// Validates the options for a node bundle, and returns them. Call it before the plan is changed.
@@ -84,15 +116,11 @@ fn validate_bundle_options(
     let admin = options.admin.as_deref().map(PublicCard::load).transpose().map_err(|error| {
         format!("--admin: {error}; `unibusctl identity new HANDLE` creates the public key file HANDLE.pub")
     })?;
-    Ok(PackOptions { admin, spares: options.spares, only: options.only.clone() })
+    Ok(PackOptions { admin, spares: options.spares, only: options.only.clone(), ..PackOptions::default() })
 }
 
 /// Writes the folders of a new cluster or of further nodes, or renews certificates.
-fn create_or_change_plan(
-    args: &PlanArgs,
-    list: Option<(ClusterFile, Vec<String>)>,
-    options: &PlanOptions,
-) -> Result<(), String> {
+fn create_or_change_plan(args: &PlanArgs, list: Option<HostList>, options: &PlanOptions) -> Result<(), String> {
     let bundle = options.bundle.as_deref();
     if let Some(what) = args.renew {
         let folders = plan::renew(&args.out, what).map_err(|error| error.to_string())?;
@@ -104,19 +132,29 @@ fn create_or_change_plan(
         let rng = SystemRng::default();
         let added = plan::add_host(&host, args.replaces.as_deref(), &args.out, &rng, &Tuning::default());
         let (plan, folders) = added.map_err(|error| error.to_string())?;
+        warn_of_unshared_settings(&args.out, None, "new nodes");
         return print_added_nodes(&plan, &folders, bundle);
     }
-    let Some((cluster, aliases)) = list else {
+    let Some(list) = list else {
         return Err("pass a list of hosts (cluster.toml), or use --add to add a node".into());
     };
+    let HostList { cluster, aliases, settings } = &list;
     for warning in cluster.warnings() {
         eprintln!("warning: {warning}");
     }
     let out = &args.out;
     if plan::is_plan(out) {
-        let extended = plan::extend(&cluster, out, &SystemRng::default(), &Tuning::default());
+        let extended = plan::extend(cluster, out, &SystemRng::default(), &Tuning::default());
         let (plan, folders) = extended.map_err(|error| error.to_string())?;
-        if plan::set_aliases(&aliases, out).map_err(|error| error.to_string())? {
+        let has_new_settings = plan::share_settings(settings, out).map_err(|error| error.to_string())?;
+        if has_new_settings {
+            println!("cluster {}: the nodes' settings have changed", plan.cluster);
+            eprintln!("They take effect when a node restarts with its new bundle or node.toml.");
+        }
+        if !folders.is_empty() {
+            warn_of_unshared_settings(out, None, "new nodes");
+        }
+        if plan::set_aliases(aliases, out).map_err(|error| error.to_string())? {
             println!("cluster {}: also_known_as is now {aliases:?}", plan.cluster);
             eprintln!(
                 "The change takes effect with the next certificates:\n  \
@@ -124,13 +162,12 @@ fn create_or_change_plan(
                 out.display(),
                 format_bundle_flag(bundle)
             );
-        } else if folders.is_empty() {
+        } else if folders.is_empty() && !has_new_settings {
             print_plan_unchanged(&plan, out);
         }
         return print_added_nodes(&plan, &folders, bundle);
     }
-    let draft =
-        plan::draft_with_restores(&cluster, out, &SystemRng::default(), &Tuning::default(), None, &[], &aliases);
+    let draft = plan::draft_with_restores(&list, out, &SystemRng::default(), &Tuning::default(), None, &[]);
     let plan = draft.and_then(plan::Draft::finish).map_err(|error| error.to_string())?;
     println!("cluster {}: {} nodes, {} shards, in {}", plan.cluster, plan.nodes.len(), plan.shards, out.display());
     for node in &plan.nodes {
@@ -196,7 +233,7 @@ fn format_bundle_flag(bundle: Option<&Path>) -> String {
 /// Prints the ports that the firewalls of `nodes` must open.
 pub(super) fn print_firewall_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanNode>) {
     let port = |address: &str| address::split(address).map_or(0, |(_, port)| port);
-    eprintln!("Open these ports in the firewalls of the hosts and of their providers (README.txt has the rules):");
+    eprintln!("Open these ports in the firewalls of the hosts and of their providers:");
     for PlanNode { name, peer_address, client_address, .. } in nodes {
         eprintln!("  {name}: UDP {} for the other nodes, TCP {} for clients", port(peer_address), port(client_address));
     }
@@ -205,6 +242,7 @@ pub(super) fn print_firewall_ports<'a>(nodes: impl IntoIterator<Item = &'a PlanN
 /// Returns the instructions for the operator after the certificate renewal step `what`. They are ordered so that
 /// clients trust a new certificate authority before it issues any certificate.
 fn steps_after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>, bundle: Option<&Path>) -> String {
+    let is_installed = has_bundles(out);
     let out = out.display();
     let flag = format_bundle_flag(bundle);
     let rotate = format!(
@@ -214,7 +252,12 @@ fn steps_after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>, bund
     );
     let deploy = "Next, deploy the bundle, and wait until every node has logged \"certificates were renewed\".";
     let leak = "\nIf the plan has leaked, copying is not enough, because only `cert rotate` retires sign.key.";
-    let (hand_over, leak) = if bundle.is_some() { (deploy, "") } else { (rotate.as_str(), leak) };
+    let install = format!("Next, give the nodes the new files:\n  unibus-node install cluster.toml --out {out}");
+    let (hand_over, leak) = match bundle {
+        Some(_) => (deploy, ""),
+        None if is_installed => (install.as_str(), ""),
+        None => (rotate.as_str(), leak),
+    };
     match what {
         Renewal::Authorities => format!(
             "{hand_over}\nThen give {} to all users of the cluster. It contains both the old and the new\n\

@@ -12,11 +12,14 @@ use unibus_proto::input::text;
 use unibus_proto::version::VERSION;
 
 use super::args::{
-    Admin, AdminAdd, AdmitOptions, BundleOptions, CheckConfig, Cli, Command, Join, Probe, Recover, RestoreOptions, Run,
-    RunOptions,
+    Admin, AdminAdd, AdmitOptions, BundleOptions, CheckConfig, Cli, Command, INSTALL, Join, Probe, Recover,
+    RestoreOptions, Run, RunOptions,
 };
+use super::bundled::{INSTALLED_BUNDLE, INSTALLED_CONFIG};
 use super::start::ConfigSources;
-use super::{admin_add, bundled, check_config, check_host, dev, fill, join, owner, plan, probe, recover, restore, run};
+use super::{
+    admin_add, bundled, check_config, check_host, dev, fill, install, join, owner, plan, probe, recover, restore, run,
+};
 use crate::env::telemetry;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::{bundle, resolve};
@@ -35,7 +38,7 @@ pub fn main_with_version(version: &str) -> ExitCode {
         let message = "an argument holds credentials, which are not shown; expected a name or the path of a file";
         Cli::command().error(ErrorKind::InvalidValue, message).exit();
     }
-    let (cli, matches) = parse_command_line().unwrap_or_else(|refused| {
+    let (command, matches) = parse_command_line().unwrap_or_else(|refused| {
         if refused.kind() == ErrorKind::DisplayVersion {
             // A closed pipe is no failure.
             writeln!(std::io::stdout(), "unibus-node {version}").ok();
@@ -53,7 +56,11 @@ pub fn main_with_version(version: &str) -> ExitCode {
         }
         refused.exit()
     });
-    match execute_command(cli.command, &matches) {
+    let outcome = match command {
+        Some(command) => execute_command(command, &matches),
+        None => install::run(&parse_extra_options(&matches)),
+    };
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("unibus-node: {why}");
@@ -63,14 +70,14 @@ pub fn main_with_version(version: &str) -> ExitCode {
 }
 
 /// Parses the command line. Also returns clap's raw arguments of the innermost subcommand, from which the options that
-/// [`Cli`] has no fields for are read.
-fn parse_command_line() -> Result<(Cli, ArgMatches), clap::Error> {
+/// [`Cli`] has no fields for are read. The command is `None` for `install`, which has no variant.
+fn parse_command_line() -> Result<(Option<Command>, ArgMatches), clap::Error> {
     let mut matches = Cli::command().try_get_matches()?;
-    let cli = Cli::from_arg_matches(&matches)?;
+    let cli = (matches.subcommand_name() != Some(INSTALL)).then(|| Cli::from_arg_matches(&matches)).transpose()?;
     while let Some((_, inner)) = matches.remove_subcommand() {
         matches = inner;
     }
-    Ok((cli, matches))
+    Ok((cli.map(|cli| cli.command), matches))
 }
 
 fn parse_extra_options<T: FromArgMatches>(matches: &ArgMatches) -> T {
@@ -81,15 +88,29 @@ fn is_given_on_command_line(matches: &ArgMatches, id: &str) -> bool {
     matches.value_source(id) == Some(ValueSource::CommandLine)
 }
 
-/// Sets `config` to the node's `node.toml` inside the bundle, if a bundle is given. A flag takes precedence over an
-/// environment variable.
+/// Sets `config` to the node's `node.toml` inside its bundle, if it has one. A flag takes precedence over an
+/// environment variable, and both over the files of this host's node.
 fn select_config_path(config: &mut PathBuf, matches: &ArgMatches) -> Result<(), String> {
     let BundleOptions { bundle, name } = parse_extra_options(matches);
+    let refuse = |kind, message: &str| Cli::command().error(kind, message).exit();
     if is_given_on_command_line(matches, "config") && is_given_on_command_line(matches, "bundle") {
-        Cli::command().error(ErrorKind::ArgumentConflict, "pass either a node.toml or --bundle, not both").exit();
+        refuse(ErrorKind::ArgumentConflict, "pass either a node.toml or --bundle, not both");
     }
-    if let Some(bundle) = bundle.filter(|_| !is_given_on_command_line(matches, "config")) {
-        *config = bundled::select_node_config_path(&bundle, name.as_deref())?;
+    let is_default = matches.value_source("config") == Some(ValueSource::DefaultValue);
+    let installed = Some(PathBuf::from(INSTALLED_BUNDLE)).filter(|bundle| is_default && bundle.exists());
+    let needs_bundle = name.is_some() || matches.try_get_one::<String>("form_until").is_ok_and(|until| until.is_some());
+    match bundle.or(installed) {
+        Some(_) if is_given_on_command_line(matches, "config") => {}
+        Some(bundle) => *config = bundled::select_node_config_path(&bundle, name.as_deref())?,
+        None if needs_bundle => refuse(ErrorKind::MissingRequiredArgument, "--name and --form-until need --bundle"),
+        None if is_default && !config.exists() => {
+            let message = format!(
+                "found neither {INSTALLED_BUNDLE} nor {INSTALLED_CONFIG}; run the command as root on a node's host, \
+                 or name the node with --bundle or --config"
+            );
+            refuse(ErrorKind::MissingRequiredArgument, &message);
+        }
+        None => {}
     }
     Ok(())
 }
@@ -108,7 +129,7 @@ fn execute_command(mut command: Command, matches: &ArgMatches) -> Result<(), Str
         Command::Plan(args) => plan::run_with(&args, &parse_extra_options(matches)),
         Command::CheckConfig(args) => check_node_config(&args),
         Command::CheckHost(args) => check_host::run(&args),
-        Command::Run(args) => run_node(&args, parse_extra_options::<RunOptions>(matches).form_until),
+        Command::Run(args) => run_node(&args, &parse_extra_options(matches)),
         Command::Probe(args) => probe_node(args, matches),
         Command::Join(args) => join_cluster(&args),
         Command::Admit(args) => plan::admit_with_spares(&args, &parse_extra_options::<AdmitOptions>(matches).healed),
@@ -156,9 +177,9 @@ fn check_node_config(args: &CheckConfig) -> Result<(), String> {
     block_on(check_config::run(path, &file))
 }
 
-fn run_node(args: &Run, form_until: Option<String>) -> Result<(), String> {
+fn run_node(args: &Run, options: &RunOptions) -> Result<(), String> {
     let path = &args.config;
-    let sources = ConfigSources::new(args, bundled::parse_form_until_ms(&form_until.unwrap_or_default())?)?;
+    let sources = ConfigSources::new(args, options)?;
     let is_bundled = bundle::containing(path).is_some();
     let file = sources.load_node_file()?;
     owner::switch_user_for_writing(path, &file)?;
@@ -234,5 +255,5 @@ fn join_cluster(args: &Join) -> Result<(), String> {
         );
         return Ok(());
     }
-    run_node(&Run { config, ..Run::default() }, None)
+    run_node(&Run { config, ..Run::default() }, &RunOptions::default())
 }

@@ -1,6 +1,6 @@
 //! `unibus-node restore`: writes the folders of new nodes, with which a cluster continues from a backup.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use prost::Message;
 use unibus_machine::key::Key;
@@ -13,14 +13,16 @@ use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Clock, Env};
 use unibus_raft_store::identity::WAL_DIR;
 use unibus_raft_store::store::restore::SavedSnapshot;
+use zeroize::Zeroizing;
 
 use super::args::Restore;
+use super::install::ROOT_FILE;
 use super::unpacked::UnpackedBackup;
 use super::write_bundle::{self, BundleSource};
 use crate::cluster::members::{id_of, state};
 use crate::cluster::restore::{self, Place};
 use crate::env::{OfflineEnv, SystemRng};
-use crate::setup::plan::{self, ClusterFile, Origin, PackOptions, Plan, Tuning};
+use crate::setup::plan::{self, ClusterFile, HostList, Origin, PackOptions, Plan, Tuning};
 
 /// Runs `restore`: writes the new nodes' folders or, with `--dry-run`, only describes the backup.
 pub async fn run(args: &Restore) -> Result<(), String> {
@@ -48,7 +50,7 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
         eprintln!("nothing was written; the backup does not contain changes made after it began");
         return Ok(());
     }
-    let Some(hosts) = &args.hosts else {
+    let Some(list_path) = &args.hosts else {
         return Err("pass the list of the new hosts with --hosts cluster.toml".into());
     };
     if let Some(bundle) = bundle {
@@ -58,7 +60,8 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
             BundleSource::Restore { cluster, ca: args.ca.as_deref() },
         )?;
     }
-    let (hosts, aliases) = plan::read_with_aliases(hosts).map_err(|error| error.to_string())?;
+    let list = HostList::read(list_path).map_err(|error| error.to_string())?;
+    let hosts = &list.cluster;
     hosts.warnings().iter().for_each(|warning| eprintln!("warning: {warning}"));
     let shards = content.cluster.shards;
     if hosts.shards != shards {
@@ -70,19 +73,34 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
         ));
     }
     check_disk_space(&args.out, &record, hosts.node.len() as u64)?;
-    let restored = write_restored_plan(&env, args, &hosts, &aliases, cluster, (content, snapshots), &record).await;
+    let ran_from_bundles = content.nodes.iter().any(|row| row.expects_spares || !row.withdrawn_spares.is_empty());
+    let restored = write_restored_plan(&env, args, &list, cluster, (content, snapshots), &record).await;
     let restored = restored.map_err(|why| find_damaged_file(&backups, &record).unwrap_or(why))?;
 
     print_restored_nodes(&restored, &args.out);
+    if let Some(lost) = lost_plan(args) {
+        super::plan::warn_of_unshared_settings(&lost, Some(&list.settings), "the restored nodes");
+    }
     match bundle {
         Some(bundle) => {
             write_bundle::write_node_bundle(bundle, &args.out, &PackOptions::default())?;
-            print_fill_steps(&hosts, &args.out);
+            print_fill_steps(hosts, &args.out);
         }
+        None if ran_from_bundles => eprintln!(
+            "Next, send the data to the hosts, and start the nodes:\n  unibus-node install {} --out {}\n\
+             Keep that folder offline, in place of the old plan. Never start a node of the old cluster again.",
+            list_path.display(),
+            args.out.display()
+        ),
         None => print_copy_steps(&restored, &args.out),
     }
     print_client_steps(&restored, args);
     Ok(())
+}
+
+/// Returns the folder of the lost cluster's plan, if `--ca` is given.
+fn lost_plan(args: &Restore) -> Option<PathBuf> {
+    args.ca.as_ref().map(|ca| ca.join(".."))
 }
 
 /// Verifies the backup's files against their checksums, and describes the first damaged one, if any.
@@ -225,8 +243,7 @@ impl BackupSummary {
 async fn write_restored_plan(
     env: &OfflineEnv,
     args: &Restore,
-    hosts: &ClusterFile,
-    aliases: &[String],
+    list: &HostList,
     cluster: ClusterId,
     (content, snapshots): (BackupSummary, Vec<SavedSnapshot>),
     record: &BackupRecord,
@@ -238,9 +255,11 @@ async fn write_restored_plan(
     let history = env.clock().now_ms();
     let restores = [&content.restores[..], &[history]].concat();
     let origin = Origin { cluster, next: content.next_node_id(), authorities: args.ca.as_deref() };
-    let draft =
-        plan::draft_with_restores(hosts, &args.out, &SystemRng::default(), &tuning, Some(origin), &restores, aliases);
+    let draft = plan::draft_with_restores(list, &args.out, &SystemRng::default(), &tuning, Some(origin), &restores);
     let draft = draft.map_err(|error| error.to_string())?;
+    if let Some(root) = lost_plan(args).and_then(|plan| std::fs::read(plan.join(ROOT_FILE)).ok()) {
+        draft.add_file(ROOT_FILE, &Zeroizing::new(root)).map_err(|error| error.to_string())?;
+    }
     let config = StoreConfig {
         groups: draft.plan.groups(),
         segment_bytes: segment_bytes.unwrap_or(defaults.segment_bytes),

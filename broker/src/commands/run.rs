@@ -20,6 +20,7 @@ use unibus_proto::v1::ListAttentionResponse;
 use unibus_raft_store::env::Net;
 use unibus_raft_store::{RaftTiming, StoreConfig};
 
+use super::bundled;
 use crate::api;
 use crate::api::admin::{self, AdminPortSecurity, Probe, Probed};
 use crate::api::local::LocalSocket;
@@ -31,9 +32,9 @@ use crate::env::{ProductionEnv, align_ticks, descriptors, listen, supervisor};
 use crate::node::{self, Node, NodeConfig};
 use crate::setup::config::AdminSection;
 use crate::setup::plan::Plan;
-use crate::setup::renewal;
 use crate::setup::resolve::Resolved;
 use crate::setup::tls::ClientTls;
+use crate::setup::{bundle, renewal};
 
 /// Time that open requests get to finish during a shutdown, after their streams were told to end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,12 +48,9 @@ const HEALTH_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(), String> {
     forbid_core_dumps()?;
     let admin = AdminSection::default();
-    run_with(
-        LaunchConfig { resolved, admin, user_connections: CONNECTIONS_PER_USER_MAX, provisions: None },
-        false,
-        stop,
-    )
-    .await
+    let user_connections = CONNECTIONS_PER_USER_MAX;
+    let launch = LaunchConfig { resolved, admin, user_connections, provisions: None, holds_feature_level: false };
+    run_with(launch, false, stop).await
 }
 
 /// Everything that is needed to start a node.
@@ -65,6 +63,7 @@ pub(super) struct LaunchConfig {
     /// The spare node identities and the first admin, as listed in the node bundle; `None` if the node does not run
     /// from a bundle.
     pub provisions: Option<Provisions>,
+    pub holds_feature_level: bool,
 }
 
 impl LaunchConfig {
@@ -89,7 +88,7 @@ pub(super) async fn run_with(
     let never_run = !data_dir.join(unibus_raft_store::identity::WAL_DIR).exists();
     let ports = TcpListeners::open(&launch.resolved, launch.user_connections).await?;
     let guard = launch.watch_admin_security(ports.client.tls());
-    let LaunchConfig { resolved, provisions, .. } = launch;
+    let LaunchConfig { resolved, provisions, holds_feature_level, .. } = launch;
     let net = resolved.bind_peer_port()?;
     let (stopping, stopped) = watch::channel(false);
     let probed = Probed::default();
@@ -111,10 +110,7 @@ pub(super) async fn run_with(
     drop(tokio::time::timeout(DNS_TIMEOUT, net.0.look_up_peers()).await);
     let config = node_config(&resolved, net.1);
     align_ticks(config.store.raft.heartbeat / 2);
-    let started = match provisions {
-        Some(provisions) => node::start_with(env, config, resolved.sign_key, provisions),
-        None => node::start(env, config, resolved.sign_key),
-    };
+    let started = node::launch(env, config, resolved.sign_key, provisions, holds_feature_level);
     let node = started.await.map_err(|error| error.to_string())?;
     node.service().set_config(resolved.effective);
     node.service().set_quota(resolved.quota);
@@ -130,7 +126,8 @@ pub(super) async fn run_with(
         tokio::spawn(register_sign_keys(node.clone()));
     }
     let (source, client_tls) = (resolved.certificate_source, ports.client.tls());
-    tokio::spawn(renewal::watch(source, node.identity().cluster, net.0.clone(), client_tls, used));
+    let report = bundle_reporter(&source.dir, &node);
+    tokio::spawn(renewal::watch_and_report(source, node.identity().cluster, net.0.clone(), client_tls, used, report));
     tokio::spawn(install_probe(
         probed.clone(),
         NodeProbe { node: node.clone(), connections: ports.client.connections() },
@@ -184,6 +181,17 @@ pub(super) async fn run_with(
 pub(super) fn forbid_core_dumps() -> Result<(), String> {
     let limited = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).map_err(io::Error::from);
     limited.and_then(|()| crate::os::make_undumpable()).map_err(|error| format!("switch core dumps off: {error}"))
+}
+
+/// Returns a function that tells the node's service about the bundle in which its folder `dir` lies, if there is one.
+fn bundle_reporter(dir: &Path, node: &Node<ProductionEnv>) -> impl Fn() + Send + Sync + use<> {
+    let file = bundle::containing(dir).map(Path::to_owned);
+    let service = node.service();
+    move || {
+        if let Some((edition, identities)) = file.as_deref().and_then(bundled::read_edition_and_identities) {
+            service.set_bundle(edition, identities);
+        }
+    }
 }
 
 /// Periodically registers the node's current signing key with the cluster. After a new bundle is deployed, the old key

@@ -1,13 +1,13 @@
 //! `unibus-node plan --send`: copies the folders of a plan to their hosts over ssh. Keys travel on standard input.
-#![allow(clippy::disallowed_methods)] // A tool for operators: processes and a terminal.
+#![allow(clippy::disallowed_methods)] // A tool for operators: files and a terminal.
 
 use std::fs::{self, DirEntry};
 use std::io::{BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
 
 use serde::Deserialize;
 
+use super::ssh::{self, Input};
 use crate::setup::plan::{self, Folder};
 
 /// A shell command that prints the host's version of `unibus-node`, and then its `/etc/unibus/node.toml` if that
@@ -53,13 +53,13 @@ pub fn run(out: &Path, is_confirmed: bool) -> Result<(), String> {
             }
         }
     }
-    if !free.is_empty() && !is_confirmed && !ask_to_confirm_copy(free.len())? {
+    if !free.is_empty() && !is_confirmed && !confirm(&format!("copy {} folder(s) to the hosts?", free.len()))? {
         eprintln!("nothing was copied; pass --yes to copy without confirmation");
         return Ok(());
     }
     for (folder, is_installed) in free {
-        match run_over_ssh(&folder.host, INSTALL_SCRIPT, Some(folder)) {
-            Ok(_) => {
+        match copy_folder(folder) {
+            Ok(()) => {
                 println!("{}  {}  has its folder now", folder.name, folder.host);
                 if folder.path.join(plan::RESTORED_DIR).exists() {
                     eprintln!(
@@ -97,7 +97,7 @@ fn inspect_host(folder: &Folder) -> Result<HostState, String> {
     let own = folder.path.join("node.toml");
     let text = fs::read_to_string(&own).map_err(|error| format!("read {}: {error}", own.display()))?;
     let own = Identity::of(&text).map_err(|error| format!("{}: {error}", own.display()))?;
-    let answer = String::from_utf8_lossy(&run_over_ssh(&folder.host, INSPECT_SCRIPT, None)?.stdout).into_owned();
+    let answer = ssh::run(&folder.host, INSPECT_SCRIPT, Input::Nothing)?;
     let (version, config) = answer.split_once('\n').ok_or("its shell did not run `sh`")?;
     if config.is_empty() {
         return match find_data_dir_in_folder(&folder.path)? {
@@ -150,46 +150,18 @@ impl Identity {
     }
 }
 
-/// Runs a command on a host, with the folder, if any, as an archive on its standard input.
-fn run_over_ssh(host: &str, command: &str, folder: Option<&Folder>) -> Result<Output, String> {
-    let mut ssh = Command::new("ssh");
-    ssh.args(["-o", "ConnectTimeout=10", "--", host, command]).stdin(Stdio::null());
-    let mut archive = folder.map(spawn_tar).transpose()?;
-    if let Some(packed) = archive.as_mut().and_then(|archive| archive.stdout.take()) {
-        ssh.stdin(packed);
-    }
-    let output = ssh.output().map_err(|error| format!("run ssh: {error}"));
-    // It ends with its reader; `ssh` holds the other end of the pipe no more.
-    drop(ssh);
-    let packed = archive.map(|mut archive| archive.wait()).transpose().map_err(|error| format!("run tar: {error}"))?;
-    let output = output?;
-    if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        return Err(said.trim().lines().last().map_or_else(|| output.status.to_string(), str::to_owned));
-    }
-    match packed {
-        Some(status) if !status.success() => Err(format!("tar: {status}")),
-        _ => Ok(output),
-    }
+/// Unpacks a node's folder on its host. The folder itself is not archived, so that it gets its mode there.
+fn copy_folder(folder: &Folder) -> Result<(), String> {
+    let entries = list_folder_entries(&folder.path)?.iter().map(DirEntry::file_name).collect();
+    ssh::run(&folder.host, INSTALL_SCRIPT, Input::Archive(&folder.path, entries)).map(drop)
 }
 
-/// Starts `tar` to write the contents of `folder` to a pipe. The folder itself is not archived, so that it gets its
-/// mode on the host.
-fn spawn_tar(folder: &Folder) -> Result<std::process::Child, String> {
-    let mut tar = Command::new("tar");
-    tar.arg("-C").arg(&folder.path).args(["-c", "--"]).stdout(Stdio::piped());
-    for entry in list_folder_entries(&folder.path)? {
-        tar.arg(entry.file_name());
-    }
-    tar.spawn().map_err(|error| format!("run tar: {error}"))
-}
-
-/// Asks on the terminal whether to copy that many `folders`. Returns false if there is no terminal.
-fn ask_to_confirm_copy(folders: usize) -> Result<bool, String> {
+/// Asks a question on the terminal, and returns true if the answer is yes. Returns false if there is no terminal.
+pub(super) fn confirm(question: &str) -> Result<bool, String> {
     if !std::io::stdin().is_terminal() {
         return Ok(false);
     }
-    eprint!("copy {folders} folder(s) to the hosts? [y/N] ");
+    eprint!("{question} [y/N] ");
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer).map_err(|error| format!("read the answer: {error}"))?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))

@@ -11,8 +11,8 @@ use std::time::Duration;
 use unibus_proto::id::NodeId;
 use unibus_raft_store::env::Net;
 
-use super::args::Run;
-use super::bundled::{BundleContents, read_stored_identity, require_node_of_cluster};
+use super::args::{Run, RunOptions};
+use super::bundled::{BundleContents, parse_form_until_ms, read_stored_identity, require_node_of_cluster};
 use super::run::{self, LaunchConfig};
 use super::{fill, restore};
 use crate::api::admin::{self, Probed};
@@ -31,12 +31,18 @@ pub(super) struct ConfigSources {
     from_env: Vec<Override>,
     from_flags: Vec<Override>,
     form_until_ms: u64,
+    holds_feature_level: bool,
 }
 
 impl ConfigSources {
-    pub fn new(args: &Run, form_until_ms: u64) -> Result<Self, String> {
-        let from_env = config::own_overrides().map_err(|error| error.to_string())?;
-        Ok(Self { path: args.config.clone(), from_env, from_flags: args.overrides(), form_until_ms })
+    pub fn new(args: &Run, options: &RunOptions) -> Result<Self, String> {
+        Ok(Self {
+            path: args.config.clone(),
+            form_until_ms: parse_form_until_ms(options.form_until.as_deref().unwrap_or_default())?,
+            from_env: config::own_overrides().map_err(|error| error.to_string())?,
+            from_flags: args.overrides(),
+            holds_feature_level: options.hold_feature_level,
+        })
     }
 
     /// Reads `node.toml` and applies the overrides from variables and flags. The result has the node's original id,
@@ -53,7 +59,9 @@ impl ConfigSources {
         restore::check_restored_data_moved(path, &resolved.data_dir)?;
         resolved.effective = config::effective(path, file, from_env, from_flags).map_err(|error| error.to_string())?;
         let user_connections = config::user_connections(path, from_env).map_err(|error| error.to_string())?;
-        Ok(LaunchConfig { resolved, admin: file.admin.clone(), user_connections, provisions: None })
+        let admin = file.admin.clone();
+        let holds_feature_level = self.holds_feature_level;
+        Ok(LaunchConfig { resolved, admin, user_connections, provisions: None, holds_feature_level })
     }
 
     /// Determines the node id and keys of a node that runs from a node bundle, and loads the matching configuration.

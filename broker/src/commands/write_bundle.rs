@@ -8,7 +8,7 @@ use unibus_proto::files::{Exposure, warn_if_exposed};
 use unibus_proto::id::ClusterId;
 
 use crate::env::SystemRng;
-use crate::setup::bundle;
+use crate::setup::bundle::{self, Bundle};
 use crate::setup::plan::{self, Ledger, PackOptions};
 
 /// The origin of the keys and certificate authorities of a bundle that is about to be written.
@@ -79,12 +79,8 @@ fn check_plan_not_outdated(path: &Path, folder: &Path, ca: &Path, plan: &Ledger,
         );
         return Ok(());
     }
-    let Some(bundled) = Ledger::load(path).ok().filter(|bundled| !plan.is_restored_from(bundled)) else {
-        return Ok(());
-    };
-    let is_unknown = plan::has_unknown_edition(path, ca).map_err(|error| error.to_string())?;
-    let Some(missing) = plan.describe_missing_from(&bundled).or_else(|| is_unknown.then(|| "later changes".into()))
-    else {
+    let Ok(bundle) = Bundle::load(path) else { return Ok(()) };
+    let Some(missing) = plan::describe_lag(plan, ca, &bundle).map_err(|error| error.to_string())? else {
         return Ok(());
     };
     Err(format!(

@@ -17,10 +17,24 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Watches a node's certificate files, and installs new certificates on the peer port and the client port; never
 /// returns. It records the certificates in use in `used`.
 pub async fn watch(source: CertificateSource, cluster: ClusterId, net: QuicNet, client: ClientTls, used: InUse) {
+    watch_and_report(source, cluster, net, client, used, || ()).await;
+}
+
+/// Like [`watch`], and calls `loaded` whenever the node has begun to use the current files.
+pub(crate) async fn watch_and_report(
+    source: CertificateSource,
+    cluster: ClusterId,
+    net: QuicNet,
+    client: ClientTls,
+    used: InUse,
+    loaded: impl Fn(),
+) {
     // The files may have changed while the node opened its data.
     let mut seen = source.fingerprint();
     if source.load(Some(cluster)).is_ok_and(|found| found.told != used.get()) {
         seen = [0; 32];
+    } else {
+        loaded();
     }
     let mut trusted = tls::load_chain(&source.dir.join(&source.files.peer_ca)).unwrap_or_default();
     loop {
@@ -53,6 +67,7 @@ pub async fn watch(source: CertificateSource, cluster: ClusterId, net: QuicNet, 
                     tracing::info!("the files have changed, but hold the certificates that are in use");
                 }
                 used.set(certificates.told);
+                loaded();
             }
             // Files are copied one by one: the next change may complete them.
             Err(problems) => {

@@ -9,8 +9,8 @@ use unibus_proto::files::root_path;
 use unibus_proto::input::text::shell_word;
 
 use super::admin::Admin;
+use crate::commands::ctl::{CLI_PROGRAM_NAME, find_beside_executable, find_on_path, find_program};
 
-const CLI_PROGRAM_NAME: &str = "unibusctl";
 const DEMO_ROOM: &str = "hello";
 const READ_ALL_ARGS: [&str; 5] = ["sub", DEMO_ROOM, "--from", "earliest", "--until-end"];
 
@@ -20,7 +20,7 @@ pub(super) struct Unibusctl(PathBuf);
 impl Unibusctl {
     /// Finds `unibusctl` beside this executable, or else on the `PATH`. The error message begins with `step`.
     pub fn find(step: &str) -> Result<Self, String> {
-        find_beside_executable().or_else(find_on_path).map(Self).ok_or_else(|| {
+        find_program().map(Self).ok_or_else(|| {
             format!(
                 "{step}: found no {CLI_PROGRAM_NAME} beside this program or on the PATH; build both with \
                  `cargo programs` in a clone of the repository, or run `unibus-node dev`"
@@ -103,12 +103,4 @@ fn format_command_line(admin: &Admin, arguments: &[&str]) -> String {
     let options: &[&str] = if is_chosen { &[] } else { &profile };
     let words = [&[CLI_PROGRAM_NAME], options, arguments].concat();
     words.into_iter().map(shell_word).collect::<Vec<_>>().join(" ")
-}
-
-fn find_beside_executable() -> Option<PathBuf> {
-    env::current_exe().ok().map(|own| own.with_file_name(CLI_PROGRAM_NAME)).filter(|path| path.is_file())
-}
-
-fn find_on_path() -> Option<PathBuf> {
-    env::split_paths(&env::var_os("PATH")?).map(|folder| folder.join(CLI_PROGRAM_NAME)).find(|path| path.is_file())
 }

@@ -208,7 +208,10 @@ fn reject_unknown_keys(table: &toml::Table, prefix: &str, known: &[&str], path: 
             // The section has another type: serde reports the expected one.
             _ if below(".") || below("[].") => {}
             _ => {
-                let suggestion = suggest_similar_key(&full, known.iter().copied());
+                let suggestion = match known.contains(&key.as_str()) {
+                    true => "; it belongs at the top of the file, above all lines in [brackets]".into(),
+                    false => suggest_similar_key(&full, known.iter().copied()),
+                };
                 return Err(ConfigError::UnknownKey { place: path.display().to_string(), key: full, suggestion });
             }
         }

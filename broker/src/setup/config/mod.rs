@@ -21,8 +21,10 @@ use super::{bundle, tls};
 
 mod effective;
 mod keys;
+mod shared;
 mod store;
 
+pub(crate) use shared::{SHARED_KEYS, SharedSettings, with_values};
 pub use store::StoreSection;
 pub use unibus_broker_core::certificates::files::TlsFiles;
 pub use unibus_broker_core::service::Quota;

@@ -7,10 +7,10 @@ use std::time::SystemTime;
 use unibus_proto::id::NodeId;
 use unibus_proto::v1::{FolderFile, NodeAdmission, NodeApplication};
 
-use super::extend::{Ledger, invalid_value_error};
 use super::folder::{NewNode, StartMode, certify_host};
+use super::ledger::Ledger;
 use super::staging::Staging;
-use super::{Host, PlanError, Tuning, plan_node, renew};
+use super::{Host, PlanError, Tuning, invalid_value_error, plan_node, renew, settings};
 use crate::setup::certs;
 
 /// Adds a joining host to the plan in `out`, and returns the files of its folder. It replaces the node named
@@ -37,6 +37,7 @@ pub(crate) fn admit_with_spares(
 ) -> Result<NodeAdmission, PlanError> {
     let _staging = Staging::within(out)?;
     let mut ledger = Ledger::load(out)?;
+    let settings = &settings::load(out)?;
     let id = ledger.next_id();
     // Spares use up ids, but no names.
     let number = id.0 - ledger.spare.len() as u64;
@@ -52,7 +53,7 @@ pub(crate) fn admit_with_spares(
     let plan = ledger.with_spares_in_use(healed).plan(out)?;
     // The id is used up before any file that contains it exists.
     ledger.save(out)?;
-    let described = NewNode { plan: &plan, host: &host, node: &node, start: StartMode::Join }.files(tuning);
+    let described = NewNode { plan: &plan, host: &host, node: &node, start: StartMode::Join, settings }.files(tuning);
     let files = certificates.into_iter().chain(described);
     Ok(NodeAdmission {
         node_id: id.0,

@@ -8,12 +8,12 @@ use unibus_proto::signed::sha256;
 
 use super::PlanError;
 use super::folder::replace_file;
+use super::ledger::Ledger;
 use crate::setup::bundle::Bundle;
-use crate::setup::config;
 
 /// Path of the file in a bundle that holds its edition: the SHA-256 of the bundle's other files. Bundles of version 0.3
 /// lack this file.
-const BUNDLE_EDITION_FILE: &str = "ca/edition";
+pub(crate) const EDITION_FILE: &str = "ca/edition";
 /// Name of the file in a plan's `ca` folder that lists the hashes of all bundles that the plan has written, one per
 /// line.
 const PLAN_EDITIONS_FILE: &str = "editions";
@@ -23,7 +23,7 @@ pub(super) fn record_edition(bundle: &mut Bundle, out: &Path) -> Result<(), Plan
     let edition = hex::encode(sha256(bundle.to_line().as_bytes()));
     let ca = out.join("ca");
     let mut editions = read_editions(&ca)?;
-    bundle.insert(BUNDLE_EDITION_FILE.into(), &edition);
+    bundle.insert(EDITION_FILE.into(), &edition);
     if editions.contains(&edition) {
         return Ok(());
     }
@@ -31,11 +31,15 @@ pub(super) fn record_edition(bundle: &mut Bundle, out: &Path) -> Result<(), Plan
     replace_file(&ca.join(PLAN_EDITIONS_FILE), (editions.join("\n") + "\n").as_bytes())
 }
 
-/// Returns true if the node bundle at `path` was not written by the plan whose `ca` folder is given, because the plan
-/// has no record of the bundle's content hash (its edition). Returns false for an old bundle without that hash.
-pub(crate) fn has_unknown_edition(path: &Path, ca: &Path) -> Result<bool, PlanError> {
-    let Ok(edition) = config::read_text(&path.join(BUNDLE_EDITION_FILE)) else { return Ok(false) };
-    Ok(!read_editions(ca)?.contains(&edition))
+/// Describes what `bundle` has that a plan lacks, which is then an outdated copy. The plan is given by its `ledger` and
+/// its folder `ca`. Returns `None` if the plan has written the bundle, or was restored from the bundle's cluster.
+pub(crate) fn describe_lag(ledger: &Ledger, ca: &Path, bundle: &Bundle) -> Result<Option<String>, PlanError> {
+    let Some(bundled) = Ledger::of_bundle(bundle).filter(|bundled| !ledger.is_restored_from(bundled)) else {
+        return Ok(None);
+    };
+    let editions = read_editions(ca)?;
+    let is_unknown = bundle.get(Path::new(EDITION_FILE)).is_some_and(|found| editions.iter().all(|it| it != found));
+    Ok(ledger.describe_missing_from(&bundled).or_else(|| is_unknown.then(|| "later changes".into())))
 }
 
 fn read_editions(ca: &Path) -> Result<Vec<String>, PlanError> {

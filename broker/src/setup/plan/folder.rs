@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use super::{Host, Plan, PlanError, PlanNode, Tuning, default_data_dir};
 use crate::setup::certs::{self, Authority, Validity};
-use crate::setup::config::{self, ClusterSection, Listen, NodeFile, NodeSection, TlsFiles};
+use crate::setup::config::{self, ClusterSection, Listen, NodeFile, NodeSection, SharedSettings, TlsFiles};
 
 /// The path at which a node's folder is installed on its host.
 const INSTALL_DIR: &str = "/etc/unibus";
@@ -36,6 +36,7 @@ pub(super) struct NewNode<'a> {
     pub node: &'a PlanNode,
     /// The way in which the node becomes part of its cluster.
     pub start: StartMode,
+    pub settings: &'a SharedSettings,
 }
 
 /// The way in which a new node becomes part of its cluster.
@@ -91,17 +92,12 @@ impl NewNode<'_> {
         [
             ("unibus-node.service", render_systemd_unit(&self.host.name, &self.host.data_dir)),
             ("README.txt", self.render_readme()),
-            ("node.toml", self.build_node_config(tuning).to_toml()),
+            ("node.toml", self.settings.apply(&self.build_node_config(tuning).to_toml(), &SharedSettings::default())),
         ]
     }
 
     fn build_node_config(&self, tuning: &Tuning) -> NodeFile {
         let host = self.host;
-        // If peers have an address of their own, that for clients may be one that a router forwards.
-        let client = if host.peer_host.is_some() { WILDCARD_ADDRESS.into() } else { listen_ip(&host.host) };
-        // An address on a private network is on an interface, and keeps the peer port off the other networks.
-        let private = host.peer_host.clone().filter(|peer_host| peer_host.parse::<IpAddr>().is_ok());
-        let peer = private.unwrap_or_else(|| listen_ip(host.peer_host_or_host()));
         NodeFile {
             node_id: self.node.id.0,
             name: host.name.clone(),
@@ -110,11 +106,7 @@ impl NewNode<'_> {
             data_dir: host.data_dir.clone(),
             log: None,
             log_format: None,
-            listen: Listen {
-                peer: address::join(&peer, host.peer_port),
-                client: address::join(&client, host.client_port),
-                admin: address::join("127.0.0.1", host.admin_port),
-            },
+            listen: listen_addresses(host),
             tls: TlsFiles::default(),
             timing: None,
             quic: tuning.initial_mtu.map(|initial_mtu| config::QuicSection { initial_mtu: Some(initial_mtu) }),
@@ -201,6 +193,20 @@ impl NewNode<'_> {
     }
 }
 
+/// Returns the addresses on which the node of `host` listens.
+pub(super) fn listen_addresses(host: &Host) -> Listen {
+    // If peers have an address of their own, that for clients may be one that a router forwards.
+    let client = if host.peer_host.is_some() { WILDCARD_ADDRESS.into() } else { listen_ip(&host.host) };
+    // An address on a private network is on an interface, and keeps the peer port off the other networks.
+    let private = host.peer_host.clone().filter(|peer_host| peer_host.parse::<IpAddr>().is_ok());
+    let peer = private.unwrap_or_else(|| listen_ip(host.peer_host_or_host()));
+    Listen {
+        peer: address::join(&peer, host.peer_port),
+        client: address::join(&client, host.client_port),
+        admin: address::join("127.0.0.1", host.admin_port),
+    }
+}
+
 /// Returns the IP address on which a node listens if others reach it as `host`. Unless `host` is a loopback address,
 /// the result is the wildcard address, because behind NAT `host` may belong to none of the node's interfaces.
 fn listen_ip(host: &str) -> String {
@@ -223,7 +229,9 @@ fn render_systemd_unit(name: &str, data_dir: &Path) -> String {
         Ok(state) => format!("StateDirectory={}\nStateDirectoryMode=0700", state.display()),
         Err(_) => format!("ReadWritePaths={}", Path::new(INSTALL_DIR).join(data_dir).display()),
     };
-    SYSTEMD_UNIT_TEMPLATE.replace("@NAME@", name).replace("@DATA@", &data)
+    let unit = SYSTEMD_UNIT_TEMPLATE.replace("@NAME@", name).replace("@DATA@", &data);
+    // The host may have an older program, which does not find its folder by itself.
+    unit.replace("ExecStart=unibus-node run", &format!("ExecStart=unibus-node run --config {INSTALL_DIR}/node.toml"))
 }
 
 /// Creates a directory that only its owner may enter.

@@ -2,42 +2,52 @@
 //!
 //! A plan is created once. It has the cluster id, the node ids, two certificate authorities, and one folder per node
 //! with everything that its host needs (`folder.rs`). The operator keeps the folder of the authorities, which is needed
-//! to add nodes later (`extend.rs`), including hosts that have generated their own keys (`admit.rs`).
+//! to add nodes later (`extend.rs`), including hosts that have generated their own keys (`admit.rs`). Once the cluster
+//! runs, it is the source of the nodes and their addresses, and the plan follows it (`follow.rs`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use ed25519_dalek::SigningKey;
 use serde::Deserialize;
-use toml::Spanned;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::input::address;
 use unibus_proto::limits::{NODES_MAX, SHARDS_DEFAULT, SHARDS_MAX};
 use unibus_raft_store::env::Rng;
 
 use super::certs::CertError;
-use super::config;
+use super::config::SharedSettings;
 
 mod admit;
 mod editions;
 mod extend;
 mod folder;
+mod follow;
+mod ledger;
+mod list;
 mod pack;
 mod renew;
+mod settings;
 mod spares;
 mod staging;
 
 pub(crate) use admit::admit_with_spares;
 pub use admit::{admit, certify};
-pub(crate) use editions::has_unknown_edition;
+pub(crate) use editions::{EDITION_FILE, describe_lag};
 pub use extend::{Folder, add_host, extend, folders, is_plan, record_move};
-pub(crate) use extend::{Ledger, set_aliases};
+pub(crate) use extend::{client_ca_file, set_aliases};
 use folder::{NewNode, StartMode};
 pub(crate) use folder::{RESTORED_DIR, SYSTEMD_STATE_DIR, create_dir, encode_sign_key, replace_file, restored_dir};
+pub(crate) use follow::{Member, follow_cluster};
+pub(crate) use ledger::Ledger;
+pub(crate) use list::HostList;
+pub use list::read_cluster_file;
 pub(crate) use pack::{PackOptions, pack};
+pub(crate) use renew::certify_names;
 pub use renew::{Renewal, renew};
+pub(crate) use settings::{list_unshared_settings, listen_at, share_settings};
 use staging::Staging;
 pub use unibus_broker_core::cluster::plan::{Plan, PlanNode};
 
@@ -45,7 +55,7 @@ const PEER_PORT: u16 = 7401;
 const CLIENT_PORT: u16 = 7400;
 const ADMIN_PORT: u16 = 7402;
 
-/// The parsed list of hosts, `cluster.toml`. Its key `also_known_as` is read separately.
+/// The parsed list of hosts, `cluster.toml`. Its key `also_known_as` and the nodes' settings are read separately.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterFile {
@@ -181,7 +191,7 @@ impl Host {
     }
 
     /// Returns the DNS name or IP address at which the other nodes reach this node.
-    fn peer_host_or_host(&self) -> &str {
+    pub(crate) fn peer_host_or_host(&self) -> &str {
         self.peer_host.as_deref().unwrap_or(&self.host)
     }
 }
@@ -202,23 +212,6 @@ impl HostListError {
 
     fn in_node_entry(self, node: usize) -> Self {
         Self { node: Some(node), ..self }
-    }
-
-    /// Returns the number of the line in the file's `text` that has the invalid value.
-    fn line_number(&self, text: &str) -> Option<usize> {
-        #[derive(Deserialize)]
-        struct ValueSpans {
-            shards: Option<Spanned<toml::Value>>,
-            #[serde(default)]
-            node: Vec<BTreeMap<String, Spanned<toml::Value>>>,
-        }
-        let places: ValueSpans = toml::from_str(text).ok()?;
-        let place = match self.node {
-            None => places.shards.filter(|_| self.key == "shards")?.span(),
-            // A missing key has its default; the line of the node's name stands for it.
-            Some(at) => places.node.get(at).and_then(|node| node.get(self.key).or(node.get("name")))?.span(),
-        };
-        Some(1 + text[..place.start].matches('\n').count())
     }
 }
 
@@ -335,6 +328,11 @@ impl Draft {
         self.plan.nodes.iter().zip(&self.hosts).map(move |(node, host)| (node.id, dir(host)))
     }
 
+    /// Adds a private file to the plan, under the relative path `name`.
+    pub(crate) fn add_file(&self, name: &str, content: &[u8]) -> Result<(), PlanError> {
+        folder::write_file(&self.staging.dir().join(name), content)
+    }
+
     /// Moves the staged folders to the output folder, and returns the plan.
     pub fn finish(self) -> Result<Plan, PlanError> {
         self.staging.rename_to_plan(&self.out)?;
@@ -357,21 +355,21 @@ pub fn draft(
     tuning: &Tuning,
     origin: Option<Origin<'_>>,
 ) -> Result<Draft, PlanError> {
-    draft_with_restores(cluster, out, rng, tuning, origin, &[], &[])
+    let list = HostList { cluster: cluster.clone(), aliases: Vec::new(), settings: SharedSettings::default() };
+    draft_with_restores(&list, out, rng, tuning, origin, &[])
 }
 
-/// Creates a plan in a staging directory, as [`draft`] does, with two additions. A new certificate authority records
-/// `restores`, the ids of this restore and of the cluster's earlier ones. The certificates of all client ports are also
-/// valid for the names in `aliases`.
+/// Creates a plan from a whole `cluster.toml`, as [`draft`] does. A new certificate authority records `restores`, the
+/// ids of this restore and of the cluster's earlier ones.
 pub(crate) fn draft_with_restores(
-    cluster: &ClusterFile,
+    list: &HostList,
     out: &Path,
     rng: &impl Rng,
     tuning: &Tuning,
     origin: Option<Origin<'_>>,
     restores: &[u64],
-    aliases: &[String],
 ) -> Result<Draft, PlanError> {
+    let HostList { cluster, aliases, settings } = list;
     let cluster = &cluster.checked()?;
     if out.symlink_metadata().is_ok() {
         return Err(PlanError::OutputExists(out.into()));
@@ -391,9 +389,11 @@ pub(crate) fn draft_with_restores(
     let earlier = earlier.map(|(ca, ledger)| (ca, ledger.authority));
     let authorities = renew::create_first_authorities(plan.cluster, &staging.dir().join("ca"), now, earlier, restores)?;
     Ledger::of(&plan, &cluster.node, aliases).save(staging.dir())?;
+    settings::save(settings, staging.dir())?;
     let start = if origin.is_some() { StartMode::Restore } else { StartMode::Form };
     for ((host, node), key) in cluster.node.iter().zip(&plan.nodes).zip(&keys) {
-        NewNode { plan: &plan, host, node, start }.write(staging.dir(), key, aliases, &authorities, now, tuning)?;
+        let new = NewNode { plan: &plan, host, node, start, settings };
+        new.write(staging.dir(), key, aliases, &authorities, now, tuning)?;
     }
     let [_, client_authority] = authorities;
     Ok(Draft { plan, client_authority, hosts: cluster.node.clone(), staging, out: out.into() })
@@ -437,30 +437,6 @@ fn plan_node(host: &Host, id: NodeId, sign_key: [u8; 32]) -> PlanNode {
     }
 }
 
-/// Reads and checks `cluster.toml`.
-pub fn read_cluster_file(path: &Path) -> Result<ClusterFile, config::ConfigError> {
-    read_with_aliases(path).map(|(cluster, _)| cluster)
-}
-
-/// Like [`read_cluster_file`], and also returns `also_known_as`: further names under which clients reach any node.
-pub(crate) fn read_with_aliases(path: &Path) -> Result<(ClusterFile, Vec<String>), config::ConfigError> {
-    #[derive(Deserialize)]
-    struct ClusterFileWithAliases {
-        #[serde(default)]
-        also_known_as: Vec<String>,
-        #[serde(default = "default_shards")]
-        shards: u32,
-        node: Vec<Host>,
-    }
-
-    let text = config::read_text(path)?;
-    let ClusterFileWithAliases { also_known_as, shards, node } = config::parse(&text, path, config::CLUSTER_KEYS, &[])?;
-    let aliases: Result<Vec<String>, String> = also_known_as.iter().map(|alias| address::host(alias)).collect();
-    let aliases = aliases
-        .map_err(|why| config::ConfigError::Parse { path: path.into(), cause: format!("also_known_as: {why}") })?;
-    let cluster = ClusterFile { shards, node };
-    cluster.canonical().map(|cluster| (cluster, aliases)).map_err(|problem| {
-        let line = problem.line_number(&text).map_or_else(String::new, |line| format!("line {line}: "));
-        config::ConfigError::Parse { path: path.into(), cause: format!("{line}{}", PlanError::from(problem)) }
-    })
+fn invalid_value_error<T>(what: &str, found: String, expected: &str) -> Result<T, PlanError> {
+    Err(PlanError::Invalid { what: what.into(), why: format!("found {found}, expected {expected}") })
 }

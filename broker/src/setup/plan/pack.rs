@@ -1,6 +1,7 @@
 //! Packs a plan into a node bundle: one secret file with the record of all nodes and the files that the nodes read. The
 //! certificate authorities' keys stay in the plan.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -8,11 +9,11 @@ use unibus_proto::files::PublicCard;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_raft_store::env::Rng;
 
-use super::extend::{FirstAdmin, Ledger, invalid_value_error};
 use super::folder::create_dir;
+use super::ledger::{FirstAdmin, Ledger};
 use super::spares::Spare;
 use super::staging::Staging;
-use super::{Folder, PlanError, editions, folders, renew};
+use super::{Folder, PlanError, editions, folders, invalid_value_error, renew};
 use crate::setup::bundle::{Bundle, LEDGER};
 use crate::setup::config::{self, NodeFile};
 use crate::setup::renewal::CertificateSource;
@@ -23,7 +24,7 @@ use crate::setup::tls;
 const SPARES_DEFAULT: u8 = 3;
 
 /// The options for writing a node bundle. The plan remembers the admin and the number of spares for later bundles.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct PackOptions {
     pub admin: Option<PublicCard>,
     /// Total number of spare identities per node, each of which lets the node rejoin once after losing its disk. A
@@ -31,6 +32,8 @@ pub(crate) struct PackOptions {
     pub spares: Option<u8>,
     /// If set, the bundle contains only the folder of the node with this name.
     pub only: Option<String>,
+    /// The lowest spare id that each node can still use, by name. These nodes get new spares for those that are spent.
+    pub spares_from: BTreeMap<String, u64>,
 }
 
 /// Creates the spare node identities that the plan in `out` still lacks. Returns the plan's node bundle, the single
@@ -56,7 +59,8 @@ pub(crate) fn pack(out: &Path, packing: &PackOptions, rng: &impl Rng) -> Result<
     ledger.admin = packing.admin.as_ref().map(FirstAdmin::from).or(ledger.admin.take());
     ledger.spares_per_node = packing.spares.or(ledger.spares_per_node);
     for folder in &folders {
-        create_missing_spares(&mut ledger, &folder.name, &staging, out, rng)?;
+        let missing = count_missing_spares(&ledger, &folder.name, packing);
+        create_spares(&mut ledger, &folder.name, missing, &staging, out, rng)?;
     }
     ledger.save(out)?;
 
@@ -79,7 +83,8 @@ fn load_and_check_node_config(cluster: ClusterId, folder: &Folder, out: &Path) -
     let file = config::load(&folder.path.join("node.toml"), &[]).map_err(bundle_error)?;
     let stale = |why: String| {
         bundle_error(format!(
-            "{}: {why}. To issue new certificates, run `unibus-node plan --out {} --renew certificates --bundle FILE`",
+            "{}: {why}. To issue new certificates, run `unibus-node plan --out {} --renew certificates`, and repeat this \
+             command",
             folder.path.display(),
             out.display()
         ))
@@ -97,15 +102,23 @@ fn load_and_check_node_config(cluster: ClusterId, folder: &Folder, out: &Path) -
     Ok(file)
 }
 
-fn create_missing_spares(
+fn count_missing_spares(ledger: &Ledger, name: &str, packing: &PackOptions) -> usize {
+    let total = ledger.spares_per_node.unwrap_or(SPARES_DEFAULT);
+    let from = packing.spares_from.get(name).copied().unwrap_or(0);
+    let usable = ledger.spares_of(name).filter(|spare| spare.id >= from).count();
+    let below_total = usize::from(total).saturating_sub(ledger.spares_of(name).count());
+    below_total.max(usize::from(total.min(SPARES_DEFAULT)).saturating_sub(usable))
+}
+
+fn create_spares(
     ledger: &mut Ledger,
     name: &str,
+    count: usize,
     staging: &Staging,
     out: &Path,
     rng: &impl Rng,
 ) -> Result<(), PlanError> {
-    let missing = ledger.spares_of(name).count()..usize::from(ledger.spares_per_node.unwrap_or(SPARES_DEFAULT));
-    if missing.is_empty() {
+    if count == 0 {
         return Ok(());
     }
     let cluster = ledger.cluster_id(out)?;
@@ -114,7 +127,7 @@ fn create_missing_spares(
     let now = SystemTime::now();
     let folder = staging.dir().join(name);
     create_dir(&folder)?;
-    for _ in missing {
+    for _ in 0..count {
         let spare = Spare::mint(ledger.next_id(), name, &folder, rng)?;
         spare.certify(cluster, &folder, &authorities, now)?;
         ledger.spare.push(spare);

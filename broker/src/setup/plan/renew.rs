@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use clap::ValueEnum;
+use rcgen::KeyPair;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::input::text;
 
-use super::extend::Ledger;
-use super::folder::{create_dir, generate_host_keys_and_certificates, replace_file, write_file};
+use super::folder::{certify_host, create_dir, generate_host_keys_and_certificates, replace_file, write_file};
+use super::ledger::Ledger;
 use super::staging::Staging;
-use super::{PlanError, staging};
+use super::{Host, PlanError, invalid_value_error, staging};
 use crate::setup::certs::Authority;
 use crate::setup::{config, tls};
 
@@ -51,11 +52,7 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
         Renewal::Authorities if generations.len() > 1 => {
             let expected =
                 "one; finish the current replacement first, with --renew certificates and then --renew retire";
-            return super::extend::invalid_value_error(
-                "--renew authorities",
-                format!("{} generations", generations.len()),
-                expected,
-            );
+            return invalid_value_error("--renew authorities", format!("{} generations", generations.len()), expected);
         }
         Renewal::Authorities => {
             // Devices find their key store by the mark.
@@ -93,6 +90,33 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
         .into_iter()
         .try_for_each(|path| fs::remove_file(&path).map_err(|cause| PlanError::Write { path, cause }))?;
     Ok(folders)
+}
+
+/// Issues a new certificate for the client port of each node whose certificate lacks a name. The names are the node's
+/// host in the plan in `out`, its host in `hosts`, to which it is about to move, and `also_known_as`.
+pub(crate) fn certify_names(hosts: &[Host], out: &Path) -> Result<(), PlanError> {
+    let _staging = Staging::within(out)?;
+    let ledger = Ledger::load(out)?;
+    let cluster = ledger.cluster_id(out)?;
+    for (name, id, host) in ledger.hosts().filter(|(name, ..)| out.join(name).join("client.crt").exists()) {
+        let [certificate, key] = ["client.crt", "client.key"].map(|file| out.join(name).join(file));
+        let unreadable = |path: &Path, cause: String| PlanError::Ledger { path: path.into(), cause };
+        let mut names = ledger.also_known_as.clone();
+        names.extend(hosts.iter().filter(|listed| listed.name == name).map(|listed| listed.host.clone()));
+        let chain = tls::load_chain(&certificate).map_err(|error| unreadable(&certificate, error.to_string()))?;
+        if tls::is_valid_for(&chain[0], host) && names.iter().all(|name| tls::is_valid_for(&chain[0], name)) {
+            continue;
+        }
+
+        let pem = tls::read_private_text(&key).map_err(|error| unreadable(&key, error.to_string()))?;
+        let pair = KeyPair::from_pem(&text::pem(&pem)).map_err(|error| unreadable(&key, error.to_string()))?;
+        let authorities = load_authorities(cluster, &out.join("ca"), ledger.authority)?;
+        #[allow(clippy::disallowed_methods)] // A tool for operators; simulations do not mint certificates.
+        let now = SystemTime::now();
+        let [.., (_, issued)] = certify_host(cluster, NodeId(id), host, &names, &authorities, now, [&pair, &pair])?;
+        replace_file(&certificate, issued.as_bytes())?;
+    }
+    Ok(())
 }
 
 /// Copies the `ca` folder of the plan in `out` into `to`, and returns the path of the copy.

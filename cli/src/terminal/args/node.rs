@@ -27,9 +27,8 @@ pub enum NodeCommand {
     },
     /// Adds a node that is waiting to join the cluster
     ///
-    /// The new node copies the cluster's data and then becomes a voting member of the Raft groups. Before you run this
-    /// command, create the node's configuration folder with `unibus-node plan --add` and start the node from that
-    /// folder.
+    /// The new node copies the cluster's data and then becomes a voting member of the Raft groups. `unibus-node install`
+    /// runs this command for each new host in cluster.toml.
     #[command(
         before_help = "Examples:\n  unibusctl node add n4\n  unibusctl node add n4 --no-wait",
         after_help = "Next: unibusctl node list"
@@ -159,9 +158,8 @@ pub struct NodeMoveArgs {
 
 /// Registers spare identities, with which a node rejoins the cluster by itself after losing its disk
 ///
-/// `unibus-node plan --bundle` creates the spares, and a new cluster registers them automatically. Run this command
-/// after you have added spares, added a node, or restored a backup. A node can use only the spares in its node bundle,
-/// so deploy the bundle first. The command prints the number of unused spares of each node, and is safe to repeat.
+/// `unibus-node install` creates and registers spares by itself. Use this command to withdraw them after a leak, and to
+/// turn healing on again afterwards. It prints the number of unused spares of each node, and is safe to repeat.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  unibusctl node spares --plan plan/\n  unibusctl node spares --newest 0",

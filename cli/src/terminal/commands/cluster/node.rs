@@ -117,6 +117,10 @@ pub fn node_json(node: &NodeInfo) -> Value {
         "client_address": node.client_address,
         "peer_address": node.peer_address,
         "spares": node.spares.len(),
+        "spare_ids": node.spares,
+        "spares_from": node_spares::first_usable_id(node),
+        "expects_spares": node.expects_spares,
+        "healing_off": !node.expects_spares && !node.withdrawn_spares.is_empty(),
         "directory_id": hex(&node.directory_id),
     })
 }

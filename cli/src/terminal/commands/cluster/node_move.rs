@@ -195,8 +195,8 @@ async fn require_renewable_certificate(node: &PlannedNode, client: &Client) -> R
             let host = client_host(node);
             let message = format!("move node {}: its certificate does not name {host}: {}", node.name, error.message);
             Err(Failure::local(message).remedy(format!(
-                "for a node that runs from a bundle, add {host} to also_known_as in cluster.toml, run `unibus-node plan \
-                 cluster.toml --out plan`, renew and deploy the bundle, and run this command again"
+                "for a node that runs from a bundle, write {host} as its host in cluster.toml, and run `unibus-node \
+                 install cluster.toml`"
             )))
         }
         _ => Ok(()),

@@ -51,6 +51,13 @@ pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<
     Ok(())
 }
 
+/// Returns the lowest id of a spare that `node` may still get. Older spares are used or withdrawn, or were left out
+/// with `--newest` because they have leaked.
+pub fn first_usable_id(node: &NodeInfo) -> u64 {
+    let last_spent = node.withdrawn_spares.iter().fold(node.node_id, |last, id| last.max(*id));
+    node.spares.iter().min().copied().unwrap_or(last_spent + 1)
+}
+
 /// Returns the most recent record for each node name, including those of removed nodes.
 ///
 /// Recovering a cluster from one surviving node removes the others, and they need spare identities to rejoin. The
@@ -87,7 +94,8 @@ fn spares_to_register(
         }
         if !planned.spares.is_empty() {
             let older = args.newest.map_or(0, |newest| planned.spares.len().saturating_sub(newest));
-            lists.push(build_spare_list(node, planned.spares[older..].to_vec(), true));
+            let usable = planned.spares[older..].iter().filter(|spare| spare.node_id >= first_usable_id(node));
+            lists.push(build_spare_list(node, usable.cloned().collect(), true));
         }
     }
     if lists.is_empty() {

@@ -93,7 +93,8 @@ pub fn read_inventory(plan: &Path) -> Result<PlanInventory> {
     file.node.retain(|node| !node.replaced);
     for SpareTable { id, name, sign_key } in file.spare {
         let key = hex::decode(sign_key).map_err(|error| failed(format!("sign_key of spare {id}: {error}")))?;
-        if let Some(node) = file.node.iter_mut().find(|node| node.name == name) {
+        // A spare with a lower id belongs to an earlier node of that name.
+        if let Some(node) = file.node.iter_mut().find(|node| node.name == name && node.id < id) {
             node.spares.push(Spare { node_id: id, sign_key: key.into() });
         }
     }

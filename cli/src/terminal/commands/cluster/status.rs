@@ -310,6 +310,7 @@ fn node_status_json(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Value {
             "loss_per_thousand": link.loss_per_thousand,
         })).collect::<Vec<_>>(),
         "version": node.version,
+        "bundle_edition": node.bundle.as_ref().map(|bundle| &bundle.edition),
         "uptime_ms": node.uptime_ms,
         "clock_offset_ms": node.clock_offset_ms,
         "disk_used_bytes": node.disk_used_bytes,

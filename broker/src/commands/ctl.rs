@@ -1,0 +1,178 @@
+//! Asks and changes a plan's running cluster through `unibusctl`, which has the admin's credentials and all client
+//! logic.
+#![allow(clippy::disallowed_methods)] // A tool for operators: processes and the environment.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{env, fs};
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use unibus_proto::files::{self, Profile};
+use unibus_proto::id::NodeId;
+
+use crate::setup::plan::{self, Ledger, Member};
+use crate::setup::tls;
+
+pub(super) const CLI_PROGRAM_NAME: &str = "unibusctl";
+/// Time for which a question waits for the cluster. It covers a sign-in over a slow link, and is short because the
+/// cluster may be down.
+const QUESTION_TIMEOUT: &str = "8s";
+
+/// Finds `unibusctl` beside this executable, or else on the `PATH`.
+pub(super) fn find_program() -> Option<PathBuf> {
+    find_beside_executable().or_else(find_on_path)
+}
+
+pub(super) fn find_beside_executable() -> Option<PathBuf> {
+    env::current_exe().ok().map(|own| own.with_file_name(CLI_PROGRAM_NAME)).filter(|path| path.is_file())
+}
+
+pub(super) fn find_on_path() -> Option<PathBuf> {
+    env::split_paths(&env::var_os("PATH")?).map(|folder| folder.join(CLI_PROGRAM_NAME)).find(|path| path.is_file())
+}
+
+/// `unibusctl`, with a profile for the cluster of one plan.
+pub(super) struct Ctl {
+    program: PathBuf,
+    plan: PathBuf,
+    pub profile_name: String,
+    pub profile: Profile,
+}
+
+/// The state of a running cluster's nodes.
+pub(super) struct ClusterView {
+    /// All nodes that the cluster has ever had, and those that ask to join.
+    pub members: Vec<Member>,
+    pub statuses: Vec<NodeStatus>,
+    pub problems: Vec<String>,
+}
+
+/// The parts of a node's entry in `unibusctl status --json` that a plan needs.
+#[derive(Deserialize)]
+pub(super) struct NodeStatus {
+    pub name: String,
+    pub reachable: bool,
+    pub not_ready: Vec<String>,
+    /// The edition of the node's bundle; `None` if the node has no bundle, or runs an older version.
+    pub bundle_edition: Option<String>,
+}
+
+impl Ctl {
+    /// Chooses a profile that trusts an authority of the plan in `out`, so that no other cluster is ever asked. The
+    /// profile that is in use comes first.
+    pub fn for_plan(out: &Path) -> Result<Self, String> {
+        let program = find_program().ok_or("found no unibusctl beside this program or on the PATH")?;
+        let ca = plan::client_ca_file(out).map_err(|error| error.to_string())?;
+        let authorities = tls::load_chain(&ca).map_err(|error| error.to_string())?;
+        let config = files::config_dir().unwrap_or_default();
+        for profile_name in list_profiles(&config) {
+            let Ok(profile) = Profile::load(&files::profile_path(&config, &profile_name)) else { continue };
+            if tls::load_chain(&profile.ca).is_ok_and(|trusted| trusted.iter().any(|it| authorities.contains(it))) {
+                return Ok(Self { program, plan: out.into(), profile_name, profile });
+            }
+        }
+        Err(format!(
+            "found no profile for the cluster of {}; add one for an admin: unibusctl profile add NAME --identity FILE \
+             --ca {} --node HOST:PORT",
+            out.display(),
+            ca.display()
+        ))
+    }
+
+    /// Runs a command without questions, and returns its output. Its warnings are passed on.
+    pub fn run(&self, arguments: &[&str]) -> Result<String, String> {
+        let mut command = Command::new(&self.program);
+        command.args(["--profile", &self.profile_name, "--yes"]).args(arguments).stdin(Stdio::null());
+        let output = command.output().map_err(|error| format!("run {}: {error}", self.program.display()))?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        if output.status.success() {
+            said.lines().filter(|line| line.starts_with("warning:")).for_each(|line| eprintln!("{line}"));
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        let last: Option<Reported> = said.lines().last().and_then(|line| serde_json::from_str(line).ok());
+        Err(last.map_or_else(|| said.trim().to_owned(), |reported| reported.message))
+    }
+
+    /// Runs a command that takes the plan's folder.
+    pub fn run_on_plan(&self, arguments: &[&str]) -> Result<String, String> {
+        self.run(&[arguments, &["--plan", &self.plan.to_string_lossy()]].concat())
+    }
+
+    fn ask<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T, String> {
+        let answer = self.run(&[&["--json", "--timeout", QUESTION_TIMEOUT], arguments].concat())?;
+        serde_json::from_str(&answer).map_err(|_| "unibusctl is older than unibus-node".into())
+    }
+
+    /// Asks the cluster for its nodes. The error says why there is no answer from the plan's cluster.
+    pub fn view(&self) -> Result<ClusterView, String> {
+        #[derive(Deserialize)]
+        struct Status {
+            cluster_id: String,
+            nodes: Vec<NodeStatus>,
+            problems: Vec<String>,
+        }
+        #[derive(Deserialize)]
+        struct List {
+            nodes: Vec<Member>,
+        }
+
+        let ledger = Ledger::load(&self.plan).map_err(|error| error.to_string())?;
+        let cluster = ledger.cluster_id(&self.plan).map_err(|error| error.to_string())?;
+        let status: Status = self.ask(&["status"])?;
+        let members = self.ask::<List>(&["node", "list", "--all"])?.nodes;
+        if status.cluster_id != cluster.to_string() {
+            return Err(format!("found cluster {}, expected {cluster}", status.cluster_id));
+        }
+        if members.iter().all(|member| ledger.is_before_restore(NodeId(member.node_id))) {
+            return Err("the nodes that answer are from before the restore that wrote this plan".into());
+        }
+        Ok(ClusterView { members, statuses: status.nodes, problems: status.problems })
+    }
+
+    /// Brings the plan up to date with the cluster, and returns the cluster's nodes. Fails if the plan is an outdated
+    /// copy. A cluster that does not answer may need the plan in order to start, so that only gives a note and `None`.
+    pub fn follow_cluster(&self) -> Result<Option<ClusterView>, String> {
+        let view = self.view().inspect_err(|why| eprintln!("note: the plan was not compared with its cluster: {why}"));
+        let Ok(view) = view else { return Ok(None) };
+        for change in plan::follow_cluster(&view.members, &self.plan).map_err(|error| error.to_string())? {
+            eprintln!("the plan now knows that {change}");
+        }
+        Ok(Some(view))
+    }
+
+    /// Registers the plan's new spares. Returns false if that is left to an admin, because one has turned healing off,
+    /// or because a node cannot say whether it is off.
+    pub fn register_spares(&self, view: &ClusterView) -> Result<bool, String> {
+        let ledger = Ledger::load(&self.plan).map_err(|error| error.to_string())?;
+        let holders = || view.members.iter().filter(|member| member.keeps_its_name());
+        let is_unknown = view.statuses.iter().any(|node| node.reachable && node.bundle_edition.is_none());
+        if is_unknown || holders().any(|member| member.healing_off) {
+            return Ok(false);
+        }
+        let lacks_spare = |member: &Member| {
+            let mut usable = ledger.spares_of(&member.name).filter(|spare| spare.id >= member.spares_from);
+            usable.any(|spare| !member.spare_ids.contains(&spare.id))
+        };
+        if holders().any(lacks_spare) {
+            self.run_on_plan(&["node", "spares"])?;
+        }
+        Ok(true)
+    }
+}
+
+/// A failure that `unibusctl --json` reports.
+#[derive(Deserialize)]
+struct Reported {
+    message: String,
+}
+
+/// Returns the names of the user's profiles, beginning with those that `unibusctl` would choose.
+fn list_profiles(config: &Path) -> Vec<String> {
+    let entries = fs::read_dir(files::profile_path(config, "any").with_file_name("")).into_iter().flatten().flatten();
+    let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned());
+    let mut all: Vec<String> = entries.filter_map(name).collect();
+    all.sort();
+    let chosen = [env::var("UNIBUS_PROFILE").ok(), fs::read_to_string(config.join("current")).ok()];
+    chosen.into_iter().flatten().map(|name| name.trim().to_owned()).chain(all).collect()
+}

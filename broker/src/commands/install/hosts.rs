@@ -1,0 +1,275 @@
+//! Inspects the hosts of a cluster over ssh, gives each a bundle with only its own node's keys, and starts the nodes.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use unibus_raft_store::identity::WAL_DIR;
+
+use super::{Editions, edition_of, first_admin, pack};
+use crate::commands::bundled::{INSTALLED_BUNDLE, INSTALLED_CONFIG};
+use crate::commands::ssh::{Input, quote, run_as_root};
+use crate::setup::bundle::Bundle;
+use crate::setup::plan::{self, Host, HostList, Ledger, PackOptions};
+
+/// The file from which the package's unit reads the permission to form. A reboot removes it.
+const FORM_FILE: &str = "/run/unibus-first-start";
+/// A file that exists while the node runs with other settings than its bundle has.
+const RESTART_FILE: &str = "/run/unibus-restart";
+/// The only directory in which the package's unit lets the node write its data.
+const PACKAGE_DATA_DIR: &str = "/var/lib/unibus";
+const DROP_IN_DIR: &str = "/etc/systemd/system/unibus-node.service.d";
+
+/// The hosts of a list, as far as they can be reached. It is empty if the operator deploys the bundle.
+#[derive(Default)]
+pub(super) struct Hosts {
+    reached: Vec<Inspected>,
+    /// The reasons why the other hosts were not reached, by the names of their nodes.
+    unreached: BTreeMap<String, String>,
+}
+
+/// A host, and what was found on it.
+struct Inspected {
+    entry: Host,
+    has_package: bool,
+    has_node_toml: bool,
+    has_data: bool,
+    may_form: bool,
+    needs_restart: bool,
+    /// `None` if the host has no bundle, or a damaged one.
+    bundle: Option<Bundle>,
+}
+
+impl Hosts {
+    /// Checks that each host can take its node from the plan in `out`, which has `ledger` if it exists. Changes
+    /// nothing. Unless all hosts are `required`, one that cannot be reached is left out.
+    pub fn inspect(list: &HostList, ledger: Option<&Ledger>, out: &Path, required: bool) -> Result<Self, String> {
+        let mut hosts = Self::default();
+        let mut problems = Vec::new();
+        for entry in &list.cluster.node {
+            let describe = |why: String| format!("{} ({}): {why}", entry.name, entry.host);
+            match Inspected::of(entry) {
+                Ok(host) => {
+                    problems.extend(host.check(ledger, out).err().map(describe));
+                    hosts.reached.push(host);
+                }
+                Err(why) if required => problems.push(describe(format!("{why}; expected ssh as root, or with sudo"))),
+                Err(why) => drop(hosts.unreached.insert(entry.name.clone(), describe(why))),
+            }
+        }
+        if hosts.reached.is_empty() {
+            problems.extend(hosts.unreached.values().cloned());
+            problems.push("without ssh, pass --bundle FILE, and deploy that file yourself".into());
+        }
+        if !problems.is_empty() {
+            return Err(format!("inspect the hosts; nothing was changed:\n  {}", problems.join("\n  ")));
+        }
+        hosts.unreached.values().for_each(|host| eprintln!("warning: leaving out {host}"));
+        Ok(hosts)
+    }
+
+    /// Fails if the host of a node with one of these `names` was left out.
+    pub fn require_reached(&self, names: &[String]) -> Result<(), String> {
+        let found = names.iter().find_map(|name| self.unreached.get(name));
+        found.map_or(Ok(()), |why| Err(format!("{why}; nothing was changed")))
+    }
+
+    pub fn are_all_reached(&self) -> bool {
+        self.unreached.is_empty()
+    }
+
+    /// Sends each host its bundle and any restored data, and starts its node.
+    pub fn deploy(&mut self, out: &Path, packing: &PackOptions) -> Result<Editions, String> {
+        // No host gets a bundle unless all can be written.
+        let pack_for =
+            |host: &Inspected| pack(out, &PackOptions { only: Some(host.entry.name.clone()), ..packing.clone() });
+        let bundles = self.reached.iter().map(pack_for).collect::<Result<Vec<_>, _>>()?;
+        let form_until = first_admin::permission_to_form(out);
+
+        let mut editions = Editions::new();
+        for (host, bundle) in self.reached.iter_mut().zip(bundles) {
+            editions.insert(host.entry.name.clone(), edition_of(&bundle));
+            host.send_bundle(bundle)?;
+            host.fill_with_restored_data(out)?;
+            host.start(form_until.as_deref())?;
+        }
+        Ok(editions)
+    }
+
+    pub fn withdraw_permission_to_form(&self) -> Result<(), String> {
+        let mut permitted = self.reached.iter().filter(|host| host.may_form);
+        permitted.try_for_each(|host| host.run("end the first start", &format!("rm -f {FORM_FILE}"), Input::Nothing))
+    }
+
+    /// Restarts the nodes whose settings have changed, one at a time. `wait_until_healthy` is called between them.
+    pub fn restart_for_new_settings(&self, wait_until_healthy: impl Fn() -> Result<(), String>) -> Result<(), String> {
+        for host in self.reached.iter().filter(|host| host.needs_restart && self.are_all_reached()) {
+            eprintln!("{}: restarting with its new settings", host.entry.name);
+            let script = format!("systemctl restart unibus-node; rm {RESTART_FILE}");
+            host.run("restart the node", &script, Input::Nothing)?;
+            wait_until_healthy()?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a host was left out.
+    pub fn report_unreached(&self) -> Result<(), String> {
+        if self.are_all_reached() {
+            return Ok(());
+        }
+        Err(format!(
+            "these hosts got no bundle, and no node was restarted for new settings:\n  {}\nrun this command again once \
+             they answer. If a host is lost for good, run `unibusctl node remove NAME`, and list a new host for that name",
+            Vec::from_iter(self.unreached.values().cloned()).join("\n  ")
+        ))
+    }
+}
+
+impl Inspected {
+    fn of(entry: &Host) -> Result<Self, String> {
+        let wal = quote(&entry.data_dir.join(WAL_DIR).to_string_lossy());
+        let tests = [
+            ("package", format!("systemctl cat unibus-node 2>/dev/null | grep -q {FORM_FILE}")),
+            ("folder", format!("[ -e {INSTALLED_CONFIG} ]")),
+            ("data", format!("[ -e {wal} ]")),
+            ("form", format!("[ -e {FORM_FILE} ]")),
+            ("restart", format!("[ -e {RESTART_FILE} ]")),
+        ];
+        // A login script may print lines of its own.
+        let tests = tests.map(|(fact, test)| format!("if {test}; then echo found:{fact}; fi; ")).concat();
+        let script = format!("{tests}echo found:end; if [ -e {INSTALLED_BUNDLE} ]; then cat {INSTALLED_BUNDLE}; fi");
+        let answer = run_as_root(&entry.host, &script, Input::Nothing)?;
+        let (facts, bundle) = answer.split_once("found:end\n").ok_or("its shell did not run `sh`")?;
+        let has = |fact: &str| facts.contains(&format!("found:{fact}\n"));
+        Ok(Self {
+            entry: entry.clone(),
+            has_package: has("package"),
+            has_node_toml: has("folder"),
+            has_data: has("data"),
+            may_form: has("form"),
+            needs_restart: has("restart"),
+            bundle: Bundle::parse(bundle).ok(),
+        })
+    }
+
+    /// Checks that this host can take its node from the plan in `out`.
+    fn check(&self, ledger: Option<&Ledger>, out: &Path) -> Result<(), String> {
+        let Host { name, data_dir, .. } = &self.entry;
+        if !self.has_package {
+            return Err("found no unibus package of this version; install it".into());
+        }
+        if data_dir.is_relative()
+            || data_dir.to_string_lossy().contains(|it: char| it.is_whitespace() || "%\\\"'".contains(it))
+        {
+            return Err(format!("data_dir: found {data_dir:?}, expected an absolute path without spaces, quotes or %"));
+        }
+        if self.has_node_toml && self.bundle.is_none() {
+            return Err(format!(
+                "it runs a node from {INSTALLED_CONFIG}; convert that node as \"Upgrades\" in the manual says or, if its \
+                 cluster is gone for good, purge the package and install it again"
+            ));
+        }
+        let deployed = self.bundle.as_ref().and_then(|bundle| Some((bundle, Ledger::of_bundle(bundle)?)));
+        if let Some((bundle, theirs)) = &deployed {
+            let cluster = theirs.cluster_id(out).map_err(|error| error.to_string())?;
+            let Some(ledger) = ledger.filter(|ledger| ledger.cluster_id(out).is_ok_and(|own| own == cluster)) else {
+                return Err(format!(
+                    "it has a node of cluster {cluster}; pass that cluster's plan with --out or, if the cluster is gone \
+                     for good, purge the package and install it again"
+                ));
+            };
+            if let Some(lag) = plan::describe_lag(ledger, &out.join("ca"), bundle).map_err(|error| error.to_string())? {
+                return Err(format!(
+                    "its bundle has {lag}, which the plan in {} lacks; pass the newest plan with --out: after a \
+                     restore, that is the folder that `restore` wrote",
+                    out.display()
+                ));
+            }
+        }
+
+        // Data stays only with the node for which the host already has a bundle, or with a disk that has moved.
+        let planned = ledger.and_then(|ledger| ledger.current(name)).map(|node| node.id);
+        let is_own = match &deployed {
+            Some((bundle, theirs)) => {
+                bundle.names().contains(&&**name) && theirs.current(name).map(|node| node.id) == planned
+            }
+            None => planned.is_some() && !first_admin::is_unfinished(out) && !self.restored_data(out).exists(),
+        };
+        if self.has_data && !is_own {
+            return Err(format!(
+                "{} has the data of another node, expected a blank directory; if that node is gone for good, run \
+                 `systemctl stop unibus-node` there, and move the data away",
+                data_dir.display()
+            ));
+        }
+        Ok(())
+    }
+
+    fn restored_data(&self, out: &Path) -> PathBuf {
+        out.join(&self.entry.name).join(plan::RESTORED_DIR)
+    }
+
+    fn run(&self, step: &str, script: &str, input: Input<'_>) -> Result<(), String> {
+        let Host { name, host, .. } = &self.entry;
+        let failed = |why| format!("{name} ({host}): {step}: {why}; once that is mended, run this command again");
+        run_as_root(host, script, input).map(drop).map_err(failed)
+    }
+
+    fn send_bundle(&mut self, bundle: Bundle) -> Result<(), String> {
+        if self.bundle.as_ref().is_some_and(|deployed| edition_of(deployed) == edition_of(&bundle)) {
+            return Ok(());
+        }
+        let settings = Path::new(&self.entry.name).join("node.toml");
+        let has_other_settings = self.bundle.as_ref().is_some_and(|it| it.get(&settings) != bundle.get(&settings));
+        let line = bundle.to_line();
+        let new = format!("{INSTALLED_BUNDLE}.new");
+
+        let mut steps = vec!["mkdir -p /etc/unibus".to_owned()];
+        if !self.entry.data_dir.starts_with(PACKAGE_DATA_DIR) {
+            let dir = quote(&self.entry.data_dir.to_string_lossy());
+            steps.push(format!("mkdir -p {dir} {DROP_IN_DIR}; chown unibus:unibus {dir}; chmod 700 {dir}"));
+            steps.push(format!("{{ echo [Service]; echo ReadWritePaths={dir}; }} >{DROP_IN_DIR}/data-dir.conf"));
+            steps.push("systemctl daemon-reload".into());
+        }
+        // The node's user can write in that directory, so the new file must not be a link that it has left.
+        steps.push(format!("rm -f {new}; umask 277; set -C; cat >{new}; set +C; umask 077"));
+        // An interrupted ssh ends the input early.
+        steps.push(format!("[ $(wc -c <{new}) = {} ]; chown -h unibus:unibus {new}; sync {new}", line.len()));
+        if has_other_settings && self.has_data {
+            steps.push(format!("touch {RESTART_FILE}"));
+            self.needs_restart = true;
+        }
+        steps.push(format!("mv -T {new} {INSTALLED_BUNDLE}"));
+        self.run("send the bundle", &steps.join("; "), Input::Bytes(line.as_bytes()))?;
+        eprintln!("{}: has its bundle", self.entry.name);
+        self.bundle = Some(bundle);
+        Ok(())
+    }
+
+    /// Moves the data that `restore` has written for this node to the host. The plan's copy is then deleted, because a
+    /// node that started from it a second time could lose acknowledged messages.
+    fn fill_with_restored_data(&mut self, out: &Path) -> Result<(), String> {
+        let data = self.restored_data(out);
+        if !data.exists() {
+            return Ok(());
+        }
+        if !self.has_data {
+            let fill = format!("unibus-node restore - --fill --bundle {INSTALLED_BUNDLE}");
+            self.run("send the restored data", &fill, Input::Archive(&data, vec![".".into()]))?;
+            eprintln!("{}: has its restored data", self.entry.name);
+            self.has_data = true;
+        }
+        fs::remove_dir_all(&data).map_err(|error| format!("remove {}: {error}", data.display()))
+    }
+
+    /// Starts the node without waiting for it. A blank node that runs already has read its settings and the permission
+    /// to form at its start, so it starts again.
+    fn start(&mut self, form_until: Option<&str>) -> Result<(), String> {
+        let mut steps =
+            Vec::from_iter(form_until.map(|until| format!("echo UNIBUS_NODE_FORM_UNTIL={until} >{FORM_FILE}")));
+        self.may_form |= form_until.is_some();
+        let verb = if self.has_data { "start" } else { "restart" };
+        steps.push(format!("systemctl enable --quiet unibus-node; systemctl {verb} --no-block unibus-node"));
+        self.run("start the node", &steps.join("; "), Input::Nothing)
+    }
+}

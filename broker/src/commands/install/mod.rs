@@ -1,0 +1,172 @@
+//! `unibus-node install`: gives the nodes of `cluster.toml` their bundle, and does whatever else it takes until they
+//! run as that file says. The first run creates the cluster. Later ones carry out changes of the file or of the plan.
+//!
+//! Each step finds out from the plan, the hosts or the cluster whether it is due, so the command can be interrupted
+//! anywhere and repeated.
+//!
+//! - `changes` compares the list with the plan and the cluster, and updates the plan;
+//! - `hosts` is the part that needs ssh;
+//! - `first_admin` has the steps of a new cluster.
+#![allow(clippy::disallowed_methods)] // A tool for operators: files and time.
+
+mod changes;
+mod first_admin;
+mod hosts;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use unibus_proto::files::{PUBLIC_MODE, rewrite, warn_if_exposed};
+
+use self::changes::Changes;
+pub(super) use self::first_admin::ROOT_FILE;
+use self::hosts::Hosts;
+use super::args::Install;
+use super::ctl::{ClusterView, Ctl};
+use super::write_bundle::{self, BundleSource};
+use crate::env::SystemRng;
+use crate::setup::bundle::Bundle;
+use crate::setup::plan::{self, EDITION_FILE, HostList, Ledger, PackOptions};
+
+/// Time after which the command gives up waiting for one thing. It allows for a node that copies some gigabytes.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum time between two lines of progress, because a waiting node's reason can change at every poll.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The edition of the bundle that each node is to run from, by the node's name.
+type Editions = BTreeMap<String, String>;
+
+/// Runs `install`.
+pub(super) fn run(args: &Install) -> Result<(), String> {
+    let out = &args.out;
+    let list = HostList::read(&args.cluster).map_err(|error| error.to_string())?;
+    let ledger = plan::is_plan(out).then(|| Ledger::load(out)).transpose().map_err(|error| error.to_string())?;
+    if let Some(bundle) = &args.bundle {
+        let source = ledger.as_ref().map_or(BundleSource::New, BundleSource::Plan);
+        write_bundle::check_bundle_destination(bundle, out, source)?;
+    }
+    let is_first = ledger.is_none() || first_admin::is_unfinished(out);
+    let mut hosts = match args.bundle {
+        Some(_) => Hosts::default(),
+        None => Hosts::inspect(&list, ledger.as_ref(), out, is_first)?,
+    };
+
+    let admin = is_first.then(|| first_admin::prepare(args, &list, ledger.as_ref())).transpose()?;
+    let ctl = Ctl::for_plan(out)?;
+    let view = if is_first { None } else { ctl.follow_cluster()? };
+    let changes = Changes::find(&list, view.as_ref(), out)?;
+    hosts.require_reached(&changes.names())?;
+    changes.confirm(args)?;
+    changes.update_plan(&list, out)?;
+    update_trusted_authorities(&ctl, out)?;
+
+    let holders = view.iter().flat_map(|view| &view.members).filter(|member| member.keeps_its_name());
+    let spares_from = holders.map(|member| (member.name.clone(), member.spares_from)).collect();
+    let packing = PackOptions { admin, spares_from, ..PackOptions::default() };
+    let Some(mut editions) = deploy(args, &mut hosts, &packing)? else { return Ok(()) };
+    let view = wait("the cluster", || ctl.view())?;
+    hosts.withdraw_permission_to_form()?;
+    plan::follow_cluster(&view.members, out).map_err(|error| error.to_string())?;
+    ctl.register_spares(&view)?;
+    if changes.move_nodes(&ctl)? {
+        let Some(renewed) = deploy(args, &mut hosts, &packing)? else { return Ok(()) };
+        editions = renewed;
+    }
+    changes.add_nodes(&ctl)?;
+
+    let view = wait_until_ready(&ctl, &editions, hosts.are_all_reached())?;
+    if !ctl.register_spares(&view)? {
+        eprintln!("note: no spares were registered; to let nodes heal a lost disk, run `unibusctl node spares`");
+    }
+    hosts.restart_for_new_settings(|| wait_until_ready(&ctl, &editions, true).map(drop))?;
+    hosts.report_unreached()?;
+    if is_first {
+        first_admin::finish(&ctl, out)?;
+    }
+    println!("{} of {} nodes are ready", editions.len(), list.cluster.node.len());
+    Ok(())
+}
+
+/// Writes the plan's current bundles, and returns their editions. Returns `None` if the operator must now deploy one.
+fn deploy(args: &Install, hosts: &mut Hosts, packing: &PackOptions) -> Result<Option<Editions>, String> {
+    let Some(path) = &args.bundle else { return hosts.deploy(&args.out, packing).map(Some) };
+    let bundle = pack(&args.out, packing)?;
+    let edition = edition_of(&bundle);
+    if Bundle::load(path).is_ok_and(|written| edition_of(&written) == edition) {
+        return Ok(Some(bundle.names().into_iter().map(|name| (name.to_owned(), edition.clone())).collect()));
+    }
+
+    plan::replace_file(path, bundle.to_line().as_bytes()).map_err(|error| error.to_string())?;
+    warn_if_exposed(path);
+    println!("wrote {}, which is secret", path.display());
+    match first_admin::permission_to_form(&args.out) {
+        Some(until) => eprintln!(
+            "next: start the nodes from it, this once with UNIBUS_NODE_FORM_UNTIL={until}, and run this command again"
+        ),
+        None => eprintln!("next: deploy it, and run this command again. Changed settings need a restart of each node"),
+    }
+    Ok(None)
+}
+
+fn pack(out: &Path, packing: &PackOptions) -> Result<Bundle, String> {
+    plan::pack(out, packing, &SystemRng::default()).map_err(|error| error.to_string())
+}
+
+fn edition_of(bundle: &Bundle) -> String {
+    bundle.get(Path::new(EDITION_FILE)).unwrap_or_default().into()
+}
+
+/// Makes the admin's profile trust the same authorities as the plan, which differ while they are being replaced.
+fn update_trusted_authorities(ctl: &Ctl, out: &Path) -> Result<(), String> {
+    let source = plan::client_ca_file(out).map_err(|error| error.to_string())?;
+    let planned = fs::read(&source).map_err(|error| format!("read {}: {error}", source.display()))?;
+    let path = &ctl.profile.ca;
+    if fs::read(path).is_ok_and(|trusted| trusted == planned) {
+        return Ok(());
+    }
+    rewrite(path, &planned, PUBLIC_MODE).map_err(|error| format!("write {}: {error}", path.display()))?;
+    eprintln!("{} has the new certificate authorities; all other clients need that file too", path.display());
+    Ok(())
+}
+
+/// Waits until each node in `editions` is ready, and runs from that edition. With `is_whole`, the cluster must also
+/// report no problem.
+fn wait_until_ready(ctl: &Ctl, editions: &Editions, is_whole: bool) -> Result<ClusterView, String> {
+    wait("the nodes", || {
+        let view = ctl.view()?;
+        for (name, edition) in editions {
+            let found = view.statuses.iter().find(|node| node.name == *name && node.reachable);
+            let node = found.ok_or_else(|| format!("{name} does not answer; its log says why"))?;
+            if let Some(why) = node.not_ready.first() {
+                return Err(format!("{name} is not ready: {why}"));
+            }
+            if node.bundle_edition.as_ref().is_some_and(|loaded| loaded != edition) {
+                return Err(format!("{name} has not loaded the new bundle"));
+            }
+        }
+        view.problems.first().filter(|_| is_whole).cloned().map_or(Ok(view), Err)
+    })
+}
+
+/// Repeats `attempt` until it succeeds, and shows its errors as progress.
+fn wait<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> Result<T, String> {
+    let began = Instant::now();
+    let mut reported = began;
+    loop {
+        let why = match attempt() {
+            Ok(done) => return Ok(done),
+            Err(why) => why,
+        };
+        if began.elapsed() > WAIT_TIMEOUT {
+            return Err(format!("wait for {what}: {why}; once that is mended, run this command again"));
+        }
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            eprintln!("waiting for {what}: {why}");
+            reported = Instant::now();
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
