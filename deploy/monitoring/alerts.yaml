@@ -3,10 +3,12 @@
 groups:
   - name: unibus
     rules:
+      # Under Kubernetes, a pod that is deleted or pending is no target, so it has no series `up`.
       - alert: UnibusNoLeader
         expr: |
           count by (job) (max by (job, group) (unibus_group_leader) == 0) > 0
             or sum by (job) (up{job="unibus"}) == 0
+            or absent(up{job="unibus"})
         for: 30s
         labels: { severity: critical }
         annotations:

@@ -14,7 +14,7 @@ alerting:
 scrape_configs:
   - job_name: unibus
     # Metrics are served on loopback, where Prometheus or an agent of it runs on each host. For other hosts see
-    # [admin] in node.toml (docs/reference/configuration.md), and then:
+    # an admin.* setting (docs/reference/configuration.md), and then:
     # scheme: https
     # tls_config: { ca_file: /etc/prometheus/client-ca.crt }
     # authorization: { credentials_file: /etc/prometheus/unibus.token }

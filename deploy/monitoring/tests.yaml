@@ -38,6 +38,21 @@ tests:
               summary: "Nothing is stored in some rooms or in all: too few nodes run, or they do not reach each other"
               runbook: runbooks/UnibusNoLeader.md
 
+  # All pods vanish after 5 minutes, and their targets with them.
+  - name: UnibusNoLeader
+    interval: 30s
+    input_series:
+      - { series: 'up{instance="a:1", job="unibus"}', values: '1x10 stale' }
+    alert_rule_test:
+      - { alertname: UnibusNoLeader, eval_time: 5m, exp_alerts: [] }
+      - alertname: UnibusNoLeader
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: unibus }
+            exp_annotations:
+              summary: "Nothing is stored in some rooms or in all: too few nodes run, or they do not reach each other"
+              runbook: runbooks/UnibusNoLeader.md
+
   # n3 is first not heard by n1 alone, then by nobody.
   - name: UnibusNodeDown
     interval: 1m

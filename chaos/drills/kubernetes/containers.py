@@ -160,6 +160,10 @@ class Container:
         line = ["timeout", str(timeout), "sh", str(self.folder / "exec"), *command]
         return subprocess.run(line, stdin=subprocess.DEVNULL, capture_output=True, check=False).returncode == 0
 
+    def kill(self) -> None:
+        os.kill(int(self.pid), signal.SIGKILL)
+        self.process.wait(TIMEOUT)
+
     def stop(self) -> None:
         """Sends SIGTERM, which process 1 ignores unless it has a handler, and expects the container to end."""
         if self.process.poll() is None:

@@ -1,4 +1,4 @@
-"""A stand-in for the kubelets of three machines, a storage driver and the cluster's DNS, for one namespace.
+"""A stand-in for the kubelets of six machines, a storage driver and the cluster's DNS, for one namespace.
 
 It implements only what the chart uses. A container that a kubelet would have to restart fails the test.
 """
@@ -36,7 +36,11 @@ class Kubelet(threading.Thread):
         self.stopping = threading.Event()
         # New pods stay pending while this lock is held.
         self.starts = threading.Lock()
-        for name in ("machine-a", "machine-b", "machine-c"):
+        # The kubelets of these machines have died, with their containers.
+        self.silent: set[str] = set()
+        # These pods are reported as not ready, whatever their probes say.
+        self.unready: set[str] = set()
+        for name in (f"machine-{letter}" for letter in "abcdef"):
             metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
             status = {"capacity": {"cpu": "4", "memory": "8Gi", "pods": "10"}}
             api.call("POST", "/api/v1/nodes", {"metadata": metadata, "status": status})
@@ -136,10 +140,20 @@ class Pod(threading.Thread):
         with self.kubelet.starts:
             container = Container(self.describe(), network, self.address, self.kubelet.folder / "running" / self.name)
         self.supervise(container)
+        if self.is_silent():
+            container.kill()
+            network.detach(self.address)
+            # The node controller would report that. Nobody confirms the pod's deletion.
+            self.report("Running", is_ready=False)
+            return
+        time.sleep(self.container.get("lifecycle", {}).get("preStop", {}).get("sleep", {}).get("seconds", 0))
         container.stop()
         network.detach(self.address)
         options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self.uid}}
         self.api.call("DELETE", f"{CORE}/pods/{self.name}", options, tolerate=(404, 409))
+
+    def is_silent(self) -> bool:
+        return self.spec["nodeName"] in self.kubelet.silent
 
     def describe(self) -> Spec:
         assert self.container["securityContext"]["readOnlyRootFilesystem"] and not self.spec["enableServiceLinks"]
@@ -214,7 +228,7 @@ class Pod(threading.Thread):
         specs = (self.container.get(f"{kind}Probe") for kind in ("startup", "liveness", "readiness"))
         startup, liveness, readiness = (Probe(spec, container, self.address) if spec else None for spec in specs)
         self.report("Running", is_ready=False)
-        while not self.deleted.wait(0.5):
+        while not self.deleted.wait(0.5) and not self.is_silent():
             for volume in self.spec["volumes"]:
                 if "projected" in volume:
                     self.project(volume)
@@ -225,7 +239,8 @@ class Pod(threading.Thread):
                 assert startup.poll(), f"{self.name} failed its startup probe"
             else:
                 assert not liveness or liveness.poll(), f"{self.name} failed its liveness probe"
-                self.report("Running", is_ready=not readiness or (readiness.poll() and readiness.has_passed))
+                is_ready = not readiness or (readiness.poll() and readiness.has_passed)
+                self.report("Running", is_ready=is_ready and self.name not in self.kubelet.unready)
 
     def report(self, phase: str, is_ready: bool) -> None:
         if self.reported == (phase, is_ready):

@@ -134,7 +134,8 @@ class Kubernetes:
         self.add_gate()
 
         load = Load()
-        for event in (self.collect_metrics, self.upgrade, self.renew, self.lose_one_volume):
+        events = [self.collect_metrics, self.upgrade, self.upgrade_beside_unready_pod, self.renew]
+        for event in [*events, self.lose_one_volume, self.lose_a_machine, *[self.grow_and_shrink] * 2]:
             event()
             load.keeps_up()
         self.evict(load)
@@ -231,6 +232,49 @@ class Kubernetes:
         shell(section("Upgrade"))
         assert all(pod["spec"]["containers"][0]["image"].endswith("-next") for pod in self.pods().values())
         assert self.voters() == voters, "a restart has used a spare"
+
+    def upgrade_beside_unready_pod(self) -> None:
+        say("an upgrade beside an unready pod restarts no node, and the next one restarts all")
+        before = self.uids()
+        self.kubelet.unready.add(NODES[0])
+        until("an unready pod", lambda: self.ready() == NODES[1:])
+        upgrade = "helm upgrade unibus ./unibus -f values.yaml --set podAnnotations.round=second"
+        assert "NO NODE WAS RESTARTED" in shell(upgrade)
+        # The controller acts within a second.
+        time.sleep(5)
+        assert self.uids() == before and self.ready() == NODES[1:]
+
+        self.kubelet.unready.clear()
+        self.wait_until_ready()
+        shell(f"{upgrade} --wait")
+        assert not self.uids() & before
+        with Path("values.yaml").open("a") as values:
+            values.write("podAnnotations: {round: second}\n")
+
+    def lose_a_machine(self) -> None:
+        before = self.voters()
+        machine = self.pods()["unibus-1"]["spec"]["nodeName"]
+        self.kubelet.silent.add(machine)
+        until("an unready pod", lambda: "unibus-1" not in self.ready())
+        shell(section("A dead machine").replace("machine-b", machine))
+        self.wait_until_ready()
+        assert self.voters()["unibus-1"] != before["unibus-1"]
+        # The gate's pods may have been there too.
+        shell(f"kubectl delete pod --force --field-selector spec.nodeName={machine}")
+
+    def grow_and_shrink(self) -> None:
+        three = Path("cluster.toml").read_text()
+        pods = self.uids()
+        added = ["unibus-3", "unibus-4"]
+        entries = (f'[[node]]\nname = "{name}"\nhost = "{name}.unibus.bus.svc"\n' for name in added)
+        Path("cluster.toml").write_text(three + "".join(entries))
+        shell(section("Grow to five nodes"))
+        assert sorted(self.voters()) == NODES + added
+
+        Path("cluster.toml").write_text(three)
+        shell(section("Shrink to three nodes"))
+        until("nothing needs attention", lambda: '"items":[]' in shell("unibusctl status --json"))
+        assert sorted(self.voters()) == NODES and self.uids() == pods
 
     def evict(self, load: Load) -> None:
         say("a second eviction is refused, and the healed node makes a quorum during the first")

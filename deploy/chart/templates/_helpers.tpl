@@ -92,3 +92,17 @@ preferredDuringSchedulingIgnoredDuringExecution:
       labelSelector:
         matchLabels: {{- include "unibus.labels" . | nindent 10 }}
 {{- end }}
+
+{{/* The names of the nodes' pods that are missing or not ready during an upgrade. Only `helm upgrade` can look them up. */}}
+{{- define "unibus.unreadyPods" -}}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name -}}
+{{- range until (dig "spec" "replicas" 0 $set | int) -}}
+{{- $name := printf "%s-%d" $.Release.Name . -}}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace $name -}}
+{{- $isReady := false -}}
+{{- range dig "status" "conditions" list $pod -}}
+{{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) -}}
+{{- end -}}
+{{- if or (not $isReady) (dig "metadata" "deletionTimestamp" "" $pod) }} {{ $name }}{{ end -}}
+{{- end -}}
+{{- end }}

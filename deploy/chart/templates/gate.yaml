@@ -58,6 +58,12 @@ spec:
             {{- end }}
           ports:
             - {name: https, containerPort: 7480, protocol: TCP}
+          {{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}
+          # Services and ingresses go on sending connections to a deleted pod for a moment.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 5}
+          {{- end }}
           livenessProbe:
             httpGet: {scheme: HTTPS, port: 7480, path: /livez}
             periodSeconds: 10

@@ -53,6 +53,14 @@ spec:
   replicas: {{ .Values.nodes }}
   # The default policy waits for the first pod to be ready, which needs the others.
   podManagementPolicy: Parallel
+  # Under that policy a rollout ignores unready pods with lower numbers, and would take the majority.
+  updateStrategy:
+    {{- if include "unibus.unreadyPods" . }}
+    type: OnDelete
+    rollingUpdate: null
+    {{- else }}
+    type: RollingUpdate
+    {{- end }}
   selector:
     matchLabels: {{- $labels | nindent 6 }}
   template:
