@@ -13,6 +13,7 @@ mod forms;
 mod gate;
 mod harm;
 mod hosts;
+mod install;
 mod invitations;
 mod layers;
 mod live;

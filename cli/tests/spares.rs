@@ -107,7 +107,7 @@ fn a_healed_node_is_managed_under_its_name() {
     cluster.running.remove("n3");
     cluster.start("n3", "127.0.0.3");
     cluster.wait_until_healthy();
-    assert!(cluster.home.fails("unibusctl node move n3 --host 127.0.0.3", &[1]).contains("also_known_as"));
+    assert!(cluster.home.fails("unibusctl node move n3 --host 127.0.0.3", &[1]).contains("unibus-node install"));
     assert!(!cluster.home.ok("unibusctl node list; cat plan/ca/nodes.toml").contains("127.0.0.3"));
     cluster.running.remove("n3");
     cluster.start("n3", ALIAS);

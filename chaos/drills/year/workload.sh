@@ -17,15 +17,10 @@ with_bundle() { UNIBUS_CREDENTIALS_FILE=$1 unibusctl "${@:2}"; }
 
 create_team() {
   local person room
-  cp plan/n1/client-ca.crt .
-  unibusctl identity new alice
-  unibus-node admin add --config "$work/hosts/n1/node.toml" --key alice.pub
-  unibusctl profile add alice --identity alice.identity --ca client-ca.crt --node 10.0.0.1:7400
-  unibusctl trust init --yes
   for person in bob carol; do
     unibusctl identity new $person
     unibusctl user add $person --key $person.pub
-    as_person $person profile add $person --identity $person.identity --ca client-ca.crt --node 10.0.0.1:7400
+    as_person $person profile add $person --identity $person.identity --ca alice.ca.crt --node 10.0.0.1:7400
     as_person $person trust root "$(cat alice.root)" --yes
   done
 

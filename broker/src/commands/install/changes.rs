@@ -72,10 +72,11 @@ impl Changes {
     pub fn confirm(&self, args: &Install) -> Result<(), String> {
         let Some(what) = self.describe().filter(|_| !args.yes) else { return Ok(()) };
         let list = args.cluster.display();
-        if send::confirm(&format!("{list} differs from the cluster: {what}?"))? {
+        eprintln!("{list} differs from the cluster: it would {what}");
+        if send::confirm("continue?")? {
             return Ok(());
         }
-        Err(format!("{list} would {what}; nothing was changed. Pass --yes to do that, or correct the file"))
+        Err(format!("nothing was changed; pass --yes to continue, or correct {list}"))
     }
 
     /// Gives the plan in `out` the new nodes, names and settings of `list`.

@@ -1,0 +1,236 @@
+//! `unibus-node install` with real nodes, on hosts that are folders behind stand-ins for ssh and systemd.
+#![cfg(target_os = "linux")]
+
+use std::fs;
+
+use serde_json::Value;
+use unibus_broker::commands::dev::loopback::Ports;
+
+use crate::dev::{Home, until};
+
+const STAND_INS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos/lib/hosts");
+const INSTALL: &str = "unibus-node install cluster.toml";
+
+/// An operator's machine, and the hosts 127.0.0.1 to 127.0.0.3.
+struct Site {
+    home: Home,
+    ports: Vec<Ports>,
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        (1..=3).for_each(|number| drop(self.home.sh(&stop_command(number))));
+    }
+}
+
+fn stop_command(number: usize) -> String {
+    format!("HOST_DIR=hosts/127.0.0.{number} {STAND_INS}/on-host/systemctl stop unibus-node")
+}
+
+impl Site {
+    fn new() -> Self {
+        let site = Self { home: Home::new(), ports: Ports::free(3).unwrap() };
+        // The timeout ends the nodes of a test that was killed.
+        site.home.ok("for n in 1 2 3; do mkdir -p hosts/127.0.0.$n; echo timeout 1200 >hosts/127.0.0.$n/prefix; done");
+        site
+    }
+
+    fn list(&self, numbers: &[usize], limits: &str) {
+        let mut list = format!("shards = 1\n[store]\nwal_file_bytes = \"1 MiB\"\n[limits]\n{limits}\n");
+        for number in numbers {
+            let Ports { peer, client, admin } = &self.ports[number - 1];
+            let data = self.home.path().join(format!("data/n{number}"));
+            list += &format!(
+                "[[node]]\nname = \"n{number}\"\nhost = \"127.0.0.{number}\"\ndata_dir = {data:?}\n\
+                 peer_port = {peer}\nclient_port = {client}\nadmin_port = {admin}\n"
+            );
+        }
+        self.home.file("cluster.toml", &list);
+    }
+
+    fn with_hosts(script: &str) -> String {
+        format!("set -e; export HOSTS=$PWD/hosts PATH={STAND_INS}:$PATH; {script}")
+    }
+
+    #[track_caller]
+    fn ok(&self, script: &str) -> String {
+        self.home.ok(&Self::with_hosts(script))
+    }
+
+    #[track_caller]
+    fn refuses(&self, script: &str, reason: &str) {
+        let said = self.home.fails(&Self::with_hosts(script), &[1]);
+        assert!(said.contains(reason), "{script}: {said}");
+    }
+
+    fn lose_disk(&self, number: usize) {
+        self.ok(&format!("{}; rm -r data/n{number}", stop_command(number)));
+    }
+
+    fn user_connections(&self, name: &str) -> String {
+        self.ok(&format!("unibusctl config effective --node {name} | awk '/^limits.user_connections/ {{ print $2 }}'"))
+    }
+
+    fn attention(&self) -> Vec<String> {
+        let status: Value = serde_json::from_str(&self.ok("unibusctl status --json")).unwrap();
+        let items = status["attention"]["items"].as_array().unwrap();
+        items.iter().map(|item| item["problem"].as_str().unwrap().to_owned()).collect()
+    }
+}
+
+#[test]
+fn an_interrupted_installation_ends_with_a_root_and_never_forms_a_second_cluster() {
+    let site = Site::new();
+    site.list(&[1, 2], "");
+    site.refuses(INSTALL, "--admin NAME");
+    site.ok("mkdir -p data/n2/wal");
+    site.refuses(&format!("{INSTALL} --admin ann"), "has the data of another node");
+    assert_eq!(site.ok("rm -r data; ls"), "cluster.toml\nhosts\n", "a refusal changes nothing");
+
+    site.list(&[1, 2], "user_connections = 600");
+    site.home.file("ssh", &format!("#!/bin/sh\nexec {STAND_INS}/interrupt {STAND_INS}/ssh \"$@\"\n"));
+    site.ok(&format!(
+        "chmod +x ssh; until PATH=$PWD:$PATH SEEN_STEPS=steps {INSTALL} --admin ann; do [ $? = 137 ]; done"
+    ));
+    assert!(site.ok("cat steps").lines().count() >= 8, "each host is inspected, sent its bundle, started and cleared");
+    assert_eq!(site.ok("find hosts -name unibus-first-start"), "");
+
+    site.ok("unibusctl service new billing --new-room jobs.in");
+    site.ok("UNIBUS_CREDENTIALS_FILE=billing.credentials unibusctl pub jobs.in one");
+    assert!(site.ok("unibusctl policy show").contains("oldest client: 0.4"));
+    assert!(site.ok("unibusctl room member list jobs.in").contains("recovery"));
+    assert_eq!(site.attention(), [""; 0]);
+    let guest = Home::new();
+    guest.file("token", &site.ok("unibusctl user invite bob --room jobs.in"));
+    guest.ok("unibusctl join <token");
+    for home in [&site.home, &guest] {
+        assert_eq!(home.ok("find . -name '*.certified-only' | wc -l"), "1\n");
+    }
+
+    let state = "cat hosts/*/pid hosts/*/etc/unibus/nodes.bundle | sha256sum";
+    let before = site.ok(state);
+    assert_eq!(site.ok(&format!("{INSTALL} --admin ann")), "2 of 2 nodes are ready\n");
+    assert_eq!(site.ok(state), before, "a repeated run restarts nothing");
+
+    site.ok("unibusctl backup create backup");
+    (1..=2).for_each(|number| site.lose_disk(number));
+    site.ok(&format!(
+        "{INSTALL} --admin ann >waits 2>&1 & trap \"kill $!\" EXIT
+         timeout 90 sh -c 'until grep -q \"^waiting for the cluster\" waits; do sleep 0.3; done'"
+    ));
+    assert_eq!(site.ok("find data hosts -name wal -o -name unibus-first-start"), "");
+
+    site.ok("mv plan lost && unibus-node restore backup --hosts cluster.toml --ca lost/ca");
+    site.ok(INSTALL);
+    assert_eq!(site.home.read("jobs.in"), "one");
+    assert_eq!(site.user_connections("n2"), "600\n");
+    assert_eq!(site.ok("find plan -name restored -o -name '*.credentials'"), "plan/recovery.credentials\n");
+    assert_eq!(site.attention(), [""; 0]);
+    site.refuses(&format!("{INSTALL} --out lost"), "pass the newest plan");
+}
+
+#[test]
+fn the_plan_follows_the_cluster_and_the_nodes_follow_the_list() {
+    let site = Site::new();
+    site.list(&[1, 2, 3], "");
+    site.ok(&format!("{INSTALL} --admin ann && unibusctl room create a.b && unibusctl pub a.b one && cp -a plan old"));
+
+    site.ok("unibusctl node remove n3 --yes");
+    site.lose_disk(3);
+    until("the bundles are outdated", || site.attention().iter().any(|it| it.contains("n1 still has node n3")));
+    site.refuses(INSTALL, "would add n3");
+    site.list(&[1, 2], "user_connections = 600");
+    site.ok(INSTALL);
+    assert_eq!(site.user_connections("n1"), "600\n");
+    assert_eq!(site.attention(), [""; 0]);
+
+    // The name and the address are free again, and the new node has the shared settings and spares of its own.
+    site.list(&[1, 2, 3], "user_connections = 600");
+    site.ok(&format!("{INSTALL} --yes"));
+    assert_eq!(site.user_connections("n3"), "600\n");
+    site.lose_disk(3);
+    site.ok(INSTALL);
+    assert_eq!(site.ok("unibusctl --node n3 sub a.b --from earliest --until-end --raw"), "one");
+    site.refuses("unibus-node plan --out old --bundle elsewhere", "expected the newest copy of the plan");
+
+    // A host that is down does not keep the others from their new certificates.
+    let certificates = "unibusctl cert status --json | grep -o '\"fingerprint\":\"[^\"]*'";
+    let before = site.ok(certificates);
+    site.ok("unibus-node plan --renew certificates && mkdir some");
+    site.ok("ln -s ../hosts/127.0.0.{1,3} some");
+    site.refuses(&format!("HOSTS=$PWD/some {INSTALL}"), "these hosts got no bundle");
+    let kept = || site.ok(certificates).lines().filter(|line| before.contains(line)).count();
+    assert_eq!(kept(), 2);
+    site.ok(INSTALL);
+    assert_eq!(kept(), 0);
+    assert_eq!(site.ok("unibusctl node list --json").matches("\"spares\":3").count(), 3, "a used spare is replaced");
+}
+
+#[test]
+fn without_ssh_the_command_writes_a_bundle_and_finishes_once_the_nodes_run() {
+    let home = Home::new();
+    home.list_hosts(1, 1);
+    let install = format!("{INSTALL} --admin ann --bundle nodes.bundle 2>&1");
+    let said = home.ok(&install);
+    let until = said.split_once("UNIBUS_NODE_FORM_UNTIL=").unwrap().1.split(',').next().unwrap();
+    let data_dir = home.path().join("n1").display().to_string();
+    let variables = [("UNIBUS_NODE_FORM_UNTIL", until), ("UNIBUS_NODE_DATA_DIR", &data_dir)];
+    let _node = home.run_node_with("n1", &["--bundle", "nodes.bundle"], &variables);
+
+    home.ok("unibusctl status --wait --timeout 90s");
+    assert!(home.ok(&install).contains("1 of 1 nodes are ready"));
+    assert!(fs::exists(home.path().join("plan/recovery.credentials")).unwrap());
+
+    home.ok("unibus-node plan --renew certificates");
+    let said = home.ok(&install);
+    assert!(said.contains("deploy it") && !said.contains("FORM_UNTIL"), "{said}");
+    assert!(home.ok(&install).contains("1 of 1 nodes are ready"));
+
+    // A start script does not replace a room that was removed by mistake.
+    let service = "unibusctl service new billing --new-room jobs.in";
+    home.ok(&format!("{service} && {service} && unibusctl room remove jobs.in --yes"));
+    assert!(!home.sh(service).status.success());
+    assert!(!home.ok("unibusctl room list").contains("jobs.in"));
+}
+
+#[test]
+fn a_held_feature_level_stays_until_the_node_restarts_without_the_hold() {
+    let home = Home::new();
+    home.plan("plan", 1, 1);
+    let is_ready = || home.sh("unibus-node probe readyz --config plan/n1/node.toml").status.success();
+    let node = home.run_node("n1", &[("UNIBUS_HOLD_FEATURE_LEVEL", "yes")]);
+    until("the node is ready", is_ready);
+    home.ok(r#"unibusctl identity new ann && unibus-node admin add --config plan/n1/node.toml --key ann.pub &&
+        unibusctl profile add it --identity ann.identity --ca plan/n1/client-ca.crt \
+            --node "$(sed -n 's/^client = "\(.*\)"/\1/p' plan/ca/nodes.toml)""#);
+
+    let refusal = home.sh("unibusctl policy plaintext forbid --yes 2>&1");
+    assert!(String::from_utf8_lossy(&refusal.stdout).contains("held at 1 by n1"), "{refusal:?}");
+    assert!(home.ok("unibusctl status --json").contains(r#""kind":"held""#));
+
+    drop(node);
+    let _node = home.run_node("n1", &[]);
+    until("the node is ready", is_ready);
+    home.ok("unibusctl policy plaintext forbid --yes");
+    assert!(!home.ok("unibusctl status --json").contains(r#""kind":"held""#));
+}
+
+#[test]
+fn mistakes_in_the_list_are_reported_with_their_line() {
+    let home = Home::new();
+    let node = "[[node]]\nname = \"n1\"\n";
+    for (list, reason) in [
+        (node.to_owned(), "line 1"),
+        (format!("{node}host = \"a\"\nclient_port = \"7400\"\n"), "line 4"),
+        (format!("{node}host = \"a\"\nalso_known_as = [\"b\"]\n"), "line 4: unknown key"),
+        (format!("{node}host = \"a\"\nlog = \"info\"\n"), "it belongs at the top"),
+        (format!("{node}host = \"a\"\n[limits]\nuser_connections = 0\n"), "line 5: limits.user_connections"),
+        (format!("{node}host = \"a\"\n[metrics]\nrooms = 7\n"), "line 5: metrics.rooms"),
+        (format!("{node}host = \"a\"\n[store]\nsegment_bytes = 7\n"), "line 5: unknown key"),
+    ] {
+        home.file("cluster.toml", &list);
+        let said = home.fails("unibus-node plan cluster.toml", &[1]);
+        assert!(said.contains(reason), "{list}: {said}");
+    }
+    assert_eq!(home.ok("ls"), "cluster.toml\n");
+}
