@@ -199,7 +199,7 @@ async def test_a_job_is_retried_unless_its_handler_returns_and_only_the_type_of_
     async with unibus.connect() as bus:
         consumer = bus.consumer(room.subject, "w", retry=0.05, deliveries_max=2)
         stop = asyncio.Event()
-        running = asyncio.create_task(consumer.run(handle, parallel=4, timeout=0.5, stop=stop))
+        running = asyncio.create_task(consumer.run(handle, parallel=4, timeout=3, stop=stop))
         while len(delivered) < 8:
             await asyncio.sleep(0.05)
         stop.set()

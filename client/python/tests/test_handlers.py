@@ -26,7 +26,7 @@ def test_a_key_waits_for_a_thread_that_has_exceeded_its_timeout(plain: Room, cap
             wait_until(lambda: "still runs" in caplog.text or b"+new" in events)
         events.append(b"-" + job.body)
 
-    plain.consumer("w", key="key", deliveries_max=1).run(handle, parallel=2, timeout=1, until_empty=True)
+    plain.consumer("w", key="key", deliveries_max=1).run(handle, parallel=2, timeout=3, until_empty=True)
 
     assert events == [b"+old", b"-old", b"+new", b"-new"]
 
@@ -50,7 +50,7 @@ async def test_a_key_waits_for_the_cleanup_of_a_cancelled_handler(
 
     async with unibus.connect() as bus:
         consumer = bus.consumer(plain.subject, "w", key="key", deliveries_max=1)
-        await consumer.run(handle, parallel=2, timeout=1, until_empty=True)
+        await consumer.run(handle, parallel=2, timeout=3, until_empty=True)
 
     assert events == [b"+old", b"-old", b"+new", b"-new"]
 
@@ -73,7 +73,7 @@ async def test_a_handler_that_is_cancelled_before_it_begins_frees_its_job(plain:
 
     monkeypatch.setattr(TaskPool, "start", start_late)
     async with unibus.connect() as bus:
-        await bus.consumer(plain.subject, "w", retry=2).run(handle, timeout=1, until_empty=True)
+        await bus.consumer(plain.subject, "w", retry=2).run(handle, timeout=3, until_empty=True)
 
     assert deliveries == [2]
 

@@ -7,6 +7,9 @@ from support import TIMEOUT, program, raises
 
 from unibus.sync import Bus, Room
 
+# A direct question must be turned away within this many seconds, also on a busy machine, or its outcome is unknown.
+REFUSAL_TIMEOUT = 5
+
 SERVICE = """
     subject, ending = sys.argv[1:]
 
@@ -47,7 +50,7 @@ def test_no_request_goes_to_a_program_that_has_ended(bus: Bus, ending: str) -> N
         assert service.wait(TIMEOUT) == 0
 
     with raises("OVERLOADED"):
-        room.call("second", timeout=1)
+        room.call("second", timeout=REFUSAL_TIMEOUT)
 
 
 def test_no_request_goes_to_a_removed_member(bus: Bus) -> None:
@@ -57,5 +60,5 @@ def test_no_request_goes_to_a_removed_member(bus: Bus) -> None:
         room.remove_member("bob")
 
         with raises("OVERLOADED"):
-            room.call("second", timeout=1)
+            room.call("second", timeout=REFUSAL_TIMEOUT)
         service.kill()

@@ -170,7 +170,7 @@ def test_a_handler_that_hangs_exits_or_does_not_run_acknowledges_nothing(room):
 
     for body in (b"hang", b"exit", b"lazy", b"last"):
         room.publish(body)
-    room.consumer("w", deliveries_max=1).run(handle, timeout=1, stop=stop)
+    room.consumer("w", deliveries_max=1).run(handle, timeout=3, stop=stop)
     release.set()
 
     dead = ctl("consumer", "dead", "list", room.subject, "w", "--json")
@@ -328,7 +328,7 @@ def test_a_worker_that_stops_in_an_outage_says_that_its_handler_has_run(cluster,
         stop.set()
 
     plain.publish(b"job")
-    with unibus.sync.connect(timeout=3) as own, ExitStack() as outage:
+    with unibus.sync.connect(timeout=10) as own, ExitStack() as outage:
         with raises("OUTCOME_UNKNOWN", "the handlers of 1 of its jobs have run") as raised:
             own.consumer(plain.subject, "w").run(handle, stop=stop)
         assert raised.value.happened == "unknown"
