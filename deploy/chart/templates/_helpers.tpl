@@ -96,7 +96,7 @@ preferredDuringSchedulingIgnoredDuringExecution:
 {{/* The names of the nodes' pods that are missing or not ready during an upgrade. Only `helm upgrade` can look them up. */}}
 {{- define "unibus.unreadyPods" -}}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name -}}
-{{- range until (dig "spec" "replicas" 0 $set | int) -}}
+{{- range until (min (dig "spec" "replicas" 0 $set) .Values.nodes | int) -}}
 {{- $name := printf "%s-%d" $.Release.Name . -}}
 {{- $pod := lookup "v1" "Pod" $.Release.Namespace $name -}}
 {{- $isReady := false -}}

@@ -224,7 +224,7 @@ impl Inspected {
         let line = bundle.to_line();
         let new = format!("{INSTALLED_BUNDLE}.new");
 
-        let mut steps = vec!["mkdir -p /etc/unibus".to_owned()];
+        let mut steps = vec!["umask 022; mkdir -p /etc/unibus".to_owned()];
         if !self.entry.data_dir.starts_with(PACKAGE_DATA_DIR) {
             let dir = quote(&self.entry.data_dir.to_string_lossy());
             steps.push(format!("mkdir -p {dir} {DROP_IN_DIR}; chown unibus:unibus {dir}; chmod 700 {dir}"));
