@@ -131,6 +131,7 @@ audit() {
   cp "$work/orders" "$work/finished"
   truncate -s 0 "$work"/{billing,shop}.out
 
+  unibusctl status --wait --timeout 60s >/dev/null
   until_ok 60 'something needs attention' attention_is '. == []'
   say "$(wc -l <"$work/orders") jobs have one invoice and one receipt each"
 }
