@@ -361,9 +361,8 @@ impl<E: Env> Service<E> {
     pub(super) fn describe_room(&self, permit: &Permit) -> Room {
         let replica = self.shards().group(permit.shard).ok();
         let leader = replica.and_then(|replica| replica.leader());
-        let now_ms = self.shards().log_time_now(permit.shard);
-        let known = replica.map(|it| it.view(|machine| (machine.ids_reach_ms(permit.room, now_ms), machine.history())));
-        let (ids_reach_ms, history) = known.unwrap_or_default();
+        let ids_reach_ms = self.shards().ids_reach_ms(permit.shard, permit.room);
+        let history = replica.map(|it| it.view(|machine| machine.history())).unwrap_or_default();
         let row = permit.row.clone();
         Room {
             room_id: permit.room.to_bytes(),

@@ -163,10 +163,7 @@ impl<E: Env> Service<E> {
             ttl_ms = ttl_ms.saturating_add(self.shards().check_clocks_allow_duration(permit.shard, ttl_ms)?);
         }
         let ids_reach_ms = match request.messages.iter().any(|message| message.id.is_some()) {
-            true => {
-                let now_ms = self.shards().log_time_now(permit.shard);
-                self.shards().group(permit.shard)?.view(|machine| machine.ids_reach_ms(room, now_ms))
-            }
+            true => self.shards().ids_reach_ms(permit.shard, room),
             false => 0,
         };
         let group = PublishGroup {
