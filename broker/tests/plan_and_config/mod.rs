@@ -149,8 +149,8 @@ fn a_plan_is_extended_without_touching_what_it_has() {
     let again = plan::extend(&more, &planned.out, &rng, &Tuning::default()).expect("nothing to do");
     assert_eq!(again, (plan, Vec::new()));
     let old = plan::read_cluster_file(&planned.dir.path().join("cluster.toml")).expect("read");
-    let error = plan::extend(&old, &planned.out, &rng, &Tuning::default()).expect_err("it lists n3").to_string();
-    assert!(error.contains("\"n3\", which was replaced"), "{error}");
+    let error = plan::extend(&old, &planned.out, &rng, &Tuning::default()).expect_err("it lacks n4").to_string();
+    assert!(error.contains("has no \"n4\" entry"), "{error}");
     assert!(ledger() == minted, "the ledger was touched");
     let twice = plan::add_host(&Host::new("n3", "10.0.0.9"), None, &planned.out, &rng, &Tuning::default());
     assert!(matches!(twice, Err(PlanError::Invalid { .. })), "{twice:?}");

@@ -274,7 +274,9 @@ impl Ledger {
                 None => {
                     let why = format!(
                         "the list of hosts has no {name:?} entry, but that node is already in the plan and cannot be \
-                         removed by editing the list. Put its entry back, or first run `unibusctl node remove {name}`"
+                         removed by editing the list. Put its entry back, or first run `unibusctl node remove {name}`. \
+                         Without a profile of the cluster, run `unibus-node plan --add NAME --host HOST --replaces \
+                         {name}`"
                     );
                     return Err(PlanError::Invalid { what: "[[node]]".into(), why });
                 }
