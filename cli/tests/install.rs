@@ -205,7 +205,7 @@ fn a_held_feature_level_stays_until_the_node_restarts_without_the_hold() {
             --node "$(sed -n 's/^client = "\(.*\)"/\1/p' plan/ca/nodes.toml)""#);
 
     let refusal = home.sh("unibusctl policy plaintext forbid --yes 2>&1");
-    assert!(String::from_utf8_lossy(&refusal.stdout).contains("held at 1 by n1"), "{refusal:?}");
+    assert!(String::from_utf8_lossy(&refusal.stdout).contains("n1 holds the feature level at 1"), "{refusal:?}");
     assert!(home.ok("unibusctl status --json").contains(r#""kind":"held""#));
 
     drop(node);
