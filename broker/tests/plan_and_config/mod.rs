@@ -152,7 +152,7 @@ fn a_plan_is_extended_without_touching_what_it_has() {
     let error = plan::extend(&old, &planned.out, &rng, &Tuning::default()).expect_err("it lacks n4").to_string();
     assert!(error.contains("has no \"n4\" entry"), "{error}");
     assert!(ledger() == minted, "the ledger was touched");
-    let twice = plan::add_host(&Host::new("n3", "10.0.0.9"), None, &planned.out, &rng, &Tuning::default());
+    let twice = plan::add_host(&Host::new("n4", "10.0.0.9"), None, &planned.out, &rng, &Tuning::default());
     assert!(matches!(twice, Err(PlanError::Invalid { .. })), "{twice:?}");
     let beside = plan::add_host(&Host::new("n9", "10.0.0.4"), None, &planned.out, &rng, &Tuning::default());
     let error = beside.expect_err("n4 is there").to_string();
