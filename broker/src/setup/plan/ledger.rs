@@ -83,7 +83,8 @@ fn first_authority() -> u32 {
 impl LedgerNode {
     fn new(node: &PlanNode, host: &Host) -> Self {
         let NodeSection { id, name, peer, client, sign_key } = NodeSection::from(node);
-        let (admin_port, data_dir) = (Some(host.admin_port), Some(host.data_dir.clone()));
+        let admin_port = Some(host.admin_port);
+        let data_dir = Some(host.data_dir.clone());
         Self { id, name, peer, client, sign_key, admin_port, data_dir, replaced: false }
     }
 
@@ -244,7 +245,8 @@ impl Ledger {
         let client = address::join(&host.host, host.client_port);
         let mut present = self.node.iter().filter(|known| !known.replaced && replaces != Some(&known.name));
         let Some(known) = present.find(|known| known.peer == peer || known.client == client) else { return Ok(()) };
-        let (name, address) = (&known.name, if known.peer == peer { peer } else { client });
+        let name = &known.name;
+        let address = if known.peer == peer { peer } else { client };
         let why = format!(
             "the node cannot be added at {address}, which {name} already uses. Choose other ports with --peer-port, \
              --client-port and --admin-port or, if the new node takes the place of {name}, pass --replaces {name}"
