@@ -21,7 +21,7 @@ unibus_client *unibus_open(const char *identity, const char *ca, const char *nod
  * `unibusctl`. docs/guides/services.md lists the variables. NULL on an error, which is in `*error`. */
 unibus_client *unibus_open_from_env(char **error);
 
-/* Publishes a message, sealed if the room is encrypted. {"sequence": 42}: it is fsynced on a majority of the nodes. */
+/* Publishes a message, and encrypts it if the room is. {"sequence": 42}: it is fsynced on a majority of the nodes. */
 char *unibus_publish(unibus_client *client, const char *subject, const uint8_t *body, size_t length);
 
 /* Listens to a room, or to a filter such as "ops.>". `from` is "latest", "earliest" or a sequence. */

@@ -71,13 +71,13 @@ pub enum FileError {
         path: PathBuf,
     },
     /// The file is encrypted with a passphrase, and none was given.
-    #[error("{path}: the file is sealed (encrypted), and its passphrase is needed")]
+    #[error("{path}: the file is encrypted, and its passphrase is needed")]
     Sealed {
         /// Path of the encrypted file.
         path: PathBuf,
     },
     /// The passphrase is wrong, or the file was changed.
-    #[error("{path}: this passphrase does not open the file")]
+    #[error("{path}: this passphrase does not decrypt the file")]
     Passphrase {
         /// Path of the encrypted file.
         path: PathBuf,

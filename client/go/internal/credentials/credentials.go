@@ -251,7 +251,7 @@ func orBeside(given, identityPath, extension string) (*string, error) {
 func unsealWithFile(sealed string) (string, error) {
 	path := cmp.Or(os.Getenv("UNIBUS_PASSPHRASE_FILE"), systemdCredential("unibus-passphrase"))
 	if path == "" {
-		return "", errors.New("the identity is sealed; name a file with its passphrase in UNIBUS_PASSPHRASE_FILE")
+		return "", errors.New("the identity is encrypted; name a file with its passphrase in UNIBUS_PASSPHRASE_FILE")
 	}
 	warnIfExposed(path)
 	text, err := readFile(path)

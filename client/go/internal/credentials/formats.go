@@ -197,7 +197,7 @@ func unseal(text, passphrase string) (string, error) {
 	sealed, sealedErr := hex.DecodeString(file.Sealed)
 	isBounded := cost.MemoryKiB <= memoryKiBMax && cost.Passes >= 1 && cost.Passes <= passesMax && cost.Lanes >= 1
 	if saltErr != nil || sealedErr != nil || !isBounded {
-		return "", errors.New("the sealed identity is damaged")
+		return "", errors.New("the encrypted identity is damaged")
 	}
 
 	// The identity may have been sealed with a file whose byte-order mark was read as a part of the passphrase.
@@ -211,5 +211,5 @@ func unseal(text, passphrase string) (string, error) {
 			return string(opened), nil
 		}
 	}
-	return "", errors.New("the passphrase does not open the identity")
+	return "", errors.New("the passphrase does not decrypt the identity")
 }

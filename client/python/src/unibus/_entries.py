@@ -110,7 +110,7 @@ class Resealed:
     schedules_left: list[str]
     """The schedules that stay as they are, because they are suspended or another user's."""
     unreadable: list[str]
-    """The entries that this user cannot read, and so could not seal again."""
+    """The entries that this user cannot read, and so could not encrypt again."""
 
 
 Change = Snapshot | Entry | Removed

@@ -576,7 +576,7 @@ pub fn sealed_with(room: &RoomRow, message: &OutgoingMessage) -> Result<Option<S
 }
 
 fn not_encrypted_error() -> Reject {
-    let what = "the room is encrypted, and the message is not sealed by a device; use a client that seals";
+    let what = "the room is encrypted, but the message is not; use a client that encrypts";
     reject(ErrorCode::NotEncrypted, what)
 }
 
@@ -590,8 +590,8 @@ fn guest_without_keyring_error(room: &RoomRow) -> Reject {
 }
 
 fn stale_epoch_error() -> Reject {
-    let what =
-        "the room's members or policy have changed since the message was sealed; read the roster and seal it anew";
+    let what = "the room's members or policy have changed since the message was encrypted; read the roster, and \
+                encrypt the message again";
     reject(ErrorCode::EpochStale, what)
 }
 

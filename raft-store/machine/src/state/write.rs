@@ -243,6 +243,7 @@ impl AuthorizedWrite {
         let is_signed = content.signature.len() == 64;
         let is_current = if policy.encrypt {
             require(is_signed && !keyring_id.is_empty(), || {
+                // The writer's row stores this text, so replicas of every release must word it the same.
                 let message =
                     format!("room {subject} is encrypted, and the content is not sealed; use a client that seals");
                 reject(ErrorCode::NotEncrypted, message)
