@@ -117,7 +117,7 @@ impl<E: Env> Service<E> {
         let event: RosterEvent = last.event?.decode_unverified().ok()?;
         let device = DeviceId::from_bytes(&event.actor_device).ok()?;
         // Monitoring runs `unibusctl check` every minute, whose rooms would push all else out of the audit log.
-        let is_probe = row.subject == format!("check.{device}");
+        let is_probe = ["check", "check.sealed"].iter().any(|prefix| row.subject == format!("{prefix}.{device}"));
         (event.op() == RosterOp::Close && !is_probe).then(|| (event.actor_user, format!("device {device}")))
     }
 
