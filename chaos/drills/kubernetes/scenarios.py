@@ -19,7 +19,7 @@ from typing import Any
 from compose_engine import Engine
 from containers import TIMEOUT, Image, Network, run, until
 from control_plane import ControlPlane
-from kubelet import CORE, Kubelet
+from kubelet import CORE, NAMESPACE, Kubelet
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "deploy"))
 from package import chart, image
@@ -53,10 +53,11 @@ def shell(script: str) -> str:
     return run("bash", "-euo", "pipefail", "-c", PRELUDE + script)
 
 
-def refused(command: str, reason: str) -> None:
-    """Runs a command that must fail and name the reason."""
+def refused(command: str, reason: str) -> str:
+    """Runs a command that must fail and name the reason, and returns its output."""
     output = shell(f"! {command} 2>&1")
     assert reason in output, f"{command}: expected {reason!r}, found {output}"
+    return output
 
 
 def section(heading: str) -> str:
@@ -99,12 +100,12 @@ class Load:
                 pipe.write(b"%d\n" % self.sent)
                 self.sent += 1
 
-    def stored(self) -> list[int]:
-        return list(map(int, shell("unibusctl sub ops.load --from earliest --until-end --raw").split()))
+    def stored(self, start: str) -> list[int]:
+        return list(map(int, shell(f"unibusctl sub ops.load {start} --until-end --raw").split()))
 
     def keeps_up(self) -> None:
         sent = self.sent
-        until("the publisher stores further messages", lambda: len(self.stored()) > sent)
+        until("the publisher stores further messages", lambda: max(self.stored("--last 1"), default=-1) >= sent)
 
     def finish(self) -> None:
         """Returns when every line is acknowledged."""
@@ -113,7 +114,8 @@ class Load:
         assert self.publisher.wait(TIMEOUT) == 0
 
     def verify(self) -> None:
-        assert self.stored() == list(range(self.sent)), "messages are missing, doubled or out of order"
+        stored = self.stored("--from earliest")
+        assert stored == list(range(self.sent)), "messages are missing, doubled or out of order"
         shell("unibusctl verify")
         say(f"all {self.sent} acknowledged messages are there, once and in order")
 
@@ -239,6 +241,12 @@ class Kubernetes:
         self.kubelet.unready.add(NODES[0])
         until("an unready pod", lambda: self.ready() == NODES[1:])
         upgrade = "helm upgrade unibus ./unibus -f values.yaml --set podAnnotations.round=second"
+
+        # A StatefulSet from the chart of 0.3 has this field, and the refusal ends with the command that removes it.
+        strategy = {"updateStrategy": {"rollingUpdate": {"partition": 0}}}
+        self.api.call("PATCH", f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/unibus", {"spec": strategy})
+        shell(refused(upgrade, "nothing was changed").splitlines()[-1])
+
         assert "NO NODE WAS RESTARTED" in shell(upgrade)
         # The controller acts within a second.
         time.sleep(5)

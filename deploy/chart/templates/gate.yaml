@@ -50,6 +50,10 @@ spec:
           env:
             - {name: UNIBUS_CREDENTIALS_FILE, value: /etc/unibus/gate.credentials}
             - {name: XDG_DATA_HOME, value: /volume}
+            {{- if not (hasKey (.Values.gate.env | default dict) "TMPDIR") }}
+            # The image has no /tmp. At older feature levels, an upload waits there until it is known to fit its room.
+            - {name: TMPDIR, value: /volume}
+            {{- end }}
             {{- range $name, $value := .Values.gate.env }}
             {{- if has $name (list "UNIBUS_CREDENTIALS_FILE" "XDG_DATA_HOME") }}
             {{- fail (printf "gate.env.%s: the chart sets this variable; remove it" $name) }}

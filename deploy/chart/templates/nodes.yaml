@@ -56,8 +56,8 @@ spec:
   # Under that policy a rollout ignores unready pods with lower numbers, and would take the majority.
   updateStrategy:
     {{- if include "unibus.unreadyPods" . }}
+    {{- include "unibus.requireNoRollingUpdate" . }}
     type: OnDelete
-    rollingUpdate: null
     {{- else }}
     type: RollingUpdate
     {{- end }}
