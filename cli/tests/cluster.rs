@@ -148,7 +148,7 @@ fn checks_leave_nothing_behind() {
     assert!(listed.contains("kept.room") && !listed.contains("check."), "{listed}");
     let own: Value = serde_json::from_str(&dev.ok("unibusctl room list 'check.>' --json")).unwrap();
     let own = own["rooms"].as_array().unwrap();
-    assert_eq!(own.len(), 2, "a single check removes its room: {own:?}");
+    assert_eq!(own.len(), 1, "a single check removes its room: {own:?}");
     for room in own {
         assert!(room["policy"]["retention"]["max_age_ms"].as_u64() > Some(0), "{room}");
     }
@@ -161,6 +161,42 @@ fn checks_leave_nothing_behind() {
     }
     let info: Value = serde_json::from_str(&dev.ok(&format!("unibusctl room info {subject} --json"))).unwrap();
     assert!(info["policy"]["retention"]["max_age_ms"].as_u64() > Some(0), "{info}");
+}
+
+/// Monitoring runs a check every minute, so nothing may pile up: no rooms, no audit entries and no keys.
+#[test]
+fn encrypted_checks_remove_their_rooms_however_they_end() {
+    const CHECK: &str = "unibusctl check --warn 60s --critical 60s";
+    let dev = Dev::single();
+    let has_room = || dev.ok("unibusctl room list 'check.>'").contains("check.");
+    let key_stores = || dev.ok("find data -name '*.keys' -exec cksum {} + || true");
+
+    let before = key_stores();
+    dev.ok(&format!("{CHECK} --encrypted && {CHECK} --encrypted"));
+    assert_eq!(key_stores(), before);
+    assert!(!has_room());
+
+    // Two checks of one device share a room, which the faster one removes.
+    dev.ok(&format!("{CHECK} --encrypted --count 100 & {CHECK} --encrypted --count 1 && wait $!"));
+    assert!(!has_room());
+
+    let mut long = dev.command("unibusctl").args(["check", "--encrypted", "--count", "10000"]).spawn().unwrap();
+    until("the check creates its room", has_room);
+    dev.ok(&format!("kill {}", long.id()));
+    assert!(!long.wait().unwrap().success());
+    assert!(!has_room(), "an interrupted check has left its room");
+
+    dev.ok(&format!("unibusctl policy plaintext forbid && {CHECK}"));
+    assert!(!has_room(), "a check that had to encrypt has left its room");
+
+    dev.ok("unibusctl policy quota 'check.>' --room-bytes 1KiB");
+    let said = dev.fails(&format!("{CHECK} --encrypted --count 10000 --timeout 10s"), &[2, 3]);
+    assert!(!has_room(), "a failed check has left its room: {said}");
+
+    dev.ok("unibusctl room create audited && unibusctl room remove audited --yes");
+    until("the audit log has the removal", || dev.ok("unibusctl audit tail").contains("audited"));
+    let log = dev.ok("unibusctl audit tail");
+    assert!(!log.contains("check.sealed"), "{log}");
 }
 
 /// The exit codes are those of Nagios, and the only line ends with performance data.

@@ -1,5 +1,5 @@
 //! The scratch rooms that `check` and `bench` create for themselves. They have a short retention, and `room list` omits
-//! them. A single plaintext check removes its room, whereas encrypted checks and `check --loop` keep theirs for reuse.
+//! them. A single check removes its room, whereas `check --loop` keeps its own for reuse.
 
 use unibus_client::{Client, Error};
 use unibus_proto::feature::REMOVALS_LEVEL;
@@ -77,8 +77,8 @@ fn is_bench_room(subject: &str) -> bool {
     is_time && !number.is_empty() && number.bytes().all(|c| c.is_ascii_digit())
 }
 
-/// Removes the room of a finished check. If any node is too old to remove rooms, the room stays and the next check
-/// reuses it. Errors are ignored, because the check does not depend on the removal.
+/// Removes the room of a check that has ended. If any node is too old to remove rooms, the room stays and the next
+/// check reuses it. Errors are ignored, because the check does not depend on the removal.
 pub async fn remove(client: &Client, subject: &Subject) {
     let Ok(status) = client.status(None).await else { return };
     if status.nodes.iter().all(|node| node.feature_level >= REMOVALS_LEVEL) {

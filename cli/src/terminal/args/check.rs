@@ -10,9 +10,11 @@ use crate::base::parse::{self, Thresholds};
 
 /// Tests that the cluster works by signing in, publishing and receiving messages
 ///
-/// The command connects to the cluster, signs in, publishes test messages to a temporary room named `check.<device>`,
-/// reads them back, and prints the latency of each step. With `--encrypted`, the test room is not removed afterwards,
-/// but `room list` hides it. Exit codes follow Nagios: 0 ok, 1 warning, 2 critical, 3 unknown.
+/// The command connects to the cluster, signs in, publishes test messages to a temporary room under `check.`, reads
+/// them back, and prints the latency of each step. It then removes the room, also if the test has failed. With --loop,
+/// the room stays for the next run, but `room list` hides it.
+///
+/// Exit codes follow Nagios: 0 ok, 1 warning, 2 critical, 3 unknown.
 ///
 /// The subcommands `check room`, `check consumer`, `check node`, `check cert` and `check posture` are for monitoring
 /// systems, and publish no messages. Like a Nagios plugin, each prints one line with the status and the measured values, and exits

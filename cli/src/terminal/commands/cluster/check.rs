@@ -14,7 +14,7 @@ use crate::base::output::Output;
 use crate::base::stop::interrupted;
 use crate::base::time::format_duration;
 use crate::operations::rooms::own_rooms::{self, CheckRoom, is_unbounded, limit_unbounded_rooms};
-use crate::session::{During, Session, bus, publisher};
+use crate::session::{During, Session, bus, publisher_on};
 use crate::terminal::args::{CheckArgs, Global};
 
 /// Default latency above which a single check warns. On a healthy cluster, a message takes milliseconds.
@@ -69,6 +69,9 @@ impl Verdict {
 /// Maximum number of times that `check` starts over because another `check` on the same device has removed the test
 /// room that both use.
 const RESTARTS_MAX: u32 = 8;
+/// Time for which a failed or interrupted check tries to remove its room. It is short, because monitoring waits for the
+/// verdict, and the cluster may be down. The next check removes a room that was left.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs `check`, and returns the exit code.
 pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
@@ -86,10 +89,7 @@ pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
     } else if args.repeat {
         super::check_loop::run(args, global, out).await
     } else {
-        tokio::select! {
-            checked = check_once(args, global, out) => checked,
-            () = interrupted() => Err(Failure::interrupted()),
-        }
+        Box::pin(check_once(args, global, out)).await
     };
     match checked {
         Ok(verdict) => verdict as u8,
@@ -125,65 +125,108 @@ impl StepTimings {
 }
 
 async fn check_once(args: &CheckArgs, global: &Global, out: Output) -> Result<Verdict> {
-    let mut steps = StepTimings::default();
-    let walk = Box::pin(async {
-        for _ in 0..RESTARTS_MAX {
-            match run_steps(args, global, out, &mut steps).await {
-                Err(failure) if is_room_removed(&failure) => steps.done.clear(),
-                walked => return walked,
-            }
-        }
-        run_steps(args, global, out, &mut steps).await
-    });
-    let walked = tokio::time::timeout(global.timeout, walk).await;
-    let Ok(latencies) = walked else {
-        let done = steps.done.last().map_or("none", |(name, _)| name);
-        let message = format!(
-            "check: the test did not finish within {}; the last completed step was: {done}",
-            format_duration(global.timeout)
-        );
-        return Err(Failure::of_code(ErrorCode::OutcomeUnknown, message).remedy("unibusctl status"));
+    let client = Session::open(global, out)?.client;
+    let mut check = SingleCheck { client, args, steps: StepTimings::default(), rooms: Vec::new() };
+    let checked = tokio::select! {
+        checked = Box::pin(check.run(global.timeout)) => checked,
+        () = interrupted() => Err(Failure::interrupted()),
     };
-    let latencies = latencies?;
+    let timeout = if checked.is_ok() { global.timeout } else { CLEANUP_TIMEOUT };
+    tokio::time::timeout(timeout, Box::pin(check.remove_rooms())).await.ok();
+
+    let latencies = checked?;
     let slowest = latencies.iter().max().copied().unwrap_or_default();
     let verdict = Verdict::of(slowest, args.warn.unwrap_or(DEFAULT_WARNING_LATENCY), args.critical);
-    print_check_result(&steps, &latencies, slowest, verdict, out)?;
+    print_check_result(&check.steps, &latencies, slowest, verdict, out)?;
     Ok(verdict)
+}
+
+/// A check without `--loop`.
+struct SingleCheck<'a> {
+    client: Client,
+    args: &'a CheckArgs,
+    steps: StepTimings,
+    /// The test rooms that the check may have created.
+    rooms: Vec<CheckRoom>,
+}
+
+impl SingleCheck<'_> {
+    /// Runs the check within `timeout`, and returns the latency of each message.
+    async fn run(&mut self, timeout: Duration) -> Result<Vec<Duration>> {
+        let attempts = Box::pin(async {
+            for _ in 0..RESTARTS_MAX {
+                match self.run_steps().await {
+                    Err(failure) if is_room_removed(&failure) => self.steps.done.clear(),
+                    result => return result,
+                }
+            }
+            self.run_steps().await
+        });
+        let finished = tokio::time::timeout(timeout, attempts).await;
+        finished.unwrap_or_else(|_| {
+            let done = self.steps.done.last().map_or("none", |(name, _)| name);
+            let message = format!(
+                "check: the test did not finish within {}; the last completed step was: {done}",
+                format_duration(timeout)
+            );
+            Err(Failure::of_code(ErrorCode::OutcomeUnknown, message).remedy("unibusctl status"))
+        })
+    }
+
+    async fn run_steps(&mut self) -> Result<Vec<Duration>> {
+        let Self { client, args, steps, rooms } = self;
+        steps.time("connect and sign in", async { client.who_am_i().await.during("sign in") }).await?;
+
+        let wanted = CheckRoom { is_encrypted: args.encrypted, is_loop: false };
+        *rooms = vec![wanted, CheckRoom { is_encrypted: true, ..wanted }];
+        rooms.dedup();
+        let (bus, subject, room) = steps.time("room", Box::pin(open_room(client, wanted))).await?;
+        *rooms = vec![room];
+
+        // The first publisher of a room prepares the device's keys, so the second one shows the cost of opening alone.
+        steps.time("keys", publisher_on(&bus, &subject, |publisher| publisher)).await?;
+        let publisher = steps.time("publisher", publisher_on(&bus, &subject, |publisher| publisher)).await?;
+        let mut messages = steps.time("subscribe", subscribe_until_live(&bus, &subject)).await?;
+
+        let mut latencies = Vec::new();
+        let mut stored = Duration::ZERO;
+        let run = publisher.resume_point().producer().to_string();
+        for number in 0..u64::from(args.count) {
+            let started = Instant::now();
+            let step = format!("check, message {number}");
+            publisher.send(test_message_body(&run, number)).await.during(&step)?;
+            stored = stored.max(started.elapsed());
+            wait_for_message(&mut messages, &run, number).await?;
+            latencies.push(started.elapsed());
+        }
+        steps.done.push(("slowest acknowledgement (fsynced on a majority)", stored));
+        steps.done.push(("slowest message, round trip", latencies.iter().max().copied().unwrap_or_default()));
+        Ok(latencies)
+    }
+
+    async fn remove_rooms(&self) {
+        let Ok(bus) = bus(self.client.clone()).map(Unibus::keys_in_memory) else { return };
+        for room in &self.rooms {
+            own_rooms::remove(bus.client(), &room.subject(self.client.identity().device_id())).await;
+        }
+    }
+}
+
+/// Finds or creates the room of a single check, like [`ensure_room`], and also returns the bus with which to use it.
+///
+/// That bus keeps its keys in memory. Each check has a new room, so monitoring would otherwise add records to the
+/// device's key store every minute. Only an encrypted room without keyrings, as on older nodes, needs that store.
+async fn open_room(client: &Client, wanted: CheckRoom) -> Result<(Unibus, Subject, CheckRoom)> {
+    let on_disk = bus(client.clone())?;
+    let in_memory = on_disk.clone().keys_in_memory();
+    let (subject, room) = ensure_room(in_memory.client(), wanted).await?;
+    let needs_key_store = room.is_encrypted && !client.room(&subject).await?.keyrings;
+    Ok((if needs_key_store { on_disk } else { in_memory }, subject, room))
 }
 
 /// Returns whether `failure` means that the check's test room was removed.
 fn is_room_removed(failure: &Failure) -> bool {
     [ErrorCode::RoomClosed, ErrorCode::RoomNotFound].iter().any(|code| failure.code == code.as_str())
-}
-
-async fn run_steps(args: &CheckArgs, global: &Global, out: Output, steps: &mut StepTimings) -> Result<Vec<Duration>> {
-    let client = Session::open(global, out)?.client;
-    steps.time("connect and sign in", async { client.who_am_i().await.during("sign in") }).await?;
-    let room = CheckRoom { is_encrypted: args.encrypted, is_loop: false };
-    let (subject, room) = steps.time("room", ensure_room(&client, room)).await?;
-    // The first publisher of a room prepares the device's keys, so the second one shows the cost of opening alone.
-    steps.time("keys", publisher(&client, &subject, |publisher| publisher)).await?;
-    let publisher = steps.time("publisher", publisher(&client, &subject, |publisher| publisher)).await?;
-    let mut messages = steps.time("subscribe", subscribe_until_live(&bus(client.clone())?, &subject)).await?;
-    let mut latencies = Vec::new();
-    let (mut stored, mut received) = (Duration::ZERO, Duration::ZERO);
-    let run = publisher.resume_point().producer().to_string();
-    for number in 0..u64::from(args.count) {
-        let started = Instant::now();
-        let step = format!("check, message {number}");
-        publisher.send(test_message_body(&run, number)).await.during(&step)?;
-        let acked = started.elapsed();
-        wait_for_message(&mut messages, &run, number).await?;
-        let back = started.elapsed();
-        (stored, received) = (stored.max(acked), received.max(back));
-        latencies.push(back);
-    }
-    steps.done.push(("slowest acknowledgement (fsynced on a majority)", stored));
-    steps.done.push(("slowest message, round trip", received));
-    if !room.is_encrypted {
-        own_rooms::remove(&client, &subject).await;
-    }
-    Ok(latencies)
 }
 
 /// Finds or creates this device's test room, and returns its subject and kind. The room is of the `wanted` kind, or
