@@ -84,6 +84,8 @@ pub struct OrgFile {
     /// The file as raw TOML, which distinguishes a field that is turned off from one that is omitted.
     written: toml::Table,
     reinstate: Vec<Handle>,
+    /// True if the file has nothing but white space, as after an `export` that has failed.
+    is_blank: bool,
 }
 
 impl OrgFile {
@@ -102,7 +104,7 @@ impl OrgFile {
             let why = format!("--reinstate {user}: {name} does not list {user} as an active user; nothing was changed");
             return Err(Failure::usage(why).remedy("list the user in [users], without `revoked = true`"));
         }
-        Ok(Self { name: name.into(), org, written, reinstate })
+        Ok(Self { name: name.into(), org, written, reinstate, is_blank: text.trim().is_empty() })
     }
 }
 
@@ -128,7 +130,7 @@ pub struct ApplyInput {
 /// made, so the caller learns of it even if a later change fails.
 pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&str) -> Result<()>) -> Result<Applied> {
     let client = &cx.client;
-    let OrgFile { name, org: mut wanted, written, reinstate } = input.wanted;
+    let OrgFile { name, org: mut wanted, written, reinstate, is_blank } = input.wanted;
     let (present, origins) = read::read_present_state(cx, Some(&wanted)).await?;
     read::refuse_unknown_users(&present, &wanted).map_err(|why| {
         Failure::local(format!("{name}: {why}; nothing was changed")).remedy("add them to [users], with their keys")
@@ -144,6 +146,10 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
     let contradictions = root::keep_root_user(client, &present, &mut wanted).await?;
     let mut plan = Plan::of(&present, &wanted, &input.remove, &reinstate, me);
     plan.notes.extend(ignored.into_iter().map(|text| Remark::Warning(WarningCode::SettingIgnored.with(text))));
+    if is_blank {
+        let message = format!("{name}: the input is empty, so nothing is applied; an earlier command may have failed");
+        plan.notes.push(Remark::Warning(WarningCode::EmptyValue.with(message)));
+    }
     plan.unresolved.extend(contradictions);
     root::block_root_removals(client, &mut plan).await?;
     let id = origins.id_of(&plan.changes, &present, client.cluster_id());
