@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::base::parse;
 use crate::base::time::{self, Moment};
 
-/// Shows nodes, Raft groups, leaders, lag, disk usage and whether the replicas agree
+/// Shows the health of the cluster and its nodes, and what needs attention
 ///
 /// Any problems are listed at the top of the output. Without --wait, the exit code is 0 as long as a node answers, even
 /// if the cluster has problems. To test whether the cluster works, use `unibusctl check`.

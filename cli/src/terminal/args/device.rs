@@ -14,7 +14,7 @@ use crate::base::parse;
 pub enum IdentityCommand {
     #[allow(missing_docs)]
     New(IdentityNewArgs),
-    /// Protects an identity file with a passphrase
+    /// Encrypts an identity file with a passphrase
     ///
     /// The passphrase is read from the terminal or, if there is no terminal, from the first line of standard input.
     /// Afterwards, every command that signs in with this identity file needs the passphrase. You can type it at a

@@ -59,7 +59,7 @@ pub enum InvitationCommand {
     },
 }
 
-/// Becomes a user with an invitation, and creates your identity, profile and trust file
+/// Makes you a user with an invitation, and creates your identity file and profile
 ///
 /// The command reads the invitation token that an admin has created with `unibusctl user invite`. Your keys are
 /// generated on this machine and never leave it. If the command is interrupted, run it again on the same machine with

@@ -105,9 +105,9 @@ static VERSION: LazyLock<String> = LazyLock::new(|| unibus_proto::version::with_
     name = "unibusctl",
     version = VERSION.as_str(),
     before_help = "Examples:
-  unibusctl room create ops.dpkg --plaintext
-  unibusctl pub ops.dpkg --lines < /var/log/dpkg.log
-  unibusctl sub 'ops.>' --from earliest",
+  unibusctl room create team.chat
+  unibusctl pub team.chat 'lunch at noon?'
+  unibusctl sub team.chat --from earliest",
     subcommand_help_heading = "Commands",
     subcommand_required = true,
     arg_required_else_help = true
@@ -132,7 +132,7 @@ pub enum Command {
     Subscribe(SubArgs),
     #[allow(missing_docs)]
     Consume(ConsumeArgs),
-    /// Manages consumers: durable work queues on a room, shared by your workers
+    /// Manages consumers, which record which jobs of a room have been processed
     #[command(
         subcommand_required = true,
         arg_required_else_help = true,
@@ -197,17 +197,16 @@ pub enum Command {
     #[command(
         subcommand,
         before_help = "Examples:
-  unibusctl room create ops.dpkg --plaintext
-  unibusctl room list 'ops.>'
-  unibusctl room member add ops.dpkg bob --role reader",
+  unibusctl room create team.chat
+  unibusctl room list 'team.>'
+  unibusctl room member add team.chat bob --role reader",
         after_help = "Next: unibusctl pub SUBJECT --lines < FILE"
     )]
     Room(RoomCommand),
-    /// Manages the users who may sign in to the cluster
+    /// Invites people, and manages the users who may sign in to the cluster
     #[command(
         subcommand,
         before_help = "Examples:
-  unibusctl user add bob --key bob.pub
   unibusctl user invite bob --room team.chat
   unibusctl user list
   unibusctl user revoke bob",
@@ -216,11 +215,12 @@ pub enum Command {
     User(UserCommand),
     #[allow(missing_docs)]
     Join(JoinArgs),
-    /// Creates users for services, with credentials that need no profile and no disk
+    /// Creates services, the users of programs, and replaces their credential bundles
     #[command(
         subcommand,
         before_help = "Examples:
-  unibusctl service new billing --room jobs.invoices",
+  unibusctl service new billing --new-room jobs.invoices --keeper billing.keeper
+  unibusctl service rotate billing --keeper billing.keeper",
         after_help = "Next: UNIBUS_CREDENTIALS_FILE=NAME.credentials unibusctl whoami"
     )]
     Service(ServiceCommand),
@@ -272,7 +272,7 @@ pub enum Command {
         after_help = "Next: unibusctl explain SUBJECT SEQUENCE"
     )]
     Key(KeyCommand),
-    /// Sets up the root of trust and exports trust files, which protect clients from a lying node
+    /// Sets up the root of trust, which protects clients from a lying node
     #[command(
         subcommand,
         before_help = "Examples:
@@ -417,63 +417,69 @@ pub enum Command {
 /// The clap template of every subcommand's help page, which puts the examples before the options.
 const HELP_TEMPLATE: &str = "{about-with-newline}\n{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}";
 
-/// The clap template of the top-level help page, which lists the commands in groups. A test checks that each line
-/// matches its command's description.
+/// The clap template of the top-level help page, which lists the commands in groups. The first group has the commands
+/// of the tutorial and of routine operation. A test checks that each line matches its command's description.
 const TOP_LEVEL_HELP_TEMPLATE: &str = "{about-with-newline}\n{before-help}{usage-heading} {usage}
 
-Messages:
+Start here:
+  room         Manages rooms and their members
   pub          Publishes messages to a room
   sub          Prints the messages of rooms, stored and live
+  consumer     Manages consumers, which record which jobs of a room have been processed
   consume      Runs a worker that processes a consumer's messages, each at least once
-  consumer     Manages consumers: durable work queues on a room, shared by your workers
+  user         Invites people, and manages the users who may sign in to the cluster
+  join         Makes you a user with an invitation, and creates your identity file and profile
+  service      Creates services, the users of programs, and replaces their credential bundles
+  trust        Sets up the root of trust, which protects clients from a lying node
+  status       Shows the health of the cluster and its nodes, and what needs attention
+  check        Tests that the cluster works by signing in, publishing and receiving messages
+  backup       Creates and verifies backups of the whole cluster
+
+More for messages:
   request      Sends a request to a room and prints the reply
   reply        Answers each request sent to a room by running a command and returning its output
-  explain      Explains why a message can or cannot be read, or why a consumer does not deliver it
   blob         Stores and fetches files of any size
   chat         Shows a room's messages and sends the lines that you type
+  explain      Explains why a message can or cannot be read, or why a consumer does not deliver it
   gate         Runs an HTTP gateway to the cluster, for curl, webhooks and scripts
   mcp          Runs a Model Context Protocol (MCP) server that lets a language model use unibus
   agent        Creates, asks and lists agents: language models and other programs with an inbox
-State:
+
+Keys, locks and schedules:
   kv           Stores, reads and watches the values of keys in a room
   lock         Runs a command while holding a lock, so that it runs on one machine at a time
   schedule     Manages schedules: messages that the cluster publishes later or repeatedly
-Rooms:
-  room         Manages rooms and their members
-People:
-  user         Manages the users who may sign in to the cluster
-  join         Becomes a user with an invitation, and creates your identity, profile and trust file
-  service      Creates users for services, with credentials that need no profile and no disk
-  grant        Manages grants: access rights on all unencrypted rooms whose names match a filter
-  auth         Checks rights: who may do what, and why
+
+More for users and their rights:
+  whoami       Shows the user and device that you are signed in as, and the profile
+  profile      Manages profiles: a cluster's addresses and the identity to sign in with
   identity     Creates and protects identities: the key files used to sign in
   device       Manages your devices: one for each machine that signs in as you
   key          Shares, backs up and restores your keys for encrypted rooms
-  trust        Sets up the root of trust and exports trust files, which protect clients from a lying node
-  whoami       Shows the user and device that you are signed in as, and the profile
-Cluster:
-  status       Shows nodes, Raft groups, leaders, lag, disk usage and whether the replicas agree
-  top          Shows nodes, rooms, consumers and connected users, the busiest first
+  grant        Manages grants: access rights on all unencrypted rooms whose names match a filter
+  auth         Checks rights: who may do what, and why
+
+More for the cluster:
   console      Serves a web console on this machine: see the cluster, read rooms and repair work in a browser
-  check        Tests that the cluster works by signing in, publishing and receiving messages
-  verify       Checks that all nodes hold the same data
+  top          Shows nodes, rooms, consumers and connected users, the busiest first
+  node         Lists, drains, moves, adds, removes and replaces the nodes of the cluster
+  cert         Shows and renews the nodes' TLS certificates
+  config       Shows the configuration of a running node
   policy       Shows and changes the cluster's policy: quotas, and whether plaintext rooms are allowed
   audit        Shows and verifies the audit log, a hash-chained record of admin actions
   export       Prints the cluster's users, grants, rooms, members, schedules and your consumers as TOML
   apply        Updates users, grants, rooms, members, schedules and your consumers to match a file
-  backup       Creates and verifies backups of the whole cluster
+  verify       Checks that all nodes hold the same data
   group        Lists the Raft groups and moves their leaders
-  cert         Shows and renews the nodes' TLS certificates
-  config       Shows the configuration of a running node
-  node         Lists, drains, moves, adds, removes and replaces the nodes of the cluster
+
 Tools:
   bench        Measures throughput and latency
-  profile      Manages profiles: a cluster's addresses and the identity to sign in with
   support-bundle Collects diagnostics for a bug report into one archive, without secrets
   completions  Prints a completion script for a shell
   man          Writes the manual as man pages, one for each command
   help         Prints the manual of a command
 
+Options:
 {options}{after-help}";
 
 /// Builds the clap definition of `unibusctl`, with the help templates applied to all commands.

@@ -86,6 +86,14 @@ fn first_page_lists_every_command_with_its_own_words() {
 }
 
 #[test]
+fn first_page_begins_with_the_commands_of_the_tutorial() {
+    let page = command().render_long_help().to_string();
+    let first_group = page.split("\n\n").skip_while(|part| !part.starts_with("Usage:")).nth(1).unwrap();
+    let names: Vec<_> = first_group.lines().skip(1).filter_map(|line| line.split_whitespace().next()).collect();
+    assert_eq!(names.join(" "), "room pub sub consumer consume user join service trust status check backup");
+}
+
+#[test]
 fn examples_come_before_usage_and_options() {
     walk(&command(), "unibusctl", &mut |_, path| {
         let mut whole = command();

@@ -92,7 +92,7 @@ pub struct TrustRootArgs {
     pub certified_only: bool,
 }
 
-/// Lists the keys that open an encrypted room, or what a user's keys hold and have signed
+/// Lists the keys that decrypt an encrypted room, or what a user's keys hold and have signed
 ///
 /// With a room, the command lists every device, keeper, root and invitation for which a new message or value is encrypted,
 /// your own key backup, and the members who are given no keys. With --user, it lists that user's memberships, the members
