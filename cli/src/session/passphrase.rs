@@ -37,7 +37,7 @@ pub fn ask(identity: &Path) -> Option<Zeroizing<String>> {
 
 /// Reads and checks a new passphrase. A terminal prompts twice; otherwise the first line of standard input is used.
 pub fn read_new(identity: &Path, out: Output) -> Result<Zeroizing<String>> {
-    let step = format!("seal {}", identity.display());
+    let step = format!("encrypt {}", identity.display());
     let passphrase = if io::stdin().is_terminal() {
         let ask = |prompt: &str| rpassword::prompt_password(prompt).map(Zeroizing::new);
         let (first, second) = (ask("new passphrase: ")?, ask("again: ")?);

@@ -93,7 +93,7 @@ impl<'a> Aftermath<'a> {
     async fn end_devices_in_rooms(&self) -> Result<()> {
         for bus in &self.buses {
             let done = bus.end_devices_in_rooms(self.user, &self.ending).await.during("record the revoked devices")?;
-            if !done.rooms.is_empty() {
+            if self.cx.global.verbose && !done.rooms.is_empty() {
                 self.cx.hint(format!("recorded the revoked devices in {}", count(done.rooms.len() as u64, "room")));
             }
             for (room, error) in done.left {

@@ -16,6 +16,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::RoomRole;
 
 use crate::base::exit::Exit;
+use crate::base::summary::Remark;
 use crate::operations::Summary;
 use crate::operations::rooms::role_name;
 
@@ -38,9 +39,14 @@ pub fn membership(text: &str) -> Result<Membership, String> {
 
 /// Adds a remark to `summary` on whether every node has confirmed a change of access. If `missing` is empty, the remark
 /// suggests the command `next`. Otherwise it lists the nodes in `missing`, and the result is marked as partly done.
-pub fn with_confirmation_status(summary: Summary, missing: &[String], next: &str) -> Summary {
+pub fn with_confirmation_status(mut summary: Summary, missing: &[String], next: &str) -> Summary {
+    const CONFIRMED: &str = "the change is in effect on every node";
     if missing.is_empty() {
-        return summary.hint(format!("the change is in effect on every node\nnext: {next}"));
+        match summary.remarks.first_mut() {
+            Some(Remark::Hint(outcome)) if !outcome.contains('\n') => *outcome += &format!("; {CONFIRMED}"),
+            _ => summary = summary.hint(CONFIRMED),
+        }
+        return summary.hint(format!("next: {next}"));
     }
     Summary { exit: Exit::Partly.number(), ..summary }
         .notify(format!("the change was made, but not every node has confirmed it:\n  {}", missing.join("\n  ")))

@@ -12,7 +12,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{DeviceKind, Right, RoomRole, UserRole, UserStatus};
 
-use super::{Membership, bundle, root, trust, user};
+use super::{Membership, bundle, device, root, trust, user};
 use crate::base::exit::{Failure, Happened, Result};
 use crate::base::random::fill;
 use crate::base::time::now_ms;
@@ -58,12 +58,17 @@ impl CreatedService<'_> {
         let NewService { name, rooms, file, keeper, .. } = self.input;
         let file = file.as_ref().map(|path| path.display().to_string());
         let line = file.clone().unwrap_or_else(|| self.bundle.to_text().to_string());
-        let mut summary = Summary::line(line).hint(match self.user_existed {
+        let outcome = match self.user_existed {
             true => format!("the service {name} exists already, and keeps its keys"),
             false => format!("created the service {name}"),
-        });
+        };
+        let roles =
+            rooms.iter().zip(&self.roles).map(|(room, role)| format!("{} of {}", role_name(*role), room.subject));
+        let roles = roles.collect::<Vec<_>>().join(", ");
+        let outcome = if roles.is_empty() { outcome } else { format!("{outcome}: {roles}") };
+
+        let mut summary = Summary::line(line).hint(outcome);
         for (Membership { subject, role: wanted }, role) in rooms.iter().zip(&self.roles) {
-            summary = summary.hint(format!("its role in {subject} is {}", role_name(*role)));
             if role != wanted {
                 summary = summary.warn(WarningCode::KeptExisting.with(format!(
                     "an existing role is not changed; run: unibusctl room member role {subject} {name} {}",
@@ -71,21 +76,15 @@ impl CreatedService<'_> {
                 )));
             }
         }
-        if let Some(keeper) = keeper {
-            summary = summary.hint(format!(
-                "its keeper is {} (secret: keep it for `service rotate`, and never deploy it)",
-                keeper.display()
-            ));
-        }
-        summary.hint(match &file {
-            Some(file) => format!(
-                "its credentials are in {file} (secret, mode 0600)\nnext: UNIBUS_CREDENTIALS_FILE={file} unibusctl \
-                 whoami"
-            ),
-            None => "the printed line is secret and is shown only once\nnext: give it to the service as \
-                     UNIBUS_CREDENTIALS"
-                .into(),
-        })
+
+        let next = match &file {
+            Some(file) => format!("give the program its secret with UNIBUS_CREDENTIALS_FILE={file}"),
+            None => "give the program the printed secret, which is shown only once, in UNIBUS_CREDENTIALS".into(),
+        };
+        let keeper = keeper.as_ref().map_or_else(String::new, |keeper| {
+            format!("; keep the secret {} for `service rotate`, and never deploy it", keeper.display())
+        });
+        summary.hint(format!("next: {next}{keeper}"))
     }
 
     /// Warns about anything that would keep the service from working with its bundle. This contacts the nodes, so print
@@ -171,12 +170,11 @@ async fn run_creation_steps<'a>(
     let joined = register_and_join_rooms(client, input, &mut bundle, file).await;
     let roles = joined.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
     if input.keeper.is_some() {
-        bundle = match deployed {
-            Some(deployed) => deployed,
-            None => Box::pin(issue_service_bundle(cx, &bundle, output))
-                .await
-                .map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?,
+        let issued = match deployed {
+            Some(deployed) => Box::pin(register_if_lost(client, &bundle, &deployed)).await.map(|()| deployed),
+            None => Box::pin(issue_service_bundle(cx, &bundle, output)).await,
         };
+        bundle = issued.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
     }
 
     Ok(CreatedService { input, bundle, roles, user_existed, forward_secret })
@@ -230,6 +228,20 @@ async fn issue_service_bundle(
     let bundle = bundle::renewed(cx, identity, bundle::trust_of(keeper)?).await?;
     output.map_or(Ok(()), |path| bundle.save(path)).map_err(bundle::file_failure)?;
     Ok(bundle)
+}
+
+/// Makes the `deployed` credentials work again if the cluster does not know their device, as after a restore from an
+/// earlier backup. A device that was retired or revoked stays so.
+async fn register_if_lost(client: &Client, keeper: &CredentialBundle, deployed: &CredentialBundle) -> Result<()> {
+    let step = "add the service's device";
+    let identity = &deployed.identity;
+    let (known, _) = device::devices(client, &identity.handle, step).await?;
+    if known.iter().all(|device| device.id != identity.device_id()) {
+        bundle::client_of(client, &keeper.identity).add_device(identity).await.during(step)?;
+        // This gives the device the keyrings of the service's rooms.
+        bundle::keeper(client, keeper)?.current().await.during(step)?;
+    }
+    Ok(())
 }
 
 /// Asks the user to confirm each of the service's rooms whose creator has no certificate to create it. A service

@@ -45,7 +45,7 @@ impl RevokedUser {
                 describe_dependencies(&rooms)
             ));
         }
-        with_confirmation_status(summary, &self.missing, &format!("to undo: unibusctl user reinstate {user}"))
+        with_confirmation_status(summary, &self.missing, &format!("to undo this, run: unibusctl user reinstate {user}"))
     }
 }
 

@@ -6,7 +6,7 @@ use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomPolicy, RoomRetention};
 
-use super::{describe_retention, only_admin_advice};
+use super::describe_retention;
 use crate::base::exit::{Failure, Result};
 use crate::base::warning::WarningCode;
 use crate::operations::people::root;
@@ -118,11 +118,6 @@ impl CreatedRoom {
         let subject = &self.room.subject;
         let policy = self.requested.policy;
         let mut summary = warn_of_lost_jobs(Summary::line(subject), &self.room);
-        if let Some(spare) = &self.spare_admin {
-            summary = summary.hint(format!("{spare} is the room's spare admin, and can read it"));
-        } else if policy.encrypt || policy.sign {
-            summary = summary.hint(only_admin_advice(&format!("{subject:?}")));
-        }
         if policy.encrypt && self.requested.keyrings.is_none() && !self.room.keyrings {
             summary = summary.warn(WarningCode::ForwardSecretRoom.with(format!(
                 "the room is forward-secret, because not every node supports keyrings yet, so each reader needs \
@@ -144,11 +139,19 @@ impl CreatedRoom {
             (_, true) => format!("unibusctl pub {subject} --lines < FILE"),
             (_, false) => format!("unibusctl sub {subject}, and in another terminal: unibusctl pub {subject} MESSAGE"),
         };
-        summary.hint(format!(
-            "created the room in shard s{}, fsynced on a majority of the nodes; you are the room's \
-             admin\nnext: {next}",
-            self.room.shard
-        ))
+        let kind = match (policy.encrypt, policy.sign) {
+            (true, _) => "encrypted",
+            (_, true) => "signed",
+            _ => "plaintext",
+        };
+        let admins = match &self.spare_admin {
+            Some(spare) => format!("; {spare} is its spare admin, and can read it"),
+            None if policy.encrypt || policy.sign => {
+                "; you are the only admin, so add another if the room should outlive your key".into()
+            }
+            None => String::new(),
+        };
+        summary.hint(format!("created the {kind} room {subject}{admins}\nnext: {next}"))
     }
 }
 

@@ -106,7 +106,7 @@ pub(super) async fn members_page(page: Page) -> Result<View> {
         (ui::table("Members", &columns, rows))
         (pager)
         @if room.policy.is_some_and(|policy| policy.encrypt) {
-            p { a href={ "rooms/" (subject) "/readers" } { "Show every key that opens this room" } }
+            p { a href={ "rooms/" (subject) "/readers" } { "Show every key that decrypts this room" } }
         }
         p.help { (ROLES_HELP) " A fingerprint is the SHA-256 of the user's key at the time when the user was added." }
     };

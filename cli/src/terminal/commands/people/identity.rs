@@ -68,13 +68,15 @@ fn create_identity(args: &IdentityNewArgs, out: Output) -> Result<()> {
 
 /// If `seals` is set, encrypts an identity file with a new passphrase. Otherwise removes the file's passphrase.
 fn set_or_remove_passphrase(file: &Path, seals: bool, out: Output) -> Result<()> {
-    let step = if seals { "seal" } else { "unseal" };
+    let step = if seals { "encrypt" } else { "decrypt" };
     let failed = |error: FileError| Failure::local(format!("{step}: {error}")).remedy(passphrase::remedy(&error));
     let identity = Identity::load_with(file, || passphrase::read_existing(file)).map_err(failed)?;
     let passphrase = if seals { Some(passphrase::read_new(file, out)?) } else { None };
     identity.replace(file, passphrase.as_deref().map(String::as_str), fill).map_err(failed)?;
     let name = file.display().to_string();
-    out.json_or_text("identity", || json!({ "identity_file": name, "sealed": seals }), || format!("{name} is {step}ed"))
+    // Standard output keeps the released words, which are the names of the commands.
+    let text = || format!("{name} is {}", if seals { "sealed" } else { "unsealed" });
+    out.json_or_text("identity", || json!({ "identity_file": name, "sealed": seals }), text)
 }
 
 /// Rejects `--owner` for a device that is not an agent, because no node would let such a device sign in.

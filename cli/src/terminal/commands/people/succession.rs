@@ -184,10 +184,8 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
         "handover": readmits.then(|| handover_json(&done)),
     });
     let changed = answer.user.unwrap_or_default();
-    let mut summary = Summary::line(record(&changed)).hint(format!(
-        "{user} signs in with the key {} from now on; the devices of the previous key no longer have access",
-        card.fingerprint()
-    ));
+    let mut summary =
+        Summary::line(record(&changed)).hint(format!("{user} now signs in only with the key {}", card.fingerprint()));
     if let Some(rooms) = rooms.filter(|rooms| !readmits && !rooms.is_empty()) {
         summary = summary.hint(format!("these rooms depend on {user}:{}", describe_dependencies(&rooms)));
     }

@@ -368,9 +368,6 @@ fn print_extract_result(
                 .with(format!("copied the names of {files} whose content is not in the backup, or has a time to live")),
         );
     }
-    if !added.is_empty() {
-        out.hint(format!("members of {new}: {}", added.join(", ")));
-    }
     if !members.left_out.is_empty() {
         out.warn(WarningCode::LeftOut.with(format!(
             "left out {} whose user is revoked, missing or not certified, or has another key than in the backup: {}",
@@ -385,10 +382,12 @@ fn print_extract_result(
              would exceed the limits on message headers"
         )));
     }
-    out.hint(format!(
-        "next: read the copied messages with `unibusctl sub {new} --from earliest --until-end`, and give other users \
-         access with `unibusctl room member add {new} USER`"
-    ));
+    if !added.is_empty() {
+        out.hint(format!("members of {new}: {}", added.join(", ")));
+    }
+    if added.is_empty() || !members.left_out.is_empty() {
+        out.hint(format!("next: give other users access with `unibusctl room member add {new} USER`"));
+    }
     Ok(())
 }
 
@@ -516,7 +515,7 @@ async fn survey_messages(
         }
         let messages: Vec<_> = match &reader {
             Some(reader) => {
-                let opened = reader.open(batch.take()).await.during("open a sealed message")?;
+                let opened = reader.open(batch.take()).await.during("decrypt a message")?;
                 opened.into_iter().map(|opened| (opened.message, opened.refusal)).collect()
             }
             None => batch.take().into_iter().map(|message| (message, None)).collect(),
@@ -572,7 +571,7 @@ impl DecryptionBatch {
 /// Decrypts messages of the saved room, and fails if one is unreadable. Plaintext messages are returned unchanged.
 async fn decrypt_all(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Received>> {
     let mut opened = Vec::with_capacity(messages.len());
-    for Opened { message, refusal, .. } in reader.open(messages).await.during("open a sealed message")? {
+    for Opened { message, refusal, .. } in reader.open(messages).await.during("decrypt a message")? {
         match refusal {
             None => opened.push(message),
             Some(refusal) => return Err(undecryptable_error(&message, refusal)),

@@ -71,7 +71,10 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
             ),
         }
     }
-    out.hint(super::describe_root(&certificate));
+    // The creation of a root has already described it.
+    if file.is_none() {
+        out.hint(super::describe_root(&certificate));
+    }
 
     Box::pin(warn_of_revived_keys(cx, &bus, &users)).await.map_err(Failure::partly)?;
     let users = certify::certify_uncertified_users(&bus, &args.users, global, out).await.map_err(Failure::partly)?;
@@ -174,7 +177,7 @@ impl RootCreation<'_> {
             }
             return Err(failure.partly().remedy(again));
         }
-        out.hint(format!("the identity of {name} is in {file} (secret, mode 0600: it cannot be recovered)"));
+        out.hint(format!("the root is the key of user {name}, in {file} (secret: it cannot be recovered)"));
 
         for user in revoked {
             let done = client.revoke_user(&user).await.during(format!("revoke the earlier root, {user}"));
@@ -222,15 +225,18 @@ impl RootCreation<'_> {
     }
 
     fn describe_consequences(&self, name: &Handle, revoked: &[Handle]) -> String {
-        let mut lines = vec![format!("{name} becomes an admin of the cluster, whose identity you keep offline.")];
-        lines.push(match self.args.no_spare_admin {
-            true => "Rooms get no spare admin: if a room's admins lose their keys, nobody can change its members.".into(),
+        let mut lines = vec![match self.args.no_spare_admin {
+            true => format!(
+                "{name} becomes an admin of the cluster.\nRooms get no spare admin: if a room's admins lose their \
+                 keys, nobody can change its members."
+            ),
             false => format!(
-                "It also becomes a spare admin of new rooms, so that a room outlives its creator's key.\nWhoever has {} \
-                 can read those rooms, also from backups. To decline this, add --no-spare-admin.",
+                "{name} becomes an admin of the cluster, and a spare admin of new rooms, which then outlive their \
+                 creators' keys.\nWhoever has {} can read those rooms, also from backups. To decline this, add \
+                 --no-spare-admin.",
                 self.file.display()
             ),
-        });
+        }];
         lines.extend(revoked.iter().map(|user| {
             format!("The earlier root, {user}, will be revoked. All people and services will need the new root.")
         }));

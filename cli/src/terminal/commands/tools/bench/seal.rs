@@ -171,7 +171,7 @@ async fn publish_messages(publisher: &RoomPublisher, messages: u64, size: usize)
     let mut left = messages as usize;
     while left > 0 {
         let some = left.min(BATCH_SIZE);
-        let answers = publisher.enqueue(vec![Message::new(body.clone()); some]).await.during("bench, seal")?;
+        let answers = publisher.enqueue(vec![Message::new(body.clone()); some]).await.during("bench, encrypt")?;
         for answer in answers {
             answer.await.during("bench, publish")?;
         }
