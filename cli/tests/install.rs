@@ -121,6 +121,11 @@ fn an_interrupted_installation_ends_with_a_root_and_never_forms_a_second_cluster
     assert_eq!(site.ok("find data hosts -name wal -o -name unibus-first-start"), "");
 
     site.ok("mv plan lost && unibus-node restore backup --hosts cluster.toml --ca lost/ca");
+    // The backup does not know this admin, so waiting would not help.
+    let node = format!("127.0.0.1:{}", site.ports[0].client);
+    site.ok("unibusctl identity new later");
+    site.ok(&format!("unibusctl profile add later --identity later.identity --ca ann.ca.crt --node {node}"));
+    site.refuses(&format!("UNIBUS_PROFILE=later {INSTALL}"), "the nodes run, but refuse the profile later");
     site.ok(INSTALL);
     assert_eq!(site.home.read("jobs.in"), "one");
     assert_eq!(site.user_connections("n2"), "600\n");
@@ -135,7 +140,11 @@ fn the_plan_follows_the_cluster_and_the_nodes_follow_the_list() {
     site.list(&[1, 2, 3], "");
     site.ok(&format!("{INSTALL} --admin ann && unibusctl room create a.b && unibusctl pub a.b one && cp -a plan old"));
 
+    site.ok("sed '/^name/s/n3/n33/' cluster.toml >typo.toml");
+    site.refuses("unibus-node install typo.toml", "it runs the cluster's node n3, expected n33");
+
     site.ok("unibusctl node remove n3 --yes");
+    site.refuses(&format!("{INSTALL} --yes"), "has the data of another node");
     site.lose_disk(3);
     until("the bundles are outdated", || site.attention().iter().any(|it| it.contains("n1 still has node n3")));
     site.refuses(INSTALL, "would add n3");

@@ -278,7 +278,7 @@ pub(super) struct RestoreOptions {
 #[derive(Debug, Args)]
 pub struct PlanArgs {
     /// TOML file that lists the cluster's hosts, with one `[[node]]` entry for each (cluster.toml). To add nodes later,
-    /// append entries and run the command again with the same --out. Changing or removing an existing entry is an error
+    /// append entries and run the command again with the same --out. To move a node, use `unibus-node install`
     #[arg(required_unless_present_any = ["add", "renew", "send", "bundle"])]
     pub cluster: Option<PathBuf>,
     /// Folder for the generated files (the plan): one subfolder per node, and the certificate authorities in `ca`. If
@@ -523,6 +523,7 @@ pub struct Recover {
 Examples:
   unibus-node restore /mnt/backup/unibus --dry-run   shows time and contents
   unibus-node restore /mnt/backup/unibus --hosts cluster.toml --ca old-plan/ca
+  unibus-node install cluster.toml                   starts the restored cluster
   ssh HOST 'cat unibus.tar' | unibus-node restore - --hosts cluster.toml"
 )]
 pub struct Restore {

@@ -8,6 +8,7 @@ use std::{env, fs};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use unibus_proto::code::ErrorCode;
 use unibus_proto::files::{self, Profile};
 use unibus_proto::id::NodeId;
 
@@ -82,16 +83,28 @@ impl Ctl {
 
     /// Runs a command without questions, and returns its output. Its warnings are passed on.
     pub fn run(&self, arguments: &[&str]) -> Result<String, String> {
+        self.attempt(arguments).map_err(|reported| reported.message)
+    }
+
+    fn attempt(&self, arguments: &[&str]) -> Result<String, Reported> {
+        let uncoded = |message: String| Reported { code: String::new(), message };
         let mut command = Command::new(&self.program);
         command.args(["--profile", &self.profile_name, "--yes"]).args(arguments).stdin(Stdio::null());
-        let output = command.output().map_err(|error| format!("run {}: {error}", self.program.display()))?;
+        let output = command.output().map_err(|error| uncoded(format!("run {}: {error}", self.program.display())))?;
         let said = String::from_utf8_lossy(&output.stderr);
         if output.status.success() {
             said.lines().filter(|line| line.starts_with("warning:")).for_each(|line| eprintln!("{line}"));
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let last: Option<Reported> = said.lines().last().and_then(|line| serde_json::from_str(line).ok());
-        Err(last.map_or_else(|| said.trim().to_owned(), |reported| reported.message))
+        let last = said.lines().last().and_then(|line| serde_json::from_str(line).ok());
+        Err(last.unwrap_or_else(|| uncoded(said.trim().to_owned())))
+    }
+
+    /// Returns the reason if the cluster answers, but refuses the profile's user. Waiting does not mend that.
+    pub fn find_refusal(&self) -> Option<String> {
+        let reported = self.attempt(&["--json", "--timeout", QUESTION_TIMEOUT, "node", "list"]).err()?;
+        let refusals = [ErrorCode::Invalid, ErrorCode::Unauthenticated, ErrorCode::Forbidden];
+        refusals.iter().any(|code| code.as_str() == reported.code).then_some(reported.message)
     }
 
     /// Runs a command that takes the plan's folder.
@@ -164,6 +177,7 @@ impl Ctl {
 /// A failure that `unibusctl --json` reports.
 #[derive(Deserialize)]
 struct Reported {
+    code: String,
     message: String,
 }
 

@@ -45,27 +45,34 @@ impl Hosts {
     /// nothing. Unless all hosts are `required`, one that cannot be reached is left out.
     pub fn inspect(list: &HostList, ledger: Option<&Ledger>, out: &Path, required: bool) -> Result<Self, String> {
         let mut hosts = Self::default();
-        let mut problems = Vec::new();
         for entry in &list.cluster.node {
-            let describe = |why: String| format!("{} ({}): {why}", entry.name, entry.host);
             match Inspected::of(entry) {
-                Ok(host) => {
-                    problems.extend(host.check(ledger, out).err().map(describe));
-                    hosts.reached.push(host);
-                }
-                Err(why) if required => problems.push(describe(format!("{why}; expected ssh as root, or with sudo"))),
-                Err(why) => drop(hosts.unreached.insert(entry.name.clone(), describe(why))),
+                Ok(host) => hosts.reached.push(host),
+                Err(why) => drop(hosts.unreached.insert(entry.name.clone(), describe(entry, &why))),
             }
         }
+
+        let mut problems = hosts.find_problems(ledger, out);
+        if required || hosts.reached.is_empty() {
+            problems.extend(hosts.unreached.values().map(|why| format!("{why}; expected ssh as root, or with sudo")));
+        }
         if hosts.reached.is_empty() {
-            problems.extend(hosts.unreached.values().cloned());
             problems.push("without ssh, pass --bundle FILE, and deploy that file yourself".into());
         }
-        if !problems.is_empty() {
-            return Err(format!("inspect the hosts; nothing was changed:\n  {}", problems.join("\n  ")));
-        }
+        refuse(&problems)?;
         hosts.unreached.values().for_each(|host| eprintln!("warning: leaving out {host}"));
         Ok(hosts)
+    }
+
+    /// Repeats the checks of [`inspect`](Self::inspect) for the plan as it is now.
+    pub fn check_again(&self, out: &Path) -> Result<(), String> {
+        let ledger = Ledger::load(out).map_err(|error| error.to_string())?;
+        refuse(&self.find_problems(Some(&ledger), out))
+    }
+
+    fn find_problems(&self, ledger: Option<&Ledger>, out: &Path) -> Vec<String> {
+        let problem_of = |host: &Inspected| Some(describe(&host.entry, &host.check(ledger, out).err()?));
+        self.reached.iter().filter_map(problem_of).collect()
     }
 
     /// Fails if the host of a node with one of these `names` was left out.
@@ -123,6 +130,17 @@ impl Hosts {
             Vec::from_iter(self.unreached.values().cloned()).join("\n  ")
         ))
     }
+}
+
+fn describe(entry: &Host, why: &str) -> String {
+    format!("{} ({}): {why}", entry.name, entry.host)
+}
+
+fn refuse(problems: &[String]) -> Result<(), String> {
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(format!("inspect the hosts; nothing was changed:\n  {}", problems.join("\n  ")))
 }
 
 impl Inspected {
@@ -183,6 +201,15 @@ impl Inspected {
                     "its bundle has {lag}, which the plan in {} lacks; pass the newest plan with --out: after a \
                      restore, that is the folder that `restore` wrote",
                     out.display()
+                ));
+            }
+            let runs_here = |(other, id, host): &(&str, u64, &str)| {
+                other != name && *host == self.entry.host && theirs.current(other).is_some_and(|node| node.id == *id)
+            };
+            if let Some((other, ..)) = ledger.hosts().find(runs_here).filter(|_| self.has_data) {
+                return Err(format!(
+                    "it runs the cluster's node {other}, expected {name}; correct the list of hosts, or first run \
+                     `unibusctl node remove {other}`"
                 ));
             }
         }

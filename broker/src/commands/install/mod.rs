@@ -57,6 +57,8 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     let admin = is_first.then(|| first_admin::prepare(args, &list, ledger.as_ref())).transpose()?;
     let ctl = Ctl::for_plan(out)?;
     let view = if is_first { None } else { ctl.follow_cluster()? };
+    // The plan may only now have learnt that the node on a host was removed.
+    hosts.check_again(out)?;
     let changes = Changes::find(&list, view.as_ref(), out)?;
     hosts.require_reached(&changes.names())?;
     changes.confirm(args)?;
@@ -67,7 +69,7 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     let spares_from = holders.map(|member| (member.name.clone(), member.spares_from)).collect();
     let packing = PackOptions { admin, spares_from, ..PackOptions::default() };
     let Some(mut editions) = deploy(args, &mut hosts, &packing)? else { return Ok(()) };
-    let view = wait("the cluster", || ctl.view())?;
+    let view = wait_for_cluster(&ctl)?;
     hosts.withdraw_permission_to_form()?;
     plan::follow_cluster(&view.members, out).map_err(|error| error.to_string())?;
     ctl.register_spares(&view)?;
@@ -130,6 +132,18 @@ fn update_trusted_authorities(ctl: &Ctl, out: &Path) -> Result<(), String> {
     rewrite(path, &planned, PUBLIC_MODE).map_err(|error| format!("write {}: {error}", path.display()))?;
     eprintln!("{} has the new certificate authorities; all other clients need that file too", path.display());
     Ok(())
+}
+
+/// Waits until the cluster answers. Fails at once if it refuses the admin, as after a restore that has lost her key.
+fn wait_for_cluster(ctl: &Ctl) -> Result<ClusterView, String> {
+    let answer = wait("the cluster", || match ctl.view() {
+        Ok(view) => Ok(Ok(view)),
+        Err(why) => ctl.find_refusal().map(Err).ok_or(why),
+    })?;
+    answer.map_err(|why| {
+        let profile = &ctl.profile_name;
+        format!("the nodes run, but refuse the profile {profile}: {why}; once that is mended, run this command again")
+    })
 }
 
 /// Waits until each node in `editions` is ready, and runs from that edition. With `is_whole`, the cluster must also

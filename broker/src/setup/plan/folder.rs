@@ -154,6 +154,8 @@ impl NewNode<'_> {
         };
         format!(
             "unibus node {name} of cluster {}. This folder holds private keys.\n\
+             \n`unibus-node install` sets up the host for you, and you then need only the ports below.\n\
+             The other steps run the node from this folder instead, where it cannot heal a lost disk.\n\
              \nOn its host, as root, with the package unibus installed and this folder as {INSTALL_DIR}:\n  \
              {moved}{own_unit}systemctl enable --now unibus-node\n\
              \nWithout the package, with unibus-node in /usr/local/bin:\n  \

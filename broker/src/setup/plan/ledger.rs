@@ -277,16 +277,17 @@ impl Ledger {
                     let why = format!(
                         "the list of hosts has no {name:?} entry, but that node is already in the plan and cannot be \
                          removed by editing the list. Put its entry back, or first run `unibusctl node remove {name}`. \
-                         Without a profile of the cluster, run `unibus-node plan --add NAME --host HOST --replaces \
+                         For nodes without a bundle, there is also `unibus-node plan --add NAME --host HOST --replaces \
                          {name}`"
                     );
                     return Err(PlanError::Invalid { what: "[[node]]".into(), why });
                 }
                 Some(Some((found, minted))) => {
                     let why = format!(
-                        "the list of hosts says `{found}`, but this node was created with `{minted}`, and an existing \
-                         node cannot be changed by editing the list. Restore the original value, or change the node's \
-                         address with `unibusctl node move {name} --host HOST`, or replace the node with `unibus-node \
+                        "the list of hosts says `{found}`, but this node was created with `{minted}`. Restore the \
+                         original value. `unibus-node install` can change a node's host; for other ports or another \
+                         data_dir, first run `unibusctl node remove {name}`, and purge the package on its host. For \
+                         nodes without a bundle, there are `unibusctl node move {name} --host HOST` and `unibus-node \
                          plan --add NAME --host HOST --replaces {name}`"
                     );
                     return Err(PlanError::Invalid { what: format!("[[node]] {name:?}"), why });
