@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 # The longest wait for anything. It only ends a run that has failed.
-TIMEOUT = 360
+TIMEOUT = 900
 SUBNET = "10.244.0"
 HOSTS_BYTES = 4096
 

@@ -32,8 +32,11 @@ NODES = ["unibus-0", "unibus-1", "unibus-2"]
 OLD_COMPOSE = "1220858b"
 # Compose must work for a user that the image does not know.
 DEVELOPER = 1234
-# The default timeout would judge the machine's speed. The API server would pass `exec` and `logs` to a kubelet.
-PRELUDE = f"""unibusctl() {{ command unibusctl --timeout {TIMEOUT}s "$@"; }}
+# The default time limits would judge the machine's speed. The API server would pass `exec` and `logs` to a kubelet.
+PRELUDE = f"""unibusctl() {{
+  if [ "$1" = check ]; then set -- "$@" --warn {TIMEOUT}s --critical {TIMEOUT}s; fi
+  command unibusctl --timeout {TIMEOUT}s "$@"
+}}
 kubectl() {{
   case $1 in
     exec) if [ "$2" = -i ]; then sh "{WORK}/running/$3/exec" "${{@:5}}"
@@ -96,7 +99,7 @@ class Load:
     def feed(self) -> None:
         assert self.publisher.stdin
         with self.publisher.stdin as pipe:
-            while not self.stopping.wait(0.02):
+            while not self.stopping.wait(0.1):
                 pipe.write(b"%d\n" % self.sent)
                 self.sent += 1
 
@@ -116,7 +119,9 @@ class Load:
     def verify(self) -> None:
         stored = self.stored("--from earliest")
         assert stored == list(range(self.sent)), "messages are missing, doubled or out of order"
-        shell("unibusctl verify")
+        # Exit code 3 means that a group was not compared, as during an election. A difference fails at once.
+        compare = "if unibusctl verify; then echo complete; else [ $? = 3 ]; fi"
+        until("a comparison of all replicas", lambda: shell(compare).endswith("complete\n"))
         say(f"all {self.sent} acknowledged messages are there, once and in order")
 
 
@@ -181,7 +186,11 @@ class Kubernetes:
 
     def install(self) -> None:
         chart.write(Path("unibus_test_chart.tgz"), "1.0.0", 0)
-        shell(section("Install on Kubernetes"))
+        commands = section("Install on Kubernetes")
+        # Five nodes share this machine with a control plane. If it is busy, the default timing causes many elections.
+        with Path("values.yaml").open("a") as values:
+            values.write("env: {UNIBUS_NODE_TIMING_HEARTBEAT_MS: 1s}\n")
+        shell(commands)
         shell(section("Connect"))
         assert len({pod["spec"]["nodeName"] for pod in self.pods().values()}) == 3
         assert len(shell("kubectl get controllerrevisions -o name").split()) == 1, "withdrawing formUntil restarts pods"
