@@ -357,7 +357,10 @@ alone_unfinished_jobs() {
 alone_cluster() {
   q room create "$room" --plaintext
   refusable SETTING_IGNORED 'q export' 'echo "rooms.jobs.consumers.$mode.deliveries_max = 0" | u apply -'
-  refusable EMPTY_VALUE 'q export' 'false | u apply -'
+  # An accepted empty file changes nothing, which `refusable` would report as a fault.
+  said=$(unibusctl apply - </dev/null 2>&1)
+  [[ $said == 'warning: [EMPTY_VALUE] '* ]] || exit 1
+  modes='' refusable EMPTY_VALUE 'q export' 'false | u apply -'
   warns POLICY_VIOLATED 'u policy plaintext forbid'
   q backup create backups
   warns BACKUP_DAMAGED 'u backup create backups' 'for file in backups/files/*; do echo damaged >>"$file"; done'
