@@ -390,6 +390,27 @@ fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_re
     dev.ok("unibusctl cert sign-restore --plan again --since 1h && unibusctl audit tail | grep cluster.sign-restore");
 }
 
+#[test]
+fn a_service_that_a_restore_has_lost_is_created_again_for_its_deployed_bundle() {
+    const CREATE: &str = "unibusctl --profile dev service new search --room config:reader --keeper search.keeper";
+    const READ: &str = "UNIBUS_CREDENTIALS_FILE=deployed unibusctl kv get config HOST";
+    let lost = Dev::start();
+    lost.ok("unibusctl room create config && unibusctl kv put config HOST db1 && unibusctl backup create saved");
+    lost.ok(&format!("{CREATE} && cp -p search.credentials deployed"));
+    let home = lost.stop();
+    home.ok("unibus-node restore saved --hosts cluster.toml --ca dev/ca --out again");
+    fs::copy(home.path().join("dev/admin.identity"), home.path().join("again/admin.identity")).unwrap();
+    let dev = Dev::start_in(home, "again");
+
+    dev.ok(CREATE);
+
+    assert_eq!(dev.ok(READ), "db1");
+    dev.ok("unibusctl --profile dev service rotate search --leaked --yes && cp -p deployed search.credentials");
+    dev.ok(CREATE);
+    let said = dev.fails(READ, &[1]);
+    assert!(said.contains("revoked"), "{said}");
+}
+
 /// Saves a new room with a key and a pending schedule, and then publishes a message before that schedule fires.
 fn back_up_before_a_firing(dev: &Dev) -> String {
     let attempt = |seconds: u32| {
