@@ -116,7 +116,8 @@ impl Changes {
                 found.ok_or_else(|| "it has not asked to join; check its log, and that the firewalls pass UDP".into())
             })?;
             eprintln!("{name}: joining, and copying the data");
-            ctl.run(&["node", "add", &asking.node_id.to_string()])?;
+            // This command may reach a node that has not heard the request yet.
+            wait(name, || ctl.run(&["node", "add", &asking.node_id.to_string()]))?;
         }
         Ok(())
     }
