@@ -200,6 +200,11 @@ fn without_ssh_the_command_writes_a_bundle_and_finishes_once_the_nodes_run() {
     home.ok(&format!("{service} && {service} && unibusctl room remove jobs.in --yes"));
     assert!(!home.sh(service).status.success());
     assert!(!home.ok("unibusctl room list").contains("jobs.in"));
+
+    home.ok("unibusctl room create jobs.open --plaintext");
+    let refusal = home.sh("unibusctl service new secretive --new-room jobs.open");
+    assert!(String::from_utf8_lossy(&refusal.stderr).contains("found a plaintext room"), "{refusal:?}");
+    assert!(!home.ok("unibusctl user list").contains("secretive"));
 }
 
 #[test]

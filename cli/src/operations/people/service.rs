@@ -302,7 +302,13 @@ async fn check_can_add_members<'a>(client: &Client, input: &'a NewService) -> Re
                  {subject} NAME"
             )));
         }
-        if room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings {
+        let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
+        if !is_encrypted && input.new_rooms.contains(subject) {
+            let message = format!("--new-room {subject}: found a plaintext room, expected an encrypted one or none");
+            return Err(Failure::of_code(ErrorCode::AlreadyExists, message)
+                .remedy(format!("choose another name; to use a room that the nodes can read, pass --room {subject}")));
+        }
+        if is_encrypted && !room.keyrings {
             checked.forward_secret.push(subject);
         }
     }
