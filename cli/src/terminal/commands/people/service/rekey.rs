@@ -34,8 +34,10 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
 
     let rooms = rooms_to_rejoin(rotation).await?;
     let service = sign_in_with_old_secret(rotation).await?;
-    let mut consequence =
-        format!("{no_keeper}, so {name} gets a new user key, and its current secret stops working at once");
+    let mut consequence = format!(
+        "{no_keeper}, so {name} gets a new user key, and its current secret stops working at once (to avoid that, name \
+         its keeper with --keeper)"
+    );
     if rotation.user.status() == UserStatus::Revoked {
         consequence += "; it is revoked, and regains access with the new key";
     }
