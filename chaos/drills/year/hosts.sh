@@ -41,9 +41,11 @@ remove_address() {
 
 write_cluster_toml() {
   local node
+  # Each group costs processor time while it is idle, and several runs share a machine.
+  echo 'shards = 2' >cluster.toml
   for node in $(printf '%s\n' "${!address[@]}" | sort); do
     printf '[[node]]\nname = "%s"\nhost = "%s"\ndata_dir = "%s"\n' "$node" "${address[$node]}" "$work/hosts/$node/data"
-  done >cluster.toml
+  done >>cluster.toml
 }
 
 # lose_disks NODE...: the hosts are left with the package alone.

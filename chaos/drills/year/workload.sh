@@ -24,6 +24,11 @@ create_team() {
     as_person $person trust root "$(cat alice.root)" --yes
   done
 
+  as_person bob room create team.reports
+  as_person bob consumer put team.reports reports
+  as_person bob pub team.reports finished
+  as_person bob consume team.reports reports --count 1 --lines
+
   for room in orders invoices receipts config; do unibusctl room create shop.$room; done
   unibusctl room member add shop.orders bob
   unibusctl service new billing --keeper billing.keeper --room shop.orders --room shop.invoices
