@@ -15,6 +15,7 @@ import subprocess
 import tarfile
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -43,17 +44,17 @@ def name_of(version: str) -> str:
     return f"localhost/unibus:{version.replace('+', '-')}"
 
 
-def libraries(programs: list[Path]) -> list[Path]:
+def libraries(programs: list[Path], ldd: Sequence[str]) -> list[Path]:
     """The libraries that the programs load."""
-    listed = subprocess.run(["ldd", *programs], check=True, stdout=subprocess.PIPE, text=True).stdout
+    listed = "".join(subprocess.check_output([*ldd, program], text=True) for program in programs)
     found = {Path(path) for path in re.findall(r"(?:=> |^\s+)(/\S+) \(0x", listed, re.MULTILINE)}
     beside_c = next(path.parent for path in found if path.name.startswith("libc.so"))
     return sorted(found | {beside_c / name for name in RESOLVERS if (beside_c / name).exists()})
 
 
-def root_folder(root: Path, programs: list[Path], licences: dict[str, str]) -> None:
+def root_folder(root: Path, programs: list[Path], licences: dict[str, str], ldd: Sequence[str]) -> None:
     """Fills the root folder of a container. `licences` has the programs' licence files by name."""
-    system = libraries(programs)
+    system = libraries(programs, ldd)
     copied = {program: f"usr/bin/{program.name}" for program in programs}
     copied |= {library: str(library).lstrip("/") for library in system}
     if AUTHORITIES.exists():
@@ -80,13 +81,19 @@ def root_folder(root: Path, programs: list[Path], licences: dict[str, str]) -> N
 
 
 def write(
-    programs: list[Path], licences: dict[str, str], out: Path, architecture: str, epoch: int, labels: dict[str, str]
+    programs: list[Path],
+    licences: dict[str, str],
+    out: Path,
+    architecture: str,
+    epoch: int,
+    labels: dict[str, str],
+    ldd: Sequence[str] = ("ldd",),
 ) -> None:
-    """Writes the image."""
+    """Writes the image. `ldd` is the command that lists the libraries of a program of that architecture."""
     with tempfile.TemporaryDirectory() as scratch:
         root, packed = Path(scratch) / "root", Path(scratch) / "layer.tar.gz"
         root.mkdir()
-        root_folder(root, programs, licences)
+        root_folder(root, programs, licences, ldd)
         archive.write(root, packed, epoch, dict.fromkeys(OWN_FOLDERS, USER))
         layer = packed.read_bytes()
     blobs: dict[str, bytes] = {}

@@ -9,11 +9,13 @@ import sys
 import tempfile
 from pathlib import Path
 
+from .target import Target
+
 LIBRARY = "libunibus.so"
 
 
-def write(root: Path, library: Path, out: Path, epoch: int) -> None:
-    """Builds the wheel and the npm tarball from the last commit of `root`, and puts them into `out`."""
+def write(root: Path, library: Path, target: Target, out: Path, epoch: int) -> None:
+    """Builds the wheel, and the npm tarball unless the target is foreign, from the last commit of `root` into `out`."""
     with tempfile.TemporaryDirectory() as name:
         scratch = Path(name)
         sources = scratch / "sources"
@@ -26,12 +28,17 @@ def write(root: Path, library: Path, out: Path, epoch: int) -> None:
                 sys.exit(f"release: {' '.join(map(str, command))}: exit code {code}")
 
         run("git", "clone", "--quiet", root, sources)
-        run("strip", "-o", stripped, library)
+        run(target.tool("strip"), "-o", stripped, library)
 
         run(sys.executable, "-m", "venv", "python")
         pip = (scratch / "python/bin/pip", "--quiet", "--disable-pip-version-check")
         run(*pip, "wheel", "--wheel-dir", out, sources / "client/python")
 
+        if target.is_foreign:
+            reason = f"`npm pack` loads the library, which is for {target.machine}"
+            remedy = f"run `npm pack` in client/typescript on an {target.machine} machine"
+            print(f"warning: the SDK for TypeScript is left out, because {reason}; {remedy}", file=sys.stderr)
+            return
         if shutil.which("npm") is None:
             sys.exit("release: npm is not installed, which the package for TypeScript needs")
         run("npm", "pack", "--loglevel", "error", "--pack-destination", out, cwd=sources / "client/typescript")
