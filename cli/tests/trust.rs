@@ -431,6 +431,24 @@ fn a_later_spare_admin_restores_earlier_messages() {
 }
 
 #[test]
+fn the_refreshed_bundle_of_the_root_accepts_a_room_that_a_later_key_has_brought_back() {
+    let node = node_with(&[]);
+    let as_root = "whoami >&2 && UNIBUS_CREDENTIALS_FILE=recovery.credentials u";
+    node.ok("trust init --yes && u room create team && u pub team one && u service refresh recovery.credentials");
+    let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
+    let address = &profile["nodes"][0];
+    node.ok("identity new alice --out new");
+    node.ok(&format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
+    node.ok(&format!("profile add new --identity new/alice.identity --ca dev/n1/client-ca.crt --node {address}"));
+    node.ok("profile use new && u backup create saved && u room remove team --yes");
+
+    node.ok("backup extract saved team --as team --with-members --yes");
+
+    assert_eq!(node.ok(&format!("{as_root} sub team --from earliest --until-end --lines")), "one\n");
+    node.ok("service refresh recovery.credentials");
+}
+
+#[test]
 fn a_replacement_names_the_rooms_that_depend_on_the_root() {
     let node = node_with(&["bob"]);
     node.ok("--profile bob trust root $(u trust init --yes) && u room create team");

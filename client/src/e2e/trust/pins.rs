@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
@@ -268,8 +269,8 @@ impl<P: Platform> Sealer<P> {
         Ok(self.read_verified_roster(state, room).await?.is_some_and(Roster::is_closed))
     }
 
-    /// Returns whether `room` was created later than a pinned room, by one of that room's admins. For a service or an
-    /// agent, a certificate of the room itself can stand in for that admin.
+    /// Returns whether `room` was created later than a pinned room, by one of that room's admins. For a service, an
+    /// agent or the root, a certificate of the room itself can stand in for that admin.
     async fn is_successor(
         &self,
         state: &mut SealerState,
@@ -287,9 +288,11 @@ impl<P: Platform> Sealer<P> {
             return Ok(true);
         }
 
-        // Pins know only the admins of their day, and a program cannot ask a person about a later one.
+        // Pins know only the admins of their day, and a program cannot ask a person about a later one. The root is of the
+        // kind "person", but runs from a bundle as a program does.
         let is_later = roster.lineage().created_ms > of.created_ms;
-        let subject = subject.parse().ok().filter(|_| is_later && self.client.root().is_some() && !self.is_person());
+        let trusts_certificates = |root| !self.is_person() || root == Root::of(self.client.identity());
+        let subject = subject.parse().ok().filter(|_| is_later && self.client.root().is_some_and(trusts_certificates));
         let Some(subject) = subject else { return Ok(false) };
         self.exchange_ends().await?;
         let creation = Box::pin(self.client.room_creation(&subject, room)).await?;
