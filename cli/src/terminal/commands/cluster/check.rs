@@ -214,8 +214,8 @@ impl SingleCheck<'_> {
 
 /// Finds or creates the room of a single check, like [`ensure_room`], and also returns the bus with which to use it.
 ///
-/// That bus keeps its keys in memory. Each check has a new room, so monitoring would otherwise add records to the
-/// device's key store every minute. Only an encrypted room without keyrings, as on older nodes, needs that store.
+/// The returned bus holds encryption keys in memory, because each check creates a new room, and frequent checks would
+/// fill the device's key store. It uses the key store only for an encrypted room without keyrings, as on older nodes.
 async fn open_room(client: &Client, wanted: CheckRoom) -> Result<(Unibus, Subject, CheckRoom)> {
     let on_disk = bus(client.clone())?;
     let in_memory = on_disk.clone().keys_in_memory();
