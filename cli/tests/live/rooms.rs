@@ -205,7 +205,7 @@ fn dead_messages_move_to_another_room_once_and_say_where_they_were() {
     refused("'jobs.>' w --to failed.open", "jobs.secret is encrypted");
     refused("jobs.a w --to failed.live", "failed.live is ephemeral");
     refused("jobs.a w --to jobs.a", "the dead letters are already in that room");
-    refused("jobs.a w 99 --to failed.open", "sequence 99 is not set aside");
+    refused("jobs.a w 99 --to failed.open", "sequence 99 is not a dead letter");
 
     assert_eq!(node.ok("consumer dead move jobs.a w 1 --to failed.open"), "w\t1 message moved to failed.open\n");
     let moved = node.ok("sub failed.open --from earliest --until-end --json");

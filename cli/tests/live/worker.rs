@@ -324,7 +324,7 @@ fn a_job_that_fails_verification_is_a_dead_letter_and_frees_its_key() {
 
     assert_eq!((said.code, &*said.out), (Some(3), "first\nlast\n"), "{}", said.err);
     assert!(
-        said.err.contains("warning: ") && said.err.contains("done: 2 messages, 1 message set aside as dead"),
+        said.err.contains("warning: ") && said.err.contains("done: 2 messages, 1 message now among the dead letters"),
         "{said:?}"
     );
     let dead = node.ok("consumer dead list ops.jobs w");

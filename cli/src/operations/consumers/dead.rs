@@ -75,7 +75,7 @@ pub(super) async fn select_dead_letters(
     if let Some(other) =
         sequences.iter().find(|sequence| dead.binary_search_by_key(*sequence, |dead| dead.sequence).is_err())
     {
-        let message = format!("{step}: sequence {other} is not set aside as a dead letter; nothing was changed");
+        let message = format!("{step}: sequence {other} is not a dead letter; nothing was changed");
         return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {named}")));
     }
     dead.retain(|dead| sequences.is_empty() || sequences.contains(&dead.sequence));

@@ -173,7 +173,7 @@ impl OutcomeCounts {
     fn summary(&self) -> String {
         let others = [
             (self.awaiting_retry.len() as u64, "to come again"),
-            (self.dead, "set aside as dead"),
+            (self.dead, "now among the dead letters"),
             (self.undecryptable.len() as u64, "that cannot be decrypted yet"),
         ];
         let others = others.iter().filter(|(number, _)| *number > 0);
@@ -461,9 +461,7 @@ impl ConsumeRun {
         let owner = owner_flag(self.bus.client());
         let became = match is_dead {
             true => {
-                format!(
-                    "set aside as a dead letter; to retry it: unibusctl consumer retry {subject} {name} {sequence}{owner}"
-                )
+                format!("now a dead letter; to retry it: unibusctl consumer retry {subject} {name} {sequence}{owner}")
             }
             false if deliveries >= deliveries_max => {
                 "the message will be delivered again instead of becoming a dead letter, because the consumer already \
@@ -508,7 +506,7 @@ impl ConsumeRun {
             left.push(format!("{} held by other workers", count(in_hand.into(), "message")));
         }
         if state.dead > 0 {
-            left.push(format!("{} set aside as dead", count(state.dead.into(), "message")));
+            left.push(count(state.dead.into(), "dead letter"));
         }
         let is_held_back = state.paused && state.undelivered > 0;
         if left.is_empty() && !is_held_back {

@@ -66,7 +66,7 @@ pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, seque
     let mut letters = letters(client, subject, name)?;
     let dead = letters.list().await.during(&step)?;
     let Some(dead) = dead.into_iter().find(|dead| dead.sequence == sequence) else {
-        let message = format!("{step}: this message is not set aside as a dead letter");
+        let message = format!("{step}: this message is not a dead letter");
         return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {named}")));
     };
     let found = letters
@@ -81,8 +81,7 @@ pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, seque
     }
     sink.flush()?;
     out.hint(format!(
-        "this message was set aside as a dead letter; reason: {}\nnext: unibusctl consumer dead retry {named} \
-         {sequence}",
+        "this message is a dead letter; reason: {}\nnext: unibusctl consumer dead retry {named} {sequence}",
         reason(&dead)
     ));
     Ok(())
