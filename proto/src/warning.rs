@@ -48,7 +48,7 @@ macro_rules! warnings {
 
 warnings! {
     Input {
-        /// A value or message from `-` or `--file` is empty, as after a command that has failed earlier in the pipe.
+        /// A value, a message or the file of `apply` is empty, as after a command that has failed earlier in the pipe.
         EmptyValue = "EMPTY_VALUE";
         /// Standard input is redirected, and the command ignores it or a part of it.
         StdinIgnored = "STDIN_IGNORED";
