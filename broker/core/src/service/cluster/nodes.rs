@@ -185,8 +185,8 @@ impl<E: Env> Service<E> {
             ErrorCode::Invalid,
             format!(
                 "{what}: node {node:?} has not asked to join the cluster ({asking}). A new node asks to join when it \
-                 starts: create its folder with `unibus-node plan --add {node} --host HOST`, start the node from \
-                 that folder, and run this command again"
+                 starts. To add one, append it to cluster.toml and run `unibus-node install cluster.toml`. If it runs \
+                 already, check its log and that the firewalls pass UDP, and run this command again"
             ),
         )
     }

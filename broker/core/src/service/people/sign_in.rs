@@ -174,7 +174,8 @@ impl<E: Env> Service<E> {
             // A cluster that forms from a bundle becomes ready only with its first admin, who may be this user.
             let is_ready = self.inner.parts.vitals.not_ready().is_empty();
             if !is_ready && self.shards().meta().view(|machine| machine.users(None, 1).is_empty()) {
-                let message = "sign-in: the cluster is still forming, and has no user yet; try again";
+                let message = "sign-in: the cluster is still forming, and has no user yet; try again. If this lasts, \
+                               `unibus-node probe readyz` on a node says what it waits for";
                 return Err(Failure::new(ErrorCode::NoLeader, message));
             }
         }
