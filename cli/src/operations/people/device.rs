@@ -60,13 +60,16 @@ impl KeyTrust<'_> {
     /// Returns the trust status of the key, such as `verified` or `contradicted`, and a sentence that explains it.
     pub fn reason(&self) -> (&'static str, String) {
         let known = self.known.as_ref();
+        let change = self.replaced.as_ref().map(describe_key_change);
+        let is_replaced = change.is_some();
+        let change = change.unwrap_or_default();
         match known.map(|known| (known.fingerprint == self.fingerprint, known.since_ms, known.verified_ms)) {
             _ if self.is_own => ("own", "it is your own".into()),
-            Some((false, ..)) if let Some(key) = &self.replaced => (
+            Some((false, ..)) if is_replaced => (
                 "replaced",
                 format!(
-                    "the user has a new key, which replaced the key that this device knew before ({}); {VERIFY_ADVICE}",
-                    describe_key_change(key)
+                    "the user has a new key, which replaced the key that this device knew before ({change}); \
+                     {VERIFY_ADVICE}"
                 ),
             ),
             Some((false, 0, _)) => (
@@ -78,10 +81,9 @@ impl KeyTrust<'_> {
             }
             Some((true, _, Some(at))) => ("verified", format!("verified: you compared a device id on {}", rfc3339(at))),
             _ if self.is_certified => ("certified", "trusted because its certificate leads to your root".into()),
-            Some((true, _, None)) if let Some(key) = &self.replaced => (
-                "seen",
-                format!("trusted because it replaced an earlier key ({}); {VERIFY_ADVICE}", describe_key_change(key)),
-            ),
+            Some((true, _, None)) if is_replaced => {
+                ("seen", format!("trusted because it replaced an earlier key ({change}); {VERIFY_ADVICE}"))
+            }
             Some((true, 0, None)) => {
                 ("seen", "trusted because a trust file, an invitation or a key file names this key".into())
             }
