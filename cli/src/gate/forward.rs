@@ -511,9 +511,9 @@ impl Forwarder {
         // Without the filter, only a running gate knows that all messages of a recreated room are new.
         let room = self.gate.rooms.get(subject).await?.id;
         let is_first = *first_room.get_or_insert(room) == room;
-        let start = if is_first && !self.forward.from_earliest { Start::Latest } else { Start::Earliest };
-        let (consumer, _) =
-            bus.change_consumer(room, name.as_str(), settings, Some(start), false).await.during(&step)?;
+        // Otherwise the node chooses: the oldest job of a work queue, or the next message of any other room.
+        let start = (!is_first || self.forward.from_earliest).then_some(Start::Earliest);
+        let (consumer, _) = bus.change_consumer(room, name.as_str(), settings, start, false).await.during(&step)?;
 
         let current = bus.room_by_id(room).await.during(&step)?;
         let sequence = Sequence(consumer.acked_to);

@@ -131,6 +131,22 @@ fn a_failing_receiver_pauses_the_whole_forward() {
 }
 
 #[test]
+fn a_forward_posts_waiting_jobs_although_its_user_may_add_no_filter() {
+    let node = Node::start();
+    node.ok("room create ops.alerts --retain work && u pub ops.alerts waiting");
+    let filled = node.shell("for n in $(seq 64); do u consumer put \"other$n.>\" w || exit; done");
+    assert_eq!(filled.code, Some(0), "{filled:?}");
+    assert!(node.shell("u consumer put 'more.>' w").err.contains("QUOTA_EXCEEDED"));
+    let receiver = Receiver::start(&[]);
+
+    let gate = forwarding(&node, &receiver.forward("body"));
+    gate.post("/rooms/ops.alerts", "new").json(200);
+
+    assert_eq!(receiver.next().body, "waiting");
+    assert_eq!(receiver.next().body, "new");
+}
+
+#[test]
 fn the_successor_of_a_killed_gate_keeps_the_order() {
     let node = node_with_room();
     let receiver = Receiver::start(&["429 x\r\nretry-after: 600"]);
