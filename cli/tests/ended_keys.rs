@@ -91,6 +91,20 @@ fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
 }
 
 #[test]
+fn a_revocation_by_apply_certifies_nothing_without_consent() {
+    let node = rooted();
+    node.ok("user role ann admin --yes && u --profile ann service new intruder");
+    node.ok("export | grep -A1 '^.users.ann' >org.toml && echo 'revoked = true' >>org.toml");
+
+    let said = notes(&node, "u apply org.toml");
+
+    for expected in ["certify again: ", "intruder", "KEY_NOT_ENDED", "trust init --user ann"] {
+        assert!(said.contains(expected), "{expected}: {said}");
+    }
+    assert!(node.shell("u --profile ann room list").code != Some(0), "the nodes enforce the revocation");
+}
+
+#[test]
 fn a_revoked_device_is_recorded_and_what_it_has_signed_is_named() {
     let node = rooted();
     node.ok("--profile ann room create minutes --forward-secret && u --profile ann key backup create >recovery.key");

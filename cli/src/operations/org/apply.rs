@@ -124,9 +124,10 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
         }
     };
     done.during(step)?;
-    // The plan has shown the change, and its file names no thief, so nobody is asked again.
     match change {
-        Change::Revoke { user } => Aftermath::new(cx, &parse_validated(user)?, Ending::Access)?.sign(false).await,
+        Change::Revoke { user } => {
+            Aftermath::new(cx, &parse_validated(user)?, Ending::Access)?.confirmed_by("apply").run().await;
+        }
         Change::SetRole { user, .. } | Change::Withdraw { from: user, .. } => {
             if let Ok(user) = user.parse() {
                 Aftermath::new(cx, &user, Ending::Reported)?.sign(false).await;
