@@ -1,6 +1,7 @@
 //! Utilities that every layer uses: errors, warnings, parsing, output, times and access to the operating system.
 
 pub mod again;
+pub mod download;
 pub mod exit;
 pub mod input;
 pub mod os;

@@ -8,6 +8,7 @@ use tokio::io::AsyncWriteExt;
 use unibus_client::{FileReader, Unibus};
 use unibus_proto::subject::Subject;
 
+use crate::base::download::rename_without_replacing;
 use crate::base::exit::{Failure, Result};
 use crate::operations::files::{self, FileUpload, StoredFile};
 use crate::session::{During, publisher_on};
@@ -84,7 +85,7 @@ impl TransferFolder {
                 file.write_all(&part).await.map_err(failed)?;
             }
             file.sync_all().await.map_err(failed)?;
-            fs::rename(&partial, &path).map_err(failed)
+            rename_without_replacing(&partial, &path).map_err(failed)
         };
         let done = work.await;
         if done.is_err() {

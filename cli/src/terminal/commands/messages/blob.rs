@@ -11,6 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use unibus_client::{Comparison, ErrorCode, Unibus, internal};
 use unibus_proto::subject::Subject;
 
+use crate::base::download::rename_without_replacing;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::parse::MessagePlace;
@@ -171,7 +172,7 @@ impl DownloadTarget {
                 return Err(Failure::local(message).remedy("add --out FILE"));
             }
         };
-        if path.exists() {
+        if fs::symlink_metadata(&path).is_ok() {
             let message = format!("{step}: {} already exists and was not overwritten", path.display());
             return Err(Failure::local(message).remedy("add --out ANOTHER_FILE"));
         }
@@ -199,7 +200,7 @@ impl DownloadTarget {
         match &mut self {
             Self::File { path, partial, file } => {
                 file.sync_all()?;
-                fs::rename(&*partial, &*path)?;
+                rename_without_replacing(partial, path)?;
                 Ok(Some(std::mem::take(path)))
             }
             Self::Stdout => io::stdout().flush().map(|()| None),
