@@ -332,6 +332,21 @@ fn a_job_that_fails_verification_is_a_dead_letter_and_frees_its_key() {
 }
 
 #[test]
+fn plain_text_warns_once_that_it_only_summarises_binary_jobs() {
+    let node = node_with_jobs(&["text"], "");
+    let warnings = |options: &str| {
+        let publish = r"printf '\377\0' | u pub ops.jobs - 2>/dev/null";
+        let said = node.shell(&format!("{publish} && {publish} && u consume ops.jobs w --until-empty {options}"));
+        assert_eq!(said.code, Some(0), "{said:?}");
+        said.err.lines().filter(|line| line.contains("LEFT_OUT")).map(str::to_owned).collect::<Vec<_>>()
+    };
+
+    let [warning] = &warnings("")[..] else { panic!("expected one warning") };
+    assert!(warning.contains("is binary") && warning.contains("--raw"), "{warning}");
+    assert!(warnings("--json").is_empty());
+}
+
+#[test]
 fn a_worker_warns_if_its_consumer_cannot_keep_all_handlers_busy() {
     let node = node_with_jobs(&["job"], "--unacked-max 2");
     block_on(async {

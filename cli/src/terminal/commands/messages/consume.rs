@@ -243,6 +243,7 @@ impl ConsumeRun {
         let Some(mut file) = file else {
             sink.set_position(Some(position));
             let content = self.load_queued_file(&message).await.map_err(|error| JobError::retry(error.message))?;
+            sink.warn_of_first_summary(&message, content.as_ref().unwrap_or(&message.body));
             let bytes = match content {
                 Some(content) => sink.render_file(&message, &content),
                 None => sink.render(&Item::Message(message)).map_err(|error| self.abort_on_output_error(error))?,

@@ -80,6 +80,8 @@ pub struct Sink {
     position: Option<Position>,
     undecryptable: SkippedMessages,
     unreadable_files: SkippedMessages,
+    /// Whether the warning about binary jobs was printed.
+    has_summarised: bool,
 }
 
 /// Counts the messages whose content was left out of the output.
@@ -119,6 +121,7 @@ impl Sink {
             position: None,
             undecryptable: SkippedMessages::default(),
             unreadable_files: SkippedMessages::default(),
+            has_summarised: false,
         })
     }
 
@@ -264,6 +267,19 @@ impl Sink {
                 refusal.as_str()
             )));
         }
+    }
+
+    /// Warns about the first job whose `content` is binary, because plain text only summarises it.
+    pub fn warn_of_first_summary(&mut self, job: &Received, content: &[u8]) {
+        if self.has_summarised || !matches!(self.style, OutputStyle::Text { .. }) || str::from_utf8(content).is_ok() {
+            return;
+        }
+        self.has_summarised = true;
+        self.out.warn(WarningCode::LeftOut.with(format!(
+            "job {}/{} is binary, so it is acknowledged although the output only summarises it, as are further such \
+             jobs; to get their content, run `consume` with --raw, --json or a command",
+            job.subject, job.sequence
+        )));
     }
 
     /// Returns the failure to report if `--raw` or `--lines` has skipped messages or files that could not be read.
