@@ -94,9 +94,9 @@ fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
 fn a_revocation_by_apply_certifies_nothing_without_consent() {
     let node = rooted();
     node.ok("user role ann admin --yes && u --profile ann service new intruder");
-    node.ok("export | grep -A1 '^.users.ann' >org.toml && echo 'revoked = true' >>org.toml");
+    node.ok("export | sed '/^.users.ann.$/a revoked = true' >org.toml");
 
-    let said = notes(&node, "u apply org.toml");
+    let said = notes(&node, "u apply org.toml --remove users");
 
     for expected in ["certify again: ", "intruder", "KEY_NOT_ENDED", "trust init --user ann"] {
         assert!(said.contains(expected), "{expected}: {said}");

@@ -24,15 +24,15 @@ fn failing_messages_hold_up_nobody_and_what_is_left_is_said() {
 }
 
 #[test]
-fn after_its_last_try_a_message_is_set_aside_and_the_way_back_is_said() {
+fn after_its_last_try_a_message_is_a_dead_letter_and_the_way_back_is_said() {
     let node = Node::start();
     node.room("jobs.fail", "bad");
     node.ok("consumer put jobs.fail w --deliveries-max 1");
     let said = node.shell("u consume jobs.fail w --until-empty -- sh -c 'exit 3'");
     assert_eq!(said.code, Some(3), "{}", said.err);
-    let line = said.err.lines().find(|line| line.contains("1st of 1: set aside")).expect("it is told");
+    let line = said.err.lines().find(|line| line.contains("1st of 1: now a dead letter")).expect("it is told");
     assert!(line.starts_with("warning: [HANDLER_FAILED] sequence 1 failed (exit 3)"), "{line}");
-    assert!(said.err.contains("unfinished messages: 1 message set aside"), "{}", said.err);
+    assert!(said.err.contains("unfinished messages: 1 dead letter"), "{}", said.err);
     let (_, advice) = line.split_once("to retry it: unibusctl ").expect("a command");
     node.ok(advice);
     let said = node.shell("u consume jobs.fail w --until-empty --raw");
