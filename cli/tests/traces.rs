@@ -94,13 +94,16 @@ fn main() -> ExitCode {
         let is_of = |span: &Span| span.trace_id.iter().map(|byte| format!("{byte:02x}")).collect::<String>() == trace;
         received.lock().iter().filter(|(_, span)| is_of(span)).cloned().collect()
     };
-    let is_committed = |trace| spans(trace).iter().any(|(_, span)| span.name == "commit");
+    let has_span = |trace, name| spans(trace).iter().any(|(_, span)| span.name == name);
 
     // A command within a trace.
     let [of_command, of_request, of_program] = ["c", "d", "e"].map(|digit| digit.repeat(32));
     dev.ok("unibusctl room create ops.jobs --plaintext && unibusctl pub ops.jobs 'in no trace'");
     dev.ok(&format!("TRACEPARENT=00-{of_command}-00000000000000ab-01 unibusctl pub ops.jobs build"));
-    until("the trace of the command has its commit", || is_committed(&of_command));
+    // Each node exports its spans in its own time, and any node may have answered the lookup.
+    for name in ["/unibus.v1.RoomService/GetRoom", "commit", "publish"] {
+        until(&format!("the trace of the command has the span {name}"), || has_span(&of_command, name));
+    }
 
     let found = spans(&of_command);
     let named = |name: &str| found.iter().find(|(_, span)| span.name == name).unwrap_or_else(|| panic!("{found:?}"));
@@ -110,7 +113,6 @@ fn main() -> ExitCode {
     for step in ["queue", "commit"] {
         assert_eq!(named(step).1.parent_span_id, publish.span_id, "{step}");
     }
-    named("/unibus.v1.RoomService/GetRoom");
 
     // A request to the gate, for an encrypted room.
     dev.ok("unibusctl room create team.secrets");
@@ -130,11 +132,11 @@ fn main() -> ExitCode {
     gate.kill().unwrap();
     gate.wait().unwrap();
     answer.unwrap().json(200);
-    until("the trace of the request has its commit", || is_committed(&of_request));
+    until("the trace of the request has its commit", || has_span(&of_request, "commit"));
 
     // A program with the SDK.
     dev.ok(&format!("{} sdk", std::env::current_exe().unwrap().display()));
-    until("the trace of the program has its commit", || is_committed(&of_program));
+    until("the trace of the program has its commit", || has_span(&of_program, "commit"));
 
     // Nodes begin no traces of their own.
     let traces: BTreeSet<_> = received.lock().iter().map(|(_, span)| span.trace_id.clone()).collect();
