@@ -3,15 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
 use crate::signed::sha256;
 use crate::v1::{KeyEnd, KeyEndExtent};
 
 /// Identifies a user's key, an invitation's key or a device, by the first 16 bytes of a SHA-256.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct KeyId(#[serde(with = "hex")] pub [u8; 16]);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(feature = "files", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
+pub struct KeyId(#[cfg_attr(feature = "files", serde(with = "hex"))] pub [u8; 16]);
 
 impl KeyId {
     /// Returns the id of the key with this fingerprint, or decodes an id. Too few bytes give an id that no key has.
@@ -32,8 +30,9 @@ impl KeyId {
 }
 
 /// The part of a [`KeyEnd`] that clients remember. In JSON, it is the pair of the extent's number and the time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "(i32, u64)", into = "(i32, u64)")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "files", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "files", serde(from = "(i32, u64)", into = "(i32, u64)"))]
 pub struct End {
     /// The extent to which the key has ended.
     pub extent: KeyEndExtent,
@@ -93,8 +92,8 @@ impl End {
 }
 
 /// The newest known end of each key.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "files", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct EndedKeys(BTreeMap<KeyId, End>);
 
 impl EndedKeys {
@@ -139,7 +138,7 @@ impl EndedKeys {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "files"))]
 mod tests {
     use super::*;
 
