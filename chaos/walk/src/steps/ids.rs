@@ -26,7 +26,7 @@ struct Answer {
     content: Option<Comparison>,
 }
 
-async fn send(bus: &Bus, place: Place, content: Content, all: &[Sent]) -> Result<Answer, Error> {
+async fn send(bus: &Bus, user: User, place: Place, content: Content, all: &[Sent]) -> Result<Answer, Error> {
     let id = format!("{content:?}");
     let number = all[0].number;
     let name = number.to_string();
@@ -49,8 +49,7 @@ async fn send(bus: &Bus, place: Place, content: Content, all: &[Sent]) -> Result
             Ok(Answer { sequences: vec![file.sequence.0], is_skipped: file.duplicate.is_some(), content: file.content })
         }
         Content::Delayed => {
-            let write =
-                bus.state(place.name()).await?.schedule(all[0].sender.name(), When::after(DELAY), body_of(number));
+            let write = bus.state(place.name()).await?.schedule(user.name(), When::after(DELAY), body_of(number));
             let written = write.header(NUMBER_HEADER, name).id(id).await?;
             Ok(Answer { sequences: Vec::new(), is_skipped: written.duplicate.is_some(), content: written.content })
         }
@@ -81,7 +80,7 @@ impl World {
         let earlier: Option<Vec<_>> =
             room.ids.get(&(user, content)).map(|numbers| numbers.iter().map(|it| room.messages[it].clone()).collect());
         let all = earlier.clone().unwrap_or_else(|| self.compose_content(user, place, content));
-        let answer = match self.site.insist(async || send(&bus, place, content, &all).await).await {
+        let answer = match self.site.insist(async || send(&bus, user, place, content, &all).await).await {
             Ok(answer) => answer,
             Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
         };
@@ -119,7 +118,7 @@ impl World {
     async fn send_other_content(&mut self, user: User, place: Place, content: Content) -> Checked<bool> {
         let bus = self.bus(user);
         let other = self.compose_content(user, place, content);
-        let answer = self.site.insist(async || send(&bus, place, content, &other).await).await;
+        let answer = self.site.insist(async || send(&bus, user, place, content, &other).await).await;
         self.audit(place).await?;
 
         let room = &self.model.rooms[&place];
