@@ -1,4 +1,5 @@
-//! Work that begins before a restore and ends after it: an upload, replies, and a reader that has saved its position.
+//! Work that begins before a restore and ends after it: an upload, replies, a service, and a reader that has saved its
+//! position.
 
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
@@ -7,6 +8,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::faults::publish_after_restore;
+use super::requests::ask;
 use crate::check::{Checked, TIMEOUT, require, same};
 use crate::driver::{Call, Driver};
 use crate::ops::{self, Kind, encode, texts, with};
@@ -19,6 +21,15 @@ const UPLOAD_BYTES: usize = 3_000_000;
 pub struct Rooms {
     files: String,
     questions: String,
+    calls: Calls,
+}
+
+/// A room for requests, whose service runs throughout.
+struct Calls {
+    room: String,
+    /// A member whose revocation begins an epoch that the restore takes back.
+    leaver: String,
+    _service: (Driver, Call),
 }
 
 /// The work at the moment of the restore.
@@ -30,10 +41,21 @@ pub struct Unfinished {
     lost: Value,
 }
 
+impl Calls {
+    async fn serve(sdk: &Sdk<'_>, owner: &Driver) -> Checked<Self> {
+        let leaver = sdk.cluster.add_service(&format!("{}-leaver", sdk.language)).await?;
+        let room = sdk.room(owner, Kind::Ephemeral, &[&leaver]).await?;
+        let replier = sdk.connect(sdk.service).await?;
+        let service = replier.serve(&room).await?;
+        Ok(Self { room, leaver: leaver.name, _service: (replier, service) })
+    }
+}
+
 impl Rooms {
     /// Creates the rooms, and a question that the backup keeps.
     pub async fn create(sdk: &Sdk<'_>, driver: &Driver) -> Checked<Self> {
-        let rooms = Self { files: sdk.subject("files"), questions: sdk.subject("questions") };
+        let calls = Calls::serve(sdk, driver).await?;
+        let rooms = Self { files: sdk.subject("files"), questions: sdk.subject("questions"), calls };
         for room in [&rooms.files, &rooms.questions] {
             driver.call(ops::ensure_room(room, Kind::Encrypted)).await?;
         }
@@ -43,6 +65,9 @@ impl Rooms {
 
     /// Begins the work, after the backup.
     pub async fn begin(&self, sdk: &Sdk<'_>, driver: &Driver) -> Checked<Unfinished> {
+        sdk.cluster.ctl(&sdk.cluster.admin, &format!("user revoke {} --yes", self.calls.leaver)).await?;
+        ask(driver, &self.calls.room, "before the restore").await?;
+
         let path = sdk.dir.join("paused");
         require(Command::new("mkfifo").arg(&path).status().await?.success(), "mkfifo has failed")?;
         // Opened for reading too, or else the call would wait for the driver.
@@ -67,6 +92,7 @@ impl Rooms {
         require(says_why, format!("the error of the upload does not name the restore: {error}"))?;
         same("the messages of the failed upload", driver.read(&self.files).await?.len(), 0)?;
 
+        ask(driver, &self.calls.room, "after the restore").await?;
         publish_after_restore(sdk, driver, &self.questions, "ask new").await?;
         self.resume(driver, &kept, &lost).await?;
         self.reply(driver).await

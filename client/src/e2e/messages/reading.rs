@@ -220,8 +220,15 @@ impl<P: Platform> Sealer<P> {
             }
             opened = open_with_loaded_keys(state, &id, message, &sealed, now_ms);
         }
-        // The members may have changed since they were read: a program need not pass on every change.
-        if matches!(opened, Err(Refusal::BadCert | Refusal::GhostSender | Refusal::Forked)) {
+        // The members may have changed since they were read: a program need not pass on every change. A restore can
+        // also take the epoch back.
+        let is_of_earlier_epoch = |roster: &Roster| sealed.epoch < roster.epoch();
+        let contradicts_roster = match opened {
+            Err(Refusal::BadCert | Refusal::GhostSender | Refusal::Forked) => true,
+            Err(Refusal::Stale) => state.rosters.get(&message.room_id).is_some_and(is_of_earlier_epoch),
+            _ => false,
+        };
+        if contradicts_roster {
             self.read_roster(state, message.room_id).await?;
             opened = open_with_loaded_keys(state, &id, message, &sealed, now_ms);
         }
