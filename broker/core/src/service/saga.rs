@@ -36,14 +36,18 @@ impl<E: Env> Service<E> {
     ) -> Outcome<bool> {
         let shard = self.shards().place_room(room).0;
         let reserve = RoomReserve { event: Some(event.clone()), actor: Some(actor.clone()), shard };
-        let reserved = match self.shards().propose(GroupId::META, Command::RoomReserve(reserve)).await {
-            Ok((_, Reply::Room(reply))) => reply,
-            Ok((_, other)) => return Err(unexpected_reply("room reserve", &other)),
-            Err(failure) if failure.code == ErrorCode::AlreadyExists => {
-                self.complete_reserved_room(subject).await?;
-                return Err(failure);
+        let reserved = loop {
+            match self.shards().propose(GroupId::META, Command::RoomReserve(reserve.clone())).await {
+                Ok((_, Reply::Room(reply))) => break reply,
+                Ok((_, other)) => return Err(unexpected_reply("room reserve", &other)),
+                Err(failure) if failure.code == ErrorCode::AlreadyExists => {
+                    let is_freed = self.complete_operation_on(subject).await?;
+                    if !is_freed {
+                        return Err(failure);
+                    }
+                }
+                Err(failure) => return Err(failure),
             }
-            Err(failure) => return Err(failure),
         };
         // The recorded shard is authoritative: the room may have been placed by other rules.
         let created =
@@ -51,20 +55,29 @@ impl<E: Env> Service<E> {
         Ok(reserved.created || created)
     }
 
-    /// Completes the creation of the room that has reserved `subject`. A caller who is told that the room exists must
-    /// also find it, even if the call that creates it is still running or was interrupted.
-    async fn complete_reserved_room(&self, subject: &Subject) -> Outcome<()> {
+    /// Completes the creation or the removal of the room that holds `subject`, and returns whether that has freed the
+    /// subject. A caller who is told that the room exists must also find it, even if the call that creates or removes
+    /// it is still running or was interrupted.
+    async fn complete_operation_on(&self, subject: &Subject) -> Outcome<bool> {
         self.shards().barrier(GroupId::META).await?;
-        let reserved = self.shards().meta().view(|machine| {
+        let holder = self.shards().meta().view(|machine| {
             let room = machine.room_of(subject)?;
             Some((room, machine.directory(room)?))
         });
-        if let Some((room, DirectoryRow { active: false, shard, event: Some(event), actor: Some(actor), .. })) =
-            reserved
-        {
-            self.create_and_activate_room(room, GroupId(shard), event, actor).await?;
+        let Some((room, entry)) = holder else { return Ok(false) };
+        let shard = GroupId(entry.shard);
+        if let DirectoryRow { active: false, event: Some(event), actor: Some(actor), .. } = entry {
+            self.create_and_activate_room(room, shard, event, actor).await?;
+            return Ok(false);
         }
-        Ok(())
+
+        // Without a barrier, so that the answer for a room in use needs no leader of its shard.
+        let row = self.shards().group(shard).ok().and_then(|replica| replica.view(|machine| machine.room(room)));
+        let is_removed = row.is_some_and(|row| row.closed_ms > 0);
+        if is_removed {
+            self.remove_room_from_directory(room, shard).await?;
+        }
+        Ok(is_removed)
     }
 
     async fn create_and_activate_room(
