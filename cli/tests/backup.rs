@@ -391,6 +391,33 @@ fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_re
 }
 
 #[test]
+fn a_trust_file_is_not_made_in_silence_for_a_room_with_a_lost_removal() {
+    let lost = Dev::single();
+    lost.ok("unibusctl room create team && unibusctl service new gone --room team");
+    lost.ok("unibusctl service new notes --room team && unibusctl backup create saved");
+    lost.ok("unibusctl room member remove team gone --yes && unibusctl service refresh notes.credentials");
+    let home = lost.stop();
+    home.list_hosts(1, SHARDS);
+    home.ok("unibus-node restore saved --hosts cluster.toml --ca dev/ca --out again");
+    fs::copy(home.path().join("dev/admin.identity"), home.path().join("again/admin.identity")).unwrap();
+    let dev = Dev::start_in(home, "again");
+    dev.ok("unibusctl profile use dev-2 && unibusctl pub team new");
+    let commands =
+        ["unibusctl service refresh --forget-pins notes.credentials", "unibusctl trust export --out my.trust"];
+    let remedy = "unibusctl room member remove team gone";
+
+    for command in commands {
+        let said = dev.fails(command, &[0]);
+        assert!(said.contains("[HISTORY_CUT]") && said.contains(remedy), "{command}: {said}");
+    }
+
+    dev.ok(&format!("{remedy} --yes"));
+    for command in commands {
+        assert!(!dev.fails(command, &[0]).contains("HISTORY_CUT"), "{command}");
+    }
+}
+
+#[test]
 fn a_service_that_a_restore_has_lost_is_created_again_for_its_deployed_bundle() {
     const CREATE: &str = "unibusctl --profile dev service new search --room config:reader --keeper search.keeper";
     const READ: &str = "UNIBUS_CREDENTIALS_FILE=deployed unibusctl kv get config HOST";

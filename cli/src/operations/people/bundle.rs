@@ -154,8 +154,8 @@ pub async fn renewed(cx: &Context, identity: Identity, mut earlier: Trust) -> Re
             return failure;
         }
         failure.remedy(
-            "if the change is genuine, run `unibusctl service refresh --forget-pins FILE...` on the keeper and the \
-             bundle; delete a bundle that no longer signs in",
+            "if the change is genuine, delete a bundle that has ended, and run `unibusctl service refresh \
+             --forget-pins FILE...` on the keeper and any other bundle; then repeat a rotation that has stopped here",
         )
     })?;
     bundle.trust = Some(trust.to_text());
