@@ -132,7 +132,7 @@ impl CreatedRoom {
                 };
                 let condition = match self.room.keyrings {
                     true => "",
-                    false => ", after running `unibusctl whoami` once on each of their devices",
+                    false => ". Each reader, you too, must first run `unibusctl whoami` once on each device",
                 };
                 format!("unibusctl room member add {subject} USER; that user can then read {history}{condition}")
             }
