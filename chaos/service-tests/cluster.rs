@@ -69,6 +69,15 @@ impl Cluster {
 
     /// Like [`start`](Self::start), with another configuration of the store.
     pub async fn start_with(nodes: u64, change: impl Fn(&mut StoreConfig)) -> Self {
+        let cluster = Self::form(nodes, change).await;
+        cluster.spread().await;
+        // Until then, a new leader refuses to hand its group over. The SDK retries that, but these tests have no SDK.
+        eventually("all followers have answered their leaders", || cluster.is_followed()).await;
+        cluster
+    }
+
+    /// Starts a cluster, and returns as soon as its nodes are ready.
+    pub async fn form(nodes: u64, change: impl Fn(&mut StoreConfig)) -> Self {
         let mut hosts = Hosts::new();
         let mut running = Vec::new();
         for id in (1..=nodes).map(NodeId) {
@@ -83,9 +92,6 @@ impl Cluster {
             assert!(start.elapsed() < PATIENCE, "the cluster does not form: {waits:?}");
             sleep::<SimEnv>(Duration::from_millis(10)).await;
         }
-        cluster.spread().await;
-        // Until then, a new leader refuses to hand its group over. The SDK retries that, but these tests have no SDK.
-        eventually("all followers have answered their leaders", || cluster.is_followed()).await;
         cluster
     }
 

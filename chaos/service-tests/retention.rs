@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::WIPES_LEVEL;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
 use unibus_sim::sim::env::SimEnv;
@@ -294,5 +295,22 @@ fn a_message_that_is_over_has_no_content_before_its_space_is_freed() {
         let bodies: Vec<_> = reader.messages(2).await.into_iter().map(|(_, _, body)| body).collect();
         assert_eq!(bodies, ["stays", "the end"]);
         assert_eq!(alice.get(&room).await.unwrap().floor, 0);
+    });
+}
+
+#[test]
+fn the_first_expiring_message_of_a_new_cluster_is_recorded_for_wipes() {
+    simulate(async {
+        let cluster = Cluster::form(3, |_| {}).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create("ops.log").await;
+        let shard = alice.service.shards().group(shard_of(&room)).unwrap().clone();
+        let row = || shard.view(|machine| machine.group_row());
+        assert!(row().feature_level < WIPES_LEVEL, "the test needs a shard whose level is not raised yet");
+
+        let request = PublishRequest { ttl_ms: 60_000, ..alice.publish_request(&room, 1, &["brief"]) };
+        alice.service.publish(&alice.caller, request).await.unwrap();
+
+        eventually("the segment's expiry is recorded", || row().segment_expires_ms > 0).await;
     });
 }

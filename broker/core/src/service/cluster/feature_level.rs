@@ -80,6 +80,16 @@ impl<E: Env> Service<E> {
         try_join_all(behind.map(raise)).await.map(drop)
     }
 
+    /// Raises the feature levels as far as all nodes support, if `shard` is below `level`. A shard lags behind the
+    /// cluster when it is new, or restored with the level of its backup.
+    pub(in crate::service) async fn raise_shard_if_below(&self, shard: GroupId, level: u32) -> Outcome<()> {
+        if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= level {
+            return Ok(());
+        }
+        self.raise_feature_level().await;
+        self.raise_shard_feature_levels().await
+    }
+
     /// Raises all Raft groups to the newest feature level that every node supports, without waiting for the periodic
     /// check. Returns when this node has applied that level.
     #[doc(hidden)]

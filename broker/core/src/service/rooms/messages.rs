@@ -8,7 +8,7 @@ use tracing::field::Empty;
 use unibus_machine::{StoredDelivery, check_id, id_level};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{deleted, expired, expires_ms};
-use unibus_proto::feature::{REPLIES_LEVEL, TTL_LEVEL, UPLOADS_LEVEL};
+use unibus_proto::feature::{REPLIES_LEVEL, TTL_LEVEL, UPLOADS_LEVEL, WIPES_LEVEL};
 use unibus_proto::id::{GroupId, Handle, ProducerId, RoomId};
 use unibus_proto::limits::{
     BATCH_MESSAGES_MAX, MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, ROOM_IDS_MAX,
@@ -153,7 +153,11 @@ impl<E: Env> Service<E> {
             self.enable_uploads(permit.shard).await?;
         }
         if request.messages.iter().any(|message| message.reply_to.is_some()) {
-            self.enable_reply_checks(permit.shard).await?;
+            self.raise_shard_if_below(permit.shard, REPLIES_LEVEL).await?;
+        }
+        if request.ttl_ms > 0 {
+            // A lower level does not record that a file has expiring messages, so wipes would pass it over.
+            self.raise_shard_if_below(permit.shard, WIPES_LEVEL).await?;
         }
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);
         let mut ttl_ms = request.ttl_ms;
@@ -218,16 +222,6 @@ impl<E: Env> Service<E> {
             MESSAGE_ID_LIFETIME_MIN.as_secs()
         );
         Err(Failure::new(ErrorCode::RateLimited, message).after(IDS_FULL_RETRY_DELAY))
-    }
-
-    /// Raises a shard to the feature level at which it refuses replies to messages that a restore has lost, if all
-    /// nodes support that level. A restored shard may be below the cluster's level, because it has that of its backup.
-    async fn enable_reply_checks(&self, shard: GroupId) -> Outcome<()> {
-        if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= REPLIES_LEVEL {
-            return Ok(());
-        }
-        self.raise_feature_level().await;
-        self.raise_shard_feature_levels().await
     }
 
     fn count_outcomes(&self, outcomes: &[PublishOutcome]) {
