@@ -42,9 +42,12 @@ update_kept() {
     git -C "$kept" checkout --quiet --force --detach FETCH_HEAD &&
     git -C "$kept" clean --quiet -ffdx -e /target || return
 
+  # Tests expect this folder, and Cargo creates it only when it compiles one.
+  rm -rf "$kept/target/tmp"
+  mkdir -p "$kept/target/tmp" || return
+
   # A script must not find a program that this commit no longer builds. Cargo links the others in again, from files
   # whose names end in a hash.
-  rm -rf "$kept/target/tmp"
   find "$kept/target/debug" "$kept/target/debug/examples" -maxdepth 1 -type f -perm -u+x \
     ! -name '*-????????????????' -delete 2>/dev/null || true
 }
