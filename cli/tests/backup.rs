@@ -382,7 +382,9 @@ fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_re
 
     assert!(said.contains("from sequence 3 on are lost") && said.contains("gives bob no keys"), "{said}");
     assert_eq!(dev.ok("unibusctl sub team --from earliest --until-end --lines"), "kept\nnew\n");
-    assert!(!dev.fails("unibusctl pub team more", &[0]).contains("restored"), "it is said once");
+    let said = dev.fails("unibusctl pub team more", &[0]);
+    assert!(!said.contains("restored"), "the cut is said once: {said}");
+    assert!(said.contains("has lost the removal of bob"), "{said}");
     let said = dev.fails("unibusctl kv put team key value && unibusctl kv share team", &[3]);
     assert!(said.contains("no encryption keys were given to bob"), "{said}");
     let said = dev.fails("unibusctl cert sign-restore --plan dev --since 1h", &[1]);
@@ -390,29 +392,75 @@ fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_re
     dev.ok("unibusctl cert sign-restore --plan again --since 1h && unibusctl audit tail | grep cluster.sign-restore");
 }
 
-#[test]
-fn a_trust_file_is_not_made_in_silence_for_a_room_with_a_lost_removal() {
+/// Returns a cluster that has lost the removal of `gone` from the room `team`. The admin's device, the bundle of the
+/// service `notes` and the file `my.trust` have seen that removal. The service `other` is in no room.
+fn with_lost_removal() -> Dev {
     let lost = Dev::single();
-    lost.ok("unibusctl room create team && unibusctl service new gone --room team");
+    lost.ok("unibusctl room create team && unibusctl service new gone --room team && unibusctl service new other");
     lost.ok("unibusctl service new notes --room team && unibusctl backup create saved");
     lost.ok("unibusctl room member remove team gone --yes && unibusctl service refresh notes.credentials");
+    lost.ok("unibusctl trust export --out my.trust");
     let home = lost.stop();
     home.list_hosts(1, SHARDS);
     home.ok("unibus-node restore saved --hosts cluster.toml --ca dev/ca --out again");
     fs::copy(home.path().join("dev/admin.identity"), home.path().join("again/admin.identity")).unwrap();
     let dev = Dev::start_in(home, "again");
-    dev.ok("unibusctl profile use dev-2 && unibusctl pub team new");
-    let commands =
-        ["unibusctl service refresh --forget-pins notes.credentials", "unibusctl trust export --out my.trust"];
-    let remedy = "unibusctl room member remove team gone";
+    dev.ok("unibusctl profile use dev-2");
+    dev
+}
+
+#[test]
+fn every_command_in_a_room_warns_of_a_lost_removal_until_it_is_repeated() {
+    const REMEDY: &str = "unibusctl room member remove team gone";
+    let dev = with_lost_removal();
+    let commands = [
+        "unibusctl pub team new",
+        "unibusctl service refresh --forget-pins notes.credentials",
+        "unibusctl trust export",
+        "unibusctl service new other --room team",
+        "unibusctl service new fresh$n --room team --keeper $n.keeper",
+        "unibusctl user invite dave$n --room team",
+    ];
 
     for command in commands {
-        let said = dev.fails(command, &[0]);
-        assert!(said.contains("[HISTORY_CUT]") && said.contains(remedy), "{command}: {said}");
+        let said = dev.fails(&format!("n=1; {command}"), &[0]);
+        assert!(said.contains("[HISTORY_CUT]") && said.matches(REMEDY).count() == 1, "{command}: {said}");
     }
 
-    dev.ok(&format!("{remedy} --yes"));
+    dev.ok(&format!("{REMEDY} --yes"));
     for command in commands {
+        assert!(!dev.fails(&format!("n=2; {command}"), &[0]).contains("HISTORY_CUT"), "{command}");
+    }
+}
+
+#[test]
+fn a_restore_is_not_accepted_without_naming_the_lost_removal() {
+    let dev = with_lost_removal();
+    dev.ok("unibusctl pub team new");
+
+    let said = dev.fails("unibusctl room accept-restore team --yes --json", &[0]);
+
+    assert!(said.contains("has lost the removal of gone"), "{said}");
+}
+
+#[test]
+fn pins_that_are_the_only_record_of_a_removal_are_not_discarded_in_silence() {
+    let dev = with_lost_removal();
+    let unaware = "UNIBUS_KEY_STORE=$PWD/unaware unibusctl";
+    let node = dev.ok("unibusctl profile show --json | grep -o '127[^\"]*' | head -n1");
+    let as_service = format!("UNIBUS_NODES={} UNIBUS_CREDENTIALS_FILE=notes.credentials unibusctl", node.trim());
+    let said = dev.fails(&format!("{as_service} pub team secret"), &[1]);
+    assert!(said.contains("have removed again any members"), "{said}");
+    let refresh = format!("{unaware} service refresh --forget-pins notes.credentials");
+    let export = format!("{unaware} trust export --out my.trust");
+
+    for command in [&format!("{as_service} trust export --forget-pins"), &refresh, &export] {
+        let said = dev.fails(command, &[0]);
+        let warning = said.lines().find(|line| line.contains("[HISTORY_CUT] team: the discarded pins"));
+        assert!(warning.is_some_and(|it| it.contains("can read: admin, gone, notes")), "{command}: {said}");
+    }
+
+    for command in [&refresh, &export] {
         assert!(!dev.fails(command, &[0]).contains("HISTORY_CUT"), "{command}");
     }
 }

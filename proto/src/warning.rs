@@ -104,7 +104,7 @@ warnings! {
         FileLimitLow = "FILE_LIMIT_LOW";
         /// A running program waits for the cluster. The end of the outage has this code too.
         Outage = "OUTAGE";
-        /// The cluster was restored, and has lost entries that this reader or device had seen.
+        /// The cluster lacks entries that this reader, device or trust file had seen, as after a restore.
         HistoryCut = "HISTORY_CUT";
         /// A file in the folder of backups is damaged.
         BackupDamaged = "BACKUP_DAMAGED";

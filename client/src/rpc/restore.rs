@@ -57,8 +57,8 @@ impl fmt::Display for HistoryCut {
         self.excluded.iter().try_for_each(|user| {
             write!(
                 f,
-                ". The removal of {user} was lost too, so this device gives {user} no keys; an admin of the room should \
-                 run: unibusctl room member remove {subject} {user}"
+                ". The removal of {user} was lost too, so this device gives {user} no keys, but services and other \
+                 devices do; an admin of the room should run: unibusctl room member remove {subject} {user}"
             )
         })
     }

@@ -1,9 +1,10 @@
 //! Builds and writes the trust files of new identities.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use unibus_client::e2e::Trust;
-use unibus_client::{Client, Unibus};
+use unibus_client::{Client, ErrorCode, Unibus};
 use unibus_proto::files::{PUBLIC_MODE, rewrite, trust_path};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
@@ -35,6 +36,42 @@ pub async fn build_renewed(author: &Client, user: Client, earlier: Trust) -> Res
     trust.keep_rules_of(added.clone());
     trust.keep_pins_of(added);
     Ok(trust)
+}
+
+/// Warns of each room in which the cluster contradicts the pins of trust files that are about to be `discarded`, and
+/// names its members. Those pins may be the only record of a removal that a restore has lost, but they do not say
+/// whose. `user` is a client that is signed in as the owner of the files.
+pub async fn warn_of_discarded_pins(cx: &Context, user: &Client, discarded: Vec<Trust>) -> Result<()> {
+    let keys = |trust| Unibus::from_client(user.clone()).keys_in_memory().trusting(trust).keys();
+    let mut contradicted = BTreeSet::new();
+    for mut trust in discarded {
+        // A lost rotation of the owner's own devices brings back no member.
+        trust.forget_device_list(&user.identity().handle);
+        let subjects = trust.pinned_subjects();
+        let as_before = keys(trust);
+        for subject in subjects {
+            match Box::pin(as_before.export_trust_of(std::slice::from_ref(&subject))).await {
+                Err(error) if error.code == ErrorCode::Corrupt => drop(contradicted.insert(subject)),
+                Err(error) if error.is_transient() => return Err(error).during(STEP),
+                _ => {}
+            }
+        }
+    }
+
+    for subject in contradicted {
+        let members = match Box::pin(keys(Trust::default()).room_with_members(&subject)).await {
+            Ok((_, members)) => members.into_iter().map(|member| member.user).collect::<Vec<_>>().join(", "),
+            Err(error) if error.is_transient() => return Err(error).during(STEP),
+            // Programs with the new file cannot use this room either.
+            Err(_) => continue,
+        };
+        cx.warn(WarningCode::HistoryCut.with(format!(
+            "{subject}: the discarded pins record something that the cluster lacks, which may be the removal of a \
+             member or of a member's device. With the new file, these members can read: {members}. Before a program \
+             starts with it, check `unibusctl trust show {subject}`, and remove again whoever had been removed"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the user who created the room `subject`, if no certificate under the caller's root of trust allows that user

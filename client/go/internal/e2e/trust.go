@@ -14,7 +14,8 @@ import (
 const (
 	trustFormat = "unibus.trust.v1"
 	trustRemedy = fault.PhraseNodeLies + ", or the trust file is out of date, for example after a restore; only " +
-		"if an admin confirms the change, make a new one as this user with " +
+		"if an admin confirms the change, and has removed again any members and devices that it brought back, " +
+		"make a new one as this user with " +
 		"`unibusctl trust export --forget-pins --out FILE`, and name it in UNIBUS_TRUST_FILE"
 	// A new export would keep the rule.
 	ruleRemedy = "ask an admin whether the room is genuine; if it is, have it created again as the rule demands, or " +

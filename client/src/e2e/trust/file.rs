@@ -129,9 +129,10 @@ impl PinnedRoom {
 pub(in crate::e2e) fn pins_remedy() -> String {
     format!(
         "Nothing was sent. Either {NODE_LIES} (it is faulty or compromised), or the trust file is out of date, for \
-         example after a restore from a backup. Ask an admin of the cluster, and only if they confirm the change, make \
-         a new trust file as this user: unibusctl trust export --forget-pins --out FILE. If the pins are part of a \
-         credentials bundle, run instead: unibusctl service refresh --forget-pins FILE"
+         example after a restore from a backup. Ask an admin of the cluster. Only if they confirm the change, and \
+         have removed again any members and devices that it brought back, make a new trust file as this user: \
+         unibusctl trust export --forget-pins --out FILE. If the pins are part of a credentials bundle, have the admin \
+         run instead: unibusctl service refresh --forget-pins FILE"
     )
 }
 

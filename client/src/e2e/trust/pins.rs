@@ -9,7 +9,6 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomMember, RoomPolicy};
-use unibus_proto::warning::WarningCode;
 
 use super::acquaintance::VerifiedDevices;
 use super::file::PinnedRoom;
@@ -334,19 +333,6 @@ impl<P: Platform> Sealer<P> {
         self.build_trust_file(&rooms, |pinned| subjects.iter().any(|subject| subject.as_str() == pinned)).await
     }
 
-    /// Warns of each member of a room whom this device excludes, because a restore has lost their removal. A trust file
-    /// has only the member list that the nodes show, so its programs do not exclude them.
-    fn warn_of_lost_removals(&self, roster: &Roster) {
-        let subject = roster.subject();
-        for user in roster.excluded() {
-            self.client.core.warn(WarningCode::HistoryCut.with(format!(
-                "{subject}: a restore has lost the removal of {user}, and programs with this trust file or bundle will \
-                 let {user} read. Before they start, an admin of the room should run: unibusctl room member remove \
-                 {subject} {user}"
-            )));
-        }
-    }
-
     /// Builds a trust file that lists the encrypted and signed rooms among `rooms`, and their members. It also includes
     /// the rooms that this device already trusts under subjects for which `is_wanted` returns true.
     async fn build_trust_file(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
@@ -361,7 +347,6 @@ impl<P: Platform> Sealer<P> {
             };
             let Some((id, state)) = pinned else { continue };
             trust.pin_room(id, &state.rosters[&id]);
-            self.warn_of_lost_removals(&state.rosters[&id]);
             for (user, fingerprint) in state.rosters[&id].members() {
                 pinned_keys.entry(user).or_default().push(fingerprint);
             }

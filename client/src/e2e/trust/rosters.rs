@@ -13,6 +13,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use parking_lot::Mutex;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
@@ -40,6 +41,10 @@ pub struct RestoredRoster {
     anchor: Option<[u8; 32]>,
 }
 
+/// The lost removals of which a client has warned, so that it warns of each only once.
+#[derive(Default)]
+struct ReportedRemovals(Mutex<BTreeSet<(RoomId, Handle)>>);
+
 impl<P: Platform> Sealer<P> {
     /// Returns the roster that the nodes show for an encrypted room, if it lacks changes that this device has seen, so
     /// that the device refuses the room or some members. Changes nothing. Fails if the roster has a different creation
@@ -54,6 +59,7 @@ impl<P: Platform> Sealer<P> {
         seen.check_creation(room, &roster)?;
         let members = roster.members().into_iter().map(|(user, _)| user).collect();
         roster.merge_ended_memberships(&seen.ended);
+        self.report_lost_removals(room, &roster);
         let lacks_changes = seen.is_ahead_of(&roster) || !roster.excluded().is_empty();
         Ok(lacks_changes.then(|| RestoredRoster { members, room, anchor: roster.anchor() }))
     }
@@ -191,7 +197,25 @@ impl<P: Platform> Sealer<P> {
         if let Some(history) = read_in {
             self.report_cut(room, &state.rosters[&room], history).await;
         }
+        self.report_lost_removals(room, &state.rosters[&room]);
         Ok(())
+    }
+
+    /// Warns of each member whom this device has seen removed. Only this device keeps them out, so each of its programs
+    /// that uses the room says so, until the member is removed again.
+    fn report_lost_removals(&self, room: RoomId, roster: &Roster) {
+        let subject = roster.subject();
+        for user in roster.excluded().into_iter().filter(|user| self.note_reported_removal(room, user)) {
+            self.client.core.warn(WarningCode::HistoryCut.with(format!(
+                "{subject}: the cluster has lost the removal of {user}, who can therefore read what services and other \
+                 devices publish there. An admin of the room should run: unibusctl room member remove {subject} {user}"
+            )));
+        }
+    }
+
+    /// Notes that this client has warned of a lost removal, and returns whether that is the first time.
+    fn note_reported_removal(&self, room: RoomId, user: &Handle) -> bool {
+        self.client.core.shared::<ReportedRemovals>().0.lock().insert((room, user.clone()))
     }
 
     /// Logs and broadcasts that a restore of the cluster has lost a room's newest entries, with the first lost
@@ -201,6 +225,9 @@ impl<P: Platform> Sealer<P> {
         // The room may have been removed, and the news is no reason to fail the call that has found it.
         let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
         let cut = HistoryCut { room_id, subject: roster.subject().into(), sequence, excluded: roster.excluded() };
+        for user in &cut.excluded {
+            self.note_reported_removal(room_id, user);
+        }
         self.client.core.warn(WarningCode::HistoryCut.with(cut.to_string()));
         self.client.cut_events().emit(cut);
     }

@@ -13,9 +13,10 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::input::read_file;
 use crate::base::output::Output;
 use crate::base::warning::WarningCode;
-use crate::operations::people::trust::{STEP, write};
-use crate::session::{During, Session, sealer};
+use crate::operations::people::trust::{STEP, warn_of_discarded_pins, write};
+use crate::session::{During, sealer};
 use crate::terminal::args::{Global, TrustCommand, TrustExportArgs};
+use crate::terminal::dialog::context;
 
 /// Runs a `trust` command, and returns the exit code.
 pub async fn run(command: &TrustCommand, global: &Global, out: Output) -> Result<u8> {
@@ -30,12 +31,14 @@ pub async fn run(command: &TrustCommand, global: &Global, out: Output) -> Result
 }
 
 async fn export_trust_file(args: &TrustExportArgs, global: &Global, out: Output) -> Result<()> {
-    let session = Session::open(global, out)?;
-    let client = &session.client;
+    let cx = context(global, out)?;
+    let client = &cx.client;
     let replaced = args.out.as_deref().map(load_existing_trust).transpose()?.unwrap_or_default();
     let mut sealer = sealer(client.clone())?;
+    let mut discarded = vec![replaced.clone()];
     if args.forget_pins {
-        sealer = sealer.trusting(session.credentials.trust().without_pins());
+        discarded.push(cx.credentials.trust().clone());
+        sealer = sealer.trusting(cx.credentials.trust().without_pins());
     }
     let mut trust = sealer.export_trust().await.during(STEP)?;
     trust.keep_rules_of(replaced);
@@ -58,6 +61,8 @@ async fn export_trust_file(args: &TrustExportArgs, global: &Global, out: Output)
              rule forbids"
         )));
     }
+
+    Box::pin(warn_of_discarded_pins(&cx, client, discarded)).await?;
 
     let text = trust.to_text();
     let Some(path) = &args.out else {

@@ -10,6 +10,7 @@ use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
 use crate::operations::Context;
 use crate::operations::people::bundle::{client_of, file_failure, is_unfinished, renewed, trust_of, warn_of_refusals};
+use crate::operations::people::trust::warn_of_discarded_pins;
 use crate::session::During;
 use crate::terminal::args::ServiceRefreshArgs;
 
@@ -45,12 +46,16 @@ async fn refresh_file(
     out: Output,
 ) -> Result<()> {
     let trust = trust_of(&earlier)?;
-    let trust = if args.forget_pins { trust.without_pins() } else { trust };
-    let mut bundle = renewed(cx, earlier.identity.clone(), trust).await?;
+    let kept = if args.forget_pins { trust.without_pins() } else { trust.clone() };
+    let mut bundle = renewed(cx, earlier.identity.clone(), kept).await?;
     if is_unfinished(&earlier) {
         bundle.trust = None;
     }
-    let rooms = client_of(&cx.client, &bundle.identity).list_rooms(None).await.during("list its rooms")?;
+    let service = client_of(&cx.client, &bundle.identity);
+    let rooms = service.list_rooms(None).await.during("list its rooms")?;
+    if args.forget_pins {
+        Box::pin(warn_of_discarded_pins(cx, &service, vec![trust])).await?;
+    }
     bundle.replace(path).map_err(file_failure)?;
 
     if let Some(root) = bundle.identity.root().filter(|root| Some(*root) != earlier.identity.root()) {
