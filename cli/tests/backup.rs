@@ -397,9 +397,14 @@ fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_re
 fn with_lost_removal() -> Dev {
     let lost = Dev::single();
     lost.ok("unibusctl room create team && unibusctl service new gone --room team && unibusctl service new other");
-    lost.ok("unibusctl service new notes --room team && unibusctl backup create saved");
+    lost.ok("unibusctl service new notes --room team --keeper notes.keeper && unibusctl backup create saved");
     lost.ok("unibusctl room member remove team gone --yes && unibusctl service refresh notes.credentials");
     lost.ok("unibusctl trust export --out my.trust");
+    restore_at_another_port(lost)
+}
+
+/// Restores the backup `saved` of a single node with its certificate authorities, and chooses the new profile.
+fn restore_at_another_port(lost: Dev) -> Dev {
     let home = lost.stop();
     home.list_hosts(1, SHARDS);
     home.ok("unibus-node restore saved --hosts cluster.toml --ca dev/ca --out again");
@@ -462,6 +467,42 @@ fn pins_that_are_the_only_record_of_a_removal_are_not_discarded_in_silence() {
 
     for command in [&refresh, &export] {
         assert!(!dev.fails(command, &[0]).contains("HISTORY_CUT"), "{command}");
+    }
+}
+
+#[test]
+fn a_rotation_does_not_discard_the_only_pin_of_a_removal_in_silence() {
+    let dev = with_lost_removal();
+
+    let said = dev.fails("UNIBUS_KEY_STORE=$PWD/unaware unibusctl service rotate notes", &[0]);
+
+    assert!(said.contains("team: the discarded pins") && said.contains("can read: admin, gone, notes"), "{said}");
+}
+
+#[test]
+fn a_device_whose_revocation_is_lost_gets_no_keys_from_its_revoker_and_is_named() {
+    let lost = Dev::single();
+    let added = lost.ok("unibusctl room create team && unibusctl device add --out laptop.identity --json | tail -n1");
+    let added: serde_json::Value = serde_json::from_str(added.lines().last().unwrap()).unwrap();
+    let laptop = added["device"].as_str().unwrap();
+    let remedy = format!("unibusctl device revoke {laptop}");
+    lost.ok(&format!("unibusctl backup create saved && {remedy} --yes"));
+    let dev = restore_at_another_port(lost);
+    let node = "$(unibusctl profile show --json | grep -o '127[^\"]*' | head -n1)";
+    dev.ok(&format!("unibusctl profile add laptop --identity laptop.identity --ca dev/n1/client-ca.crt --node {node}"));
+    let commands =
+        ["unibusctl pub team secret", "unibusctl trust show team", "unibusctl service new notes$n --room team"];
+
+    for command in commands {
+        let said = dev.fails(&format!("n=1; {command}"), &[0]);
+        assert_eq!(said.matches(&remedy).count(), 1, "{command}: {said}");
+    }
+
+    let read = dev.ok("unibusctl --profile laptop sub team --from earliest --until-end 2>&1 || true");
+    assert!(read.contains("has not given this device the key") && !read.contains("secret"), "{read}");
+    dev.ok(&format!("{remedy} --yes"));
+    for command in commands {
+        assert!(!dev.fails(&format!("n=2; {command}"), &[0]).contains("HISTORY_CUT"), "{command}");
     }
 }
 

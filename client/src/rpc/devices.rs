@@ -7,6 +7,7 @@ use unibus_proto::files::Identity;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::device_service_client::DeviceServiceClient;
 use unibus_proto::v1::{self, DeviceBundle, DeviceEnd, DeviceList, EndedDevice, Signed};
+use unibus_proto::warning::WarningCode;
 
 use super::signing::node_lie_error;
 use crate::transport::core::unary;
@@ -86,7 +87,18 @@ impl<P: Platform> Client<P> {
                 }
             }
         };
-        self.change_own_device_list(Vec::new(), end).await
+        let published = self.change_own_device_list(Vec::new(), end).await?;
+        // A stolen device must be revocable without a usable key store.
+        if let Some(pins) = &self.pins
+            && let Err(error) = pins.record_device_end(device).await
+        {
+            self.core.warn(WarningCode::NotSaved.with(format!(
+                "device {device} has ended, but this device could not pin that, so it would not notice if a restore \
+                 brought that device back: {}",
+                error.message
+            )));
+        }
+        Ok(published)
     }
 
     /// Returns the user's private signing key. Fails with `FORBIDDEN` if this device does not have it.

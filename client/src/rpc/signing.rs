@@ -93,7 +93,7 @@ impl RosterChain {
 pub(crate) type PinRecorder<'a> = Box<dyn FnOnce(RosterEntry) -> BoxFuture<'a, Result<(), Error>> + Send + 'a>;
 
 /// What a device has pinned about rooms and users, in its key store and its trust file. A client consults it before
-/// signing a roster change.
+/// signing a roster change, and records there what it has signed.
 pub(crate) trait Pins: Send + Sync {
     /// Checks a membership `event` that is about to be appended to `chain`, and fails if it contradicts what the device
     /// remembers. Returns a callback that records the event once it is stored, or `None` if `chain` is outdated because
@@ -115,6 +115,9 @@ pub(crate) trait Pins: Send + Sync {
     /// Pins an encrypted or signed room that the device has created. `history` is the cluster's current history number,
     /// which each restore changes.
     fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>>;
+
+    /// Pins that the device has retired or revoked another device of its user, which then gets no keys from it.
+    fn record_device_end(&self, device: DeviceId) -> BoxFuture<'_, Result<(), Error>>;
 }
 
 impl<P: Platform> Client<P> {

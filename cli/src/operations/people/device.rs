@@ -12,7 +12,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::hex;
 use crate::base::time::{now_ms, rfc3339};
 use crate::operations::{Context, Summary};
-use crate::session::{During, sealer};
+use crate::session::{During, bus, sealer};
 
 /// Returns the devices of `user`, and what this device knows about that user's key.
 pub async fn look_up<'a>(client: &Client, user: &'a Handle) -> Result<(Vec<Device>, KeyTrust<'a>)> {
@@ -224,7 +224,8 @@ pub async fn end(cx: &Context, prefix: &str, reason: DeviceEnd) -> Result<Disabl
     }
     let confirmation = &device.to_string()[..4];
     cx.confirm(&format!("device {device} will never sign in again"), confirmation)?;
-    let missing = client.end_device(device, reason).await.during(format!("{step} device {device}"))?.missing;
+    let ended = bus(client.clone())?.client().end_device(device, reason).await;
+    let missing = ended.during(format!("{step} device {device}"))?.missing;
     if reason == DeviceEnd::Revoked {
         Aftermath::new(cx, &identity.handle, Ending::Devices(vec![device]))?.confirmed_by(confirmation).run().await;
     }

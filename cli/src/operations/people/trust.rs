@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use unibus_client::e2e::Trust;
-use unibus_client::{Client, ErrorCode, Unibus};
+use unibus_client::e2e::{Sealer, Trust};
+use unibus_client::{Client, ErrorCode, TokioPlatform, Unibus};
 use unibus_proto::files::{PUBLIC_MODE, rewrite, trust_path};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
@@ -49,11 +49,12 @@ pub async fn warn_of_discarded_pins(cx: &Context, user: &Client, discarded: Vec<
         trust.forget_device_list(&user.identity().handle);
         let subjects = trust.pinned_subjects();
         let as_before = keys(trust);
+        if !is_contradicted(&as_before, &subjects).await? {
+            continue;
+        }
         for subject in subjects {
-            match Box::pin(as_before.export_trust_of(std::slice::from_ref(&subject))).await {
-                Err(error) if error.code == ErrorCode::Corrupt => drop(contradicted.insert(subject)),
-                Err(error) if error.is_transient() => return Err(error).during(STEP),
-                _ => {}
+            if is_contradicted(&as_before, std::slice::from_ref(&subject)).await? {
+                contradicted.insert(subject);
             }
         }
     }
@@ -72,6 +73,14 @@ pub async fn warn_of_discarded_pins(cx: &Context, user: &Client, discarded: Vec<
         )));
     }
     Ok(())
+}
+
+/// Returns whether the cluster contradicts what the trust file of `keys` pins about these rooms or their members.
+async fn is_contradicted(keys: &Sealer<TokioPlatform>, subjects: &[Subject]) -> Result<bool> {
+    match Box::pin(keys.export_trust_of(subjects)).await {
+        Err(error) if error.is_transient() => Err(error).during(STEP),
+        exported => Ok(exported.is_err_and(|error| error.code == ErrorCode::Corrupt)),
+    }
 }
 
 /// Returns the user who created the room `subject`, if no certificate under the caller's root of trust allows that user

@@ -150,7 +150,9 @@ impl<P: Platform> Sealer<P> {
         else {
             return Ok(Vec::new());
         };
-        known.values().for_each(|known| devices.exclude_ended(known));
+        for known in known.values() {
+            devices.exclude_ended(known);
+        }
         if !self.drop_ended_devices(&state.rosters[&room], &mut devices).await? {
             return Ok(Vec::new());
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use ed25519_dalek::VerifyingKey;
 use serde::{Deserialize, Serialize};
 use unibus_machine::{VerifiedDevice, verify_bundle, verify_key_change};
-use unibus_proto::id::{ClusterId, Handle};
+use unibus_proto::id::{ClusterId, DeviceId, Handle};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::signed::{sha256, stand_in_device};
 use unibus_proto::v1::{DeviceList, GetDeviceListResponse, RestoreNotice, Signed, User};
@@ -48,10 +48,10 @@ impl VerifiedDevices {
         }
     }
 
-    /// Removes the devices that this device remembers as retired or revoked. The nodes' list can show them as active
-    /// again only if a restore of the cluster has lost that change.
-    pub fn exclude_ended(&mut self, known: &Acquaintance) {
-        self.live.retain(|device| !known.ended.contains(&device.id.0));
+    /// Removes the devices that this device remembers as retired or revoked, and returns their ids. The nodes' list can
+    /// show them as active again only if a restore of the cluster has lost that change.
+    pub fn exclude_ended(&mut self, known: &Acquaintance) -> Vec<DeviceId> {
+        self.live.extract_if(.., |device| known.ended.contains(&device.id.0)).map(|device| device.id).collect()
     }
 
     /// Returns the public keys for which a room's secrets are encrypted, so that this user can read the room. They are
@@ -230,6 +230,20 @@ impl Acquaintance {
         Ok(Self { verified_ms: Some(now_ms), ..Self::check_and_update(before, devices, now_ms)? })
     }
 
+    /// Returns the pin of this device's own user, whose key has the given `fingerprint`, after this device has ended
+    /// another `device` of that user.
+    pub(in crate::e2e) fn update_for_own_ending(
+        before: Option<Self>,
+        fingerprint: [u8; 32],
+        device: DeviceId,
+        now_ms: u64,
+    ) -> Self {
+        let first = || Self { since_ms: now_ms, ..Self::from_pinned_values(fingerprint, 0, [0; 32]) };
+        let mut known = before.filter(|before| before.fingerprint == fingerprint).unwrap_or_else(first);
+        known.ended.insert(device.0);
+        known
+    }
+
     /// Creates the pin of a user from the values in a trust file.
     pub(in crate::e2e) fn from_pinned_values(fingerprint: [u8; 32], version: u64, hash: [u8; 32]) -> Self {
         Self {
@@ -347,7 +361,7 @@ mod tests {
         let known =
             Acquaintance::check_and_update(Some(known), &restored, restored_ms).expect("the list of the backup");
         assert_eq!(restored.live.len(), 1);
-        restored.exclude_ended(&known);
+        assert_eq!(restored.exclude_ended(&known), [bob.device_id()]);
         assert_eq!(restored.live.len(), 0);
     }
 

@@ -5,6 +5,7 @@ pub(super) mod creators;
 pub(super) mod ended;
 pub(super) mod file;
 pub(super) mod invitations;
+mod losses;
 pub(super) mod own_changes;
 pub(super) mod people;
 pub(super) mod pins;

@@ -1,5 +1,5 @@
-//! The changes of rooms that this device signs. Each is checked against the device's pins before it is signed, and
-//! pinned once it is stored, so that a node cannot hide it from its own author.
+//! The changes of rooms, and the ends of devices, that this device signs. Each is pinned once it is stored, so that a
+//! node cannot hide it from its own author. A change of a room is also checked against the pins before it is signed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,10 +7,12 @@ use std::sync::atomic::Ordering;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 use parking_lot::Mutex;
-use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::id::{DeviceId, Handle, RoomId};
+use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ReadRosterResponse, Room, RosterEntry, RosterEvent, RosterOp};
 
+use super::acquaintance::Acquaintance;
 use super::pins::room_pin_record_name;
 use super::roster::Roster;
 use super::rosters;
@@ -107,6 +109,18 @@ impl<P: Platform> Pins for SealerPins<P> {
             });
             pinned.await.map_err(change_not_recorded_error)
         })
+    }
+
+    fn record_device_end(&self, device: DeviceId) -> BoxFuture<'_, Result<(), Error>> {
+        let client = &self.sealer.client;
+        let user = &client.identity().handle;
+        let fingerprint = sha256(client.identity().user_key.as_bytes());
+        let now_ms = client.core.platform.wall_ms();
+        Box::pin(self.sealer.change(move |records| {
+            let before = Acquaintance::load(records, user)?;
+            Acquaintance::update_for_own_ending(before, fingerprint, device, now_ms).save(records, user);
+            Ok(())
+        }))
     }
 }
 

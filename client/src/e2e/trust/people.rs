@@ -214,7 +214,8 @@ impl<P: Platform> Sealer<P> {
                 }
             };
             let person = person.confirm_in_history(self.shared.history.load(Ordering::Relaxed));
-            devices.exclude_ended(&person);
+            let revived = devices.exclude_ended(&person);
+            self.report_lost_device_ends(&devices.user, revived);
             if before != Some(&person) {
                 changed.push((&devices.user, person, is_replaced));
             }

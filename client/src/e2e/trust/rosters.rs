@@ -13,12 +13,10 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ReadRosterResponse;
-use unibus_proto::warning::WarningCode;
 
 use super::ended::load_ended_keys;
 use super::file::PinnedRoom;
@@ -29,7 +27,7 @@ use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
-use crate::{Error, ErrorCode, HistoryCut};
+use crate::{Error, ErrorCode};
 
 /// A room's roster that lacks changes that this device has seen, as after a restore from a backup.
 #[derive(Clone, Debug)]
@@ -40,10 +38,6 @@ pub struct RestoredRoster {
     room: RoomId,
     anchor: Option<[u8; 32]>,
 }
-
-/// The lost removals of which a client has warned, so that it warns of each only once.
-#[derive(Default)]
-struct ReportedRemovals(Mutex<BTreeSet<(RoomId, Handle)>>);
 
 impl<P: Platform> Sealer<P> {
     /// Returns the roster that the nodes show for an encrypted room, if it lacks changes that this device has seen, so
@@ -199,37 +193,6 @@ impl<P: Platform> Sealer<P> {
         }
         self.report_lost_removals(room, &state.rosters[&room]);
         Ok(())
-    }
-
-    /// Warns of each member whom this device has seen removed. Only this device keeps them out, so each of its programs
-    /// that uses the room says so, until the member is removed again.
-    fn report_lost_removals(&self, room: RoomId, roster: &Roster) {
-        let subject = roster.subject();
-        for user in roster.excluded().into_iter().filter(|user| self.note_reported_removal(room, user)) {
-            self.client.core.warn(WarningCode::HistoryCut.with(format!(
-                "{subject}: the cluster has lost the removal of {user}, who can therefore read what services and other \
-                 devices publish there. An admin of the room should run: unibusctl room member remove {subject} {user}"
-            )));
-        }
-    }
-
-    /// Notes that this client has warned of a lost removal, and returns whether that is the first time.
-    fn note_reported_removal(&self, room: RoomId, user: &Handle) -> bool {
-        self.client.core.shared::<ReportedRemovals>().0.lock().insert((room, user.clone()))
-    }
-
-    /// Logs and broadcasts that a restore of the cluster has lost a room's newest entries, with the first lost
-    /// sequence. `history` is the cluster's history number, which each restore changes, from when this device last used
-    /// the room.
-    async fn report_cut(&self, room_id: RoomId, roster: &Roster, history: u64) {
-        // The room may have been removed, and the news is no reason to fail the call that has found it.
-        let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
-        let cut = HistoryCut { room_id, subject: roster.subject().into(), sequence, excluded: roster.excluded() };
-        for user in &cut.excluded {
-            self.note_reported_removal(room_id, user);
-        }
-        self.client.core.warn(WarningCode::HistoryCut.with(cut.to_string()));
-        self.client.cut_events().emit(cut);
     }
 
     /// Returns whether a restore of the cluster has lost a whole room. That is so if, according to a signed notice of

@@ -219,6 +219,11 @@ impl Rotation<'_> {
 
         let trust = self.merged_trust(&stored)?;
         let bundle = Box::pin(bundle::renewed(self.cx, identity, trust)).await?;
+        if let Some((_, earlier)) = &self.old_identity {
+            // Where both pin a room or a user, the keeper's pin is taken, although it may be the older one.
+            let service = bundle::client_of(client, &bundle.identity);
+            Box::pin(trust::warn_of_discarded_pins(self.cx, &service, vec![earlier.clone()])).await?;
+        }
         let overlaps = !(is_new_key || self.args.leaked);
         let was_dead =
             overlaps && self.old_identity.is_some() && Box::pin(rekey::sign_in_with_old_secret(self)).await?.is_none();
