@@ -42,7 +42,7 @@ update_kept() {
     git -C "$kept" checkout --quiet --force --detach FETCH_HEAD &&
     git -C "$kept" clean --quiet -ffdx -e /target || return
 
-  # Tests expect this folder, and Cargo creates it only when it compiles one.
+  # Tests expect this folder, and Cargo creates it only when it compiles a test.
   rm -rf "$kept/target/tmp"
   mkdir -p "$kept/target/tmp" || return
 

@@ -93,8 +93,8 @@ impl<P: Platform> Client<P> {
             && let Err(error) = pins.record_device_end(device).await
         {
             self.core.warn(WarningCode::NotSaved.with(format!(
-                "device {device} has ended, but this device could not pin that, so it would not notice if a restore \
-                 brought that device back: {}",
+                "device {device} is disabled, but this device could not save that in its key store, and would give it \
+                 keys again after a restore. Repair the key store, and repeat the revocation or retirement: {}",
                 error.message
             )));
         }

@@ -53,9 +53,9 @@ impl<P: Platform> Sealer<P> {
     pub(super) fn report_lost_device_ends(&self, user: &Handle, devices: Vec<DeviceId>) {
         for device in devices.into_iter().filter(|device| self.note_reported(Loss::DeviceEnd(*device))) {
             self.client.core.warn(WarningCode::HistoryCut.with(format!(
-                "the cluster has lost the retirement or revocation of a device of {user}, which can therefore read what \
-                 services and other devices publish. If {user} is a service, repeat its rotation; otherwise {user} \
-                 should run: unibusctl device revoke {device}"
+                "the cluster has lost the retirement or revocation of a device of {user}, which can therefore read \
+                 what services and other devices publish. If {user} is a service, repeat its rotation; otherwise \
+                 {user} should run: unibusctl device revoke {device}"
             )));
         }
     }

@@ -156,7 +156,7 @@ impl<E: Env> Service<E> {
             self.raise_shard_if_below(permit.shard, REPLIES_LEVEL).await?;
         }
         if request.ttl_ms > 0 {
-            // A lower level does not record that a file has expiring messages, so wipes would pass it over.
+            // Below this level, a shard does not record which segment files have expiring messages, so wipes skip them.
             self.raise_shard_if_below(permit.shard, WIPES_LEVEL).await?;
         }
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);

@@ -220,7 +220,8 @@ impl Rotation<'_> {
         let trust = self.merged_trust(&stored)?;
         let bundle = Box::pin(bundle::renewed(self.cx, identity, trust)).await?;
         if let Some((_, earlier)) = &self.old_identity {
-            // Where both pin a room or a user, the keeper's pin is taken, although it may be the older one.
+            // If the keeper and the old bundle both record a room's membership, the new bundle gets the keeper's
+            // record. That record may be older, and lack a member's removal that only the old bundle has recorded.
             let service = bundle::client_of(client, &bundle.identity);
             Box::pin(trust::warn_of_discarded_pins(self.cx, &service, vec![earlier.clone()])).await?;
         }
