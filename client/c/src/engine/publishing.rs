@@ -101,7 +101,7 @@ struct PublishResult {
 impl PublishQueues {
     /// Queues a message behind the earlier messages for the same room. Its result goes to `replies`.
     pub fn publish(&self, bus: &Unibus, publish: Publish, body: Bytes, replies: Replies) {
-        let Publish { to, headers, id, ttl_ms, reply_to, traceparent, tracestate } = publish;
+        let Publish { to, headers, id, keep_first: _, ttl_ms, reply_to, traceparent, tracestate } = publish;
         let trace = Trace { traceparent, tracestate };
         let reply_target = match reply_to.map(|text| text.parse::<Position>()).transpose() {
             Ok(position) => position.map(|position| ReplyTarget { position, queued_at: Instant::now() }),
