@@ -8,18 +8,38 @@ use unibus_proto::v1;
 use crate::{Error, ErrorCode};
 
 /// An id that you choose for a message, a batch, a file or a schedule, such as an order number. A room stores only the
-/// first message with an id, and answers later ones with that message's sequence. It remembers an id for a day, or for
-/// at least two minutes if it gets more than 250,000 ids in a day.
+/// first message with an id, and answers a repeat with that message's sequence. Other content under the same id fails
+/// with `ID_REUSED`, unless the id [keeps the first](Self::keep_first). A room remembers an id for a day, or for at least
+/// two minutes if it gets more than 250,000 ids in a day.
 ///
 /// Ids of different users are independent, unless they are [room-wide](Self::room_wide). Nodes can read ids, also in
 /// encrypted rooms; readers do not get them.
 #[derive(Clone, Debug, PartialEq)]
-pub struct MessageId(pub(crate) Box<v1::MessageId>);
+pub struct MessageId(pub(crate) Box<v1::MessageId>, OnReuse);
+
+/// What happens to other content under a known id.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum OnReuse {
+    Fail,
+    KeepFirst,
+}
 
 impl MessageId {
     /// Creates an id from a text of 1 to 1,024 bytes.
     pub fn new(text: impl Into<String>) -> Self {
-        Self(Box::new(v1::MessageId { text: text.into(), ..v1::MessageId::default() }))
+        Self(Box::new(v1::MessageId { text: text.into(), ..v1::MessageId::default() }), OnReuse::Fail)
+    }
+
+    /// Accepts that a repeat may differ from the first message, as a handler's result does if it holds a timestamp. The
+    /// room keeps the first message, and the repeat is acknowledged as its duplicate instead of failing with `ID_REUSED`.
+    pub fn keep_first(mut self) -> Self {
+        self.1 = OnReuse::KeepFirst;
+        self
+    }
+
+    /// Returns whether [`keep_first`](Self::keep_first) was called.
+    pub fn keeps_first(&self) -> bool {
+        self.1 == OnReuse::KeepFirst
     }
 
     /// Makes the id room-wide: it is compared with the room-wide ids of all the room's publishers, and not only with

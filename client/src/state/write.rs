@@ -34,6 +34,7 @@ pub struct Write<P: Platform = TokioPlatform> {
     /// The new value; `None` deletes the entry.
     body: Option<Bytes>,
     ttl: Option<Duration>,
+    id: Option<MessageId>,
 }
 
 /// The result of a write.
@@ -60,7 +61,7 @@ impl<P: Platform> Write<P> {
         let room_id = state.inner.room.to_bytes();
         let request =
             WriteStateRequest { room_id, kind: kind.into(), name: name.into(), ..WriteStateRequest::default() };
-        Self { state, request, terms: StateTerms::default(), headers: Vec::new(), body, ttl: None }
+        Self { state, request, terms: StateTerms::default(), headers: Vec::new(), body, ttl: None, id: None }
     }
 
     pub(super) fn with_times(mut self, when: When) -> Self {
@@ -125,7 +126,9 @@ impl<P: Platform> Write<P> {
     /// The nodes compare the name, the headers, the body and the times, except for the length of a delay. In a plaintext
     /// room, other content fails with `ID_REUSED`. In an encrypted room, they can compare only the puts of one device.
     pub fn id(mut self, id: impl Into<MessageId>) -> Self {
-        self.request.id = Some(id.into().0);
+        let id = id.into();
+        self.request.id = Some(id.0.clone());
+        self.id = Some(id);
         self
     }
 
@@ -142,7 +145,7 @@ impl<P: Platform> Write<P> {
 
     /// Adds the digest of the content to the write's id, and checks that no node would ignore the id.
     async fn attach_digest_to_id(&mut self) -> Result<(), Error> {
-        let Some(id) = self.request.id.take() else { return Ok(()) };
+        let Some(id) = self.id.clone() else { return Ok(()) };
         let client = &self.state.inner.client;
         let room = self.state.room_id();
         if self.state.inner.feature_level < BATCH_IDS_LEVEL {
@@ -152,7 +155,7 @@ impl<P: Platform> Write<P> {
         let message = Message { headers: self.terms.headers.clone(), body: self.body.clone().unwrap_or_default() };
         let times = self.terms.timetable.as_ref().map(stable_description).unwrap_or_default();
         let hash = hash_messages(&[self.request.name.clone().into(), times.into(), message]);
-        self.request.id = Some(digester.attach(MessageId(id), &hash).0);
+        self.request.id = Some(digester.attach(id, &hash).0);
         Ok(())
     }
 
