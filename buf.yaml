@@ -1,4 +1,4 @@
-# `buf lint` and `buf breaking` (.ci/proto). What a release offered goes on working for ever.
+# `buf lint` and `buf breaking` (.ci/proto). The baseline is the last release.
 version: v2
 modules:
   - path: proto/proto
@@ -17,9 +17,3 @@ lint:
 breaking:
   use:
     - FILE
-  except:
-    # The first release set none of these.
-    - FILE_SAME_CSHARP_NAMESPACE
-    - FILE_SAME_GO_PACKAGE
-    - FILE_SAME_JAVA_MULTIPLE_FILES
-    - FILE_SAME_JAVA_PACKAGE

@@ -18,7 +18,7 @@ header_error() {
 
 # Prints the variables that a need provides, or fails if there is no such need.
 variables_of() {
-  if [[ $1 =~ ^(programs|library|source)@(last|[0-9a-f]{7,40})$ ]]; then
+  if [[ $1 =~ ^(programs|library|source)@last$ ]]; then
     case ${BASH_REMATCH[1]} in
       programs) echo OLD_BIN ;;
       library) echo OLD_LIB NEW_LIB ;;
