@@ -83,6 +83,25 @@ fn a_stranger_gets_no_plaintext_under_a_subject_that_was_encrypted() {
 }
 
 #[test]
+fn a_device_that_cannot_read_its_key_store_sends_no_plaintext() {
+    let node = node_with(&["eve"]);
+    node.ok("room create ops && u pub ops first && u room remove ops --yes && echo secret >file");
+    node.ok("--profile eve room create ops --plaintext && u --profile eve room member add ops alice");
+
+    // Root may open any folder, so a link to itself stands for one that the device may not look into.
+    for damage in ["echo damaged >$store", "rm $store && ln -s $store $store"] {
+        node.ok(&format!("--version && for store in $XDG_DATA_HOME/unibus/keys/*/*.keys; do {damage}; done"));
+        for write in ["pub ops secret", "kv put ops key secret", "pub ops secret --in 1h", "blob put ops file"] {
+            refused(&node, &format!("--profile dev {write}"), "keys of this device");
+        }
+    }
+
+    node.ok("--version && rm -r $XDG_DATA_HOME/unibus/keys");
+    assert_eq!(node.ok("--profile eve sub ops --from earliest --until-end --raw"), "");
+    assert_eq!(node.ok("--profile eve kv list ops"), "");
+}
+
+#[test]
 fn an_admin_of_the_encrypted_room_may_choose_plaintext() {
     let node = node_with(&["ann"]);
     node.ok("room create ops && u room member add ops ann && u --profile ann pub ops first && u room remove ops --yes");

@@ -1,15 +1,13 @@
-//! Handles errors of the key store, the file with this device's keys for encrypted rooms. It suggests remedies, and
-//! lets plaintext rooms work without the file.
+//! Suggests remedies for errors of the key store, the file with this device's keys and trusted rooms.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use unibus_client::{Client, Error, ErrorCode, internal};
+use unibus_client::{Error, ErrorCode, internal};
 use unibus_proto::code::Outcome;
 use unibus_proto::files::data_dir;
-use unibus_proto::subject::Subject;
 
 use crate::base::exit::Failure;
 use crate::base::output::Output;
@@ -80,21 +78,6 @@ fn describe_file_owner(path: &Path) -> String {
 /// file ownership names this folder, because `sudo` may have created all of it.
 fn data_folder_of(path: &Path) -> &Path {
     path.ancestors().find(|path| path.ends_with("unibus")).unwrap_or(path)
-}
-
-/// Returns `Ok`, after a warning, if `error` comes from the device's key store and the room `subject` is plaintext.
-/// Such a room needs the key store only to check that its subject never named an encrypted room. In all other cases, it
-/// returns `error`.
-pub async fn try_continue_without_store(client: &Client, subject: &Subject, error: Error) -> Result<(), Error> {
-    if error.key_store_file().is_none() || client.room(subject).await?.policy.is_some_and(|policy| policy.encrypt) {
-        return Err(error);
-    }
-    Output::of_process().warn(WarningCode::NotSaved.with(format!(
-        "{}; continuing without the key store, because room {subject} is plaintext and needs no keys; however, this \
-         device cannot check whether the room used to be encrypted",
-        error.message
-    )));
-    Ok(())
 }
 
 #[cfg(test)]

@@ -10,8 +10,6 @@ pub mod waits;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use unibus_client::e2e::Sealer;
 use unibus_client::{
@@ -173,25 +171,7 @@ pub async fn publisher_on(
     subject: &Subject,
     set: impl Fn(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform> + Sync,
 ) -> Result<RoomPublisher> {
-    let set = &set;
-    let open = |bus: Unibus| async move { bus.publisher_with(subject.as_str(), set).await }.boxed();
-    with_keys(bus, subject, open).await
-}
-
-/// Runs `prepare`, which sets up publishing to `subject`. If it fails because the device's key store on disk is
-/// unusable, and the room is plaintext, it runs again with a key store in memory.
-pub async fn with_keys<'a, T>(
-    bus: &Unibus,
-    subject: &Subject,
-    prepare: impl Fn(Unibus) -> BoxFuture<'a, std::result::Result<T, Error>>,
-) -> Result<T> {
-    let step = format!("publish to {subject}");
-    let error = match prepare(bus.clone()).await {
-        Ok(prepared) => return Ok(prepared),
-        Err(error) => error,
-    };
-    key_store::try_continue_without_store(bus.client(), subject, error).await.during(&step)?;
-    prepare(bus.clone().keys_in_memory()).await.during(step)
+    Box::pin(bus.publisher_with(subject.as_str(), set)).await.during(format!("publish to {subject}"))
 }
 
 impl From<CredentialsError> for Failure {

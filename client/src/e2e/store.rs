@@ -148,6 +148,16 @@ impl Store {
         self.path.exists() || !self.in_memory_changes.lock().is_empty()
     }
 
+    /// Fails if the file may exist although [`exists`](Self::exists) denies it, as in a folder of another user.
+    pub fn check_visible(&self) -> Result<(), Error> {
+        use std::io::ErrorKind::{NotADirectory, NotFound};
+
+        match fs::metadata(&self.path) {
+            Err(error) if !matches!(error.kind(), NotADirectory | NotFound) => Err(store_error(&self.path, error)),
+            _ => Ok(()),
+        }
+    }
+
     /// Fails unless the file is writable, so that changes outlive the program. Creates the file if needed.
     pub fn check_lasting(&self) -> Result<(), Error> {
         self.unwritable()?.map_or(Ok(()), Err)

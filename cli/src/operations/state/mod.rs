@@ -18,7 +18,7 @@ use super::open_rooms::room::Rooms;
 use crate::base::exit::Failure;
 use crate::base::output::preview;
 use crate::base::time::rfc3339;
-use crate::session::{During, bus, key_store};
+use crate::session::{During, bus};
 
 /// A revision that no key, lock or schedule ever has, so a conditional write that requires it always fails.
 pub const IMPOSSIBLE_REVISION: u64 = u64::MAX;
@@ -65,17 +65,9 @@ impl<'a> StateSource<'a> {
     }
 }
 
-/// Opens the keys, locks and schedules of a room. For a plaintext room, this works even if the device's file of
-/// encryption keys is unusable.
+/// Opens the keys, locks and schedules of a room.
 pub async fn state_of(client: &Client, subject: &Subject) -> Result<RoomState, Failure> {
-    let step = format!("open room {subject}");
-    let bus = bus(client.clone())?;
-    let error = match Box::pin(bus.state(subject.as_str())).await {
-        Ok(state) => return Ok(state),
-        Err(error) => error,
-    };
-    key_store::try_continue_without_store(client, subject, error).await.during(&step)?;
-    Box::pin(bus.keys_in_memory().state(subject.as_str())).await.during(step)
+    Box::pin(bus(client.clone())?.state(subject.as_str())).await.during(format!("open room {subject}"))
 }
 
 /// Returns a key, a held lock or a schedule, even if its value cannot be read.

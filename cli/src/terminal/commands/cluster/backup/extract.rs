@@ -12,13 +12,12 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use futures::FutureExt;
 use prost::Message as _;
 use serde_json::json;
 use unibus_client::e2e::{AckFuture, Opened, Refusal};
 use unibus_client::internal::{import_messages, import_part};
 use unibus_client::state::{Entry as StateEntry, StateKind};
-use unibus_client::{Client, Error, Importer, Reader, Received, RoomSettings, Unibus};
+use unibus_client::{Client, Error, Importer, Reader, Received, RoomSettings};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::UPLOADS_LEVEL;
 use unibus_proto::files::data_dir;
@@ -40,7 +39,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, thousands};
 use crate::base::warning::WarningCode;
 use crate::operations::origin::{OriginHeaders, place};
-use crate::session::{During, Session, bus, sealer, with_keys};
+use crate::session::{During, Session, bus, sealer};
 use crate::terminal::args::{BackupExtractArgs, Global};
 
 /// Names of the headers that record where each copied message came from, who published it, and when.
@@ -290,11 +289,9 @@ fn producer_name(saved: &SavedRoom, unreadable: &BTreeSet<u64>, files: &SavedFil
     format!("{name} without {}", crate::base::output::hex(&sha256(&sequences)))
 }
 
-/// Opens the publisher that writes the copied messages to the room `new`, under the producer name `name`. For a
-/// plaintext room, this works even without a usable key store.
+/// Opens the publisher that writes the copied messages to the room `new`, under the producer name `name`.
 async fn open_importer(client: &Client, new: &Subject, name: &str) -> Result<Importer> {
-    with_keys(&bus(client.clone())?, new, |bus: Unibus| async move { bus.importer(new.as_str(), name).await }.boxed())
-        .await
+    Box::pin(bus(client.clone())?.importer(new.as_str(), name)).await.during(format!("publish to {new}"))
 }
 
 fn print_extract_result(
