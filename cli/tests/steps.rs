@@ -12,6 +12,24 @@ fn printed(said: &str) -> Vec<String> {
 }
 
 #[test]
+fn creating_an_agent_restores_no_grant_that_was_removed() {
+    let dev = Dev::single();
+    dev.ok("unibusctl agent new scout && unibusctl service new erin");
+    assert_eq!(dev.ok("unibusctl grant list | grep -c 'agent.\\*'"), "5\n");
+    dev.ok(
+        "unibusctl grant remove @member publish 'agent.*.in' && unibusctl grant remove scout publish 'agent.scout.*'",
+    );
+    dev.ok("unibusctl grant remove @member subscribe 'agent.*.out'");
+    let before = dev.ok("unibusctl grant list");
+
+    dev.ok("unibusctl agent new other && unibusctl agent new scout");
+
+    assert_eq!(dev.ok("unibusctl grant list | grep -v '^other'"), before);
+    assert_eq!(dev.ok("unibusctl room member list agent.other.out | cut -f1"), "admin\nother\n");
+    dev.ok("! UNIBUS_CREDENTIALS_FILE=erin.credentials unibusctl pub agent.scout.in task");
+}
+
+#[test]
 fn dev_resumes_whatever_became_of_its_admin() {
     let start = |home, folder| Dev::start_interactive(Command::new(node()), "dev --nodes 1 --shards 1", home, folder);
     let dev = start(Home::new(), "dev");

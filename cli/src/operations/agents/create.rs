@@ -68,8 +68,11 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     root::save_beside(&path, root)?;
     let agent = client.as_user(identity.with_root(root));
     let as_agent = Unibus::from_client(agent.clone()).keys_in_memory().trusting(Credentials::trust_beside(&path)?);
+    // The trust file is the last thing that a run writes.
+    let is_complete = !is_new && trust_path(&path).exists();
     let is_encrypted =
-        Box::pin(rooms::set_up_agent_rooms(cx, &bus(client.clone())?, &as_agent, plaintext, &step)).await?;
+        Box::pin(rooms::set_up_agent_rooms(cx, &bus(client.clone())?, &as_agent, plaintext, is_complete, &step))
+            .await?;
 
     let consumer = INBOX_CONSUMER.parse().expect("a name");
     let made = agent.change_consumer(&inbox, &consumer, ConsumerSettings::default(), Some(Start::Earliest), false);

@@ -7,7 +7,7 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::principal::Principal;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Right, Room, RoomMember, RoomPolicy, RoomRole, User, UserRole, UserStatus};
+use unibus_proto::v1::{PrincipalGrants, Right, Room, RoomMember, RoomPolicy, RoomRole, User, UserRole, UserStatus};
 
 use crate::base::exit::{Failure, Result};
 use crate::base::warning::WarningCode;
@@ -15,6 +15,15 @@ use crate::operations::Context;
 use crate::operations::envelope::AgentRoom;
 use crate::operations::rooms::role_name;
 use crate::session::During;
+
+/// The grants with which all users send tasks to agents, read their announcements, and see whether they run.
+const SHARED_GRANTS: [(UserRole, &str, Right); 5] = [
+    (UserRole::Member, "agent.*.in", Right::Publish),
+    (UserRole::Member, "agent.*.out", Right::Subscribe),
+    (UserRole::Member, "agent.*.live", Right::Publish),
+    (UserRole::Admin, "agent.*.in", Right::Publish),
+    (UserRole::Admin, "agent.*.live", Right::Publish),
+];
 
 /// Fails if the cluster's policy forbids the plaintext rooms of a new agent. Call it before adding the agent's user.
 pub async fn require_plaintext_allowed(client: &Client, agent: &Handle, step: &str) -> Result<()> {
@@ -39,11 +48,14 @@ pub async fn require_plaintext_allowed(client: &Client, agent: &Handle, step: &s
 
 /// Creates an agent's missing rooms, and gives the agent and other users access to them. Returns whether the inbox is
 /// encrypted. An existing inbox is not changed, and determines whether the other rooms are encrypted.
+///
+/// With `is_complete`, an earlier run has given the grants, so a missing one was removed on purpose and stays away.
 pub async fn set_up_agent_rooms(
     cx: &Context,
     bus: &Unibus,
     as_agent: &Unibus,
     wants_plaintext: bool,
+    is_complete: bool,
     step: &str,
 ) -> Result<bool> {
     let agent = &as_agent.identity().handle;
@@ -59,8 +71,12 @@ pub async fn set_up_agent_rooms(
         }
     }
     // The grants come after the checks, so that they open no inbox of a third user.
-    grant_agent_rights(bus, agent, step).await?;
-    share_announcements(cx, bus, agent, step).await?;
+    if !is_complete {
+        grant_agent_rights(bus.client(), agent).await.during(step)?;
+    }
+    if may_members_read_announcements(bus.client(), agent).await.during(step)? {
+        share_announcements(cx, bus, agent, step).await?;
+    }
     Ok(encrypt)
 }
 
@@ -182,21 +198,35 @@ async fn look_up_room_with_creation(
     }
 }
 
-async fn grant_agent_rights(bus: &Unibus, agent: &Handle, step: &str) -> Result<()> {
-    let own = parse_valid_filter(&format!("agent.{agent}.*"));
-    let client = bus.client();
-    client.add_grant(&Principal::User(agent.clone()), &own, &[Right::Publish, Right::Subscribe]).await.during(step)?;
-    let grants = [
-        (UserRole::Member, "agent.*.in", Right::Publish),
-        (UserRole::Member, "agent.*.out", Right::Subscribe),
-        (UserRole::Member, "agent.*.live", Right::Publish),
-        (UserRole::Admin, "agent.*.in", Right::Publish),
-        (UserRole::Admin, "agent.*.live", Right::Publish),
-    ];
-    for (role, rooms, right) in grants {
-        client.add_grant(&Principal::Role(role), &parse_valid_filter(rooms), &[right]).await.during(step)?;
+/// Gives an agent the rights in its own rooms. The cluster's first agent also brings the [`SHARED_GRANTS`], which are the
+/// admins' to change from then on.
+async fn grant_agent_rights(client: &Client, agent: &Handle) -> std::result::Result<(), Error> {
+    // An agent's own grant comes last, so it proves that the shared ones were given.
+    let is_agent = |holder: &PrincipalGrants| {
+        holder.grants.iter().any(|grant| grant.filter == own_rooms_filter(&holder.principal))
+    };
+    if !client.list_grants(None).await?.iter().any(is_agent) {
+        for (role, rooms, right) in SHARED_GRANTS {
+            client.add_grant(&Principal::Role(role), &parse_valid_filter(rooms), &[right]).await?;
+        }
     }
-    Ok(())
+
+    let own = parse_valid_filter(&own_rooms_filter(agent.as_str()));
+    client.add_grant(&Principal::User(agent.clone()), &own, &[Right::Publish, Right::Subscribe]).await.map(drop)
+}
+
+fn own_rooms_filter(agent: &str) -> String {
+    format!("agent.{agent}.*")
+}
+
+/// Returns whether a grant lets all members read the announcements of `agent`.
+async fn may_members_read_announcements(client: &Client, agent: &Handle) -> std::result::Result<bool, Error> {
+    let Ok(announcements) = AgentRoom::Out.of_user(agent) else { return Ok(false) };
+    let held = client.list_grants(Some(&Principal::Role(UserRole::Member))).await?;
+    Ok(held.iter().flat_map(|holder| &holder.grants).any(|grant| {
+        grant.rights().any(|right| right == Right::Subscribe)
+            && grant.filter.parse::<SubjectFilter>().is_ok_and(|filter| filter.matches(&announcements))
+    }))
 }
 
 /// Lets every active user read the agent's announcements, and lets the agent read those of the caller's other agents.
