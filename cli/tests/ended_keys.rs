@@ -91,6 +91,25 @@ fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
 }
 
 #[test]
+fn yes_vouches_for_nothing_that_a_stolen_key_has_signed() {
+    let node = rooted();
+    node.ok(
+        "user role bob admin --yes && u identity new eve && u --profile bob user add eve --key eve.pub --role admin",
+    );
+    let is_adopted = || node.ok("trust show --user alice").contains("eve");
+    node.ok("identity new bob --out new");
+
+    for command in ["user revoke bob", "user role bob member", "user rekey bob --key new/bob.pub", "trust init"] {
+        let said = node.shell(&format!("u {command} --yes")).err;
+        assert!(said.contains("eve") && said.contains("trust init --user bob"), "{command}: {said}");
+        assert!(!is_adopted(), "{command}");
+    }
+
+    node.ok("trust init --user bob --yes");
+    assert!(is_adopted());
+}
+
+#[test]
 fn a_revocation_by_apply_certifies_nothing_without_consent() {
     let node = rooted();
     node.ok("user role ann admin --yes && u --profile ann service new intruder");

@@ -74,7 +74,9 @@ fn a_leaked_bundle_ends_at_once_and_its_schedules_need_confirmation() {
     let said = dev.fails("unibusctl service rotate billing --leaked", &[3]);
     assert!(said.contains("billing added spy") && said.contains("schedule resume jobs"), "{said}");
     assert!(is_suspended(&dev));
-    dev.ok("unibusctl service rotate billing --leaked --yes");
+    assert!(dev.fails("unibusctl service rotate billing --leaked --yes", &[3]).contains("schedule resume jobs"));
+    assert!(is_suspended(&dev), "--yes has vouched for a schedule of the leaked bundle");
+    dev.ok(&with("billing", "schedule resume jobs report"));
     assert_work_goes_on(&dev);
     assert!(bundle(&dev, "billing").identity.root().is_some());
 }

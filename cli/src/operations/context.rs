@@ -84,6 +84,12 @@ impl Context {
         self.dialog.confirm(consequence, name, true)
     }
 
+    /// Asks a person to vouch for what a key that may be stolen has signed, by typing `name`. Returns false with `--yes`,
+    /// which is given before anybody has seen the list.
+    pub fn is_vouched_for(&self, consequence: &str, name: &str) -> bool {
+        !self.global.yes && self.confirm_loss(consequence, name).is_ok()
+    }
+
     /// Returns the command line that would run this operation, for remedies that suggest running it again.
     pub fn again(&self) -> CommandLine {
         self.dialog.again()

@@ -130,7 +130,7 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
         }
         Change::SetRole { user, .. } | Change::Withdraw { from: user, .. } => {
             if let Ok(user) = user.parse() {
-                Aftermath::new(cx, &user, Ending::Reported)?.sign(false).await;
+                Aftermath::new(cx, &user, Ending::Reported)?.sign().await;
             }
         }
         _ => {}

@@ -5,7 +5,7 @@ use unibus_client::{EndPlan, Ending, KeyUse, Unibus, Use};
 use unibus_proto::ended::KeyId;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{DeviceBundle, User, UserStatus};
+use unibus_proto::v1::{DeviceBundle, KeyEnd, KeyEndExtent, User, UserStatus};
 
 use super::key_uses::{describe_certificate, describe_use};
 use crate::base::exit::{Failure, Result};
@@ -26,6 +26,8 @@ pub struct Aftermath<'a> {
     confirmation: String,
     /// The caller's bus, and further ones whose rooms are examined and repaired too.
     buses: Vec<Unibus>,
+    /// True if the command itself says that what the ended keys have signed is genuine, so that `--yes` may confirm it.
+    is_genuine: bool,
 }
 
 impl<'a> Aftermath<'a> {
@@ -36,7 +38,7 @@ impl<'a> Aftermath<'a> {
 
     /// Like [`new`](Self::new), for a `caller` whose bus has another root than the credentials.
     pub fn on(caller: Unibus, cx: &'a Context, user: &'a Handle, ending: Ending) -> Self {
-        Self { cx, user, ending, confirmation: user.to_string(), buses: vec![caller] }
+        Self { cx, user, ending, confirmation: user.to_string(), buses: vec![caller], is_genuine: false }
     }
 
     /// Also examines and repairs the rooms of another identity, such as a service's keeper.
@@ -50,21 +52,25 @@ impl<'a> Aftermath<'a> {
         Self { confirmation: confirmation.into(), ..self }
     }
 
+    /// Lets `--yes` confirm new certificates if `is_genuine`. By default, only a person who has seen them can.
+    pub fn genuine_if(self, is_genuine: bool) -> Self {
+        Self { is_genuine, ..self }
+    }
+
     /// Runs all steps: records revoked devices in rosters, names what the ended keys hold or have signed, and signs
     /// their ends.
     pub async fn run(&self) {
         let all = async {
             Box::pin(self.end_devices_in_rooms()).await?;
             Box::pin(self.name_uses()).await?;
-            Box::pin(self.sign_ends(true)).await
+            Box::pin(self.sign_ends()).await
         };
         self.warn_unless_done(all.await);
     }
 
-    /// Only signs the ends that are due. With `asks`, a person first confirms the users and rooms that depend on them.
-    /// Pass false if the user has only lost a right: the key was not stolen, so its certificates need no review.
-    pub async fn sign(&self, asks: bool) {
-        self.warn_unless_done(Box::pin(self.sign_ends(asks)).await);
+    /// Only signs the ends that are due.
+    pub async fn sign(&self) {
+        self.warn_unless_done(Box::pin(self.sign_ends()).await);
     }
 
     /// Warns that the steps are still to do, because the cluster cannot answer them now.
@@ -144,14 +150,17 @@ impl<'a> Aftermath<'a> {
         }
     }
 
-    async fn sign_ends(&self, asks: bool) -> Result<()> {
+    async fn sign_ends(&self) -> Result<()> {
         let user = self.user;
         let caller = &self.buses[0];
         let plan = caller.plan_key_ends(user, &self.ending).await?;
         if plan.ends.is_empty() {
             return Ok(());
         }
-        if asks && !(plan.certificates.is_empty() && plan.rooms.is_empty()) {
+        // A key that only loses a right was not stolen, so its certificates need no review.
+        let loses_only_rights = |end: &KeyEnd| end.extent() == KeyEndExtent::Certificates && end.kept.is_some();
+        let has_dependents = !plan.certificates.is_empty() || !plan.rooms.is_empty();
+        if has_dependents && !plan.ends.iter().all(loses_only_rights) {
             self.confirm(&plan)?;
         }
         caller.end_keys(&plan).await.during(format!("end the keys of {user}"))?;
@@ -173,8 +182,13 @@ impl<'a> Aftermath<'a> {
              added one, decline, and first revoke or remove it",
             self.user
         );
-        let declined = |_| Failure::local("the users and rooms that depend on it were not confirmed, as --yes would");
-        self.cx.confirm_loss(&consequence, &self.confirmation).map_err(declined)
+        let is_confirmed = match self.is_genuine {
+            true => self.cx.confirm_loss(&consequence, &self.confirmation).is_ok(),
+            false => self.cx.is_vouched_for(&consequence, &self.confirmation),
+        };
+        let declined =
+            "nobody has vouched for the users and rooms above; revoke or remove those that a thief has added";
+        if is_confirmed { Ok(()) } else { Err(Failure::local(declined)) }
     }
 }
 

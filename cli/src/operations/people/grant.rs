@@ -105,7 +105,7 @@ pub async fn remove(cx: &Context, change: GrantChange) -> Result<ChangedGrants> 
     if let Principal::User(user) = principal
         && rights.contains(&RightArg::Create)
     {
-        Aftermath::new(cx, user, Ending::Reported)?.sign(false).await;
+        Aftermath::new(cx, user, Ending::Reported)?.sign().await;
     }
     Ok(ChangedGrants { principal: change.principal, grants: answer.grants, missing: answer.missing })
 }

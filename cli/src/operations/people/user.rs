@@ -60,7 +60,7 @@ pub async fn set_role(cx: &Context, handle: &Handle, role: RoleArg) -> Result<Ro
     let answer = client.set_user_role(handle, role).await.during(format!("make user {handle} {}", role_name(role)))?;
     root::warn_if_missing(cx).await;
     if role != UserRole::Admin {
-        Aftermath::new(cx, handle, Ending::Reported)?.sign(false).await;
+        Aftermath::new(cx, handle, Ending::Reported)?.sign().await;
     }
     Ok(RoleChanged {
         user: answer.user.unwrap_or_default(),

@@ -39,7 +39,8 @@ pub enum TrustCommand {
 /// root's bundle. The exit code is 3 if further steps are needed.
 ///
 /// The command also signs the end of each key, device or right that a user has lost, if the command that took it away
-/// could not. It first lists the users and rooms that depend on that key, and certifies them again.
+/// could not. It first lists the users and rooms that depend on that key, and asks whether to certify them again. A
+/// thief may have added them, so --yes confirms that only for a user whom --user names.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:

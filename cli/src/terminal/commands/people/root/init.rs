@@ -123,7 +123,7 @@ async fn end_lost_keys(cx: &Context, bus: &Unibus, named: &[Handle]) -> Result<(
     let mut users = bus.client().list_unended().await.during("list the keys that have not ended")?;
     users.retain(|user| named.is_empty() || named.contains(user));
     for user in &users {
-        Aftermath::on(bus.clone(), cx, user, Ending::Reported).run().await;
+        Aftermath::on(bus.clone(), cx, user, Ending::Reported).genuine_if(!named.is_empty()).run().await;
     }
     Ok(())
 }

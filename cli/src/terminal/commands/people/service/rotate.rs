@@ -203,7 +203,11 @@ impl Rotation<'_> {
         if is_new_key || self.args.leaked {
             let ending = if is_new_key { Ending::Reported } else { Ending::Devices(ended.devices.clone()) };
             let as_service = bundle::bus_of(client, &stored)?;
-            Aftermath::new(self.cx, &self.args.name, ending)?.also_as(as_service).run().await;
+            Aftermath::new(self.cx, &self.args.name, ending)?
+                .also_as(as_service)
+                .genuine_if(!self.args.leaked)
+                .run()
+                .await;
         }
         let began_ms = now_ms();
         let identity = if is_new_key { keeper.current().await } else { keeper.rotate().await };
@@ -306,7 +310,10 @@ impl Rotation<'_> {
             self.out.notify(format!("schedule {:?} in {}, {when}: {body:?}", entry.name, state.subject()));
         }
         let consequence = "these schedules will be signed with the new secret, and go on firing";
-        let is_confirmed = self.cx.confirm_loss(consequence, name).is_ok();
+        let is_confirmed = match self.args.leaked {
+            true => self.cx.is_vouched_for(consequence, name),
+            false => self.cx.confirm_loss(consequence, name).is_ok(),
+        };
         for (state, entry) in &schedules {
             let why = match is_confirmed {
                 true => Box::pin(state.sign_again(entry)).await.err().map(|error| error.to_string()),
