@@ -99,7 +99,7 @@ impl<P: Platform> Unibus<P> {
     /// Returns the room with this subject, and creates it first if it does not exist. The error is `ALREADY_EXISTS` if
     /// the existing room has a different policy, or if the caller may not read it. It is `FORBIDDEN` if the trust file
     /// would refuse the new room, or if a service or agent with a root of trust finds a room whose creator is not
-    /// entitled.
+    /// entitled. A policy without a retention matches a room with any.
     ///
     /// Cancel safe: a cancelled call may have created the room, and the next call finds it.
     ///
@@ -151,7 +151,8 @@ impl<P: Platform> Unibus<P> {
 
         self.keys.check_creator(&subject, parse_room_id(&found)?, found.policy.unwrap_or_default()).await?;
         let existing = normalize_policy(found.policy.unwrap_or_default());
-        let wanted = normalize_policy(policy);
+        // A program that names no retention leaves it to the room's admins.
+        let wanted = normalize_policy(RoomPolicy { retention: policy.retention.or(existing.retention), ..policy });
         if existing != wanted {
             let message = format!(
                 "ensure room {room}: the room exists with a different policy: found {}, expected {}; change the \
