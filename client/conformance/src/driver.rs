@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -105,6 +106,12 @@ impl Driver {
     /// Kills the driver with SIGKILL.
     pub async fn kill(mut self) -> Checked {
         Ok(self.process.kill().await?)
+    }
+
+    /// Sends a signal to the driver.
+    pub fn signal(&self, signal: Signal) -> Checked {
+        let pid = self.process.id().and_then(|id| Pid::from_raw(id as i32)).ok_or("the driver has ended")?;
+        Ok(kill_process(pid, signal)?)
     }
 
     /// Returns the resident memory of the process in KiB.

@@ -29,6 +29,8 @@ pub async fn consumer_setup(sdk: &Sdk<'_>) -> Checked {
     driver.publish(&room, "old").await?;
     driver.refuses(on("backlog", &room, json!({})), &["CONSUMER_NOT_FOUND"]).await?;
 
+    driver.refuses(on("backlog", &sdk.subject(">"), json!({})), &["CONSUMER_NOT_FOUND"]).await?;
+
     let setup = json!({ "start": "latest", "key": "order" });
     driver.call(on("ensure_consumer", &room, setup.clone())).await?;
     for body in ["retry 300", "second"] {
@@ -121,6 +123,23 @@ pub async fn batches(sdk: &Sdk<'_>) -> Checked {
     for _ in 0..2 {
         let released = json!({ "subject": room, "sequence": 4, "deliveries": 1, "body": encode("release") });
         same("a short batch", list(&driver, fetch(3, 60_000), "jobs").await?, [released])?;
+    }
+    Ok(())
+}
+
+pub async fn left_batch(sdk: &Sdk<'_>) -> Checked {
+    let driver = sdk.connect(sdk.service).await?;
+    for kind in [Kind::Plaintext, Kind::Encrypted] {
+        let room = sdk.room(&driver, kind, &[]).await?;
+        driver.call(on("ensure_consumer", &room, json!({ "start": "latest", "retry_ms": 100 }))).await?;
+        driver.call(ops::publish_many(&room, "job", 5)).await?;
+
+        let fetch = on("fetch", &room, json!({ "count": 5, "wait_ms": 60_000, "stop_after": 2 }));
+        same("the jobs before the break", texts(&list(&driver, fetch, "jobs").await?), ["job-0", "job-1"])?;
+
+        let mut left = texts(&jobs_of(&driver, until_empty(&room, json!({}))).await?);
+        left.sort();
+        same("the jobs that the batch has left", left, ["job-2", "job-3", "job-4"])?;
     }
     Ok(())
 }

@@ -136,6 +136,7 @@ pub async fn file_options(sdk: &Sdk<'_>) -> Checked {
         let second = driver.call(put).await?;
         same("duplicate", [&first["duplicate"], &second["duplicate"]], [false, true])?;
         same("the sequence of the repetition", &second["sequence"], &first["sequence"])?;
+        same("the size of the repetition", &second["size"], SIZE)?;
         let messages = driver.read(&room).await?;
         let tenants: Vec<_> = messages.iter().map(|message| message["headers"]["tenant"].clone()).collect();
         same("the header of each file", tenants, ["acme"])?;
@@ -145,6 +146,23 @@ pub async fn file_options(sdk: &Sdk<'_>) -> Checked {
             json!({ "op": "get_file", "room": room, "sequence": first["sequence"], "path": copy, "stream": true });
         driver.call(get).await?;
         require(fs::read(&copy)? == noise(SIZE), format!("the stream from {room} has another content"))?;
+    }
+    Ok(())
+}
+
+pub async fn file_bodies(sdk: &Sdk<'_>) -> Checked {
+    let driver = sdk.connect(sdk.service).await?;
+    for kind in [Kind::Plaintext, Kind::Encrypted] {
+        let room = sdk.room(&driver, kind, &[]).await?;
+        put(sdk, &driver, &room, SIZE).await?;
+
+        let [message] = &driver.read(&room).await?[..] else { return Err(format!("{room} lacks its file").into()) };
+        let is_right = message["body"] == encode(noise(SIZE)) || message["unreadable"] == "INVALID";
+        require(is_right, format!("a subscription's file has neither its content nor an error: {message}"))?;
+
+        let too_small = json!({ "content_max": SIZE - 1, "deliveries_max": 1 });
+        same("finished jobs above the limit", jobs_of(&driver, until_empty(&room, too_small)).await?.len(), 0)?;
+        sdk.drained(&room, 1).await?;
     }
     Ok(())
 }

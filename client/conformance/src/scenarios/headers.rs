@@ -37,12 +37,12 @@ pub async fn forwarded_headers(trial: &Trial<'_>) -> Checked {
         let driver = sdk.connect(sdk.service).await?;
         let stored = sdk.room(&driver, Kind::Encrypted, &[]).await?;
         for (_, (_, room, headers)) in &services {
-            let fields = json!({ "headers": headers, "details": true, "checked": true });
+            let fields = json!({ "headers": headers, "details": true });
             let reply = driver.call(with(ops::request(room, "second"), fields.clone())).await?;
             same(&format!("the answer in {room}"), text(&reply), "SECOND")?;
             same(&format!("the header of the answer in {room}"), &reply["headers"]["served-by"], "driver")?;
             let failed = driver.call(with(ops::request(room, "raise"), fields)).await?;
-            same(&format!("a checked request that fails in {room}"), failed, json!({ "service_error": true }))?;
+            same(&format!("a request that fails in {room}"), &failed["service_error"], true)?;
 
             let of_others = json!({ "unibus-type": "blob", "unibus-schedule-proof": "00", "unibus-signature": "00" });
             let fields = json!({ "headers": with(headers.clone(), of_others) });

@@ -147,7 +147,15 @@ pub async fn retry_in(sdk: &Sdk<'_>) -> Checked {
     driver.publish(&room, "retry 100").await?;
     jobs_of(&driver, until_empty(&room, json!({ "deliveries_max": 1 }))).await?;
     let dead = sdk.ctl(&format!("consumer dead list {room} workers")).await?;
-    same("the reason after the last delivery", &dead["messages"][0]["reason"], "busy")
+    same("the reason after the last delivery", &dead["messages"][0]["reason"], "busy")?;
+
+    // Eight days are more than the longest delay, and do not become the consumer's own 100 ms.
+    driver.publish(&room, "retry 691200000").await?;
+    let mut worker = driver.begin(ops::work(&room, 1));
+    worker.item("job").await?;
+    worker.stays_silent(Duration::from_secs(1)).await?;
+    driver.cancel(worker).await?.ok()?;
+    consumer_has(sdk, &room, json!({ "waiting": 1 })).await
 }
 
 pub async fn rate(sdk: &Sdk<'_>) -> Checked {

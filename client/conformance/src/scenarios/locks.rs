@@ -100,6 +100,22 @@ pub async fn election(sdk: &Sdk<'_>) -> Checked {
     same("the holder of a released lock", holder(&follower, &room, "leader").await?, Value::Null)
 }
 
+pub async fn forgotten_lock(sdk: &Sdk<'_>) -> Checked {
+    let rival = sdk.connect(sdk.service).await?;
+    for kind in [Kind::Plaintext, Kind::Encrypted] {
+        let leader = sdk.connect(sdk.service).await?;
+        let room = sdk.room(&leader, kind, &[]).await?;
+        let campaign = |fields| with(lock(&room, "leader", LOCK_TTL_MAX), fields);
+
+        leader.call(campaign(json!({ "forget": true }))).await?;
+        rival.refuses(campaign(json!({ "wait_ms": 1_000 })), &["LOCK_HELD"]).await?;
+
+        leader.call(json!({ "op": "close", "timeout_ms": 60_000 })).await?;
+        same("the holder after its bus is closed", holder(&rival, &room, "leader").await?, Value::Null)?;
+    }
+    Ok(())
+}
+
 pub async fn broken_lock(sdk: &Sdk<'_>) -> Checked {
     let owner = sdk.connect(sdk.person).await?;
     let member = sdk.connect(sdk.service).await?;

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::check::{Checked, same, same_list};
+use crate::check::{Checked, eventually, same, same_list};
 use crate::driver::Driver;
-use crate::ops::{self, BODY_MAX, Kind, encode, noise, numbered, text, texts, with};
+use crate::ops::{self, BODY_MAX, Kind, NEVER_MS, encode, noise, numbered, text, texts, with};
 use crate::suite::{Sdk, Trial};
 
 /// More messages than one publish request holds.
@@ -68,6 +68,23 @@ async fn publish_samples(sdk: &Sdk<'_>, driver: &Driver, room: &str) -> Checked<
     Ok(messages)
 }
 
+pub async fn times_to_live(sdk: &Sdk<'_>) -> Checked {
+    let driver = sdk.connect(sdk.service).await?;
+    for kind in [Kind::Plaintext, Kind::Encrypted] {
+        let room = sdk.room(&driver, kind, &[]).await?;
+        let many =
+            |prefix, count, ttls_ms| with(ops::publish_many(&room, prefix, count), json!({ "ttls_ms": ttls_ms }));
+        driver.call(many("n", 60, [0, NEVER_MS, NEVER_MS + 1])).await?;
+        same_list(&format!("the order in {room}"), &texts(&sdk.stored(&room).await?), &numbered("n", 60))?;
+
+        // Each message expires by its own time.
+        driver.call(many("short", 3, [0, 1_000, NEVER_MS])).await?;
+        let has_expired = async || Ok(texts(&sdk.stored(&room).await?)[60..] == ["short-0", "short-2"]);
+        eventually(&format!("only the brief message of {room} has expired"), has_expired).await?;
+    }
+    Ok(())
+}
+
 pub async fn subscriptions(sdk: &Sdk<'_>) -> Checked {
     let writer = sdk.connect(sdk.service).await?;
     let reader = sdk.connect(sdk.person).await?;
@@ -112,9 +129,7 @@ pub async fn ids(sdk: &Sdk<'_>) -> Checked {
         let again = first.call(ops::publish_once(&room, "order-8", "shipped")).await?;
         same("duplicate, after unibusctl has used the id", &again["duplicate"], true)?;
 
-        if kind == Kind::Plaintext {
-            first.refuses(ops::publish_once(&room, "order-7", "cancelled"), &["ID_REUSED"]).await?;
-        }
+        replica.refuses(ops::publish_once(&room, "order-7", "cancelled"), &["ID_REUSED"]).await?;
         first.call(ops::publish_once(&room, "order-9", "paid")).await?;
         same(&format!("the messages of {room}"), texts(&sdk.stored(&room).await?), ["paid", "shipped", "paid"])?;
     }

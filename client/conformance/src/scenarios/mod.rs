@@ -8,6 +8,7 @@ mod consumers;
 mod errors;
 mod faults;
 mod files;
+mod following;
 mod headers;
 mod jobs;
 mod keys;
@@ -72,18 +73,25 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("rooms", Quick, each rooms::rooms, "Rooms are found, created with their policy, listed and removed"),
     scenario!("members", Quick, each rooms::members, "Members are added, listed and removed, and their roles hold"),
     scenario!("messages", Quick, all messages::messages, "Everybody reads everybody's messages of every kind"),
+    scenario!("times-to-live", Quick, each messages::times_to_live, "Each message has its own, and keeps its place"),
     scenario!("subscriptions", Quick, each messages::subscriptions, "Starts, filters and ephemeral rooms work"),
+    scenario!("readmission", Quick, each following::readmission, "A subscription follows a member out and in again"),
+    scenario!("member-with-grant", Quick, each following::member_with_grant, "A grant outlasts a membership"),
     scenario!("files", Quick, all files::files, "Everybody reads everybody's files"),
     scenario!("broken-files", Quick, each files::broken_files, "A failed download leaves nothing behind"),
     scenario!("files-at-limit", Quick, each files::files_at_limit, "A file that retention cannot keep is refused"),
     scenario!("file-options", Quick, each files::file_options, "A file has an id and headers, and is streamed"),
     scenario!("file-jobs", Quick, each files::file_jobs, "A file reaches its handler with its content"),
+    scenario!("file-bodies", Quick, each files::file_bodies, "The body of a file is its content, or an error"),
     scenario!("ids", Quick, each messages::ids, "A message with an id is stored once"),
+    scenario!("reused-ids", Quick, each verdicts::reused_ids, "Other content under a known id is an error"),
     scenario!("verdicts", Quick, each verdicts::verdicts, "A skipped message is the same, different, or not checked"),
     scenario!("workers", Quick, each workers::workers, "Workers share the jobs of a filter, and do each once"),
     scenario!("failing-jobs", Quick, each workers::failing_jobs, "Failed jobs are retried, and their text stays local"),
     scenario!("slow-job", Quick, each workers::slow_job, "A job may take longer than its ack wait"),
     scenario!("stopped-worker", Quick, each workers::stopped_worker, "A graceful stop finishes the running jobs"),
+    scenario!("closed-worker", Quick, each workers::closed_worker, "Closing a bus finishes the running jobs"),
+    scenario!("in-order", Quick, each workers::in_order, "No job overtakes one that waits for its retry"),
     scenario!("killed-worker", Quick, each workers::killed_worker, "A killed worker's jobs go to the next one"),
     scenario!("late-worker", Quick, each jobs::late_worker, "Messages from before a membership are set aside"),
     scenario!("missing-key", Quick, each jobs::missing_key, "A job waits for its key, and uses up no delivery"),
@@ -97,7 +105,9 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("shared-consumer", Quick, each consumers::shared_consumer, "A worker serves another user's consumer"),
     scenario!("dead-letters", Quick, each consumers::dead_letters, "Dead letters are listed, retried and dropped"),
     scenario!("batches", Quick, each consumers::batches, "Each job of a batch gets its own result"),
+    scenario!("left-batch", Quick, each consumers::left_batch, "A batch that is left early keeps its other jobs"),
     scenario!("requests", Quick, all requests::requests, "Everybody calls everybody's service"),
+    scenario!("default-timeout", Quick, each requests::default_timeout, "A request waits for 10 s"),
     scenario!("direct-requests", Quick, all requests::direct_requests, "Consecutive requests take two messages"),
     scenario!("forwarded-headers", Quick, all headers::forwarded_headers, "Forwarded headers do no harm"),
     scenario!("repeated-headers", Quick, each headers::repeated_headers, "The last value of a header counts"),
@@ -124,6 +134,7 @@ pub const SCENARIOS: &[Scenario] = &[
     // These precede the restore, after which no lock is granted for five minutes.
     scenario!("locks", Quick, all locks::locks, "A lock has one holder, tokens rise, and a stale fence is refused"),
     scenario!("election", Quick, each locks::election, "Closing hands a lock on, and a cancelled wait never gets it"),
+    scenario!("forgotten-lock", Quick, each locks::forgotten_lock, "A lock is held until it is released"),
     scenario!("broken-lock", Quick, each locks::broken_lock, "The holder of a broken lock is told"),
     scenario!("dead-holder", Full, each locks::dead_holder, "A lock is renewed while its holder lives, and no longer"),
     scenario!("schedules", Quick, all schedules::schedules, "Everybody reads everybody's scheduled messages"),
@@ -132,6 +143,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("state-upkeep", Quick, each schedules::state_upkeep, "A leaver's schedules and values are taken over"),
     scenario!("watching", Quick, all programs::watching, "An outage is reported, and a program can start during it"),
     scenario!("timeouts", Quick, all errors::timeouts, "A request's timeout and a lock's wait hold in an outage"),
+    scenario!("added-while-away", Quick, all following::added_while_away, "A reconnect replays no history"),
     scenario!("killed-nodes", Quick, all faults::killed_nodes, "Killed nodes lose, repeat and reorder nothing"),
     scenario!("stopped-nodes", Quick, all faults::stopped_nodes, "Frozen nodes lose, repeat and reorder nothing"),
     scenario!("revocation", Quick, each access::revocation, "A revoked user's calls end with an error"),

@@ -1,5 +1,7 @@
 //! Requests and services.
 
+use std::time::Instant;
+
 use futures::future::try_join_all;
 use serde_json::json;
 
@@ -31,8 +33,8 @@ pub async fn requests(trial: &Trial<'_>) -> Checked {
         let driver = sdk.connect(sdk.person).await?;
         for (_, (_, room, _)) in &services {
             let reply = driver.call(ops::request(room, "raise door-code-4711")).await?;
-            same(&format!("failed, after the handler in {room} has raised"), &reply["failed"], true)?;
-            let reason = text(&reply);
+            same(&format!("an error, after the handler in {room} has raised"), &reply["service_error"], true)?;
+            let reason = reply["reason"].as_str().ok_or("the service's error has no reason")?;
             require(!reason.contains("door-code"), format!("the service in {room} tells its error's text: {reason}"))?;
             let questions = numbered(sdk.language, CONCURRENT);
             try_join_all(questions.iter().map(|question| ask(&driver, room, question))).await?;
@@ -47,6 +49,17 @@ pub async fn requests(trial: &Trial<'_>) -> Checked {
         }
     }
     Ok(())
+}
+
+pub async fn default_timeout(sdk: &Sdk<'_>) -> Checked {
+    let driver = sdk.connect(sdk.service).await?;
+    let room = sdk.room(&driver, Kind::Ephemeral, &[]).await?;
+
+    let begun = Instant::now();
+    driver.refuses(json!({ "op": "request", "room": room, "body": "" }), &["OVERLOADED"]).await?;
+
+    let taken = begun.elapsed();
+    require((9..25).contains(&taken.as_secs()), format!("the request took {taken:?}, expected 10 s"))
 }
 
 pub async fn direct_requests(trial: &Trial<'_>) -> Checked {
@@ -98,6 +111,5 @@ async fn skips_search(driver: &Driver, room: &str) -> Checked<bool> {
 /// Sends a request to a driver's service, and checks the answer.
 pub async fn ask(driver: &Driver, room: &str, question: &str) -> Checked {
     let reply = driver.call(ops::request(room, question)).await?;
-    same(&format!("the answer in {room}"), text(&reply), question.to_uppercase())?;
-    same("failed", &reply["failed"], false)
+    same(&format!("the answer in {room}"), text(&reply), question.to_uppercase())
 }

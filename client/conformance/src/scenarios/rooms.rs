@@ -34,6 +34,10 @@ pub async fn rooms(sdk: &Sdk<'_>) -> Checked {
     }
     driver.refuses(ops::ensure_room(&sdk.subject("plaintext"), Kind::Encrypted), &["ALREADY_EXISTS"]).await?;
 
+    // A program that names no retention leaves it to the room's admins.
+    sdk.ctl(&format!("room update {} --retain-messages 1000 --yes", subjects[0])).await?;
+    driver.call(ops::ensure_room(&subjects[0], Kind::Encrypted)).await?;
+
     let list = json!({ "op": "list_rooms", "filter": sdk.subject(">") });
     same("the rooms", &driver.call(list.clone()).await?["subjects"], &json!(subjects))?;
     let removed = subjects.remove(0);

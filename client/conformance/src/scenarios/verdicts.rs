@@ -1,22 +1,47 @@
-//! The verdict on a message or file that is skipped because the room knows its id.
+//! Messages and files whose id the room knows.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::check::{Checked, same};
+use crate::check::{Checked, require, same};
 use crate::driver::Driver;
-use crate::ops::{self, Kind};
+use crate::ops::{self, Kind, numbered, texts, with};
 use crate::suite::Sdk;
 
-/// Requires that a call is skipped with the verdict `content`. A plaintext room refuses different content instead.
-async fn expect(driver: &Driver, kind: Kind, request: Value, content: &str) -> Checked {
-    if content == "different" && kind != Kind::Encrypted {
-        return driver.refuses(request, &["ID_REUSED"]).await.map(drop);
+/// Requires that a call is skipped with the verdict `content`. Different content is refused, unless the first is to be kept.
+async fn expect(driver: &Driver, mut request: Value, content: &str) -> Checked {
+    if content == "different" {
+        let error = driver.refuses(request.clone(), &["ID_REUSED"]).await?;
+        same("retry and happened of a reused id", [&error["retry"], &error["happened"]], ["never", "none"])?;
+        let said = format!("{} {}", error["message"], error["remedy"]).to_lowercase();
+        require(said.contains("first"), format!("{error} does not say how to keep the first message"))?;
+        request["keep_first"] = true.into();
     }
     let answer = driver.call(request.clone()).await?;
     let found = json!([answer["duplicate"], answer["content"]]);
     same(&format!("the verdict on {request}"), found, json!([true, content]))
+}
+
+pub async fn reused_ids(sdk: &Sdk<'_>) -> Checked {
+    let driver = sdk.connect(sdk.service).await?;
+    for kind in [Kind::Plaintext, Kind::Encrypted] {
+        let room = sdk.room(&driver, kind, &[]).await?;
+        let first = driver.call(ops::publish_once(&room, "order-7", "paid")).await?;
+
+        // The refusal fails no message that is queued beside it.
+        let reused = driver.begin(ops::publish_once(&room, "order-7", "refunded"));
+        driver.call(ops::publish_many(&room, "later", 5)).await?;
+        reused.end().await?.error(&["ID_REUSED"])?;
+
+        let keep_first = json!({ "keep_first": true });
+        let kept = driver.call(with(ops::publish_once(&room, "order-7", "refunded"), keep_first.clone())).await?;
+        same("the kept message", [&kept["sequence"], &kept["duplicate"]], [&first["sequence"], &true.into()])?;
+        driver.refuses(with(ops::publish(&room, "no id"), keep_first), &["INVALID"]).await?;
+        let expected = [vec!["paid".to_owned()], numbered("later", 5)].concat();
+        same(&format!("the messages of {room}"), texts(&sdk.stored(&room).await?), expected)?;
+    }
+    Ok(())
 }
 
 pub async fn verdicts(sdk: &Sdk<'_>) -> Checked {
@@ -58,7 +83,7 @@ pub async fn verdicts(sdk: &Sdk<'_>) -> Checked {
                 let is_comparable = !(is_encrypted && is_purged && id == "laptop");
                 for (is_same, content) in [(true, "same"), (false, "different")] {
                     for request in requests(id, is_same) {
-                        expect(&driver, kind, request, if is_comparable { content } else { "unknown" }).await?;
+                        expect(&driver, request, if is_comparable { content } else { "unknown" }).await?;
                     }
                 }
             }

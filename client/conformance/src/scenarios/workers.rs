@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::jobs::{consumer_has, jobs_of, until_empty};
 use crate::check::{Checked, require, same, same_list};
 use crate::ops::{self, Kind, NEVER_MS, numbered, text, texts, with};
 use crate::suite::Sdk;
@@ -109,6 +110,46 @@ pub async fn stopped_worker(sdk: &Sdk<'_>) -> Checked {
     sdk.drained(&room, 0).await?;
     require(done.iter().all(|job| job["deliveries"] == 1), format!("the stop used up a delivery: {}", json!(done)))?;
     same("the jobs of both workers", sorted(texts(&done)), numbered("job", 10))
+}
+
+pub async fn closed_worker(sdk: &Sdk<'_>) -> Checked {
+    for kind in [Kind::Plaintext, Kind::Encrypted] {
+        let driver = sdk.connect(sdk.service).await?;
+        let room = sdk.room(&driver, kind, &[]).await?;
+        driver.publish(&room, "running").await?;
+        let mut call = driver.begin(with(ops::work(&room, 1), json!({ "ack_wait_ms": NEVER_MS, "delay_ms": 1_500 })));
+        call.item("job").await?;
+
+        driver.call(json!({ "op": "close", "timeout_ms": 60_000 })).await?;
+        driver.kill().await?;
+
+        consumer_has(sdk, &room, json!({ "backlog": 0, "unacked": 0, "waiting": 0, "dead": 0 })).await?;
+    }
+    Ok(())
+}
+
+pub async fn in_order(sdk: &Sdk<'_>) -> Checked {
+    let first = sdk.connect(sdk.service).await?;
+    let second = sdk.connect(sdk.service).await?;
+    let work = |room: &str| until_empty(room, json!({ "in_order": true }));
+    for kind in [Kind::Plaintext, Kind::Encrypted] {
+        let room = sdk.room(&first, kind, &[]).await?;
+        for body in ["retry 700", "update", "dead", "delete"] {
+            first.publish(&room, body).await?;
+        }
+        let expected = ["retry 700", "retry 700", "update", "dead", "delete"];
+        same("the order of the jobs", texts(&jobs_of(&first, work(&room)).await?), expected)?;
+
+        // The order outlasts the worker whose job has failed.
+        first.publish(&room, "retry 3000").await?;
+        first.publish(&room, "later").await?;
+        let mut call = first.begin(work(&room));
+        let mut jobs = vec![call.item("job").await?];
+        jobs.extend(first.cancel(call).await?.items("job"));
+        jobs.extend(jobs_of(&second, work(&room)).await?);
+        same("the order across workers", texts(&jobs), ["retry 3000", "retry 3000", "later"])?;
+    }
+    Ok(())
 }
 
 pub async fn killed_worker(sdk: &Sdk<'_>) -> Checked {
