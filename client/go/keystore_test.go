@@ -49,6 +49,25 @@ func TestASubjectThatUnibusctlKnewAsEncryptedNeedsAccepting(t *testing.T) {
 	ok(s.attempt(alice))
 }
 
+func TestADeviceThatCannotReadItsKeyStoreSendsNoPlaintext(t *testing.T) {
+	s := newScene(t)
+	subject := s.room.Subject()
+	dir := s.withKeyStore()
+	s.alice.ctl("room", "remove", subject, "--yes")
+	s.room = ok(s.eve.connect(t).EnsureRoom(s.ctx, subject, Plaintext()))
+	done(s.room.AddMember(s.ctx, s.alice.name, RoleMember))
+	store := ok(filepath.Glob(filepath.Join(dir, "*", "*.keys")))[0]
+
+	done(os.WriteFile(store, []byte("damaged"), 0o600))
+	fails(t, errorOf(s.attempt(s.diskless())), ErrInvalid, "key store")
+	// Root may open any folder, so a link to itself stands for one that the device may not look into.
+	done(os.Remove(store))
+	done(os.Symlink(store, store))
+	fails(t, errorOf(s.attempt(s.diskless())), ErrInvalid, "key store")
+
+	same(t, "stored", texts(t, s.room), "")
+}
+
 func TestTheNextRoomOfAFreedSubjectNeedsAccepting(t *testing.T) {
 	s := newScene(t)
 	leaver := newUser("leaver")

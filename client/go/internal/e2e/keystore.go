@@ -41,7 +41,7 @@ func newKeyStore(dir string, folders []string, identity *signed.Identity) keySto
 
 // load decodes records by their names, all from one state of the file. A missing record leaves its value as it is.
 func (s keyStore) load(records map[string]any) error {
-	at := slices.IndexFunc(s.paths, exists)
+	at := slices.IndexFunc(s.paths, mayExist)
 	if at < 0 {
 		return nil
 	}
@@ -51,6 +51,9 @@ func (s keyStore) load(records map[string]any) error {
 	switch {
 	case err == nil:
 		return nil
+	case errors.Is(err, os.ErrPermission):
+		e := fault.Because(fault.New(fault.Invalid, "key store %s: %v", path, err), err)
+		return fault.Advise(e, "let this user read the file and enter its directories")
 	case errors.Is(err, syscall.EWOULDBLOCK):
 		e := fault.New(fault.Overloaded, "key store %s: another program has kept it locked for %v", path, lockTimeout)
 		return fault.Advise(e, "resume or end that program, then retry")

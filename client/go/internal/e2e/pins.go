@@ -43,10 +43,14 @@ func (p *pins) read(name string) ([]byte, error) {
 		return stored, nil
 	}
 	stored, err := os.ReadFile(filepath.Join(p.dir, name))
-	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) {
+	if isAbsent(err) {
 		return nil, nil
 	}
 	return stored, err
+}
+
+func isAbsent(err error) bool {
+	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR)
 }
 
 // load decodes a record, and returns its bytes for swap. A missing record leaves the value as it is.

@@ -51,21 +51,21 @@ func inEach(dir string, folders []string, name string) (paths []string) {
 	return paths
 }
 
-// Like the Rust SDK, a program that may not enter a directory has no pins there.
-func exists(path string) bool {
+// mayExist is also true for a path that the program may not inspect, so that unreadable pins never pass for none.
+func mayExist(path string) bool {
 	_, err := os.Stat(path)
-	return err == nil
+	return !isAbsent(err)
 }
 
 // useDirs keeps the pins in the first directory, which begins as a copy of the next one that exists.
 func (p *pins) useDirs(dirs []string) {
 	p.dir = dirs[0]
-	at := slices.IndexFunc(dirs, exists)
+	at := slices.IndexFunc(dirs, mayExist)
 	if at <= 0 {
 		return
 	}
 	// Another program may have made the copy first.
-	if err := copyPins(dirs[at], p.dir); err != nil && !exists(p.dir) {
+	if err := copyPins(dirs[at], p.dir); err != nil && !mayExist(p.dir) {
 		fault.Warn("NOT_SAVED", "the pins of a restored cluster stay in memory", "error", err)
 		p.dir = dirs[at]
 		p.isReadOnly = true
