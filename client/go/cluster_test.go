@@ -120,7 +120,9 @@ func newUser(prefix string) user {
 }
 
 // ctl runs unibusctl, which stands for the Rust SDK.
-func (u user) ctl(arguments ...string) string {
+func (u user) ctl(arguments ...string) string { return u.ctlExiting(0, arguments...) }
+
+func (u user) ctlExiting(code int, arguments ...string) string {
 	command := exec.Command(filepath.Join(bin, "unibusctl"), arguments...)
 	if u.bundle != "" {
 		command.Env = append(os.Environ(), "UNIBUS_CREDENTIALS="+u.bundle)
@@ -128,7 +130,7 @@ func (u user) ctl(arguments ...string) string {
 	var complaints strings.Builder
 	command.Stderr = &complaints
 	output, err := command.Output()
-	if err != nil {
+	if command.ProcessState.ExitCode() != code {
 		panic(fmt.Sprintf("unibusctl %v: %v: %s", arguments, err, &complaints))
 	}
 	return string(output)

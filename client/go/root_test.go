@@ -221,7 +221,9 @@ func TestARotatedServiceGoesOnWithoutTheUserKey(t *testing.T) {
 	}
 	awaitTick(room.bus)
 	scheduleTicks(room.bus)
-	user{}.ctl("service", "rotate", "billing", "--leaked", "--yes")
+	user{}.ctlExiting(3, "service", "rotate", "billing", "--leaked", "--yes")
+	user{}.ctl("trust", "init", "--user", "billing", "--yes")
+	user{bundle: string(ok(os.ReadFile("billing.credentials")))}.ctl("schedule", "resume", "billing.ticks", "tick")
 	awaitTick(deployed())
 }
 
