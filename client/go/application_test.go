@@ -75,7 +75,7 @@ func TestABatchHoldsItsJobsUntilTheBusCloses(t *testing.T) {
 func TestClosingABatchAfterItsContextCountsTheDelivery(t *testing.T) {
 	t.Parallel()
 	s := newScene(t)
-	ok(s.room.PutFile(s.ctx, "hook", strings.NewReader("poison"), WithHeader(gateHeader, "hook/h")))
+	ok(s.room.PutFile(s.ctx, "hook", strings.NewReader("poison")))
 	consumer := s.room.Consumer("w", DeliveriesMax(1), AckWait(10*time.Minute))
 	ctx, cancel := context.WithCancel(s.ctx)
 	batch := ok(consumer.Fetch(ctx, 1, time.Minute))
@@ -89,7 +89,8 @@ func TestClosingABatchAfterItsContextCountsTheDelivery(t *testing.T) {
 	var letters []string
 	for dead, err := range consumer.DeadLetters(s.ctx) {
 		done(err)
-		letters = append(letters, string(ok(dead.Message.Body()))+": "+dead.Reason)
+		fails(t, errorOf(dead.Message.Body()), ErrInvalid, "Message.Content")
+		letters = append(letters, string(ok(dead.Message.Content(s.ctx, 6)))+": "+dead.Reason)
 	}
 	same(t, "dead letters", strings.Join(letters, ", "), "poison: the batch ended without a result for the job")
 }
@@ -108,9 +109,10 @@ func TestAFileHasItsContentOrAnError(t *testing.T) {
 	file := fetch(ContentMax(0))
 	same(t, "content", string(ok(file.Content(s.ctx, 5))), "event")
 	fails(t, errorOf(file.Content(s.ctx, 4)), ErrInvalid, "a file of 5 bytes")
-	same(t, "has warned", !bus.bodyWarnings.last.IsZero(), false)
-	same(t, "body", len(ok(file.Body())), 0)
-	same(t, "has warned of the empty body", !bus.bodyWarnings.last.IsZero(), true)
+	fails(t, errorOf(file.Body()), ErrInvalid, "Message.Content")
+	for m, err := range s.room.Messages(s.ctx, Earliest(), UntilEnd()) {
+		fails(t, errorOf(ok(m, err).Body()), ErrInvalid, "Message.Content")
+	}
 
 	tell(&s.liar, func(answer *v1.FetchRangeResponse) {
 		if part := answer.Deliveries[0].GetPart(); part != nil {
@@ -138,6 +140,11 @@ func TestAReplyReplacesAForwardedReference(t *testing.T) {
 
 	expected := []Header{{threadHeader, "t"}, {replyToHeader, fmt.Sprint(asked.Sequence)}, {toHeader, "bob"}}
 	same(t, "headers", fmt.Sprint(next().Headers), fmt.Sprint(expected))
+}
+
+func TestTheLastValueOfAHeaderCounts(t *testing.T) {
+	m := Message{Headers: []Header{{"a", "1"}, {"a", "2"}, {"b", "3"}}}
+	same(t, "value", m.Header("a"), "2")
 }
 
 func TestAServiceAnswersAnOlderClientThatForwardsHeaders(t *testing.T) {

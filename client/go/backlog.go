@@ -27,8 +27,8 @@ type Backlog struct {
 	Dead uint64
 }
 
-// Backlog counts the jobs in all rooms of the consumer. It creates nothing: the error is [ErrConsumerNotFound] for a
-// single room without the consumer.
+// Backlog counts the jobs in all rooms of the consumer. It creates nothing: the error is [ErrConsumerNotFound] if the
+// filter selects stored rooms, and none has the consumer.
 func (c *Consumer) Backlog(ctx context.Context) (Backlog, error) {
 	var total Backlog
 	for state, err := range c.states(ctx) {
@@ -81,12 +81,17 @@ func (c *Consumer) states(ctx context.Context) iter.Seq2[*v1.Consumer, error] {
 		}
 
 		// One call covers all rooms, unless the user has more consumers than it lists.
-		if hasMore, err := list(nil); err != nil || !hasMore {
+		hasMore, err := list(nil)
+		if err != nil || !hasMore && len(seen) > 0 {
 			return err
 		}
 		rooms, err := c.bus.Rooms(ctx, c.filter)
+		if err != nil {
+			return err
+		}
+		rooms = slices.DeleteFunc(rooms, func(room RoomInfo) bool { return !room.Stored })
 		for _, room := range rooms {
-			if seen[room.Subject] || !room.Stored {
+			if !hasMore || seen[room.Subject] {
 				continue
 			}
 			_, err := list(names.BySubject(room.Subject))
@@ -95,7 +100,11 @@ func (c *Consumer) states(ctx context.Context) iter.Seq2[*v1.Consumer, error] {
 				return err
 			}
 		}
-		return err
+		if len(rooms) > 0 && len(seen) == 0 {
+			const problem = "no room of %s has a consumer %s that this user may see"
+			return fault.New(fault.ConsumerNotFound, problem, c.filter, c.name)
+		}
+		return nil
 	})
 }
 
@@ -169,18 +178,14 @@ func (c *Consumer) eachDeadPage(ctx context.Context, visit func(deadPage) error)
 }
 
 // DeadLetters iterates over the dead letters with their messages, room by room and in order of their sequences.
-// It loads files as a worker does, and takes the option [ContentMax].
-func (c *Consumer) DeadLetters(ctx context.Context, options ...WorkOption) iter.Seq2[DeadJob, error] {
+// It loads no files; use [Message.Content] for them.
+func (c *Consumer) DeadLetters(ctx context.Context) iter.Seq2[DeadJob, error] {
 	return iterate(func(emit func(DeadJob) error) error {
-		o, err := workOptionsOf(options)
-		if err != nil {
-			return err
-		}
-		return c.eachDeadPage(ctx, func(page deadPage) error { return c.readDead(ctx, page, o, emit) })
+		return c.eachDeadPage(ctx, func(page deadPage) error { return c.readDead(ctx, page, emit) })
 	})
 }
 
-func (c *Consumer) readDead(ctx context.Context, page deadPage, o workOptions, emit func(DeadJob) error) error {
+func (c *Consumer) readDead(ctx context.Context, page deadPage, emit func(DeadJob) error) error {
 	reader := c.bus.keys.NewReader()
 	batch := &v1.DeliveryBatch{RoomId: page.room.RoomId, Subject: page.room.Subject}
 	for _, letter := range page.letters {
@@ -195,7 +200,6 @@ func (c *Consumer) readDead(ctx context.Context, page deadPage, o workOptions, e
 			}
 			job.Message.setHistory(page.history)
 			job.Message.Deliveries = job.Deliveries
-			job.Message.load(ctx, o)
 		}
 		if err := emit(job); err != nil {
 			return err

@@ -49,6 +49,9 @@ func (c *Consumer) Fetch(ctx context.Context, count int, wait time.Duration, opt
 	if err != nil {
 		return nil, err
 	}
+	if o.inOrder {
+		return nil, fault.New(fault.Invalid, "fetch from %s: InOrder applies only to Consumer.Run", c.filter)
+	}
 	if count < 1 || count > fetchCountMax || wait < 0 {
 		const problem = "fetch from %s: found the count %d and the wait %v, expected 1 to %d and no negative wait"
 		return nil, fault.New(fault.Invalid, problem, c.filter, count, wait, fetchCountMax)
@@ -72,13 +75,8 @@ func (c *Consumer) Fetch(ctx context.Context, count int, wait time.Duration, opt
 		return nil, err
 	}
 	if len(b.Jobs) > 0 {
-		life := b.hold(o.timeout)
-		b.load(ctx, o)
-		for _, m := range b.Jobs {
-			if m.missing != nil {
-				context.AfterFunc(life, m.watchDownloads())
-			}
-		}
+		b.hold(o.timeout)
+		b.load(ctx, o.contentMax)
 	}
 	return b, nil
 }
@@ -110,11 +108,11 @@ func (b *Batch) fill(ctx context.Context, w *worker, count int, deadline time.Ti
 	return fault.Ended(ctx)
 }
 
-// hold renews the leases until all jobs have results, the bus is closed, or the timeout is over. The returned
-// context ends then.
-func (b *Batch) hold(timeout time.Duration) (life context.Context) {
+// hold renews the leases until all jobs have results, the bus is closed, or the timeout is over.
+func (b *Batch) hold(timeout time.Duration) {
 	bus := b.lease.bus
-	life, b.end = context.WithTimeout(bus.conn.Life(), timeout)
+	life, end := context.WithTimeout(bus.conn.Life(), timeout)
+	b.end = end
 	bus.batches.Store(b, nil)
 	go func() {
 		b.lease.extend(life, func() { b.renew(life) })
@@ -123,7 +121,6 @@ func (b *Batch) hold(timeout time.Duration) (life context.Context) {
 		defer b.mu.Unlock()
 		clear(b.open)
 	}()
-	return life
 }
 
 func (b *Batch) renew(ctx context.Context) {
@@ -135,10 +132,10 @@ func (b *Batch) renew(ctx context.Context) {
 	b.lease.settle(ctx, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", jobs...)
 }
 
-func (b *Batch) load(ctx context.Context, o workOptions) {
+func (b *Batch) load(ctx context.Context, bytesMax int64) {
 	var total uint64
 	for i, m := range b.Jobs {
-		if size := m.blob.GetSize(); size <= uint64(o.contentLimit(m)) {
+		if size := m.blob.GetSize(); size <= uint64(bytesMax) {
 			total += size
 		}
 		if total > batchContentBytesMax && i > 0 {
@@ -147,28 +144,23 @@ func (b *Batch) load(ctx context.Context, o workOptions) {
 			b.Jobs = b.Jobs[:i]
 			return
 		}
-		m.load(ctx, o)
+		m.load(ctx, bytesMax)
 	}
 }
 
-// Ack records that jobs are done. Without jobs it does nothing: to acknowledge all, pass batch.Jobs. It fails with
-// [ErrInvalid] and changes nothing if only the empty body of a file was read; see [ContentMax].
+// Ack records that jobs are done. Without jobs it does nothing: to acknowledge all, pass batch.Jobs.
 func (b *Batch) Ack(ctx context.Context, jobs ...*Message) error {
-	for _, m := range jobs {
-		if err := m.checkContentUsed(); err != nil {
-			return err
-		}
-	}
 	return b.settle(ctx, v1.Settlement_OUTCOME_ACK, 0, "", jobs)
 }
 
-// Retry has failed jobs delivered again after a delay of up to 7 days, or after the [RetryPause] if the delay is 0. The
-// nodes can read the reason.
+// Retry has failed jobs delivered again after a delay, or after the [RetryPause] if the delay is 0. A delay above 7 days
+// counts as 7 days. The nodes can read the reason.
 func (b *Batch) Retry(ctx context.Context, delay time.Duration, reason string, jobs ...*Message) error {
-	if delay < 0 || delay > retryDelayMax {
-		return fault.New(fault.Invalid, "retry jobs: the delay is %v, expected 0 to 7 days", delay)
+	if delay < 0 {
+		return fault.New(fault.Invalid, "retry jobs: the delay is %v, expected no negative one", delay)
 	}
-	return b.giveBack(ctx, v1.Settlement_OUTCOME_NAK, millis(delay), cmp.Or(reason, "the program asked for a retry"), jobs)
+	reason = cmp.Or(reason, "the program asked for a retry")
+	return b.giveBack(ctx, v1.Settlement_OUTCOME_NAK, millis(min(delay, retryDelayMax)), reason, jobs)
 }
 
 // DeadLetter gives jobs up for good. The nodes can read the reason.

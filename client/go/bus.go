@@ -15,8 +15,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -29,6 +27,7 @@ import (
 	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/publish"
+	"unibus/internal/recent"
 	"unibus/internal/signed"
 	"unibus/internal/transport"
 	v1 "unibus/v1"
@@ -48,9 +47,14 @@ type Bus struct {
 	// closed is closed once the first Close has set closeErr.
 	closed   chan struct{}
 	closeErr error
-	// isClosing stops the services. All else works until their invitations have ended and isClosed is set.
-	isClosing atomic.Bool
-	invited   invited
+	// accepting ends when Close begins, which stops the workers and services. All else works until isClosed is set.
+	accepting     context.Context
+	stopAccepting context.CancelFunc
+	// workers counts the workers and services, and unfinished their jobs and requests whose result is not yet sent.
+	workers    sync.WaitGroup
+	unfinished atomic.Int64
+	invited    invited
+	publishers *publish.Group
 	// rosterChanges counts the changes of members that the bus has made, or seen as a requester. Each ends the
 	// invitations that it has received, because their sender may have lost its access.
 	rosterChanges atomic.Uint64
@@ -66,16 +70,12 @@ type Bus struct {
 	counters     counters
 	waitWarnings throttle
 	jobWarnings  throttle
-	bodyWarnings throttle
 	// batches has a key for each Batch with open jobs.
 	batches sync.Map
-	// unloaded has the place of each held job whose file was not loaded, by its missingContent.
-	unloaded sync.Map
 
 	mu sync.Mutex
 	// rooms holds the rooms in use by id, so that all lookups of a room share one publisher.
-	rooms    map[string]*Room
-	replaced []*Room
+	rooms    recent.Map[Room]
 	locks    map[*Lock]struct{}
 	isClosed bool
 	// lockRequests counts the requests for locks that are under way.
@@ -151,9 +151,10 @@ func Connect(ctx context.Context, options ...ConnectOption) (*Bus, error) {
 		closed:       make(chan struct{}),
 		tracer:       cmp.Or[Tracer](o.tracer, noTracer{}),
 		onConnection: o.onConnection,
-		rooms:        map[string]*Room{},
+		publishers:   publish.NewGroup(conn),
 		locks:        map[*Lock]struct{}{},
 	}
+	bus.accepting, bus.stopAccepting = context.WithCancel(context.Background())
 	conn.Trace = bus.tracer.Current
 	bus.loadKeys = sync.OnceValue(func() (err error) {
 		bus.keys, err = e2e.New(conn, conn.Cluster(), given, trust)
@@ -190,62 +191,6 @@ func (b *Bus) User() string { return b.identity.Device.User }
 // Conn returns a connection for the generated clients in package unibus/v1. It signs in, and retries unary calls at
 // other nodes. It neither encrypts nor verifies anything.
 func (b *Bus) Conn() grpc.ClientConnInterface { return b.conn }
-
-// Close waits for the answers to all publishes and releases all held locks until the context ends, and then ends all
-// other calls. The error is [ErrOutcomeUnknown] if messages were left unanswered, or else the first failure of an
-// enqueued message for which [Pending.Wait] was not called. A further call waits for the first, and returns the same
-// result.
-//
-// Before all that, the services of the bus send direct requests on to other services, until 1.5 seconds after their
-// last answer and for at most half of the context's time. See [NoDirect].
-func (b *Bus) Close(ctx context.Context) error {
-	if !b.isClosing.Swap(true) {
-		b.invited.end(ctx)
-		b.closeErr = b.flush(ctx)
-		close(b.closed)
-	}
-
-	select {
-	case <-b.closed:
-	case <-ctx.Done():
-	}
-	// If both have happened, the result counts.
-	select {
-	case <-b.closed:
-		return b.closeErr
-	default:
-		return fault.New(fault.OutcomeUnknown, "close: an earlier Close still waits for messages, which may be stored")
-	}
-}
-
-func (b *Bus) flush(ctx context.Context) error {
-	b.mu.Lock()
-	b.isClosed = true
-	rooms := slices.AppendSeq(b.replaced, maps.Values(b.rooms))
-	b.replaced = nil
-	clear(b.rooms)
-	b.mu.Unlock()
-
-	defer b.conn.Close(publish.Closed())
-	for _, room := range rooms {
-		room.publisher.Refuse()
-	}
-	unanswered := 0
-	for _, room := range rooms {
-		unanswered += room.publisher.Drain(ctx)
-	}
-	b.releaseLocks(ctx)
-	for batch := range b.batches.Range {
-		batch.(*Batch).releaseOpen(ctx)
-	}
-	if b.isStarted.Load() {
-		b.keys.SaveBases()
-	}
-	if unanswered > 0 {
-		return fault.New(fault.OutcomeUnknown, "close: %d messages are unanswered, and may be stored", unanswered)
-	}
-	return b.unseen.err()
-}
 
 func checkSubject(subject string) error {
 	if names.IsSubject(subject) {
@@ -322,20 +267,18 @@ func (b *Bus) open(ctx context.Context, subject string, found *v1.Room) (*Room, 
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	id := string(found.RoomId)
-	known := b.rooms[id]
+	known := b.rooms.Get(id)
 	switch {
 	case b.isClosed:
 		return nil, publish.Closed()
 	case known != nil && known.protection == protection && known.info.Subject == subject:
 		known.level.Store(found.FeatureLevel)
 		return known, nil
-	case known != nil:
-		b.replaced = append(b.replaced, known)
 	}
 	room := &Room{bus: b, id: id, info: found, protection: protection, opening: make(chan struct{}, 1)}
 	room.level.Store(found.FeatureLevel)
-	room.publisher = publish.New(b.conn, b.keys, found, protection)
-	b.rooms[id] = room
+	room.publisher = b.publishers.New(b.keys, found, protection)
+	b.rooms.Put(id, room)
 	return room, nil
 }
 

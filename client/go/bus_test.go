@@ -248,13 +248,16 @@ func TestCloseWaitsForMessagesAndRefusesLaterCalls(t *testing.T) {
 
 func TestCloseReportsFailuresThatNobodyHasAwaited(t *testing.T) {
 	ctx := limited(t)
-	for _, isAwaited := range []bool{true, false} {
+	for _, c := range []struct {
+		isAwaited bool
+		options   []RoomOption
+	}{{true, nil}, {false, nil}, {true, []RoomOption{Plaintext()}}, {false, []RoomOption{Plaintext()}}} {
 		bus := connect(t)
-		room := ok(bus.EnsureRoom(ctx, unique("close.r"), Plaintext()))
+		room := ok(bus.EnsureRoom(ctx, unique("close.r"), c.options...))
 		ok(room.Publish(ctx, []byte("a"), ID("taken")))
 		pending := ok(room.Enqueue(ctx, []byte("b"), ID("taken")))
-		if isAwaited {
-			<-pending.message.Done
+		if c.isAwaited {
+			<-pending.judgement.done
 			fails(t, errorOf(pending.Wait(ctx)), ErrIDReused, "")
 			done(bus.Close(ctx))
 		} else {
@@ -369,8 +372,8 @@ func TestUntilEmptyWaitsForRetriesAndReportsAMissingKey(t *testing.T) {
 }
 
 func TestBadDelaysAndRatesAndOlderNodesAreRefused(t *testing.T) {
-	fails(t, RetryIn(-time.Second, "busy"), ErrInvalid, "7 days")
-	fails(t, RetryIn(retryDelayMax+1, "busy"), ErrInvalid, "7 days")
+	fails(t, RetryIn(-time.Second, "busy"), ErrInvalid, "negative")
+	same(t, "a long delay", RetryIn(retryDelayMax+1, "busy"), RetryIn(retryDelayMax, "busy"))
 
 	s := newScene(t, Plaintext())
 	bus := s.diskless()
@@ -414,9 +417,12 @@ func TestAFileWithARepeatedIDIsADuplicate(t *testing.T) {
 	ctx := limited(t)
 	room := ok(connect(t).EnsureRoom(ctx, unique("files.r")))
 	first := ok(room.PutFile(ctx, "a", strings.NewReader("short"), ID("once")))
-	second := ok(room.PutFile(ctx, "b", strings.NewReader("much longer"), ID("once")))
+	second := ok(room.PutFile(ctx, "a", strings.NewReader("short"), ID("once")))
+	kept := ok(room.PutFile(ctx, "b", strings.NewReader("much longer"), ID("once"), KeepFirst()))
 	same(t, "first", first, File{"a", 5, first.Sequence, false})
-	same(t, "second", second, File{Sequence: first.Sequence, Duplicate: true})
+	same(t, "second", second, File{"a", 5, first.Sequence, true})
+	same(t, "kept", kept, File{"b", 11, first.Sequence, true})
+	fails(t, errorOf(room.PutFile(ctx, "a", zeros(5), ID("once"))), ErrIDReused, "KeepFirst")
 }
 
 func TestAnotherPolicyIsRefusedWithAWorkingRemedy(t *testing.T) {

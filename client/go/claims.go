@@ -19,7 +19,8 @@ type claims struct {
 	running map[scope]bool
 }
 
-// scope is the part of a room's jobs of which a worker runs one at a time: those with a key, or else a single job.
+// scope is the part of a room's jobs of which a worker runs one at a time: all with [InOrder], those with a key, or
+// else a single job.
 type scope struct {
 	room     string
 	key      string
@@ -39,8 +40,7 @@ func scopeOf(m *Message, keyHeader string) scope {
 }
 
 // claim reserves the scope of a job until release is called. If another handler has it, the result is nil.
-func (c *claims) claim(m *Message, keyHeader string) (release func()) {
-	wanted := scopeOf(m, keyHeader)
+func (c *claims) claim(m *Message, wanted scope) (release func()) {
 	c.mu.Lock()
 	hasWarned, isTaken := c.running[wanted]
 	c.running[wanted] = isTaken

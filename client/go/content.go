@@ -1,11 +1,8 @@
 package unibus
 
-// This file gives jobs that are files their content, and keeps those without it from being acknowledged unread.
-
 import (
+	"bytes"
 	"context"
-	"strings"
-	"sync/atomic"
 
 	"unibus/internal/fault"
 )
@@ -13,71 +10,56 @@ import (
 // By default, a job gets the content of a file up to this size, which is also that of the gate's largest webhook.
 const contentBytesDefault = 25 << 20
 
-// The reason of a job whose handler has taken a missing content for the body.
-const unreadFileReason = "the job is a file that was not loaded, and the handler used its empty body"
-
-// missingContent records what a program has done with a job whose file could not be loaded.
-type missingContent struct {
-	hasReadBody atomic.Bool
-	hasAskedFor atomic.Bool
-}
-
-// contentLimit returns the size up to which the file of a job becomes its body, or 0 if it is not to be loaded.
-func (o workOptions) contentLimit(m *Message) int64 {
+// Body returns the content, or the reason why the message does not have it. That is an error with a Refusal if this
+// device cannot read the message. A job that is a file has the file's content, as [ContentMax] describes. For any other
+// file, the error is [ErrInvalid]: use [Message.Content] or [Room.CopyFile].
+func (m *Message) Body() ([]byte, error) {
 	switch {
-	case m.blob == nil:
-		return 0
-	case o.contentMax != nil:
-		return max(*o.contentMax, 0)
+	case m.unreadable != nil:
+		return nil, m.unreadable
+	case m.blob != nil && !m.isLoaded:
+		err := fault.New(fault.Invalid, "read the body: %v is a file of %d bytes that was not loaded", m, m.blob.Size)
+		return nil, fault.Advise(err, "download it with Message.Content, or stream it with Room.CopyFile")
 	}
-	return contentBytesDefault
+	return m.body, m.loadErr
 }
 
-// load makes the content of a file the body of its message, unless the options forbid that.
-func (m *Message) load(ctx context.Context, o workOptions) {
-	limit := o.contentLimit(m)
-	if limit == 0 {
+// Content returns the body, or downloads the file that the message names. The error is [ErrInvalid] if that file
+// exceeds bytesMax.
+func (m *Message) Content(ctx context.Context, bytesMax int64) ([]byte, error) {
+	switch {
+	case m.blob.GetSize() > uint64(max(bytesMax, 0)):
+		return nil, m.tooLarge(bytesMax, "the limit")
+	case m.blob == nil || m.isLoaded && m.loadErr == nil:
+		return m.Body()
+	}
+
+	room, err := m.Room(ctx)
+	if err != nil {
+		return nil, err
+	}
+	// The size is only the sender's claim, so it reserves no more memory than a webhook may need.
+	content := bytes.NewBuffer(make([]byte, 0, min(m.blob.Size, contentBytesDefault)))
+	if err := room.getParts(ctx, m.blob, content); err != nil {
+		return nil, err
+	}
+	return content.Bytes(), nil
+}
+
+func (m *Message) tooLarge(bytesMax int64, setting string) error {
+	err := fault.New(fault.Invalid, "%v is a file of %d bytes, expected at most %d", m, m.blob.Size, bytesMax)
+	return fault.Advise(err, "raise "+setting+", or stream the file with Room.CopyFile")
+}
+
+// load makes the content of a job's file its body, or else records why that has failed. A limit of 0 loads nothing.
+func (m *Message) load(ctx context.Context, bytesMax int64) {
+	switch {
+	case m.blob == nil || bytesMax == 0:
 		return
+	case m.blob.Size > uint64(bytesMax):
+		m.loadErr = m.tooLarge(bytesMax, "ContentMax")
+	default:
+		m.body, m.loadErr = m.Content(ctx, bytesMax)
 	}
-	// A program that has not asked for the content may call Body before it streams the file.
-	// The content of a webhook is always expected.
-	m.isOptional = o.contentMax == nil && !strings.HasPrefix(m.LastHeader(gateHeader), "hook/")
-	if !m.isOptional || m.blob.Size <= uint64(limit) {
-		m.body, m.loadErr = m.Content(ctx, limit)
-		m.isLoaded = true
-	}
-	if !m.isLoaded || m.loadErr != nil {
-		m.missing = &missingContent{}
-	}
+	m.isLoaded = true
 }
-
-// watchDownloads lets a job without its content notice downloads of its file, until stop is called.
-func (m *Message) watchDownloads() (stop func()) {
-	if m.missing == nil {
-		return func() {}
-	}
-	m.bus.unloaded.Store(m.missing, place{m.room, m.Sequence})
-	return func() { m.bus.unloaded.Delete(m.missing) }
-}
-
-func (b *Bus) noteDownload(file place) {
-	for missing, of := range b.unloaded.Range {
-		if of == file {
-			missing.(*missingContent).hasAskedFor.Store(true)
-		}
-	}
-}
-
-// checkContentUsed fails if the program has read the body of a job that lacks its content, and has not asked for
-// the file.
-func (m *Message) checkContentUsed() error {
-	if m == nil || m.missing == nil || !m.missing.hasReadBody.Load() || m.missing.hasAskedFor.Load() {
-		return nil
-	}
-	const problem = "acknowledge %v: it is a file of %d bytes that was not loaded, but only its empty Body was read"
-	err := fault.Because(fault.New(fault.Invalid, problem, m, m.blob.Size), m.loadErr)
-	return fault.Advise(err, "raise ContentMax, use Room.CopyFile, or check Message.File before Body")
-}
-
-// unreadFile is the failure of a handler for which [Message.checkContentUsed] has failed.
-type unreadFile struct{ error }

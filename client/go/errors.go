@@ -122,11 +122,11 @@ type retryIn struct {
 func (r retryIn) Error() string { return fmt.Sprintf("retry in %v: %s", r.delay, r.reason) }
 
 // RetryIn returns the error with which a handler has its job delivered again after a delay. The delivery counts towards
-// [DeliveriesMax], and the nodes can read the reason. For a negative delay or one above 7 days, the error is
-// [ErrInvalid], which fails the job like any other error.
+// [DeliveriesMax], and the nodes can read the reason. A delay above 7 days counts as 7 days. For a negative one, the
+// error is [ErrInvalid], which fails the job like any other error.
 func RetryIn(delay time.Duration, reason string) error {
-	if delay < 0 || delay > retryDelayMax {
-		return fault.New(fault.Invalid, "RetryIn: the delay is %v, expected 0 to 7 days", delay)
+	if delay < 0 {
+		return fault.New(fault.Invalid, "RetryIn: the delay is %v, expected no negative one", delay)
 	}
-	return retryIn{delay, reason}
+	return retryIn{min(delay, retryDelayMax), reason}
 }

@@ -41,7 +41,7 @@ type File struct {
 	// Sequence identifies the file in its room.
 	Sequence uint64
 	// Duplicate is true if [Room.PutFile] has found its [ID] in the room. Sequence is then that of the earlier message,
-	// and Name and Size are empty. [Verdict] compares the two.
+	// whereas Name and Size describe the given content.
 	Duplicate bool
 }
 
@@ -99,7 +99,8 @@ func (r *Room) PutFile(ctx context.Context, name string, content io.Reader, opti
 	file, err := r.putFile(ctx, name, io.TeeReader(content, &taken), size, options)
 	end(file.Sequence, err)
 	if err != nil && taken > 0 && !rewind(content, taken) {
-		return File{}, unrepeatable(err, fault.PhraseSourceConsumed, "open the source again, and pass the new one")
+		remedy := fault.Of(err).Remedy + "; for another call, open the source again"
+		return File{}, unrepeatable(err, fault.PhraseSourceConsumed, remedy)
 	}
 	return file, err
 }
@@ -165,7 +166,7 @@ func (r *Room) putFile(
 	}
 	parts.hasMessage = true
 	if ack.Duplicate {
-		return File{Sequence: ack.Sequence, Duplicate: true}, nil
+		return File{Name: name, Size: int64(blob.Size), Sequence: ack.Sequence, Duplicate: true}, nil
 	}
 
 	// The message may have waited out a restore.
@@ -299,7 +300,6 @@ func (r *Room) CopyFile(ctx context.Context, sequence uint64, target io.Writer) 
 }
 
 func (r *Room) copyFile(ctx context.Context, sequence uint64, target io.Writer) (File, error) {
-	r.bus.noteDownload(place{r.id, sequence})
 	oneEntry := func(o *readOptions) { o.entriesMax = 1 }
 	for m, err := range r.Messages(ctx, FromSequence(sequence), UntilEnd(), oneEntry, uncounted) {
 		if err == nil && m.Sequence == sequence && m.unreadable != nil {

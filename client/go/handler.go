@@ -24,8 +24,9 @@ type workOptions struct {
 	parallel   int
 	timeout    time.Duration
 	untilEmpty bool
+	inOrder    bool
 	onReady    func()
-	contentMax *int64
+	contentMax int64
 	noDirect   bool
 }
 
@@ -48,19 +49,21 @@ func UntilEmpty() WorkOption { return func(o *workOptions) { o.untilEmpty = true
 func OnReady(ready func()) WorkOption { return func(o *workOptions) { o.onReady = ready } }
 
 // ContentMax gives each job that is a file of up to this many bytes its content as [Message.Body]; with 0, none gets
-// it. The default is 25 MiB. After a failed download, and for a file above a limit that this option has set, Body
-// returns an error. A program that calls Body of a job which is too large or whose download has failed cannot
-// acknowledge it, unless it also calls [Message.Content], [Room.CopyFile] or [Room.GetFile] for it.
-func ContentMax(bytes int64) WorkOption { return func(o *workOptions) { o.contentMax = &bytes } }
+// it. The default is 25 MiB. For a larger file, and after a failed download, Body returns an error.
+func ContentMax(bytes int64) WorkOption { return func(o *workOptions) { o.contentMax = max(bytes, 0) } }
 
 func workOptionsOf(options []WorkOption) (workOptions, error) {
-	o := apply(workOptions{parallel: 1, timeout: defaultHandlerTimeout}, options)
+	o := apply(workOptions{parallel: 1, timeout: defaultHandlerTimeout, contentMax: contentBytesDefault}, options)
 	if o.onReady == nil {
 		o.onReady = func() {}
 	}
 	if o.parallel < 1 || o.timeout <= 0 {
 		const problem = "Parallel is %d and HandlerTimeout is %v, expected positive values"
 		return o, fault.New(fault.Invalid, problem, o.parallel, o.timeout)
+	}
+	if o.inOrder && o.parallel > 1 {
+		err := fault.New(fault.Invalid, "found InOrder and Parallel(%d), expected one of them", o.parallel)
+		return o, fault.Advise(err, "to keep only related jobs in order, give the consumer the option OrderBy")
 	}
 	return o, nil
 }
@@ -127,9 +130,6 @@ func (b *Bus) handle(
 			fault.Warn("HANDLER_FAILED", "a handler asks for a retry", "message", m.String(), "error", err)
 			result = outcome{reason: cmp.Or(retry.reason, "the handler asked for a retry")}
 			result.delayMs = uint64(max(retry.delay.Milliseconds(), 1))
-		} else if _, ok := err.(unreadFile); ok {
-			fault.Warn("HANDLER_FAILED", "a job fails, because its handler has not read its file", "error", err)
-			result = outcome{reason: unreadFileReason}
 		} else if err != nil {
 			// The text of the error may quote the message, so only its type leaves this machine.
 			fault.Warn("HANDLER_FAILED", "a handler failed", "message", m.String(), "error", err)

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"unibus/internal/e2e"
 	"unibus/internal/names"
 	v1 "unibus/v1"
 )
@@ -68,7 +69,7 @@ func (s *scene) takeAway(m *Message) {
 
 func (s *scene) reasons(consumer *Consumer) string {
 	var reasons []string
-	for dead, err := range consumer.DeadLetters(s.ctx, ContentMax(0)) {
+	for dead, err := range consumer.DeadLetters(s.ctx) {
 		done(err)
 		reasons = append(reasons, dead.Reason)
 	}
@@ -194,61 +195,89 @@ func TestUntilEmptyWaitsForJobsBehindTheLimitOfUnacknowledgedOnes(t *testing.T) 
 	fails(t, s.room.Consumer("w", UnackedMax(1025)).Ensure(s.ctx), ErrInvalid, "1 to 1,024")
 }
 
-func TestAJobIsNotAcknowledgedWithTheEmptyBodyOfALargeFile(t *testing.T) {
+func TestTheBodyOfALargeFileIsAnError(t *testing.T) {
 	s := newScene(t, Plaintext())
 	ok(s.room.PutFile(s.ctx, "large", zeros(contentBytesDefault+1)))
-	type handler = func(context.Context, *Message) error
-	reasonsAfter := func(handle handler, options ...WorkOption) string {
+	reasonsAfter := func(handle func(context.Context, *Message) error) string {
 		consumer := s.room.Consumer(unique("w"), DeliveriesMax(1))
-		done(consumer.Run(s.ctx, handle, append(options, UntilEmpty())...))
+		done(consumer.Run(s.ctx, handle, UntilEmpty()))
 		return s.reasons(consumer)
 	}
-	careless := func(_ context.Context, m *Message) error {
-		_, _ = m.Body()
-		return nil
+	reading := func(_ context.Context, m *Message) error {
+		same(t, "name", m.File.Name, "large")
+		fails(t, errorOf(m.Body()), ErrInvalid, "raise ContentMax")
+		return errorOf(m.Body())
 	}
 	streaming := func(ctx context.Context, m *Message) error {
-		if _, err := m.Body(); err != nil {
-			return err
-		}
 		return errorOf(s.room.CopyFile(ctx, m.File.Sequence, io.Discard))
 	}
-	skipping := func(ctx context.Context, m *Message) error {
-		if m.File != nil {
-			return nil
-		}
-		return careless(ctx, m)
-	}
 
-	same(t, "by default", reasonsAfter(careless), unreadFileReason)
-	same(t, "with a limit", reasonsAfter(careless, ContentMax(1)), unreadFileReason)
-	same(t, "without loading", reasonsAfter(careless, ContentMax(0)), "")
+	same(t, "after reading", reasonsAfter(reading), "*fault.Error")
 	same(t, "after streaming", reasonsAfter(streaming), "")
-	same(t, "after checking File", reasonsAfter(skipping), "")
-
-	batch := ok(s.room.Consumer("w").Fetch(s.ctx, 1, time.Minute))
-	done(careless(s.ctx, batch.Jobs[0]))
-	fails(t, batch.Ack(s.ctx, batch.Jobs...), ErrInvalid, "only its empty Body was read")
-	done(streaming(s.ctx, batch.Jobs[0]))
-	done(batch.Ack(s.ctx, batch.Jobs...))
 }
 
-func TestAJobIsNotAcknowledgedAfterAnIgnoredFailureOfItsDownload(t *testing.T) {
+func TestAFailureToOpenAJobMakesNoLaterOneADeadLetter(t *testing.T) {
 	s := newScene(t)
-	ok(s.room.PutFile(s.ctx, "small", zeros(10)))
-	consumer := s.diskless().Consumer(s.room.Subject(), "w", DeliveriesMax(1))
-	tell(&s.liar, func(answer *v1.FetchRangeResponse) {
-		if part := answer.Deliveries[0].GetPart(); part != nil {
-			part.Body[0]++
-		}
-	})
+	entry := func(text string) e2e.Entry {
+		sequence := ok(s.room.Publish(s.ctx, []byte(text))).Sequence
+		stored := ok(s.room.bus.fetchRange(s.ctx, s.room.id, sequence, 1))[0].GetMessage()
+		return e2e.Entry{Room: s.room.id, Subject: s.room.Subject(), Sequence: sequence, Message: stored}
+	}
+	reader := s.diskless().keys.NewReader()
+	s.reads(reader, entry("first"), "first")
+	s.changeRoster()
+	second := entry("second")
+	third := entry("third")
+	ended, cancel := context.WithCancel(s.ctx)
+	cancel()
 
-	done(consumer.Run(s.ctx, func(_ context.Context, m *Message) error {
-		fails(t, errorOf(m.Body()), ErrCorrupt, "altered")
-		return nil
-	}, UntilEmpty()))
+	fails(t, errorOf(reader.Open(ended, second)), ErrCancelled, "")
 
-	same(t, "reasons", s.reasons(consumer), unreadFileReason)
+	s.reads(reader, third, "third")
+}
+
+func TestInOrderHoldsOnlyTheLaterJobsOfTheSameRoom(t *testing.T) {
+	t.Parallel()
+	ctx := limited(t)
+	bus := connect(t)
+	prefix := unique("order")
+	room := ok(bus.EnsureRoom(ctx, prefix+".a"))
+	other := ok(bus.EnsureRoom(ctx, prefix+".b"))
+	for _, job := range []string{"create", "update", "dead", "delete"} {
+		ok(room.Publish(ctx, []byte(job)))
+	}
+	runsOf := func(filter string) string {
+		var runs journal
+		done(bus.Consumer(filter, unique("w")).Run(ctx, func(ctx context.Context, m *Message) error {
+			fmt.Fprintf(&runs, "%s ", m.body)
+			switch {
+			case string(m.body) == "create" && m.Deliveries == 1:
+				ok(other.Publish(ctx, []byte("other"), ID("other")))
+				return RetryIn(3*time.Second, "busy")
+			case string(m.body) == "dead":
+				return DeadLetter("hopeless")
+			}
+			return nil
+		}, InOrder(), UntilEmpty()))
+		return runs.String()
+	}
+
+	same(t, "a filter", runsOf(prefix+".*"), "create other create update dead delete ")
+	same(t, "a room", runsOf(room.Subject()), "create create update dead delete ")
+	fails(t, room.Consumer("w").Run(ctx, nil, InOrder(), Parallel(2)), ErrInvalid, "OrderBy")
+}
+
+func TestTheBacklogOfAMisspeltConsumerIsAnError(t *testing.T) {
+	ctx := limited(t)
+	bus := connect(t)
+	prefix := unique("backlog")
+	consumer := bus.Consumer(prefix+".>", "w")
+	done(consumer.Ensure(ctx))
+	same(t, "without rooms", ok(consumer.Backlog(ctx)), Backlog{})
+	ok(ok(bus.EnsureRoom(ctx, prefix+".r", Plaintext())).Publish(ctx, nil))
+
+	fails(t, errorOf(bus.Consumer(prefix+".>", "misspelt").Backlog(ctx)), ErrConsumerNotFound, "misspelt")
+	same(t, "with a new room", ok(consumer.Backlog(ctx)), Backlog{Undelivered: 1})
 }
 
 func TestAReasonNamesTheWrappedErrorAndMayBeHuge(t *testing.T) {

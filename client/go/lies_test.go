@@ -529,10 +529,10 @@ func TestAReaderOfLettersIsSentOne(t *testing.T) {
 		b.KeyringId = nil
 		b.Ticket = nil
 	})
-	verbatim := publish.New(s.room.bus.conn, s.room.bus.keys, s.room.info, e2e.Plaintext)
+	verbatim := s.room.bus.publishers.New(s.room.bus.keys, s.room.info, e2e.Plaintext)
 	sent := &publish.Message{Body: stripped.Message.Body}
 	done(verbatim.Enqueue(s.ctx, sent))
-	sequence := strconv.FormatUint(ok((&Pending{message: sent, unseen: &unseen{}}).Wait(s.ctx)).Sequence, 10)
+	sequence := strconv.FormatUint(ok((&Pending{message: sent, room: s.room}).Wait(s.ctx)).Sequence, 10)
 	same(t, "Rust reads", carol.ctl("sub", s.room.Subject(), "--from", sequence, "--until-end", "--raw"), "by letter")
 }
 

@@ -311,16 +311,10 @@ func (l *Lock) Remaining() time.Duration {
 // given context ends first, the release goes on. A further call returns the same result.
 func (l *Lock) Release(ctx context.Context) error {
 	l.beginRelease()
-	select {
-	case <-l.released:
-	case <-ctx.Done():
-	}
-	select {
-	case <-l.released:
-		return l.releaseErr
-	default:
+	if !awaitClosed(ctx, l.released) {
 		return fault.Uncertain(fault.Ended(ctx))
 	}
+	return l.releaseErr
 }
 
 func (l *Lock) beginRelease() {
@@ -369,14 +363,5 @@ func (b *Bus) releaseLocks(ctx context.Context) {
 	}
 	b.mu.Unlock()
 	releases.Wait()
-
-	answered := make(chan struct{})
-	go func() {
-		b.lockRequests.Wait()
-		close(answered)
-	}()
-	select {
-	case <-answered:
-	case <-ctx.Done():
-	}
+	awaitGroup(ctx, &b.lockRequests)
 }

@@ -1,7 +1,6 @@
 package unibus
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -20,14 +19,14 @@ const (
 	threadHeader  = "unibus-thread"
 	replyToHeader = "unibus-reply-to"
 	typeHeader    = "unibus-type"
-	gateHeader    = "unibus-gate"
 	fileType      = "blob"
 )
 
 // Header is a name and a value beside a message's body.
 type Header struct{ Name, Value string }
 
-// Message is a received message. If [Message.Body] returns an error, only the nodes vouch for the other fields.
+// Message is a received message. If [Message.Body] returns an error with a Refusal, only the nodes vouch for the other
+// fields.
 type Message struct {
 	Subject string
 	// Sequence is 0 in an ephemeral room.
@@ -49,73 +48,16 @@ type Message struct {
 	blob       *v1.Blob
 	unreadable *Error
 	// isLoaded is true if body is the content of the file, or loadErr the reason why it is not.
-	isLoaded bool
-	loadErr  error
-	// isOptional is true if the program has not asked for the file to be loaded.
-	isOptional bool
-	// missing is set if a job's file exceeds the limit, or its download has failed.
-	missing      *missingContent
+	isLoaded     bool
+	loadErr      error
 	replyHeaders []*v1.Header
 }
 
 // NewMessage returns a message that belongs to no room, with which a test can call a handler.
 func NewMessage(body []byte) *Message { return &Message{body: body} }
 
-// Body returns the content, or the reason why this device cannot read the message. A job that is a file has the file's
-// content, as [ContentMax] describes. For any other file, Body is empty and logs a warning: check the field File first,
-// or call [Message.Content].
-func (m *Message) Body() ([]byte, error) {
-	if m.unreadable != nil {
-		return nil, m.unreadable
-	}
-	if m.missing != nil {
-		m.missing.hasReadBody.Store(true)
-	}
-	if m.blob != nil && !m.isLoaded && m.bus.bodyWarnings.allows() {
-		fault.Warn("BODY_UNCHECKED", "the message is a file, so its Body is empty", "message", m.String(),
-			"remedy", "call Message.Content, or check Message.File first")
-	}
-	return m.body, m.loadErr
-}
-
-// Content returns the body, or downloads the file that the message names. The error is [ErrInvalid] if that download
-// would exceed bytesMax.
-func (m *Message) Content(ctx context.Context, bytesMax int64) ([]byte, error) {
-	isTooLarge := m.blob.GetSize() > uint64(max(bytesMax, 0))
-	if m.blob == nil || m.isLoaded && m.loadErr == nil && !(m.isOptional && isTooLarge) {
-		return m.Body()
-	}
-	if m.missing != nil {
-		m.missing.hasAskedFor.Store(true)
-	}
-	if isTooLarge {
-		err := fault.New(fault.Invalid, "%v is a file of %d bytes, expected at most %d", m, m.blob.Size, bytesMax)
-		return nil, fault.Advise(err, "raise the limit, or stream the file with Room.CopyFile")
-	}
-	room, err := m.Room(ctx)
-	if err != nil {
-		return nil, err
-	}
-	// The size is only the sender's claim, so it reserves no more memory than a webhook may need.
-	content := bytes.NewBuffer(make([]byte, 0, min(m.blob.Size, contentBytesDefault)))
-	if err := room.getParts(ctx, m.blob, content); err != nil {
-		return nil, err
-	}
-	return content.Bytes(), nil
-}
-
-// Header returns the value of the first header with a name, or the empty string.
+// Header returns the value of the last header with a name, or the empty string.
 func (m *Message) Header(name string) string {
-	for _, header := range m.Headers {
-		if header.Name == name {
-			return header.Value
-		}
-	}
-	return ""
-}
-
-// LastHeader returns the value of the last header with a name, as the other SDKs do, or the empty string.
-func (m *Message) LastHeader(name string) string {
 	for _, header := range slices.Backward(m.Headers) {
 		if header.Name == name {
 			return header.Value
@@ -135,10 +77,7 @@ func (m *Message) Room(ctx context.Context) (*Room, error) {
 		err := fault.New(fault.Invalid, "%v was constructed, and belongs to no room", m)
 		return nil, fault.Advise(err, "test this code with a real room from package unibus/unibustest")
 	}
-	m.bus.mu.Lock()
-	known := m.bus.rooms[m.room]
-	m.bus.mu.Unlock()
-	if known != nil && known.protection != e2e.Plaintext {
+	if known := m.bus.rooms.Get(m.room); known != nil && known.protection != e2e.Plaintext {
 		return known, nil
 	}
 	found, err := m.bus.lookUp(ctx, names.ByID(m.room))
@@ -169,7 +108,7 @@ func (m *Message) Reply(ctx context.Context, body []byte, options ...PublishOpti
 		references = append(references, func(o *publishOptions) { o.replyTo = question })
 		references = append(references, onlyHeader(replyToHeader, strconv.FormatUint(m.Sequence, 10)))
 	}
-	if thread := m.LastHeader(threadHeader); thread != "" {
+	if thread := m.Header(threadHeader); thread != "" {
 		references = append(references, defaultHeader(threadHeader, thread))
 	}
 	return room.Publish(ctx, body, slices.Concat(options, references)...)
@@ -231,7 +170,7 @@ func (b *Bus) receive(
 	for _, header := range opened.Headers {
 		m.Headers = append(m.Headers, Header{header.Name, header.Value})
 	}
-	if len(m.body) > 0 && m.LastHeader(typeHeader) == fileType {
+	if len(m.body) > 0 && m.Header(typeHeader) == fileType {
 		if blob := (&v1.Blob{}); proto.Unmarshal(m.body, blob) == nil {
 			m.blob = blob
 			m.body = nil

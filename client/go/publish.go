@@ -32,6 +32,7 @@ type PublishOption func(*publishOptions)
 type publishOptions struct {
 	headers     []*v1.Header
 	id          *v1.MessageId
+	keepsFirst  bool
 	ttl         time.Duration
 	replyTo     *v1.Position
 	upload      *v1.Upload
@@ -72,8 +73,13 @@ func publishOptionsOf(options []PublishOption, own ...PublishOption) publishOpti
 }
 
 // ID names a message, such as by an order number. A room stores only a user's first message with an id, so the
-// message can be published again after [ErrOutcomeUnknown]. The nodes can read ids.
+// message can be published again after [ErrOutcomeUnknown]. Other content under a known id fails with [ErrIDReused],
+// unless it has [KeepFirst]. The nodes can read ids.
 func ID(id string) PublishOption { return func(o *publishOptions) { o.id = &v1.MessageId{Text: id} } }
+
+// KeepFirst accepts that a repeat of an [ID] may differ from the first message, as a handler's result does if it holds a
+// timestamp. The room keeps the first message, and the repeat is acknowledged as its duplicate.
+func KeepFirst() PublishOption { return func(o *publishOptions) { o.keepsFirst = true } }
 
 // WithHeader adds a header. Headers are not encrypted, but a node cannot change those of an encrypted message.
 // The SDK leaves out the headers of its own protocols, so a program may pass on all that it has received.
@@ -89,7 +95,7 @@ type Ack struct {
 	// Sequence is 0 in an ephemeral room.
 	Sequence uint64
 	Time     time.Time
-	// Duplicate is true if the room already had a message with this [ID]. [Verdict] compares the two.
+	// Duplicate is true if the room already had a message with this [ID]. Sequence is then that message's.
 	Duplicate bool
 }
 
@@ -97,7 +103,7 @@ type Ack struct {
 // reports the failure.
 type Pending struct {
 	message *publish.Message
-	unseen  *unseen
+	room    *Room
 	// judgement is nil for a message without an id.
 	judgement *judgement
 	verdict   *Comparison
@@ -108,42 +114,29 @@ type Pending struct {
 
 // Wait waits for the answer. If the context ends first, the message stays on its way and Wait can be called again.
 func (p *Pending) Wait(ctx context.Context) (Ack, error) {
-	p.unseen.see(p)
+	p.room.bus.unseen.see(p)
 	m := p.message
-	select {
-	case <-m.Done:
-	case <-ctx.Done():
+	j := p.judgement
+	if !awaitClosed(ctx, m.Done) || j != nil && !awaitClosed(ctx, j.done) {
+		return Ack{}, p.room.publisher.Doubt(m, fault.Ended(ctx))
 	}
-	select {
-	case <-m.Done:
-	default:
-		return Ack{}, fault.Uncertain(fault.Ended(ctx))
+
+	ack := Ack{m.Sequence, time.UnixMilli(int64(m.TimeMs)), m.IsDuplicate}
+	err := m.Err
+	var content Comparison
+	if j != nil {
+		ack.Sequence = j.sequence
+		ack.Duplicate = j.isSkipped
+		err = j.err
+		content = j.content
 	}
-	if m.Err != nil {
-		return Ack{}, m.Err
+	if err != nil {
+		return Ack{}, err
 	}
-	if content := p.awaitVerdict(ctx); p.verdict != nil {
+	if p.verdict != nil {
 		*p.verdict = content
 	}
-	return Ack{m.Sequence, time.UnixMilli(int64(m.TimeMs)), m.IsDuplicate}, nil
-}
-
-// awaitVerdict waits for the verdict on an answered message. A context that ends first leaves the message unchecked.
-func (p *Pending) awaitVerdict(ctx context.Context) Comparison {
-	j := p.judgement
-	if j == nil {
-		return ""
-	}
-	select {
-	case <-j.done:
-	case <-ctx.Done():
-	}
-	select {
-	case <-j.done:
-		return j.content
-	default:
-		return ContentUnknown
-	}
+	return ack, nil
 }
 
 // Publish stores a message. Concurrent calls share requests. A message whose context ends may still be stored.
@@ -187,19 +180,18 @@ func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, onResu
 	m := &publish.Message{Headers: o.headers, Body: bytes.Clone(body), TTL: o.ttl, ReplyTo: o.replyTo}
 	m.Traceparent = o.traceparent
 	m.Upload = o.upload
-	p := &Pending{message: m, unseen: &r.bus.unseen, verdict: o.verdict}
-	if o.id != nil {
-		p.judgement = r.newJudgement(body, o)
-		m.ID = p.judgement.id
-	}
-	m.OnResult = func(sequence uint64, err error) {
+	p := &Pending{message: m, room: r, verdict: o.verdict}
+	finish := func(sequence uint64, err error) {
 		if err != nil {
-			p.unseen.fail(p, err)
-		} else if p.judgement != nil {
-			p.judgement.sequence = sequence
-			r.judgeAnswer(p.judgement, m.IsDuplicate)
+			r.bus.unseen.fail(p, err)
 		}
 		onResult(sequence, err)
+	}
+	m.OnResult = finish
+	if o.id != nil {
+		p.judgement = r.newJudgement(body, o, finish)
+		m.ID = p.judgement.id
+		m.OnResult = func(uint64, error) { r.judgeAnswer(p.judgement, m) }
 	}
 	if err := r.publisher.Enqueue(ctx, m); err != nil {
 		return nil, err
@@ -223,6 +215,8 @@ func (r *Room) check(ctx context.Context, body []byte, o publishOptions) error {
 		return fault.Advise(err, "store it with PutFile")
 	case o.id != nil && !isText(o.id.Text, idBytesMax):
 		return invalid("the id has %d bytes, expected 1 to 1,024 bytes of UTF-8", len(o.id.Text))
+	case o.id == nil && o.keepsFirst:
+		return invalid("found KeepFirst without an ID, expected both")
 	case o.ttl != 0 && o.ttl < time.Millisecond:
 		return invalid("the time to live is %v, expected at least 1ms", o.ttl)
 	case needsLevel && !r.info.Policy.Persist:

@@ -30,7 +30,7 @@ const (
 )
 
 const (
-	defaultRequestTimeout = 30 * time.Second
+	defaultRequestTimeout = 10 * time.Second
 	requestIDBytes        = 16
 	// All request ids of a line begin with the same bytes, by which the nodes select its answers. The other
 	// bytes count its requests.
@@ -71,7 +71,7 @@ func selects(selector *v1.RequestSelector, stored *v1.StoredMessage) bool {
 	case selector.Requester != nil:
 		return kind != askHeader && kind != requestHeader && strings.HasPrefix(id, hex.EncodeToString(selector.Requester))
 	case kind == requestHeader:
-		return m.LastHeader(directHeader) != id || m.isAddressedTo(selector.Replier)
+		return m.Header(directHeader) != id || m.isAddressedTo(selector.Replier)
 	}
 	return kind == askHeader || kind == offerHeader
 }
@@ -308,7 +308,7 @@ func (r *Room) checkNoConsumers(ctx context.Context) error {
 	return fault.Advise(fault.New(fault.Invalid, problem, r.Subject()), remedy)
 }
 
-// Request asks one free service of the room, and waits for its answer until the context's deadline, or for 30 seconds
+// Request asks one free service of the room, and waits for its answer until the context's deadline, or for 10 seconds
 // if it has none. The only option that applies is [WithHeader].
 //
 // The error is [ErrOverloaded] or [ErrUnreachable] if no service got the request in time, [ErrOutcomeUnknown] if one
@@ -411,7 +411,7 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 		late := fault.New(fault.OutcomeUnknown, "request to %s: %s did not answer in time", r.Subject(), c.to.user)
 		return nil, fault.Advise(fault.Because(late, err), "check whether the work was done, or allow more time")
 	case err != nil:
-		return nil, fault.Unanswered(err)
+		return nil, fault.Advise(fault.Unanswered(err), "check whether the work was done before you repeat the request")
 	}
 
 	if kind, _ := reply.step(); kind == busyHeader {
@@ -419,10 +419,10 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 		return nil, errRefused
 	}
 	// An older service may pass on the invitation of another request.
-	if reply.LastHeader(inviteHeader) == c.id {
+	if reply.Header(inviteHeader) == c.id {
 		l.addInvitation(invitation{*c.to, begun.Add(invitationStands), rosterChanges})
 	}
-	if reply.LastHeader(failedHeader) != "" {
+	if reply.Header(failedHeader) != "" {
 		return nil, &ServiceError{reply.User, string(reply.body)}
 	}
 	return reply, nil

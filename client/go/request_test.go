@@ -239,9 +239,7 @@ func TestAClosingBusSendsAnInvitedRequesterOn(t *testing.T) {
 	invite(s.room, reply)
 
 	go leaving.Close(t.Context())
-	for !leaving.isClosing.Load() {
-		time.Sleep(time.Millisecond)
-	}
+	<-leaving.accepting.Done()
 	go s.room.Serve(s.ctx, echo)
 
 	same(t, "replier", ok(s.room.Request(s.ctx, nil)).User, s.alice.name)

@@ -193,7 +193,13 @@ func (r *Room) RemoveMember(ctx context.Context, user string) error {
 
 // Remove removes the room with all its messages.
 func (r *Room) Remove(ctx context.Context) error {
-	return r.change(ctx, &v1.RosterEvent{Op: v1.RosterOp_ROSTER_OP_CLOSE})
+	if err := r.change(ctx, &v1.RosterEvent{Op: v1.RosterOp_ROSTER_OP_CLOSE}); err != nil {
+		return err
+	}
+	r.publisher.Dismiss()
+	r.bus.rooms.LetGo(r.id)
+	r.bus.keys.ForgetRemoved(r.id)
+	return nil
 }
 
 // change appends an event to the roster, and signs it again if another change came first.

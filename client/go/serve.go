@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"unibus/internal/fault"
-	"unibus/internal/publish"
 	v1 "unibus/v1"
 )
 
@@ -48,8 +47,8 @@ func NoDirect() WorkOption { return func(o *workOptions) { o.noDirect = true } }
 // them. If the handler fails, the requester gets a [ServiceError] with only the type of the error.
 //
 // When the context ends, Serve answers the requests that it has accepted and returns nil. Until about two seconds
-// after its last answer, it stays to send requesters that ask it directly to other services. It does the same
-// during [Bus.Close].
+// after its last answer, it stays to send requesters that ask it directly to other services. [Bus.Close] stops
+// it in the same way, but the error is then [ErrInvalid], as for every call that a closed bus ends.
 func (r *Room) Serve(
 	ctx context.Context, handler func(context.Context, *Message) ([]byte, error), options ...WorkOption,
 ) error {
@@ -57,15 +56,22 @@ func (r *Room) Serve(
 	if err != nil {
 		return err
 	}
-	if o.untilEmpty {
-		return fault.New(fault.Invalid, "serve %s: UntilEmpty applies only to a worker", r.Subject())
+	if o.untilEmpty || o.inOrder {
+		return fault.New(fault.Invalid, "serve %s: UntilEmpty and InOrder apply only to a worker", r.Subject())
 	}
+	working, done, err := r.bus.addWorker(ctx)
+	if err != nil {
+		return err
+	}
+	defer done()
 	life, end := r.bus.conn.Bind(context.WithoutCancel(ctx))
 	defer end(nil)
 
 	// A requester addresses a service by its producer, so each service needs a publisher of its own.
 	own := &Room{bus: r.bus, id: r.id, info: r.info, protection: r.protection}
-	own.publisher = publish.New(r.bus.conn, r.bus.keys, r.info, r.protection)
+	own.publisher = r.bus.publishers.New(r.bus.keys, r.info, r.protection)
+	own.publisher.KeepProducer()
+	defer own.publisher.Close(life)
 	s := &service{
 		workOptions: o,
 		room:        own,
@@ -78,13 +84,26 @@ func (r *Room) Serve(
 		refused:     map[string]bool{},
 	}
 	hear := func(kind, id string, m *Message) { s.post(func() { s.hear(kind, id, m) }) }
-	ended, err := r.listen(ctx, life, &v1.RequestSelector{Replier: own.publisher.Producer()}, hear)
-	if err != nil {
+	ended, err := r.listen(working, life, &v1.RequestSelector{Replier: own.publisher.Producer()}, hear)
+	if err == nil {
+		o.onReady()
+		err = s.run(working, ended, done)
+	}
+	if !r.bus.isClosing() || ctx.Err() != nil || s.failure != nil {
 		return err
 	}
-	o.onReady()
+	// The program may exit when Serve returns, so Close must be over by then.
+	done()
+	return r.bus.stoppedByClose(ctx)
+}
 
-	for stop := ctx.Done(); !s.isDrained() || s.refusing > 0 || time.Now().Before(s.expectsUntil); s.advance() {
+// run serves until the context or the subscription has ended, and no more questions can come. It calls onDrained when it
+// has stopped, and has answered all accepted requests.
+func (s *service) run(ctx context.Context, ended <-chan error, onDrained func()) error {
+	for stop := ctx.Done(); s.isNeeded(); s.advance() {
+		if s.isDrained() {
+			onDrained()
+		}
 		select {
 		case event := <-s.events:
 			event()
@@ -95,11 +114,11 @@ func (r *Room) Serve(
 		case <-stop:
 			stop = nil
 			s.isStopping = true
-		case <-life.Done():
+		case <-s.life.Done():
 			if s.isDrained() {
 				return s.failure
 			}
-			return fault.Ended(life)
+			return fault.Ended(s.life)
 		}
 	}
 	return s.failure
@@ -162,15 +181,20 @@ type heldQuestion struct {
 
 func (s *service) isDrained() bool { return s.isStopping && len(s.accepted)+len(s.offered) == 0 }
 
+// isNeeded reports whether the service has work, or may get questions to refuse. In a closing bus, Close decides that.
+func (s *service) isNeeded() bool {
+	return !s.isDrained() || s.refusing > 0 || time.Now().Before(s.expectsUntil) || s.room.bus.isClosing()
+}
+
 // isOpen reports whether the service takes new requests.
-func (s *service) isOpen() bool { return !s.isStopping && !s.room.bus.isClosing.Load() }
+func (s *service) isOpen() bool { return !s.isStopping && !s.room.bus.isClosing() }
 
 // alarm returns a channel for the next deadline, or nil if only an event can bring progress.
 func (s *service) alarm() <-chan time.Time {
 	switch {
 	case len(s.held) > 0:
 		return time.After(time.Until(s.held[0].until))
-	case s.isDrained() && s.refusing == 0:
+	case s.isDrained() && s.refusing == 0 && !s.room.bus.isClosing():
 		return time.After(time.Until(s.expectsUntil))
 	}
 	return nil
@@ -227,7 +251,7 @@ func (s *service) hearQuestion(id string, m *Message) {
 		// Only silence is true both of a request that ran and of one that did not.
 	case s.refused[id] || !s.isOpen() && !wasOffered:
 		s.refuse(id)
-	case m.LastHeader(directHeader) == id:
+	case m.Header(directHeader) == id:
 		s.accepted[id] = true
 		s.held = append(s.held, heldQuestion{m, time.Now().Add(holdMax)})
 	case wasOffered || len(s.queue) < askedMax:
@@ -314,6 +338,7 @@ func (s *service) offer(id string, begun *time.Time) {
 func (s *service) start(request *Message) {
 	_, id := request.step()
 	s.running++
+	s.room.bus.unfinished.Add(1)
 	go func() {
 		begun := time.Now()
 		operation := Operation{Name: "serve", Subject: request.Subject, Message: request}
@@ -352,6 +377,7 @@ func (s *service) answer(id string, result outcome, invites bool) {
 	}
 	begun := time.Now()
 	sent, err := s.reply(id, result, own...)
+	s.room.bus.unfinished.Add(-1)
 	s.post(func() {
 		s.fail(err)
 		if invites {

@@ -7,6 +7,9 @@ import (
 	"unibus/internal/fault"
 )
 
+// republishRemedy is for several messages, of which some may be stored.
+const republishRemedy = "publish again only the messages that have an ID, or that their room lacks"
+
 // unseen counts the enqueued messages of a bus that have failed, and whose answers the program has not asked for.
 type unseen struct {
 	mu    sync.Mutex
@@ -45,5 +48,8 @@ func (u *unseen) err() error {
 	}
 	e := fault.Uncertain(u.first)
 	e.Message = fmt.Sprintf("close: %d of the enqueued messages failed, for example with: %s", u.count, e.Message)
+	if e.Code == fault.OutcomeUnknown {
+		return fault.Advise(e, republishRemedy)
+	}
 	return e
 }

@@ -243,7 +243,7 @@ func (u *upload) release(ctx context.Context) error {
 }
 
 func (u *upload) send(ctx context.Context, sealed []byte, isLast bool) error {
-	pending := &Pending{message: &publish.Message{Body: sealed, IsPart: true}, unseen: &u.room.bus.unseen}
+	pending := &Pending{message: &publish.Message{Body: sealed, IsPart: true}, room: u.room}
 	pending.message.Upload = u.position()
 	if err := u.room.publisher.Enqueue(ctx, pending.message); err != nil {
 		return err

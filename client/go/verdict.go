@@ -12,6 +12,7 @@ import (
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
 	"unibus/internal/feature"
+	"unibus/internal/publish"
 	v1 "unibus/v1"
 )
 
@@ -20,7 +21,7 @@ const (
 	fullIDsReach = 24*time.Hour - time.Minute
 	// The nodes look up this many ids in one call.
 	lookUpIDsMax = 256
-	// A room logs each kind of warning about skipped messages at most at this interval.
+	// A room warns of skipped messages at most at this interval.
 	skippedInterval = 10 * time.Second
 	// A busy room forgets ids early all day, so that warning is rarer.
 	forgottenInterval = time.Hour
@@ -29,14 +30,15 @@ const (
 // Comparison is the verdict on a message or file with an [ID]. It is empty if the id is new.
 type Comparison string
 
-// The SDK logs a warning for the verdicts other than ContentSame.
+// The verdicts.
 const (
 	// ContentSame means that the room has skipped a true repetition.
 	ContentSame Comparison = "same"
-	// ContentDifferent means that an encrypted room has dropped other content. Other rooms return [ErrIDReused].
+	// ContentDifferent means that the room has skipped other content, as [KeepFirst] allows.
 	ContentDifferent Comparison = "different"
-	// ContentUnknown means that nothing was checked. A duplicate's first message is deleted or unreadable. A message
-	// that was stored may be a repetition, because its room has forgotten ids early.
+	// ContentUnknown means that nothing was checked. A duplicate's first message is deleted or unreadable, which the SDK
+	// logs unless it has [KeepFirst]. A message that was stored may be a repetition, because its room has forgotten ids
+	// early, which the SDK always logs.
 	ContentUnknown Comparison = "unknown"
 )
 
@@ -50,15 +52,21 @@ func Verdict(content *Comparison) PublishOption {
 type judgement struct {
 	id *v1.MessageId
 	// hash is set for a file, and in an encrypted room.
-	hash     contentHash
-	isFile   bool
-	sequence uint64
+	hash       contentHash
+	isFile     bool
+	keepsFirst bool
+	// wantsVerdict is true if the program has passed [Verdict].
+	wantsVerdict bool
+	onResult     func(sequence uint64, err error)
 	// release ends the wait of [Bus.Close] for a comparison.
 	release func()
 
-	// content is set when done is closed.
-	done    chan struct{}
-	content Comparison
+	// The result is set when done is closed.
+	done      chan struct{}
+	sequence  uint64
+	isSkipped bool
+	content   Comparison
+	err       error
 }
 
 // judge gives the messages of a room their verdicts. Its goroutine runs only while duplicates wait to be compared.
@@ -66,12 +74,9 @@ type judge struct {
 	mu        sync.Mutex
 	waiting   []*judgement
 	isRunning bool
-	quiet     map[warningKind]*quietPeriod
-}
-
-type warningKind struct {
-	isSkipped bool
-	content   Comparison
+	// The room warns apart of skipped messages that it cannot compare, and of ids that it has forgotten.
+	skipped   quietPeriod
+	forgotten quietPeriod
 }
 
 type quietPeriod struct {
@@ -81,8 +86,15 @@ type quietPeriod struct {
 
 // newJudgement prepares the verdict on a message with an id. The id gets a digest unless the nodes can compare the
 // message itself.
-func (r *Room) newJudgement(body []byte, o publishOptions) *judgement {
-	j := &judgement{id: &v1.MessageId{Text: o.id.Text}, isFile: o.fileHash != nil, done: make(chan struct{})}
+func (r *Room) newJudgement(body []byte, o publishOptions, onResult func(uint64, error)) *judgement {
+	j := &judgement{
+		id:           &v1.MessageId{Text: o.id.Text},
+		isFile:       o.fileHash != nil,
+		keepsFirst:   o.keepsFirst,
+		wantsVerdict: o.verdict != nil,
+		onResult:     onResult,
+		done:         make(chan struct{}),
+	}
 	switch {
 	case j.isFile:
 		j.hash = *o.fileHash
@@ -107,13 +119,22 @@ func verdictOnNewID(reach time.Duration) Comparison {
 }
 
 // judgeAnswer begins the verdict on a message that the nodes have answered. It does not wait.
-func (r *Room) judgeAnswer(j *judgement, isDuplicate bool) {
+func (r *Room) judgeAnswer(j *judgement, m *publish.Message) {
+	isKept := j.keepsFirst && errors.Is(m.Err, fault.IDReused)
+	j.sequence = m.Sequence
+	j.isSkipped = m.IsDuplicate || isKept
+
 	switch {
-	case !isDuplicate:
-		r.conclude(j, false, verdictOnNewID(r.publisher.IDsReach()))
-	case !r.Encrypted():
+	case m.Err != nil && !isKept:
+		j.finish(m.Err)
+	case !j.isSkipped:
+		r.conclude(j, verdictOnNewID(r.publisher.IDsReach()))
+	case !isKept && !r.Encrypted():
 		// The nodes would have refused different content.
-		r.conclude(j, true, ContentSame)
+		r.conclude(j, ContentSame)
+	case !isKept && j.keepsFirst && !j.wantsVerdict:
+		// No verdict could change the result.
+		j.finish(nil)
 	default:
 		j.release = r.publisher.Hold()
 		r.judge.mu.Lock()
@@ -143,12 +164,22 @@ func (r *Room) compareWaiting(ctx context.Context) {
 		found, err := r.findIDs(ctx, duplicates)
 		stored := storedMessages{room: r, reader: r.newReader(), pageSize: uint32(len(duplicates))}
 		for i, j := range duplicates {
-			match := v1.ContentMatch_CONTENT_MATCH_UNSPECIFIED
+			var known *v1.FoundId
 			if i < len(found) {
-				match = found[i].GetContent()
+				known = found[i]
 			}
+			// A refusal does not name the first message.
+			if runs := known.GetRuns(); j.sequence == 0 && len(runs) > 0 {
+				j.sequence = runs[0].FirstSequence
+			}
+
 			content := ContentUnknown
-			switch {
+			switch match := known.GetContent(); {
+			case !r.Encrypted():
+				// Only a message that the nodes have refused as different gets here.
+				if err == nil || !isOutage(ctx, err) {
+					content = ContentDifferent
+				}
 			case match == v1.ContentMatch_CONTENT_MATCH_SAME:
 				content = ContentSame
 			case match == v1.ContentMatch_CONTENT_MATCH_DIFFERENT:
@@ -157,10 +188,24 @@ func (r *Room) compareWaiting(ctx context.Context) {
 				// After a failure, each further message would wait out the same outage.
 				content, err = stored.compare(ctx, j)
 			}
-			r.conclude(j, true, content)
+
+			if content == ContentUnknown && err != nil && isOutage(ctx, err) {
+				j.finish(r.notCompared(err))
+			} else {
+				r.conclude(j, content)
+			}
 			j.release()
 		}
 	}
+}
+
+// isOutage reports whether a comparison that has failed with err may succeed when the message is published again.
+func isOutage(ctx context.Context, err error) bool { return fault.IsTransient(err) || ctx.Err() != nil }
+
+func (r *Room) notCompared(cause error) error {
+	const problem = "publish to %s: the room has a message with this id, but the two could not be compared: %s"
+	err := fault.New(fault.OutcomeUnknown, problem, r.Subject(), fault.Of(cause).Message)
+	return fault.Advise(err, "publish it again with the same ID")
 }
 
 // findIDs returns what the room remembers about the ids, or nothing if the nodes are too old to tell.
@@ -216,7 +261,9 @@ func (s *storedMessages) compare(ctx context.Context, j *judgement) (Comparison,
 	hash := hashMessage(opened.Headers, opened.Body)
 	if blob := (&v1.Blob{}); j.isFile && namesFile(opened.Headers) && proto.Unmarshal(opened.Body, blob) == nil {
 		sum := sha256.New()
-		if s.room.getParts(ctx, blob, sum) != nil {
+		if err := s.room.getParts(ctx, blob, sum); err != nil && isOutage(ctx, err) {
+			return ContentUnknown, err
+		} else if err != nil {
 			return ContentUnknown, nil
 		}
 		hash = hashFile(blob.Name, opened.Headers, sum.Sum(nil))
@@ -236,51 +283,52 @@ func namesFile(headers []*v1.Header) (isFile bool) {
 	return isFile
 }
 
-// conclude warns of a verdict, and passes it to the waiting callers.
-func (r *Room) conclude(j *judgement, isSkipped bool, content Comparison) {
+// conclude gives a message the result that follows from its verdict.
+func (r *Room) conclude(j *judgement, content Comparison) {
 	j.content = content
-	defer close(j.done)
-	if content == "" || content == ContentSame {
-		return
-	}
-	leftOut, isDue := r.judge.admit(warningKind{isSkipped, content}, time.Now())
-	if !isDue {
-		return
-	}
-
-	const dropped = "a message was dropped, because its id was already used for "
-	details := []any{"room", r.Subject(), "sequence", j.sequence, "more_since_last_warning", leftOut}
 	switch {
-	case content == ContentDifferent:
-		fault.Warn("DUPLICATE_DIFFERS", dropped+"different content; publish it with another id", details...)
-	case isSkipped:
-		const problem = "content that this device cannot compare; if it differs, publish it with another id"
-		fault.Warn("DUPLICATE_UNCHECKED", dropped+problem, details...)
-	default:
+	case content == ContentDifferent && !j.keepsFirst:
+		const problem = "publish to %s: the message was not stored, because its id was already used for different " +
+			"content, at sequence %d"
+		j.finish(fault.New(fault.IDReused, problem, r.Subject(), j.sequence))
+		return
+	case content != ContentUnknown:
+	case !j.isSkipped:
 		const problem = "a message was stored, but may be a repetition, because the room has more ids than it can " +
 			"remember for a day; if it was published before, readers get it twice; spread the ids over more rooms"
-		fault.Warn("DUPLICATE_UNCHECKED", problem, details...)
+		r.warnUnchecked(j, &r.judge.forgotten, forgottenInterval, problem)
+	case !j.keepsFirst:
+		const problem = "a message was dropped, because its id was already used for content that this device cannot " +
+			"compare; if it differs, publish it with another id"
+		r.warnUnchecked(j, &r.judge.skipped, skippedInterval, problem)
+	}
+	j.finish(nil)
+}
+
+// finish passes the result to the waiting callers.
+func (j *judgement) finish(err error) {
+	j.err = err
+	j.onResult(j.sequence, err)
+	close(j.done)
+}
+
+func (r *Room) warnUnchecked(j *judgement, quiet *quietPeriod, interval time.Duration, problem string) {
+	r.judge.mu.Lock()
+	leftOut, isDue := quiet.admit(time.Now(), interval)
+	r.judge.mu.Unlock()
+	if isDue {
+		fault.Warn("DUPLICATE_UNCHECKED", problem,
+			"room", r.Subject(), "sequence", j.sequence, "more_since_last_warning", leftOut)
 	}
 }
 
-// admit reports whether a warning is due, and how many of its kind were left out since the last one.
-func (g *judge) admit(kind warningKind, now time.Time) (leftOut int, isDue bool) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if period := g.quiet[kind]; period != nil && now.Before(period.until) {
-		period.leftOut++
+// admit reports whether a warning is due, and how many were left out since the last one.
+func (q *quietPeriod) admit(now time.Time, interval time.Duration) (leftOut int, isDue bool) {
+	if now.Before(q.until) {
+		q.leftOut++
 		return 0, false
-	} else if period != nil {
-		leftOut = period.leftOut
 	}
-
-	interval := forgottenInterval
-	if kind.isSkipped {
-		interval = skippedInterval
-	}
-	if g.quiet == nil {
-		g.quiet = map[warningKind]*quietPeriod{}
-	}
-	g.quiet[kind] = &quietPeriod{until: now.Add(interval)}
+	leftOut = q.leftOut
+	*q = quietPeriod{until: now.Add(interval)}
 	return leftOut, true
 }

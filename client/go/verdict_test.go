@@ -1,13 +1,69 @@
 package unibus
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"testing"
 	"time"
 
+	"unibus/internal/fault"
 	v1 "unibus/v1"
 )
+
+func TestOtherContentUnderAKnownIDFailsUnlessTheFirstIsKept(t *testing.T) {
+	logged := warnings(t)
+	for _, options := range [][]RoomOption{{}, {Plaintext()}, {Plaintext(), Signed()}} {
+		s := newScene(t, options...)
+		first := ok(s.room.Publish(s.ctx, []byte("paid"), ID("order-7")))
+		reused := ok(s.room.Enqueue(s.ctx, []byte("refunded"), ID("order-7")))
+		ok(s.room.Publish(s.ctx, []byte("later")))
+
+		err := errorOf(reused.Wait(s.ctx))
+		fails(t, err, ErrIDReused, "KeepFirst")
+		same(t, "happened", fault.Of(err).Happened, HappenedNone)
+		var verdict Comparison
+		for _, wanted := range []*Comparison{nil, &verdict} {
+			kept := ok(s.room.Publish(s.ctx, []byte("refunded"), ID("order-7"), KeepFirst(), Verdict(wanted)))
+			same(t, "kept", kept, Ack{first.Sequence, kept.Time, true})
+		}
+		same(t, "verdict", verdict, ContentDifferent)
+		fails(t, errorOf(s.room.Publish(s.ctx, nil, KeepFirst())), ErrInvalid, "without an ID")
+		same(t, "stored", texts(t, s.room), "paid later")
+	}
+	same(t, "warnings", logged.count("DUPLICATE"), 0)
+}
+
+func TestADuplicateWhoseComparisonIsGivenUpIsNoSuccess(t *testing.T) {
+	s := newScene(t)
+	room := ok(s.diskless().Room(s.ctx, s.room.Subject()))
+	ok(room.Publish(s.ctx, []byte("paid"), ID("order-7")))
+	brief, cancel := context.WithCancel(s.ctx)
+	resume := make(chan struct{})
+	tell(&s.liar, func(*v1.PublishResponse) {
+		cancel()
+		<-resume
+	})
+	pending := ok(room.Enqueue(s.ctx, []byte("refunded"), ID("order-7")))
+
+	fails(t, errorOf(pending.Wait(brief)), ErrCancelled, "only with the same ID")
+	close(resume)
+	fails(t, errorOf(pending.Wait(s.ctx)), ErrIDReused, "")
+}
+
+func TestACancelledPublishWithoutAnIDIsNotToldToRepeat(t *testing.T) {
+	s := newScene(t)
+	room := ok(s.diskless().Room(s.ctx, s.room.Subject()))
+	brief, cancel := context.WithCancel(s.ctx)
+	resume := make(chan struct{})
+	defer close(resume)
+	tell(&s.liar, func(*v1.GetAudienceResponse) {
+		cancel()
+		<-resume
+	})
+
+	fails(t, errorOf(room.Publish(brief, nil)), ErrCancelled, "read the room before you publish it again")
+}
 
 func TestEnqueuedDuplicatesEachGetTheirVerdict(t *testing.T) {
 	ctx := limited(t)
@@ -17,7 +73,7 @@ func TestEnqueuedDuplicatesEachGetTheirVerdict(t *testing.T) {
 		var pending []*Pending
 		for i := range verdicts {
 			body := fmt.Append(nil, i == changed)
-			pending = append(pending, ok(room.Enqueue(ctx, body, ID(fmt.Sprint(i)), Verdict(&verdicts[i]))))
+			pending = append(pending, ok(room.Enqueue(ctx, body, ID(fmt.Sprint(i)), KeepFirst(), Verdict(&verdicts[i]))))
 		}
 		for _, p := range pending {
 			ok(p.Wait(ctx))
@@ -58,13 +114,12 @@ func TestANewIDIsInDoubtOnlyInARoomThatHasForgottenIDsEarly(t *testing.T) {
 }
 
 func TestAFloodOfDuplicatesGivesOneWarningPerInterval(t *testing.T) {
-	var g judge
-	kind := warningKind{true, ContentDifferent}
+	var quiet quietPeriod
 	now := time.Now()
 	for i := range 1000 {
-		_, isDue := g.admit(kind, now)
+		_, isDue := quiet.admit(now, skippedInterval)
 		same(t, "due", isDue, i == 0)
 	}
-	leftOut, _ := g.admit(kind, now.Add(skippedInterval))
+	leftOut, _ := quiet.admit(now.Add(skippedInterval), skippedInterval)
 	same(t, "left out", leftOut, 999)
 }

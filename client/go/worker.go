@@ -36,7 +36,8 @@ const (
 // If a job is taken from the worker nevertheless, its handler's context ends with the cause [ErrOutOfOrder], and its
 // result is ignored. Until a handler has returned, the worker starts no other one for the same job or ordering key.
 //
-// When the context ends, Run takes no more jobs, waits for the running handlers and returns nil.
+// When the context ends, Run takes no more jobs, waits for the running handlers and returns nil. [Bus.Close] stops it in
+// the same way, but the error is then [ErrInvalid], as for every call that a closed bus ends.
 func (c *Consumer) Run(
 	ctx context.Context, handler func(context.Context, *Message) error, options ...WorkOption,
 ) error {
@@ -47,6 +48,22 @@ func (c *Consumer) Run(
 	if err := c.check(); err != nil {
 		return err
 	}
+	working, done, err := c.bus.addWorker(ctx)
+	if err != nil {
+		return err
+	}
+	defer done()
+
+	err = c.run(working, handler, o)
+	if working.Err() == nil || ctx.Err() != nil {
+		return err
+	}
+	// The program may exit when Run returns, so Close must be over by then.
+	done()
+	return c.bus.stoppedByClose(ctx)
+}
+
+func (c *Consumer) run(ctx context.Context, handler func(context.Context, *Message) error, o workOptions) error {
 	if err := c.bus.awaitStart(ctx); errors.Is(err, fault.Cancelled) {
 		return nil
 	} else if err != nil {
@@ -58,6 +75,7 @@ func (c *Consumer) Run(
 	}
 	p := &pool{worker: w, workOptions: o, handler: handler, slots: make(chan struct{}, o.parallel)}
 	p.claims.running = map[scope]bool{}
+	p.order.pauses = map[string]time.Duration{}
 	o.onReady()
 
 	defer p.running.Wait()
@@ -110,6 +128,7 @@ type pool struct {
 	slots    chan struct{}
 	running  sync.WaitGroup
 	claims   claims
+	order    order
 	capCheck sync.Once
 }
 
@@ -142,46 +161,68 @@ func (p *pool) fill(ctx context.Context, room string, waitMs uint64) (int, error
 		}
 	}()
 
-	return p.fetch(ctx, room, free, waitMs, func(held lease, m *Message, job *v1.Delivery) {
+	var blocked error
+	count, err := p.fetch(ctx, room, free, waitMs, func(held lease, m *Message, job *v1.Delivery) {
+		// Older nodes do not name the header.
+		wanted := scopeOf(m, cmp.Or(held.fetched.KeyHeader, p.keyHeader))
+		if p.inOrder {
+			var hasTurn bool
+			if hasTurn, blocked = p.takeTurn(ctx, held, m, job); !hasTurn {
+				return
+			}
+			wanted = scope{room: m.room}
+		}
 		if p.parallel > 1 {
 			p.capCheck.Do(func() { p.running.Go(func() { p.warnIfCapped(ctx, held.room) }) })
 		}
 		free--
-		// Older nodes do not name the header.
-		release := p.claims.claim(m, cmp.Or(held.fetched.KeyHeader, p.keyHeader))
+		release := p.claims.claim(m, wanted)
 		p.running.Go(func() {
 			defer func() { <-p.slots }()
 			// A worker that is stopped finishes its work.
 			lasting := context.WithoutCancel(ctx)
 			if release == nil {
 				held.settle(lasting, v1.Settlement_OUTCOME_RELEASE, blockedDelayMs, "", job)
-			} else {
-				p.work(lasting, held, m, job, release)
+			} else if p.work(lasting, held, m, job, release) && p.inOrder {
+				p.order.next = place{room, job.Sequence + 1}
 			}
 		})
 	})
+	return count, cmp.Or(err, blocked)
+}
+
+// stateIn returns the state of the consumer in a room. It does not wait out an outage.
+func (c *Consumer) stateIn(ctx context.Context, room *v1.RoomRef) (*v1.Consumer, error) {
+	owner, name, isShared := c.parts()
+	request := &v1.ListConsumersRequest{Room: room, OfAllUsers: isShared}
+	listed, err := c.service.ListConsumers(ctx, request, transport.Route{Patience: failoverTime})
+	if err != nil {
+		return nil, err
+	}
+	for _, state := range listed.Consumers {
+		if state.User == owner && state.Name == name {
+			return state, nil
+		}
+	}
+	return nil, fault.New(fault.ConsumerNotFound, "consumer %s of %s was removed", c.name, c.filter)
 }
 
 // warnIfCapped warns if the consumer of a room delivers fewer jobs at a time than the worker has handlers.
 func (p *pool) warnIfCapped(ctx context.Context, room *v1.RoomRef) {
-	owner, name, isShared := p.parts()
-	// The warning is not worth waiting out an outage.
-	request := &v1.ListConsumersRequest{Room: room, OfAllUsers: isShared}
-	listed, _ := p.service.ListConsumers(ctx, request, transport.Route{Patience: failoverTime})
-	for _, state := range listed.GetConsumers() {
-		limit := int(state.GetSettings().GetUnackedMax())
-		if state.User == owner && state.Name == name && 0 < limit && limit < p.parallel {
-			const problem = "the consumer gives all its workers together only %d jobs at a time, " +
-				"so some handlers stay idle"
-			fault.Warn("WORKER_CAPPED", fmt.Sprintf(problem, limit),
-				"room", state.Subject, "consumer", p.name, "parallel", p.parallel,
-				"remedy", "raise the consumer's limit with the option UnackedMax")
-		}
+	state, _ := p.stateIn(ctx, room)
+	if limit := int(state.GetSettings().GetUnackedMax()); 0 < limit && limit < p.parallel {
+		const problem = "the consumer gives all its workers together only %d jobs at a time, so some handlers stay idle"
+		fault.Warn("WORKER_CAPPED", fmt.Sprintf(problem, limit),
+			"room", state.Subject, "consumer", p.name, "parallel", p.parallel,
+			"remedy", "raise the consumer's limit with the option UnackedMax")
 	}
 }
 
-// work runs a job and reports its result. It calls release once the handler has returned, which may be later.
-func (p *pool) work(ctx context.Context, held lease, m *Message, job *v1.Delivery, release func()) {
+// work runs a job, sends its result, and reports whether the nodes have recorded it as done. It calls release once the
+// handler has returned, which may be later.
+func (p *pool) work(ctx context.Context, held lease, m *Message, job *v1.Delivery, release func()) (isDone bool) {
+	p.bus.unfinished.Add(1)
+	defer p.bus.unfinished.Add(-1)
 	owning, lose := context.WithCancelCause(ctx)
 	defer lose(nil)
 	extending, stop := context.WithCancel(owning)
@@ -201,7 +242,7 @@ func (p *pool) work(ctx context.Context, held lease, m *Message, job *v1.Deliver
 	stop()
 	extender.Wait()
 	if owning.Err() != nil {
-		return
+		return false
 	}
 
 	settlement := v1.Settlement_OUTCOME_ACK
@@ -210,21 +251,16 @@ func (p *pool) work(ctx context.Context, held lease, m *Message, job *v1.Deliver
 	} else if result.reason != "" {
 		settlement = v1.Settlement_OUTCOME_NAK
 	}
-	held.settle(ctx, settlement, result.delayMs, result.reason, job)
+	lost, err := held.report(ctx, settlement, result.delayMs, result.reason, job)
+	held.warnUnrecorded(ctx, err)
+	return settlement == v1.Settlement_OUTCOME_ACK && err == nil && len(lost) == 0
 }
 
 func (p *pool) loadAndHandle(ctx context.Context, m *Message) error {
-	if m.load(ctx, p.workOptions); m.loadErr != nil && ctx.Err() != nil {
+	if m.load(ctx, p.contentMax); m.loadErr != nil && ctx.Err() != nil {
 		return m.loadErr
 	}
-	defer m.watchDownloads()()
-	if err := p.handler(ctx, m); err != nil {
-		return err
-	}
-	if err := m.checkContentUsed(); err != nil {
-		return unreadFile{err}
-	}
-	return nil
+	return p.handler(ctx, m)
 }
 
 // worker fetches and opens the jobs of a consumer. Only one goroutine at a time uses its own fields.
@@ -234,7 +270,7 @@ type worker struct {
 	history uint64
 	// deferred is the last job that could not be read, until it can be read or no longer waits.
 	deferred *deferral
-	// parked holds the rooms that this device refuses, by id.
+	// parked holds the rooms that this device refuses or whose jobs wait for their turn, by id.
 	parked map[string]parking
 	// missed holds the last report of missed jobs, by the room's id.
 	missed map[string]loss
@@ -303,6 +339,9 @@ func (w *worker) round(
 	}
 
 	request := &v1.FindWorkRequest{Filter: w.filter, Name: w.name, WaitMs: waitMs, ParkedRoomIds: w.parkedRooms()}
+	for _, room := range w.parked {
+		request.WaitMs = min(request.WaitMs, millis(time.Until(room.until)))
+	}
 	found, err := v1.NewWorkServiceClient(w.bus.conn).FindWork(ctx, request)
 	total := 0
 	for _, room := range found.GetRoomIds() {
@@ -418,10 +457,14 @@ func (l lease) settle(
 	ctx context.Context, result v1.Settlement_Outcome, delayMs uint64, reason string, jobs ...*v1.Delivery,
 ) (lost []*v1.Delivery) {
 	lost, err := l.report(ctx, result, delayMs, reason, jobs...)
+	l.warnUnrecorded(ctx, err)
+	return lost
+}
+
+func (l lease) warnUnrecorded(ctx context.Context, err error) {
 	if err != nil && ctx.Err() == nil && l.bus.jobWarnings.allows() {
 		fault.Warn("JOB_LOST", "the state of a job was not recorded, so it may be delivered again", "error", err)
 	}
-	return lost
 }
 
 // report sends a result or a renewal, and returns the jobs for which it came too late. It warns if work was in vain.

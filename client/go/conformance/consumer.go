@@ -87,7 +87,10 @@ func fetch(ctx context.Context, consumer *unibus.Consumer, q request) (object, e
 	defer batch.Close(ctx)
 
 	jobs := []object{}
-	for _, job := range batch.Jobs {
+	for turn, job := range batch.Jobs {
+		if q.StopAfter != nil && turn == *q.StopAfter {
+			break
+		}
 		jobs = append(jobs, describeJob(job))
 		switch body, _ := job.Body(); {
 		case bytes.HasPrefix(body, []byte("raise")):
@@ -108,7 +111,13 @@ func fetch(ctx context.Context, consumer *unibus.Consumer, q request) (object, e
 
 func (d *driver) work(ctx context.Context, consumer *unibus.Consumer, q request) error {
 	handle := func(ctx context.Context, m *unibus.Message) error {
-		body, err := m.Body()
+		var body []byte
+		if m.File == nil || q.ContentMax == nil || *q.ContentMax > 0 {
+			var err error
+			if body, err = m.Body(); err != nil {
+				return err
+			}
+		}
 		job := describeJob(m)
 		if q.Details {
 			maps.Copy(job, details(ctx, m))
@@ -131,12 +140,15 @@ func (d *driver) work(ctx context.Context, consumer *unibus.Consumer, q request)
 			<-ctx.Done()
 			return ctx.Err()
 		}
-		return err
+		return nil
 	}
 
 	options := []unibus.WorkOption{unibus.Parallel(q.Parallel), unibus.HandlerTimeout(q.Timeout.duration())}
 	if q.UntilEmpty {
 		options = append(options, unibus.UntilEmpty())
+	}
+	if q.InOrder {
+		options = append(options, unibus.InOrder())
 	}
 	if q.ContentMax != nil {
 		options = append(options, unibus.ContentMax(*q.ContentMax))

@@ -32,7 +32,7 @@ type request struct {
 	Consumer, Position, To, Rate, Owner, Traceparent    string
 	Role                                                unibus.Role
 	Encrypted, Stored, Signed, Quiet                    bool
-	Lazy, Tracing, Details, Checked, Stream             bool
+	Lazy, Tracing, Details, Stream                      bool
 	Credentials                                         *string
 	Sequences                                           []uint64
 	Body                                                []byte
@@ -41,17 +41,21 @@ type request struct {
 	Sequence                                            uint64
 	Start                                               json.RawMessage
 
-	ShareHistory  bool         `json:"share_history"`
-	UntilEnd      bool         `json:"until_end"`
-	UntilEmpty    bool         `json:"until_empty"`
-	MessageID     *string      `json:"message_id"`
-	ContentMax    *int64       `json:"content_max"`
-	InFlight      int          `json:"in_flight"`
-	DeliveriesMax int          `json:"deliveries_max"`
-	Timeout       milliseconds `json:"timeout_ms"`
-	Delay         milliseconds `json:"delay_ms"`
-	AckWait       milliseconds `json:"ack_wait_ms"`
-	Retry         milliseconds `json:"retry_ms"`
+	ShareHistory  bool           `json:"share_history"`
+	UntilEnd      bool           `json:"until_end"`
+	UntilEmpty    bool           `json:"until_empty"`
+	InOrder       bool           `json:"in_order"`
+	KeepFirst     bool           `json:"keep_first"`
+	StopAfter     *int           `json:"stop_after"`
+	TTLs          []milliseconds `json:"ttls_ms"`
+	MessageID     *string        `json:"message_id"`
+	ContentMax    *int64         `json:"content_max"`
+	InFlight      int            `json:"in_flight"`
+	DeliveriesMax int            `json:"deliveries_max"`
+	Timeout       milliseconds   `json:"timeout_ms"`
+	Delay         milliseconds   `json:"delay_ms"`
+	AckWait       milliseconds   `json:"ack_wait_ms"`
+	Retry         milliseconds   `json:"retry_ms"`
 }
 
 type milliseconds int64
@@ -289,7 +293,7 @@ func (d *driver) inRoom(ctx context.Context, room *unibus.Room, q request) (obje
 		return withVerdict(object{"sequence": file.Sequence, "size": file.Size, "duplicate": file.Duplicate}, verdict), err
 	case "get_file":
 		file, err := download(ctx, room, q)
-		return object{"name": file.Name, "size": file.Size}, err
+		return describeFile(&file), err
 	}
 	return d.inState(ctx, room, q)
 }
@@ -307,6 +311,12 @@ func publishOptions(q request) (options []unibus.PublishOption) {
 	}
 	if q.MessageID != nil {
 		options = append(options, unibus.ID(*q.MessageID))
+	}
+	if q.KeepFirst {
+		options = append(options, unibus.KeepFirst())
+	}
+	if q.TTL != nil {
+		options = append(options, unibus.TTL(q.TTL.duration()))
 	}
 	return options
 }
@@ -330,7 +340,11 @@ func publishMany(ctx context.Context, room *unibus.Room, q request) error {
 	for i := range q.Count {
 		body = fmt.Appendf(body[:0], "%s-%d", q.Prefix, i)
 		body = append(body, dots[min(len(body), q.Size):]...)
-		pending, err := room.Enqueue(ctx, body)
+		var options []unibus.PublishOption
+		if len(q.TTLs) > 0 {
+			options = append(options, unibus.TTL(q.TTLs[i%len(q.TTLs)].duration()))
+		}
+		pending, err := room.Enqueue(ctx, body, options...)
 		if err != nil {
 			return err
 		}
@@ -380,15 +394,17 @@ func (d *driver) subscribe(ctx context.Context, bus *unibus.Bus, q request) (obj
 func headersOf(m *unibus.Message) object {
 	headers := object{}
 	for _, header := range m.Headers {
-		headers[header.Name] = m.LastHeader(header.Name)
+		headers[header.Name] = m.Header(header.Name)
 	}
 	return headers
 }
 
+func describeFile(file *unibus.File) object { return object{"name": file.Name, "size": file.Size} }
+
 func details(ctx context.Context, m *unibus.Message) object {
 	described := object{"headers": headersOf(m), "file": nil, "trace_id": nil}
 	if m.File != nil {
-		described["file"] = object{"name": m.File.Name, "size": m.File.Size}
+		described["file"] = describeFile(m.File)
 	}
 	if span := trace.SpanContextFromContext(ctx); span.IsValid() {
 		described["trace_id"] = span.TraceID().String()
@@ -399,6 +415,9 @@ func details(ctx context.Context, m *unibus.Message) object {
 func describeMessage(m *unibus.Message) object {
 	described := object{"subject": m.Subject, "sequence": m.Sequence, "user": m.User, "headers": headersOf(m)}
 	described["position"] = m.Position()
+	if m.File != nil {
+		described["file"] = describeFile(m.File)
+	}
 	if body, err := m.Body(); err != nil {
 		described["unreadable"] = describe(err)["code"]
 	} else {
@@ -431,16 +450,17 @@ func capitalise(m *unibus.Message) ([]byte, error) {
 }
 
 func ask(ctx context.Context, room *unibus.Room, q request) (object, error) {
-	ctx, cancel := context.WithTimeout(ctx, q.Timeout.duration())
-	defer cancel()
+	if q.Timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, q.Timeout.duration())
+		defer cancel()
+	}
 	reply, err := room.Request(ctx, q.Body, publishOptions(q)...)
-	if failed, ok := errors.AsType[*unibus.ServiceError](err); ok && q.Checked {
-		return object{"service_error": true}, nil
-	} else if ok {
-		return object{"body": []byte(failed.Reason), "failed": true}, nil
+	if failed, hasFailed := errors.AsType[*unibus.ServiceError](err); hasFailed {
+		return object{"service_error": true, "reason": failed.Reason}, nil
 	} else if err != nil {
 		return nil, err
 	}
 	body, err := reply.Body()
-	return object{"body": text(body), "failed": false, "headers": headersOf(reply)}, err
+	return object{"body": text(body), "headers": headersOf(reply)}, err
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"runtime"
 	"slices"
 	"time"
 
@@ -19,6 +20,7 @@ type stateRequest struct {
 	Cron      *string
 	Fence     *unibus.Fence
 	After     *uint64
+	Forget    bool
 
 	IfRevision *uint64       `json:"if_revision"`
 	KeepExpiry bool          `json:"keep_expiry"`
@@ -158,6 +160,10 @@ func (d *driver) hold(ctx context.Context, state *unibus.State, q request) error
 		return err
 	}
 	d.write(q, "item", object{"held": object{"token": lock.Fence().Token}})
+	if q.Forget {
+		runtime.GC()
+		return nil
+	}
 
 	select {
 	case <-ctx.Done():

@@ -41,7 +41,7 @@ func TracingWith(provider trace.TracerProvider) unibus.ConnectOption {
 // Extract returns a context with the span that has sent a message of a subscription or a batch. If the message has no
 // trace, the context has no span.
 func Extract(ctx context.Context, m *unibus.Message) context.Context {
-	headers := propagation.MapCarrier{"traceparent": m.LastHeader("traceparent"), "tracestate": m.LastHeader("tracestate")}
+	headers := propagation.MapCarrier{"traceparent": m.Header("traceparent"), "tracestate": m.Header("tracestate")}
 	return propagation.TraceContext{}.Extract(trace.ContextWithSpanContext(ctx, trace.SpanContext{}), headers)
 }
 

@@ -4,7 +4,6 @@ import (
 	"encoding/hex"
 	"fmt"
 	"maps"
-	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -67,12 +66,15 @@ type Bases struct {
 	generation int
 }
 
-// bases returns the bases of a room, with those that are saved by now.
-func (k *Keys) bases(room string) (*Bases, error) {
-	state := k.state(room)
+// loadBases returns the bases of a room, with those that are saved by now.
+func (k *Keys) loadBases(room string) (*Bases, error) {
 	record := "bases-" + hex.EncodeToString([]byte(room))
-	state.bases.CompareAndSwap(nil, &Bases{pins: k.pins, record: record, highest: Bounds{}, unsaved: Bounds{}})
-	b := state.bases.Load()
+	k.mu.Lock()
+	if k.bases[room] == nil {
+		k.bases[room] = &Bases{pins: k.pins, record: record, highest: Bounds{}, unsaved: Bounds{}}
+	}
+	b := k.bases[room]
+	k.mu.Unlock()
 
 	var saved Bounds
 	_, err := k.pins.load(record, &saved)
@@ -123,18 +125,6 @@ func (b *Bases) Save() {
 	b.mu.Unlock()
 	if isDue {
 		b.flush()
-	}
-}
-
-// SaveBases saves the noted bases of all rooms.
-func (k *Keys) SaveBases() {
-	k.mu.Lock()
-	rooms := slices.Collect(maps.Values(k.rooms))
-	k.mu.Unlock()
-	for _, state := range rooms {
-		if b := state.bases.Load(); b != nil {
-			b.flush()
-		}
 	}
 }
 

@@ -36,7 +36,7 @@ type Entries struct {
 
 // NewEntries returns the seals of a room whose protection was verified. Nothing is sent yet.
 func (k *Keys) NewEntries(room string, protection Protection) (*Entries, error) {
-	bases, err := k.bases(room)
+	bases, err := k.loadBases(room)
 	return &Entries{
 		Bases:       bases,
 		keys:        k,

@@ -21,6 +21,7 @@ import (
 	"unibus/internal/credentials"
 	"unibus/internal/fault"
 	"unibus/internal/names"
+	"unibus/internal/recent"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -58,9 +59,12 @@ type Keys struct {
 	refusesUncertified bool
 
 	mu    sync.Mutex
-	rooms map[string]*roomState
+	rooms recent.Map[roomState]
+	// bases outlast an idle room, because they may be the only record of the values that this device has seen.
+	bases map[string]*Bases
 }
 
+// roomState is what a device can read again from the nodes, and verify against its pins.
 type roomState struct {
 	// updating admits one update of the roster at a time.
 	updating chan struct{}
@@ -68,8 +72,6 @@ type roomState struct {
 	roster atomic.Pointer[roster]
 	// creation is nil unless this program has created the room, or has accepted its creator.
 	creation atomic.Pointer[creation]
-	// bases is nil until the room's state is opened.
-	bases atomic.Pointer[Bases]
 	// removals counts the members whom this program has removed.
 	removals atomic.Uint64
 }
@@ -85,7 +87,7 @@ func New(conn Conn, cluster signed.Cluster, given *credentials.Credentials, trus
 		trust:       trust,
 		root:        given.Root,
 		pins:        &pins{memory: map[string][]byte{}},
-		rooms:       map[string]*roomState{},
+		bases:       map[string]*Bases{},
 
 		refusesUncertified: given.RefusesUncertified,
 	}
@@ -142,10 +144,31 @@ func (k *Keys) timeOf(e *v1.RosterEvent) (uint64, error) {
 func (k *Keys) state(room string) *roomState {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.rooms[room] == nil {
-		k.rooms[room] = &roomState{updating: make(chan struct{}, 1)}
+	state := k.rooms.Get(room)
+	if state == nil {
+		state = &roomState{updating: make(chan struct{}, 1)}
+		k.rooms.Put(room, state)
 	}
-	return k.rooms[room]
+	return state
+}
+
+// ForgetRemoved frees the memory of a removed room. Its pins stay, because they protect its subject.
+func (k *Keys) ForgetRemoved(room string) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.rooms.LetGo(room)
+	delete(k.bases, room)
+}
+
+// Close saves the noted bases, and frees the memory of all rooms.
+func (k *Keys) Close() {
+	k.mu.Lock()
+	k.rooms.LetGoAll()
+	all := slices.Collect(maps.Values(k.bases))
+	k.mu.Unlock()
+	for _, bases := range all {
+		bases.flush()
+	}
 }
 
 // roomPin is what a device remembers of a roster. Signatures alone do not suffice: anybody can sign a new roster for

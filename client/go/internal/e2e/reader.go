@@ -24,6 +24,12 @@ const (
 	seenMax     = 250_000
 )
 
+// A reader with more rooms than this forgets those without a message since its last sweep.
+const (
+	roomsKept     = 1024
+	sweepInterval = time.Minute
+)
+
 // A true head has less than half of this size. A reader keeps no larger one, so that senders cannot fill its memory.
 const headBytesMax = 1 << 10
 
@@ -69,8 +75,9 @@ type Opened struct {
 // Reader opens the messages of one subscription or worker, and remembers them in order to detect replays. It is not
 // safe for concurrent use.
 type Reader struct {
-	keys  *Keys
-	rooms map[string]*readRoom
+	keys    *Keys
+	rooms   map[string]*readRoom
+	sweptAt time.Time
 	// uncertified spares the messages of a stranger's room a lookup each. It is emptied once fetchAgain has passed.
 	uncertified   map[string]error
 	uncertifiedAt time.Time
@@ -90,6 +97,8 @@ type readRoom struct {
 	subject    string
 	protection Protection
 	state      *roomState
+	// isIdle is true if the room has had no message since the last sweep.
+	isIdle bool
 	// The reader has passed all entries from readFrom to readTo.
 	readFrom uint64
 	readTo   uint64
@@ -173,9 +182,25 @@ func (r *Reader) room(ctx context.Context, id, subject string) (*readRoom, error
 		if err != nil {
 			return nil, err
 		}
+		r.sweep()
 		r.Expect(id, subject, protection)
 	}
+	r.rooms[id].isIdle = false
 	return r.rooms[id], nil
+}
+
+// sweep keeps a reader of a filter from growing with every room that comes and goes.
+func (r *Reader) sweep() {
+	if len(r.rooms) < roomsKept || time.Since(r.sweptAt) < sweepInterval {
+		return
+	}
+	r.sweptAt = time.Now()
+	for id, room := range r.rooms {
+		if room.isIdle {
+			delete(r.rooms, id)
+		}
+		room.isIdle = true
+	}
 }
 
 // Note verifies a roster event that has arrived with the messages. Nodes are trusted for unsigned plaintext rooms.

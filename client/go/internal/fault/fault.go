@@ -90,8 +90,9 @@ type Error struct {
 	cause error
 	// last is the failure that an unknown outcome stands in for.
 	last *Error
-	// retryIfCertain is the advice that an unknown outcome has replaced.
-	retryIfCertain Retry
+	// retryIfCertain and remedyIfCertain are the advice that an unknown outcome has replaced.
+	retryIfCertain  Retry
+	remedyIfCertain string
 	// isFinal forbids a retry, whatever the outcome.
 	isFinal bool
 }
@@ -126,12 +127,12 @@ var advice = map[Code]struct {
 	NotEncrypted:     {Never, "the room has become encrypted; look it up again with Bus.Room"},
 	OutOfOrder:       {AfterRepair, "publish the message again"},
 	UnknownProducer:  {AfterRepair, "publish the message again"},
-	IDReused:         {Never, "give different content a different id"},
+	IDReused:         {Never, "publish it with another ID, or add the option KeepFirst if the first message should win"},
 	RoomClosed:       {Never, "create the room again, or look up its successor with Bus.Room"},
 	VersionSkew:      {Never, "upgrade the nodes or this SDK, whichever is older"},
 	OutOfRange:       {AfterRepair, "start at a sequence between the room's floor and head"},
 	RateLimited:      {Safe, wait},
-	QuotaExceeded:    {Never, "remove what is no longer needed, or ask an admin to raise the limit"},
+	QuotaExceeded:    {Never, "stay within the limit that the message names: remove or close what is no longer needed"},
 	Overloaded:       {Safe, wait},
 	DiskFull:         {Safe, "free space in the room or on the disks that the error names, then retry"},
 	NotLeader:        {Safe, checkNodes},
@@ -167,6 +168,12 @@ func New(code Code, format string, values ...any) *Error {
 func Advise(e *Error, remedy string) *Error {
 	e.Remedy = remedy
 	return e
+}
+
+// AdviseInDoubt sets the remedy of a new error for as long as its outcome is unknown. [Harmless] undoes that.
+func AdviseInDoubt(e *Error, remedy string) *Error {
+	e.remedyIfCertain = cmp.Or(e.remedyIfCertain, e.Remedy)
+	return Advise(e, remedy)
 }
 
 // Because sets the cause of a new error.
@@ -211,6 +218,9 @@ func inDoubt(last *Error, keepsCode bool) *Error {
 		e.Message = fmt.Sprintf("%s (last error: %s)", e.Message, last.Code)
 		e.Remedy = advice[OutcomeUnknown].remedy
 	}
+	if e.Remedy == advice[Cancelled].remedy {
+		AdviseInDoubt(&e, "the call may have taken effect, so check that before you repeat it")
+	}
 	if !e.isFinal && e.Retry != SameID {
 		e.retryIfCertain = e.Retry
 		e.Retry = SameID
@@ -225,6 +235,8 @@ func Harmless(err error) *Error {
 		e = *e.last
 	}
 	e.Happened = No
+	e.Remedy = cmp.Or(e.remedyIfCertain, e.Remedy)
+	e.remedyIfCertain = ""
 	if e.Code == OutcomeUnknown {
 		e.Code = Unreachable
 	}

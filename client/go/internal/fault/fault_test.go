@@ -20,6 +20,17 @@ func TestNoUnknownOutcomeInvitesAPlainRetry(t *testing.T) {
 	}
 }
 
+func TestACancelledCallIsSimplyRepeatedOnlyIfItHadNoEffect(t *testing.T) {
+	cancelled := New(Cancelled, "why")
+	doubtful := Uncertain(cancelled)
+	if doubtful.Remedy != "the call may have taken effect, so check that before you repeat it" {
+		t.Errorf("found %v", doubtful)
+	}
+	if found := Harmless(doubtful); *found != *cancelled {
+		t.Errorf("found %v, expected %v", found, cancelled)
+	}
+}
+
 func TestTheTextOfAnUnknownOutcomeDoesNotDenyTheEffect(t *testing.T) {
 	refusal := New(NoLeader, "no quorum; nothing was written to this group's log, so it is safe to retry")
 	doubtful := Unanswered(refusal)

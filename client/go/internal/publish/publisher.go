@@ -54,12 +54,15 @@ type Message struct {
 
 // Publisher stores messages in the order in which they are enqueued. Its goroutine runs only while it has work.
 type Publisher struct {
-	conn *transport.Conn
-	wake chan struct{}
-	// sender belongs to the goroutine.
+	group *Group
+	conn  *transport.Conn
+	wake  chan struct{}
+	// sender belongs to the goroutine, and to the holder of the lock while none runs.
 	sender sender
 	// idsReachMs is the time for which the room remembers every message id, by the nodes' latest answer.
 	idsReachMs atomic.Uint64
+	// isDismissed makes the publisher rest and leave its group as soon as it has no work.
+	isDismissed atomic.Bool
 
 	mu           sync.Mutex
 	queue        []*Message
@@ -70,11 +73,16 @@ type Publisher struct {
 	isRunning bool
 	isClosed  bool
 	producer  []byte
+	// isOpened is true if the nodes may remember the producer.
+	isOpened      bool
+	keepsProducer bool
+	// idle calls expire. It is nil until the goroutine has ended for the first time.
+	idle *time.Timer
 }
 
 // New returns a publisher for a room whose protection was verified. Nothing is sent yet.
-func New(conn *transport.Conn, keys *e2e.Keys, room *v1.Room, protection e2e.Protection) *Publisher {
-	p := &Publisher{conn: conn, wake: make(chan struct{}, 1), producer: signed.Random(producerBytes)}
+func (g *Group) New(keys *e2e.Keys, room *v1.Room, protection e2e.Protection) *Publisher {
+	p := &Publisher{group: g, conn: g.conn, wake: make(chan struct{}, 1), producer: signed.Random(producerBytes)}
 	p.sender = sender{Publisher: p, keys: keys, room: room, leader: room.Leader, number: 1}
 	p.idsReachMs.Store(room.IdsReachMs)
 	p.sender.isEncrypted = protection == e2e.Keyrings
@@ -89,6 +97,13 @@ func (p *Publisher) Producer() []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.producer
+}
+
+// KeepProducer keeps an idle publisher from releasing its producer. Its owner must call [Publisher.Close].
+func (p *Publisher) KeepProducer() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.keepsProducer = true
 }
 
 // IDsReach returns the time for which the room remembers every message id, or 0 if no node has stated it.
@@ -144,6 +159,9 @@ func (p *Publisher) Enqueue(ctx context.Context, m *Message) error {
 	if ctx.Err() != nil {
 		return fault.Ended(ctx)
 	}
+	if !p.isRunning && !p.group.join(p) {
+		return Closed()
+	}
 
 	p.queue = append(p.queue, m)
 	p.pending++
@@ -152,22 +170,74 @@ func (p *Publisher) Enqueue(ctx context.Context, m *Message) error {
 		p.isRunning = true
 		go p.sender.run()
 	}
+	p.wakeSender()
+	return nil
+}
+
+func (p *Publisher) wakeSender() {
 	select {
 	case p.wake <- struct{}{}:
 	default:
 	}
-	return nil
 }
 
-// Refuse makes the publisher take no further messages.
-func (p *Publisher) Refuse() {
+// Dismiss is for a publisher that expects no more messages. It gives up its stream and its producer once it has no work.
+func (p *Publisher) Dismiss() {
+	p.isDismissed.Store(true)
+	p.wakeSender()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.idle != nil && !p.isClosed {
+		p.idle.Reset(0)
+	}
+}
+
+// Close takes no further messages, and releases the producer unless messages are still unanswered.
+func (p *Publisher) Close(ctx context.Context) {
+	p.refuse()
+	p.Dismiss()
+	p.mu.Lock()
+	producer := p.producer
+	mustRelease := p.isOpened && p.pending == 0
+	p.mu.Unlock()
+
+	if mustRelease {
+		p.group.release(ctx, p.sender.room, producer)
+	}
+	p.group.leave(p)
+}
+
+// expire releases the producer of an idle publisher. The next message opens another one.
+func (p *Publisher) expire() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case p.isRunning || p.isClosed:
+		return
+	case p.pending > 0:
+		p.idle.Reset(idleTimeout)
+		return
+	case p.isOpened:
+		go p.group.release(p.conn.Life(), p.sender.room, p.producer)
+		p.sender.replaceProducer()
+		// Encrypted messages state the sequence of an earlier one, and a new producer would not notice its loss.
+		p.sender.writer = nil
+	}
+	p.group.leave(p)
+}
+
+// refuse makes the publisher take no further messages.
+func (p *Publisher) refuse() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.isClosed = true
+	if p.idle != nil {
+		p.idle.Stop()
+	}
 }
 
-// Drain waits until all messages are answered or the context ends, and returns the number of unanswered ones.
-func (p *Publisher) Drain(ctx context.Context) int {
+// drain waits until all messages are answered or the context ends, and returns the number of unanswered ones.
+func (p *Publisher) drain(ctx context.Context) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for p.pending > 0 && ctx.Err() == nil {
@@ -176,10 +246,29 @@ func (p *Publisher) Drain(ctx context.Context) int {
 	return p.pending
 }
 
+// Doubt returns the error of a message that may have arrived, with a remedy that does not publish it twice.
+func (p *Publisher) Doubt(m *Message, err error) *fault.Error {
+	var remedy string
+	switch {
+	case m.ID != nil:
+		remedy = "publish it again only with the same ID"
+	case p.sender.room.Policy.Persist:
+		remedy = "it may be stored, so read the room before you publish it again; an ID makes a repeat safe"
+	default:
+		remedy = "subscribers may have received it, so publish it again only if they tolerate a repeat"
+	}
+
+	e := fault.Uncertain(err)
+	if e.Code != fault.OutcomeUnknown && e.Code != fault.Cancelled {
+		remedy = e.Remedy + "; but " + remedy
+	}
+	return fault.AdviseInDoubt(e, remedy)
+}
+
 func (p *Publisher) finish(m *Message, err error) {
 	m.Err = err
 	if err != nil && m.isInDoubt {
-		m.Err = fault.Uncertain(err)
+		m.Err = p.Doubt(m, err)
 	}
 	if m.OnResult != nil {
 		m.OnResult(m.Sequence, m.Err)
@@ -217,5 +306,19 @@ func (p *Publisher) rest() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.isRunning = len(p.queue) > 0
-	return !p.isRunning
+	if p.isRunning || p.isClosed || p.keepsProducer {
+		return !p.isRunning
+	}
+
+	// The goroutine has waited for part of the idle time already.
+	left := p.group.IdleMax - idleTimeout
+	if p.isDismissed.Load() {
+		left = 0
+	}
+	if p.idle == nil {
+		p.idle = time.AfterFunc(left, p.expire)
+	} else {
+		p.idle.Reset(left)
+	}
+	return true
 }

@@ -117,11 +117,24 @@ func (s *sender) unanswered(err error) error {
 }
 
 func (s *sender) newProducer() {
-	s.number = 1
-	s.openedMs = 0
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.replaceProducer()
+}
+
+// replaceProducer is newProducer for a caller who holds the lock.
+func (s *sender) replaceProducer() {
+	s.number = 1
+	s.openedMs = 0
+	s.isOpened = false
 	s.producer = signed.Random(producerBytes)
+}
+
+func (s *sender) openProducer() {
+	s.openedMs = s.conn.NowMs()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.isOpened = s.room.Policy.Persist
 }
 
 // stream works over one stream until that fails or the publisher is idle.
@@ -148,8 +161,11 @@ func (s *sender) stream() (err error) {
 		if err := s.fill(x); err != nil {
 			return err
 		}
+		if s.isEmpty() && s.isDismissed.Load() {
+			return nil
+		}
 
-		idle.Reset(idleTimeout)
+		idle.Reset(min(idleTimeout, s.group.IdleMax))
 		select {
 		case <-s.wake:
 		case <-idle.C:
@@ -232,7 +248,7 @@ func (s *sender) fill(x *exchange) error {
 			return err
 		}
 		if s.openedMs == 0 {
-			s.openedMs = s.conn.NowMs()
+			s.openProducer()
 		}
 
 		batch := s.flight[x.sent:]
@@ -390,7 +406,11 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 			} else if err.Code == fault.OutOfRange {
 				err = LostQuestion(err)
 			}
-			s.reject(s.advance(count), err)
+			rejected := s.advance(count)
+			for _, m := range rejected {
+				m.TimeMs = answer.TimeMs
+			}
+			s.reject(rejected, err)
 		} else {
 			s.accept(s.advance(count), outcome, answer)
 		}
@@ -454,6 +474,8 @@ func (s *sender) reject(messages []*Message, err *fault.Error) {
 			s.stale = append(s.stale, m)
 			s.writer = nil
 		} else {
+			// If an earlier attempt had been stored, the id would have this content.
+			m.isInDoubt = m.isInDoubt && err.Code != fault.IDReused
 			s.finish(m, err)
 		}
 	}
