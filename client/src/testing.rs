@@ -58,13 +58,14 @@ pub fn message(content: impl Into<Message>) -> Received {
         number: 1,
         headers,
         body,
+        loaded_file: None,
     }
 }
 
 /// Creates the first delivery of a [`message`].
 pub fn job(content: impl Into<Message>) -> Job {
     let message = message(content);
-    Job { position: Position::of(&message, 0, 0), message, deliveries: 1 }
+    Job { position: Position::of(&message, 0, 0), message, deliveries: 1, lease_id: 0, content_error: None }
 }
 
 /// A cluster of one node in a temporary directory. It ends when it is dropped or when this process ends, even by SIGKILL.

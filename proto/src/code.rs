@@ -158,6 +158,9 @@ codes! {
     Unreachable = "UNREACHABLE", Unavailable, Safe, None;
     /// The request was submitted, but its result is unknown. It may have taken effect.
     OutcomeUnknown = "OUTCOME_UNKNOWN", Unknown, SameId, Unknown;
+    /// The handler of a service has failed, perhaps after a part of its work. The Rust SDK and the gate report this code,
+    /// and the other SDKs a `ServiceError`.
+    ServiceFailed = "SERVICE_FAILED", Aborted, Never, None;
     /// The node found that stored data is damaged, and does not serve that data.
     Corrupt = "CORRUPT", DataLoss, Never, None;
     /// The request ran into a bug in unibus.

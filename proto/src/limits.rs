@@ -14,6 +14,8 @@ pub const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(120);
 pub const RESUMABLE_UPLOAD_IDLE_MAX: Duration = Duration::from_secs(2 * 24 * 3600);
 /// Size of the largest file that a handler gets as a job's body by default. It is also the largest webhook.
 pub const CONTENT_BYTES_DEFAULT: u64 = 25 << 20;
+/// Default timeout of a request to a service. It outlasts the election of a new leader.
+pub const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum total size of the names and values of a message's headers.
 pub const HEADERS_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of headers per message.

@@ -295,6 +295,7 @@ fn default_remedy(code: ErrorCode) -> Option<&'static str> {
         | ErrorCode::UnknownProducer
         | ErrorCode::OutOfOrder
         | ErrorCode::NotEncrypted
+        | ErrorCode::ServiceFailed
         | ErrorCode::QuotaExceeded => return None,
     })
 }

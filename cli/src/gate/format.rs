@@ -266,6 +266,7 @@ mod tests {
             number: 1,
             headers: message.headers,
             body: message.body,
+            loaded_file: None,
         }
     }
 

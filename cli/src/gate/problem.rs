@@ -105,6 +105,7 @@ fn http_status_for(code: ErrorCode) -> StatusCode {
         ErrorCode::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
         // The nodes refuse the gate, or it does not understand them: not the caller's fault.
         ErrorCode::Unauthenticated | ErrorCode::VersionSkew | ErrorCode::Corrupt => StatusCode::BAD_GATEWAY,
+        ErrorCode::ServiceFailed => StatusCode::BAD_GATEWAY,
         ErrorCode::Internal => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }

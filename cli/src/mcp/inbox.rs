@@ -328,7 +328,9 @@ impl Inbox {
         const STEP: &str = "wait for the answer";
         let mut rooms = Vec::new();
         for (room, start) in starts {
-            rooms.push(Box::pin(self.bus.subscribe(room.as_str()).from_sequence(*start).await.during(STEP)?));
+            rooms.push(Box::pin(
+                self.bus.subscribe(room.as_str()).content_max(0).from_sequence(*start).await.during(STEP)?,
+            ));
         }
         let mut messages = futures::stream::select_all(rooms);
         while let Some(message) = messages.next().await {

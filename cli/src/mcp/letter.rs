@@ -103,6 +103,7 @@ mod tests {
             number: 1,
             headers: vec![],
             body: "я".repeat(TEXT_CHARS_MAX + 5).into(),
+            loaded_file: None,
         };
         let first = render_message(&message, None, 0);
         assert_eq!((&first["id"], &first["cut"]["shown_to"]), (&"a.b/7".into(), &TEXT_CHARS_MAX.into()));

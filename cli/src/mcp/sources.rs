@@ -163,7 +163,12 @@ impl TaskSources {
     async fn open_consumer(&self, room: &Subject, start: Start) -> std::result::Result<Jobs, Error> {
         self.bus.change_consumer(room, INBOX_CONSUMER, ConsumerSettings::default(), Some(start), false).await?;
         // A model may take any time.
-        self.bus.worker(room.as_str(), INBOX_CONSUMER).job_timeout(Duration::MAX).jobs()
+        self.bus
+            .worker(room.as_str(), INBOX_CONSUMER)
+            .require_consumer()
+            .content_max(0)
+            .job_timeout(Duration::MAX)
+            .jobs()
     }
 
     /// Opens consumers in the rooms to which the agent was added, and forgets the rooms in which it can no longer

@@ -18,15 +18,15 @@ pub async fn request(cx: &Context, room: &Subject, question: Vec<u8>, show: impl
     let bus = bus(cx.client.clone())?;
     let ask = Box::pin(bus.request_in_parts(room.as_str(), question, cx.global.timeout, show));
     let reply = tokio::select! {
-        reply = ask => reply.during(&step).map_err(|failure| with_request_remedy(failure, room))?,
+        reply = ask => reply,
         () = interrupted() => return Err(Failure::interrupted()),
     };
-    if reply.failed {
-        let Received { user, body, .. } = &reply.message;
-        let message = format!("{step}: {user} replied that it failed: {}", String::from_utf8_lossy(body));
-        return Err(Failure { code: "REFUSED".into(), happened: Happened::Partly, ..Failure::local(message) });
+    match reply {
+        Err(error) if error.code == ErrorCode::ServiceFailed => {
+            Err(Failure { code: "REFUSED".into(), happened: Happened::Partly, ..Failure::local(error.message) })
+        }
+        reply => Ok(reply.during(&step).map_err(|failure| with_request_remedy(failure, room))?.message),
     }
-    Ok(reply.message)
 }
 
 fn with_request_remedy(failure: Failure, room: &Subject) -> Failure {

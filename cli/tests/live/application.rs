@@ -7,7 +7,7 @@ use std::time::Duration;
 use unibus_client::testing::{self, Sandbox, TestCluster};
 use unibus_client::{
     Comparison, ConnectionChange, ConnectionState, ConsumerSetup, Credentials, ErrorCode, Job, JobError, Message,
-    Notice, Reason, RoomSettings, Start, Unibus, WorkerEvent, in_trace, internal,
+    Notice, Reason, RoomSettings, ServiceError, Start, Unibus, WorkerEvent, in_trace, internal,
 };
 use unibus_proto::v1::{ConsumerSettings, RoomPolicy};
 
@@ -107,8 +107,8 @@ async fn only_dead_letters_are_retried_and_dropped() {
 async fn a_service_may_answer_with_the_headers_of_its_request_and_continues_its_trace() {
     let (bus, room) = bus_with_room(&sandbox()).await;
     let service = bus.serve(&room).await.unwrap().run(|request| async move {
-        let trace = Message::default().traced().headers.pop().ok_or("no trace")?;
-        Ok::<_, &str>(Message { headers: request.message.headers, body: trace.value.into() })
+        let trace = Message::default().traced().headers.pop().ok_or(ServiceError::new("no trace"))?;
+        Ok::<_, ServiceError>(Message { headers: request.message.headers, body: trace.value.into() })
     });
     tokio::spawn(service);
 
@@ -116,8 +116,8 @@ async fn a_service_may_answer_with_the_headers_of_its_request_and_continues_its_
     let answer = bus.request(&room, question, TIMEOUT).await.unwrap().into_answer().unwrap();
     assert_eq!((&answer.body[..], answer.header("tenant")), (TRACE.as_bytes(), Some("7")));
 
-    let failure = bus.request(&room, "?", TIMEOUT).await.unwrap().into_answer().unwrap_err();
-    assert_eq!(failure.reason, "no trace");
+    let failure = bus.request(&room, "?", TIMEOUT).await.unwrap_err();
+    assert_eq!(failure.service_error(), Some(ServiceError::new("no trace")));
     assert_eq!((bus.stats().requests, bus.stats().published), (2, 0));
 }
 

@@ -267,13 +267,15 @@ fn a_service_outlives_an_answer_that_is_too_large_and_a_panic() {
             let size: usize = String::from_utf8_lossy(&request.message.body).parse().expect("a size");
             Ok::<_, String>(vec![0; size])
         });
-        let ask = async |question: String| bus.request("rpc.zeros", question, PATIENCE).await.unwrap();
+        let ask = async |question: String| bus.request("rpc.zeros", question, PATIENCE).await;
         let asking = async {
-            let at_limit = ask(BODY_BYTES_MAX.to_string()).await;
-            assert!(at_limit.failed || at_limit.message.body.len() == BODY_BYTES_MAX);
-            assert!(ask((BODY_BYTES_MAX + 1).to_string()).await.failed);
-            assert!(ask("no size".into()).await.failed);
-            assert_eq!(ask("3".into()).await.message.body, [0; 3][..]);
+            match ask(BODY_BYTES_MAX.to_string()).await {
+                Ok(at_limit) => assert_eq!(at_limit.message.body.len(), BODY_BYTES_MAX),
+                Err(error) => assert_eq!(error.code, ErrorCode::ServiceFailed),
+            }
+            assert_eq!(ask((BODY_BYTES_MAX + 1).to_string()).await.unwrap_err().code, ErrorCode::ServiceFailed);
+            assert_eq!(ask("no size".into()).await.unwrap_err().code, ErrorCode::ServiceFailed);
+            assert_eq!(ask("3".into()).await.unwrap().message.body, [0; 3][..]);
         };
         assert_eq!(tokio::join!(serving, asking).0, Ok(4));
     });
@@ -356,7 +358,7 @@ fn a_service_outlives_a_handler_that_panics_before_it_returns_its_future() {
         });
 
         let asking = async {
-            assert!(bus.request("rpc.ping", "panic", PATIENCE).await.unwrap().failed);
+            assert_eq!(bus.request("rpc.ping", "panic", PATIENCE).await.unwrap_err().code, ErrorCode::ServiceFailed);
             assert_eq!(bus.request("rpc.ping", "ping", PATIENCE).await.unwrap().message.body, "pong");
         };
         assert_eq!(tokio::join!(serving, asking).0, Ok(2));

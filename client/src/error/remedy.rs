@@ -116,6 +116,7 @@ fn remedy_of_code(code: ErrorCode) -> Option<&'static str> {
         | ErrorCode::UnknownProducer
         | ErrorCode::OutOfOrder
         | ErrorCode::NotEncrypted
+        | ErrorCode::ServiceFailed
         | ErrorCode::QuotaExceeded => return None,
     })
 }

@@ -285,6 +285,9 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(()) }
     /// ```
     pub async fn content(&self, message: &Received, bytes_max: u64) -> Result<Bytes, Error> {
+        if message.loaded_file.is_some() && message.body.len() as u64 <= bytes_max {
+            return Ok(message.body.clone());
+        }
         let Some(mut file) = self.file_of(message)? else { return Ok(message.body.clone()) };
         let mut content = Vec::new();
         // Only the sender vouches for the stated size.

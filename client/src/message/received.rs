@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use unibus_proto::id::{DeviceId, ProducerId, RoomId};
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::{Header, RosterEntry, RosterEvent};
+use unibus_proto::v1::{Blob, Header, RosterEntry, RosterEvent};
 
 use crate::Error;
 use crate::error::refusal::Refusal;
@@ -47,8 +47,11 @@ pub struct Received {
     pub number: u64,
     /// The headers, which are never encrypted.
     pub headers: Vec<Header>,
-    /// The message's payload.
+    /// The message's payload. For a file, workers and subscriptions load the file's content.
     pub body: Bytes,
+    /// The file whose content was loaded as the body.
+    #[doc(hidden)]
+    pub loaded_file: Option<Arc<Blob>>,
 }
 
 impl Received {

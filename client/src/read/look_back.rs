@@ -94,6 +94,7 @@ impl<P: Platform> Client<P> {
                 number: message.number,
                 headers: message.headers,
                 body: message.body,
+                loaded_file: None,
             });
         }
         Ok((messages, end))

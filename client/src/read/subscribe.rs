@@ -3,19 +3,19 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
 use unibus_proto::id::RoomId;
+use unibus_proto::limits::CONTENT_BYTES_DEFAULT;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 
 use crate::bus::{Unibus, invalid_error, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
-use crate::transport::core::Core;
+use crate::work::content::needs_loading;
 use crate::{Error, Item, Platform, Position, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
 
 impl<P: Platform> Unibus<P> {
@@ -40,6 +40,7 @@ impl<P: Platform> Unibus<P> {
             start: Start::Latest,
             last_count: None,
             after: None,
+            content_max: CONTENT_BYTES_DEFAULT,
             options: SubscribeOptions::default(),
         }
     }
@@ -90,6 +91,7 @@ pub struct Subscribe<P: Platform = TokioPlatform> {
     /// If set, the subscription begins with this many of each room's newest messages, and `start` is ignored.
     last_count: Option<u64>,
     after: Option<Position>,
+    content_max: u64,
     options: SubscribeOptions,
 }
 
@@ -163,6 +165,21 @@ impl<P: Platform> Subscribe<P> {
         self
     }
 
+    /// Sets the size in bytes up to which a message that is a file has the file's content as its body. The default is
+    /// 25 MiB. If a file is larger or its download fails, the subscription yields an error in its place, and goes on.
+    ///
+    /// With 0, no file is loaded, and the program downloads files with [`Unibus::file_of`].
+    ///
+    /// ```no_run
+    /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
+    /// let messages = bus.subscribe("team.videos").content_max(0).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn content_max(self, bytes: u64) -> Self {
+        Self { content_max: bytes, ..self }
+    }
+
     async fn open(self) -> Result<Messages<P>, Error> {
         let filter: SubjectFilter =
             self.filter.parse().map_err(|why| invalid_error(&format!("filter {:?}", self.filter), why))?;
@@ -180,7 +197,7 @@ impl<P: Platform> Subscribe<P> {
                 client.subscribe_after(&filter, start, self.options, self.after).await?
             }
         };
-        Ok(Messages::new(subscription, opener, client.core.clone()))
+        Ok(Messages::new(subscription, opener, self.bus.clone(), self.content_max))
     }
 
     /// Fails unless the filter is the subject of the position's room.
@@ -219,6 +236,12 @@ struct DecryptStepResult<P: Platform> {
 /// A future that waits for the next item. It owns the subscription meanwhile, and returns it with the item.
 type ReceiveFuture<P> = BoxFuture<'static, (Box<Subscription<P>>, Option<Result<Item, Error>>)>;
 
+/// A message whose file is being loaded.
+struct LoadingFile {
+    message: BoxFuture<'static, Result<Received, Error>>,
+    position: Option<Position>,
+}
+
 /// What a caller of `poll_opened` must do next: return an item, or wait for more.
 #[allow(clippy::large_enum_variant, reason = "items are the common case")]
 enum NextAction {
@@ -231,7 +254,10 @@ enum NextAction {
 ///
 /// It is also a [`Stream`] with the items of [`next`](Self::next).
 pub struct Messages<P: Platform = TokioPlatform> {
-    core: Arc<Core<P>>,
+    bus: Unibus<P>,
+    content_max: u64,
+    /// The download of the file that is returned next. It is kept here in case the caller drops its future.
+    loading: Option<LoadingFile>,
     /// The underlying subscription; `None` while the future in `waiting` owns it.
     subscription: Option<Box<Subscription<P>>>,
     /// The pending wait for an item when this is polled as a [`Stream`]. It keeps its timers and its connection attempt
@@ -258,9 +284,11 @@ pub struct Messages<P: Platform = TokioPlatform> {
 }
 
 impl<P: Platform> Messages<P> {
-    fn new(subscription: Subscription<P>, opener: Opener<P>, core: Arc<Core<P>>) -> Self {
+    fn new(subscription: Subscription<P>, opener: Opener<P>, bus: Unibus<P>, content_max: u64) -> Self {
         Self {
-            core,
+            bus,
+            content_max,
+            loading: None,
             subscription: Some(Box::new(subscription)),
             waiting: None,
             opener: Some(opener),
@@ -277,7 +305,8 @@ impl<P: Platform> Messages<P> {
 
     /// Returns the next message, or `None` at the end of a subscription with [`until_end`](Subscribe::until_end). A
     /// message that cannot be decrypted is an error with a [refusal](Error::refusal), and the next call continues after
-    /// it. The same holds for an error with a [cut](Error::cut), which says that a restore of the cluster has lost messages.
+    /// it. The same holds for a file that [cannot be loaded](Subscribe::content_max), and for an error with a
+    /// [cut](Error::cut), which says that a restore of the cluster has lost messages.
     ///
     /// Cancel safe.
     ///
@@ -291,22 +320,48 @@ impl<P: Platform> Messages<P> {
     /// ```
     pub async fn next(&mut self) -> Option<Result<Received, Error>> {
         loop {
+            if let Some(loaded) = poll_fn(|context| self.poll_loading(context)).await {
+                return Some(loaded);
+            }
+            let position_before = self.last_position;
             let item = self.next_item().await?;
-            if let Some(message) = self.item_to_message_result(item) {
+            if let Some(message) = self.item_to_message_result(item, position_before) {
                 return Some(message);
             }
         }
     }
 
     /// Converts an item of the subscription into what [`next`](Self::next) returns: a decrypted message or an error.
-    /// Returns `None` for other items, such as a change of members.
-    fn item_to_message_result(&self, item: Result<(Item, Option<Refusal>), Error>) -> Option<Result<Received, Error>> {
+    /// Returns `None` for other items, such as a change of members, and for a file, which it begins to load.
+    fn item_to_message_result(
+        &mut self,
+        item: Result<(Item, Option<Refusal>), Error>,
+        position_before: Option<Position>,
+    ) -> Option<Result<Received, Error>> {
         match item {
+            Ok((Item::Message(mut message), None)) if needs_loading(&message, self.content_max) => {
+                let bus = self.bus.clone();
+                let content_max = self.content_max;
+                let message = async move { bus.load_file(&mut message, content_max).await.map(|()| message) }.boxed();
+                // A position that the program saves meanwhile must not pass the file.
+                let position = std::mem::replace(&mut self.last_position, position_before);
+                self.loading = Some(LoadingFile { message, position });
+                None
+            }
             Ok((Item::Message(message), None)) => Some(Ok(message)),
             Ok((Item::Message(message), Some(refusal))) => Some(Err(self.unreadable(&message, refusal))),
             Ok(_) => None,
             Err(error) => Some(Err(error)),
         }
+    }
+
+    /// Finishes the download of a file, and returns its message. Returns `None` if no file is being loaded.
+    fn poll_loading(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Received, Error>>> {
+        let Some(loading) = &mut self.loading else { return Poll::Ready(None) };
+        let loaded = ready!(loading.message.poll_unpin(context));
+        self.last_position = loading.position;
+        self.loading = None;
+        Poll::Ready(Some(loaded))
     }
 
     /// Builds the error that [`next`](Self::next) returns for a message of this subscription that cannot be decrypted.
@@ -329,7 +384,7 @@ impl<P: Platform> Messages<P> {
     }
 
     /// Returns the next item, which may also be a change of members or the end of the stored messages. A message that
-    /// cannot be decrypted comes with the reason and an empty body.
+    /// cannot be decrypted comes with the reason and an empty body. Files are not loaded.
     ///
     /// Cancel safe.
     ///
@@ -391,7 +446,7 @@ impl<P: Platform> Messages<P> {
     /// # }
     /// ```
     pub fn position(&self, room: RoomId) -> Option<Sequence> {
-        let subscription = self.subscription.as_ref().filter(|_| self.step.is_none())?;
+        let subscription = self.subscription.as_ref().filter(|_| self.step.is_none() && self.loading.is_none())?;
         let mut unreturned = self.opened.iter().map(|(item, _)| item).chain(&self.received);
         let first = unreturned.find_map(|item| match item {
             Item::Message(message) if message.room_id == room && !message.ephemeral => Some(message.sequence),
@@ -450,9 +505,9 @@ impl<P: Platform> Messages<P> {
             ready!(self.poll_step(context));
             if let Some(opened) = self.opened.pop_front() {
                 if let (Item::Message(message), _) = &opened {
-                    self.core.vitals.received.add(1);
-                    let position =
-                        Position::of(message, self.history_of_buffered_items, self.core.known_feature_level());
+                    let core = &self.bus.client.core;
+                    core.vitals.received.add(1);
+                    let position = Position::of(message, self.history_of_buffered_items, core.known_feature_level());
                     self.last_position = (!message.ephemeral).then_some(position);
                 }
                 return Poll::Ready(NextAction::Return(Some(Ok(opened))));
@@ -581,10 +636,14 @@ impl<P: Platform> Stream for Messages<P> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
+            if let Some(loaded) = ready!(self.poll_loading(context)) {
+                return Poll::Ready(Some(loaded));
+            }
+            let position_before = self.last_position;
             match ready!(self.poll_opened(context)) {
                 NextAction::Return(None) => return Poll::Ready(None),
                 NextAction::Return(Some(item)) => {
-                    if let Some(message) = self.item_to_message_result(item) {
+                    if let Some(message) = self.item_to_message_result(item, position_before) {
                         return Poll::Ready(Some(message));
                     }
                 }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{DeviceId, RequestId, RequesterId, RoomId};
+use unibus_proto::limits::REQUEST_TIMEOUT_DEFAULT;
 use unibus_proto::request::{ASK, DIRECT, REQUEST, Selector, is_marked};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::Room;
@@ -98,12 +99,13 @@ pub(super) struct Listener<P: Platform> {
 type UnreadableObserver = Box<dyn FnMut(&Received, Error) + Send>;
 
 impl<P: Platform> Unibus<P> {
-    /// Sends a request to one free replier of a room, and returns its answer. The whole call takes at most `patience`.
-    /// Any number of requests may run at the same time. The first request to a room opens a publisher and a
+    /// Sends a request to one free replier of a room, and returns its answer. The whole call takes at most `timeout`,
+    /// or 10 s with `None`. Any number of requests may run at the same time. The first request to a room opens a publisher and a
     /// subscription, which goes on if that request times out. Later requests reuse both, until the room has had no
     /// request for a minute.
     ///
-    /// The error is `OVERLOADED` or `UNREACHABLE` if no replier got the request in time, in which case nothing
+    /// The error is `SERVICE_FAILED`, with a [reason](Error::service_error), if the service's handler has failed.
+    /// It is `OVERLOADED` or `UNREACHABLE` if no replier got the request in time, in which case nothing
     /// happened, and `OUTCOME_UNKNOWN` if a replier may have taken it but did not answer in time. It is `INVALID` if
     /// the room has consumers, and `DISK_FULL` if the room stays full.
     ///
@@ -111,13 +113,18 @@ impl<P: Platform> Unibus<P> {
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
-    /// let reply = bus.request("rpc.upper", "hello", std::time::Duration::from_secs(5)).await?;
-    /// assert_eq!(reply.into_answer()?.body, "HELLO");
+    /// let reply = bus.request("rpc.upper", "hello", None).await?;
+    /// assert_eq!(reply.message.body, "HELLO");
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn request(&self, room: &str, question: impl Into<Message>, patience: Duration) -> Result<Reply, Error> {
-        self.request_in_parts(room, question, patience, |_| {}).await
+    pub async fn request(
+        &self,
+        room: &str,
+        question: impl Into<Message>,
+        timeout: impl Into<Option<Duration>>,
+    ) -> Result<Reply, Error> {
+        self.request_in_parts(room, question, timeout, |_| {}).await
     }
 
     /// Like [`request`](Self::request), but passes each new part of the answer to `show` as it arrives, if the replier
@@ -136,13 +143,15 @@ impl<P: Platform> Unibus<P> {
         &self,
         room: &str,
         question: impl Into<Message>,
-        patience: Duration,
+        timeout: impl Into<Option<Duration>>,
         show: impl FnMut(&[u8]),
     ) -> Result<Reply, Error> {
-        self.request_if(room, |_| Ok(()), question.into(), patience, show).await
+        let patience = timeout.into().unwrap_or(REQUEST_TIMEOUT_DEFAULT);
+        self.request_if(room, |_| Ok(()), question.into(), patience, show).await?.require_success()
     }
 
-    /// Like [`request_in_parts`](Self::request_in_parts), but sends nothing to a room that `check` refuses.
+    /// Like [`request_in_parts`](Self::request_in_parts), but sends nothing to a room that `check` refuses, and
+    /// returns the reply of a failed service.
     pub(crate) async fn request_if(
         &self,
         room: &str,

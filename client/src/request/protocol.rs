@@ -85,35 +85,64 @@ pub(crate) type ProtocolMessage = (&'static str, RequestId, Received);
 pub struct Reply {
     /// The answer, with its sender.
     pub message: Received,
-    /// True if the replier could not do the work. The body then gives the reason.
+    /// True if the replier could not do the work. The body then gives the reason. Only the internal calls of front ends
+    /// return such a reply.
+    #[doc(hidden)]
     pub failed: bool,
 }
 
+/// The text between the service's user and its reason, in the error of a failed request.
+const REPLIED_FAILURE: &str = " replied that it failed: ";
+
 impl Reply {
-    /// Returns the answer, or an error if the service has failed, so that the reason for a failure is never mistaken
-    /// for an answer.
-    pub fn into_answer(self) -> Result<Received, ServiceError> {
+    /// Returns the answer. A failed service is an error of the request, so this succeeds for every reply of
+    /// [`Unibus::request`](crate::Unibus::request).
+    pub fn into_answer(self) -> Result<Received, Error> {
+        self.require_success().map(|reply| reply.message)
+    }
+
+    pub(crate) fn require_success(self) -> Result<Self, Error> {
         if !self.failed {
-            return Ok(self.message);
+            return Ok(self);
         }
-        let reason = String::from_utf8_lossy(&self.message.body).into_owned();
-        Err(ServiceError { subject: self.message.subject.to_string(), reason })
+        let Received { subject, user, body, .. } = &self.message;
+        let message = format!("request to {subject}: {user}{REPLIED_FAILURE}{}", String::from_utf8_lossy(body));
+        // The handler may have done a part of its work.
+        Err(Error { outcome: Outcome::Unknown, ..Error::new(ErrorCode::ServiceFailed, message) })
     }
 }
 
-/// The failure of a service's handler, which may have done a part of its work.
+impl Error {
+    /// Returns the service's reason if this is the `SERVICE_FAILED` error of a request.
+    pub fn service_error(&self) -> Option<ServiceError> {
+        let (_, reason) = self.message.split_once(REPLIED_FAILURE).filter(|_| self.code == ErrorCode::ServiceFailed)?;
+        Some(ServiceError::new(reason))
+    }
+}
+
+/// The failure of a service's handler, with a reason that is meant for the requester. Of any other error of a handler,
+/// the requester learns only the type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServiceError {
-    /// The room of the service.
-    pub subject: String,
-    /// The reason that the service gave.
+    /// The reason that the service gives.
     pub reason: String,
+}
+
+impl ServiceError {
+    /// Creates the error with which a handler tells its requester `reason`.
+    ///
+    /// ```
+    /// let error = unibus_client::ServiceError::new("no such customer");
+    /// ```
+    pub fn new(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into() }
+    }
 }
 
 impl fmt::Display for ServiceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "request to {}: the service has failed: {:?}", self.subject, self.reason)
+        f.write_str(&self.reason)
     }
 }
 

@@ -1,29 +1,37 @@
 //! Services: repliers that work on several requests at a time. The protocol is described in [`super::protocol`].
 
+use std::any::{Any, type_name};
 use std::fmt::Display;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
 use unibus_proto::id::{RequestId, RoomId};
 use unibus_proto::request::{INVITE, OFFSET, PART, REPLY, Selector, addressee, is_marked};
 use unibus_proto::subject::Subject;
+use unibus_proto::warning::WarningCode;
 
 use super::dispatcher::{Dispatcher, DispatcherGuard};
 use super::line::Listener;
 use super::protocol::{failure_reply, ignore_transient};
 use crate::bus::{Unibus, catch_panics, parse_room_id, parse_subject};
-use crate::transport::platform::Platform;
+use crate::headers::FAILED;
+use crate::transport::platform::{Platform, timeout};
 use crate::transport::trace;
-use crate::{Ack, Error, ErrorCode, Message, Received, RoomPublisher, TokioPlatform};
+use crate::{Ack, BoxError, Error, ErrorCode, Message, Received, RoomPublisher, ServiceError, TokioPlatform};
+
+/// Default time limit of a handler. It is far longer than requesters wait, yet a hung handler frees its place.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A replier that is subscribed to its room, and answers requests once it [runs](Self::run).
 ///
 /// ```no_run
 /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
 /// let service = bus.serve("rpc.ping").await?.parallel(8).limit(100);
+/// let service = service.handler_timeout(std::time::Duration::from_secs(30));
 /// service.run(|_| async { Ok::<_, String>("pong") }).await?;
 /// # Ok(())
 /// # }
@@ -33,6 +41,7 @@ pub struct Service<P: Platform = TokioPlatform> {
     listener: Listener<P>,
     sender: Arc<ServiceSender<P>>,
     settings: Settings,
+    handler_timeout: Duration,
 }
 
 /// The options of a [`Service`].
@@ -83,7 +92,8 @@ impl<P: Platform> Unibus<P> {
         let listener = Listener::open(self, &subject, room, selector).await?;
         let publisher = Mutex::new(Some(Arc::new(publisher)));
         let sender = Arc::new(ServiceSender { bus: self.clone(), subject, room, is_stored, publisher });
-        Ok(Service { listener, sender, settings: Settings { parallel: 1, requests_max: u64::MAX, is_direct: true } })
+        let settings = Settings { parallel: 1, requests_max: u64::MAX, is_direct: true };
+        Ok(Service { listener, sender, settings, handler_timeout: HANDLER_TIMEOUT })
     }
 }
 
@@ -94,6 +104,14 @@ impl<P: Platform> Service<P> {
     pub fn parallel(mut self, handlers: usize) -> Self {
         self.settings.parallel = handlers.max(1);
         self
+    }
+
+    /// Sets the time after which a handler is cancelled, and its request has failed. The default is one hour, and
+    /// `Duration::MAX` sets no limit.
+    ///
+    /// See the example of [`Service`].
+    pub fn handler_timeout(self, limit: Duration) -> Self {
+        Self { handler_timeout: limit, ..self }
     }
 
     /// Ends the service after it has answered this number of requests.
@@ -141,8 +159,9 @@ impl<P: Platform> Service<P> {
     /// number of answered requests once the [limit](Self::limit) is reached, or an error if the room can no longer be
     /// used.
     ///
-    /// If a handler fails, panics or returns an answer that is too large, the requester gets a
-    /// [failed](crate::Reply::failed) reply with the reason, and the service continues.
+    /// If a handler fails, panics, times out or returns an answer that is too large, the request fails with
+    /// `SERVICE_FAILED`, and the service continues. The text of an error may quote data that the requester must not see,
+    /// so it is only logged, and the requester gets the name of its type. To give a reason, return a [`ServiceError`].
     ///
     /// Not cancel safe: dropping the future cancels the running handlers, whose requesters get `OUTCOME_UNKNOWN`. Use
     /// [`run_until`](Self::run_until) to shut down.
@@ -157,7 +176,7 @@ impl<P: Platform> Service<P> {
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
         A: Into<Message>,
-        E: Display,
+        E: Display + 'static,
     {
         self.run_until(pending(), handler).await
     }
@@ -183,7 +202,7 @@ impl<P: Platform> Service<P> {
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
         A: Into<Message>,
-        E: Display,
+        E: Display + 'static,
     {
         let mut stop = pin!(stop);
         let sender = self.sender;
@@ -201,13 +220,32 @@ impl<P: Platform> Service<P> {
             };
             let Some((id, message)) = next else { return dispatcher.result() };
 
-            let answer = |result: Result<A, E>| result.map_or_else(|why| failure_reply(why.to_string()), A::into);
+            // Headers that were copied from a failed reply must not turn the answer into a failure.
+            let answer = |result: Result<A, E>| match result {
+                Ok(answer) => answer.into().without(&[FAILED]),
+                Err(error) => failure_reply(reason_for_requester(&error)),
+            };
             let traceparent = message.traceparent().map(Arc::from);
             let request = Request { message, id, sender: sender.clone() };
+            let work = trace::continue_in_handler(traceparent, catch_panics(|| handler(request).map(answer)));
+            let platform = sender.platform().clone();
+            let limit = self.handler_timeout;
+            let timed_out = move || Some(failure_reply(format!("the handler did not finish within {limit:?}")));
             dispatcher
-                .start(id, trace::continue_in_handler(traceparent, catch_panics(|| handler(request).map(answer))));
+                .start(id, async move { timeout(&platform, limit, work).await.unwrap_or_else(timed_out) }.boxed());
         }
     }
+}
+
+/// Returns what a requester learns about a handler's error: the reason of a [`ServiceError`], or else the error's type.
+fn reason_for_requester<E: Display + 'static>(error: &E) -> String {
+    let any: &dyn Any = error;
+    let boxed = || any.downcast_ref::<BoxError>()?.downcast_ref();
+    if let Some(ServiceError { reason }) = any.downcast_ref().or_else(boxed) {
+        return reason.clone();
+    }
+    tracing::warn!(warning = WarningCode::HandlerFailed.as_str(), "a request has failed: {error}");
+    type_name::<E>().into()
 }
 
 impl<P: Platform> Request<P> {

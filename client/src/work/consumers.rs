@@ -103,8 +103,8 @@ impl<P: Platform> Unibus<P> {
         self.client.put_filter_consumer(&filter, &name, rate.into_iter().fold(update, ConsumerUpdate::rate)).await
     }
 
-    /// Counts the unfinished jobs of a consumer. A wildcard takes one call for each of its rooms. For a single room
-    /// without that consumer, the error is `CONSUMER_NOT_FOUND`.
+    /// Counts the unfinished jobs of a consumer. A wildcard takes one call for each of its rooms. The error is
+    /// `CONSUMER_NOT_FOUND` if there are rooms, and none of them has that consumer.
     ///
     /// Cancel safe.
     ///
@@ -133,22 +133,32 @@ impl<P: Platform> Unibus<P> {
             listed.into_iter().find(|consumer| consumer.name == name).map(|consumer| Consumer { subject, ..consumer })
         };
 
-        if let Some(room) = filter.as_subject() {
-            let found = select(self.client.consumers(&room).await?, room.to_string());
+        let not_found = |place: String| {
             let owner = self.client.consumers_of().unwrap_or(&self.identity().handle);
             let shared = if self.client.consumers_of().is_some() { " that is shared with this user" } else { "" };
-            let message = format!("room {room}: found no consumer {name} of {owner}{shared}");
-            return Ok(vec![found.ok_or_else(|| Error::new(ErrorCode::ConsumerNotFound, message))?]);
+            Error::new(ErrorCode::ConsumerNotFound, format!("{place}: found no consumer {name} of {owner}{shared}"))
+        };
+
+        if let Some(room) = filter.as_subject() {
+            let found = select(self.client.consumers(&room).await?, room.to_string());
+            return Ok(vec![found.ok_or_else(|| not_found(format!("room {room}")))?]);
         }
 
         let mut stored = self.client.list_rooms(Some(&filter)).await?;
         stored.retain(|room| room.policy.is_some_and(|policy| policy.persist));
         let mut found = Vec::new();
+        let mut has_rooms = false;
         for room in stored {
             match self.client.consumers(parse_room_id(&room)?).await {
                 Err(error) if is_consumer_gone(&error) => {}
-                listed => found.extend(select(listed?, room.subject)),
+                listed => {
+                    has_rooms = true;
+                    found.extend(select(listed?, room.subject));
+                }
             }
+        }
+        if has_rooms && found.is_empty() {
+            return Err(not_found(format!("the rooms of {filter}")));
         }
         Ok(found)
     }

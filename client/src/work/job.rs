@@ -11,18 +11,25 @@ use unibus_proto::position::Sequence;
 
 use super::Notice;
 use crate::e2e::Refusal;
-use crate::{BoxError, Position, Received};
+use crate::{BoxError, Error, Position, Received};
 
 /// A message that a consumer has delivered to this worker.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Job {
-    /// The message, decrypted if its room is encrypted.
+    /// The message, decrypted if its room is encrypted. If it is a file, its body is the file's
+    /// [content](super::Worker::content_max).
     pub message: Received,
     /// Number of deliveries, including this one.
     pub deliveries: u32,
     /// The position of the message, which identifies it even after a restore of the cluster.
     pub position: Position,
+    /// Identifies this delivery; 0 if the nodes are too old for that.
+    #[doc(hidden)]
+    pub lease_id: u64,
+    /// The reason why the job's file was not loaded. Only a worker with `deliver_unloaded_files` sets it.
+    #[doc(hidden)]
+    pub content_error: Option<Box<Error>>,
 }
 
 /// The failure of a handler.
@@ -174,8 +181,8 @@ pub struct FailedJob {
 pub enum WorkerEnd {
     /// The worker has reached the number of deliveries that [`count`](super::Worker::count) sets.
     Counted,
-    /// No job was ready, and [`until_empty`](super::Worker::until_empty) is set.
+    /// No job was left, and [`until_empty`](super::Worker::until_empty) is set.
     Empty,
-    /// The signal of [`shutdown_on`](super::Worker::shutdown_on) or a handler has shut the worker down.
+    /// The signal of [`shutdown_on`](super::Worker::shutdown_on), a handler or the closing bus has shut the worker down.
     Shutdown,
 }

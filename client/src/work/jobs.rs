@@ -10,13 +10,14 @@ use tokio::sync::{mpsc, oneshot};
 use unibus_proto::position::Sequence;
 use unibus_proto::warning::WarningCode;
 
+use super::content::count_jobs_that_fit;
 use super::lease::{self, Lease};
 use super::source::{Delivery, FETCH_WAIT, JobSource};
 use super::{Job, JobError, JobOutcome, Notice};
 use crate::bus::invalid_error;
 use crate::e2e::Refusal;
 use crate::transport::retries;
-use crate::{Error, ErrorCode, Platform, Received, TokioPlatform, in_same_trace};
+use crate::{Consumer, Error, ErrorCode, Platform, Received, TokioPlatform, in_same_trace};
 
 /// Maximum number of undecryptable messages that are remembered until the program calls [`Jobs::take_deferred`].
 const DEFERRED_MESSAGES_MAX: usize = 100;
@@ -65,8 +66,10 @@ impl<P: Platform> Jobs<P> {
     }
 
     /// Waits for jobs and returns up to `count_max` of them (at most 256), all of one room. The list is empty once
-    /// `wait` has passed, and also if the delivered messages are all deferred. In an outage, the call ends about
-    /// five seconds after `wait`, or after the client's timeout if `wait` is zero.
+    /// `wait` has passed, and also if the delivered messages are all deferred or have failed. In an outage, the call ends
+    /// about five seconds after `wait`, or after the client's timeout if `wait` is zero.
+    ///
+    /// Files are [loaded](super::Worker::content_max), and a batch ends before they exceed 64 MiB in total.
     ///
     /// Cancel safe: a dropped call stops waiting. Jobs that it has already received go back to the consumer, and their
     /// deliveries do not count. Jobs that are still in transit are delivered again after the consumer's ack wait.
@@ -96,6 +99,10 @@ impl<P: Platform> Jobs<P> {
         let untaken = fetched.clone();
         self.source.platform().spawn(Box::pin(in_same_trace(async move {
             let result = retries::with_deadline(retries_end, jobs.fetch_while_awaited(&caller, count_max, wait)).await;
+            let result = match result {
+                Ok(found) => Ok(Box::pin(jobs.load_files(&caller, found)).await),
+                Err(error) => Err(error),
+            };
             let result = result.map(|found| *untaken.lock() = found);
             drop(caller.send(result).await);
             caller.closed().await;
@@ -109,7 +116,7 @@ impl<P: Platform> Jobs<P> {
 
     /// Fetches jobs and [detaches](LeasedJob::detach) them, on behalf of a program that may not get the answer. A
     /// repeated call with the same `key`, even from another process, returns the same jobs while they are unsettled,
-    /// and does not count as a delivery. The error is `INVALID` for a worker with a wildcard filter.
+    /// and does not count as a delivery. The error is `INVALID` for a worker with a wildcard filter. No files are loaded.
     ///
     /// Cancel safe: jobs that were taken wait for a repeat, until the consumer's ack wait is over.
     ///
@@ -127,7 +134,7 @@ impl<P: Platform> Jobs<P> {
         let platform = self.source.platform();
         let ends = platform.now().saturating_add(wait);
         let retries_end = retries::deadline_for_wait(platform, wait);
-        retries::with_deadline(retries_end, self.source.prepare_to_receive_keys()).await?;
+        retries::with_deadline(retries_end, self.source.prepare_to_fetch()).await?;
         loop {
             let left = ends.saturating_sub(platform.now());
             let fetch = consumer.fetch_with_key(key, count_max, left.min(FETCH_WAIT));
@@ -185,6 +192,32 @@ impl<P: Platform> Jobs<P> {
             }
         }
         Ok(Vec::new())
+    }
+
+    /// Loads the files of a batch, and returns the jobs that remain in it. A job whose file cannot be loaded fails, and
+    /// those that do not fit are released. If the caller is gone, the files of the remaining jobs are not loaded.
+    async fn load_files(
+        &self,
+        caller: &mpsc::Sender<Result<(), Error>>,
+        mut jobs: Vec<LeasedJob<P>>,
+    ) -> Vec<LeasedJob<P>> {
+        let surplus = jobs.split_off(count_jobs_that_fit(jobs.iter().map(|job| &job.job), self.source.content_max));
+        // If a result cannot be reported, its job is delivered again after the ack wait.
+        drop(self.settle(surplus, JobOutcome::Release).await);
+
+        let mut batch = Vec::with_capacity(jobs.len());
+        for LeasedJob { mut job, lease } in jobs {
+            let loaded = tokio::select! {
+                biased;
+                () = caller.closed() => Ok(()),
+                loaded = self.source.load_file(&mut job) => loaded,
+            };
+            match loaded {
+                Ok(()) => batch.push(LeasedJob { job, lease }),
+                Err(error) => drop(lease.fail(error).await),
+            }
+        }
+        batch
     }
 
     /// Converts a delivery into a leased job. Returns `None` for a message that could not be decrypted, and records
@@ -256,14 +289,44 @@ impl<P: Platform> Jobs<P> {
     /// ```
     #[doc(hidden)]
     pub async fn settle_sequences(&self, sequences: Vec<Sequence>, outcome: JobOutcome) -> Result<(), Error> {
+        let consumer = self.consumer_to_settle(&sequences, Some(outcome)).await?;
+        lease::settle_by_sequence(&self.source, consumer, sequences, outcome).await
+    }
+
+    /// Like [`settle_sequences`](Self::settle_sequences), for jobs that are each named by their sequence and
+    /// [lease id](Job::lease_id). Returns those whose delivery is over, for which nothing has changed.
+    ///
+    /// Cancel safe: the outcome is either recorded, or the jobs are delivered again.
+    #[doc(hidden)]
+    pub async fn settle_detached(&self, jobs: &[(Sequence, u64)], outcome: JobOutcome) -> Result<Vec<Sequence>, Error> {
+        let sequences: Vec<_> = jobs.iter().map(|(sequence, _)| *sequence).collect();
+        let consumer = self.consumer_to_settle(&sequences, Some(outcome)).await?;
+        lease::report_detached(&self.source, consumer, jobs, Some(outcome)).await
+    }
+
+    /// Restarts the ack wait of detached jobs. Returns those whose delivery is over.
+    ///
+    /// Cancel safe.
+    #[doc(hidden)]
+    pub async fn renew_detached(&self, jobs: &[(Sequence, u64)]) -> Result<Vec<Sequence>, Error> {
+        let consumer = self.consumer_to_settle(&[], None).await?;
+        lease::report_detached(&self.source, consumer, jobs, None).await
+    }
+
+    /// Returns the consumer in which sequences name jobs, after checking that this device may give them `outcome`.
+    async fn consumer_to_settle(
+        &self,
+        sequences: &[Sequence],
+        outcome: Option<JobOutcome>,
+    ) -> Result<&Consumer<P>, Error> {
         let Some(consumer) = self.source.single_room_consumer() else {
             let step = format!("settle jobs of {} by sequence", self.source.filter);
             return Err(invalid_error(&step, "each room has its own sequences; create a worker for one room"));
         };
-        if matches!(outcome, JobOutcome::Done | JobOutcome::DeadLetter) {
-            self.source.require_decryptable(&sequences).await?;
+        if matches!(outcome, Some(JobOutcome::Done | JobOutcome::DeadLetter)) {
+            self.source.require_decryptable(sequences).await?;
         }
-        lease::settle_by_sequence(&self.source, consumer, sequences, outcome).await
+        Ok(consumer)
     }
 }
 

@@ -68,7 +68,7 @@ pub(super) fn begin_leases<P: Platform>(
         source: source.clone(),
         room_id: first.room_id,
         subject: first.subject.clone(),
-        consumer: source.client.consumer(first.room_id, source.name.clone()).in_history(history),
+        consumer: source.client().consumer(first.room_id, source.name.clone()).in_history(history),
         lease_id: *lease_id,
         key_header: key_header.clone(),
         renewal_interval,
@@ -157,7 +157,7 @@ impl<P: Platform> Lease<P> {
         &self.batch.key_header
     }
 
-    fn held_message(&self) -> HeldMessage {
+    pub(super) fn held_message(&self) -> HeldMessage {
         HeldMessage { sequence: self.sequence, lease_id: self.batch.lease_id }
     }
 
@@ -210,7 +210,7 @@ impl<P: Platform> Lease<P> {
         if !batch.report(&held, report).await?.lost.is_empty() {
             return Ok(None);
         }
-        batch.source.client.core.vitals.jobs_failed.add(1);
+        batch.source.client().core.vitals.jobs_failed.add(1);
         let subject = batch.subject.clone();
         Ok(Some(FailedJob { room_id, subject, sequence, deliveries, deliveries_max, reason, detail, is_dead, delay }))
     }
@@ -235,7 +235,7 @@ pub(super) fn group_by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<V
     let mut consumers = BTreeMap::<_, Vec<Lease<P>>>::new();
     for lease in leases {
         let source = &lease.batch.source;
-        let consumer = (lease.room_id(), source.client.identity().handle.clone(), source.name.clone());
+        let consumer = (lease.room_id(), source.client().identity().handle.clone(), source.name.clone());
         consumers.entry((consumer, lease.batch.consumer.history_of(lease.sequence))).or_default().push(lease);
     }
     consumers.into_values().collect()
@@ -285,6 +285,24 @@ pub(super) async fn settle_by_sequence<P: Platform>(
     Ok(())
 }
 
+/// Reports an outcome for the deliveries of detached jobs, or renews their leases if `outcome` is `None`. Returns the
+/// sequences of those whose delivery is over.
+pub(super) async fn report_detached<P: Platform>(
+    source: &JobSource<P>,
+    consumer: &Consumer<P>,
+    jobs: &[(Sequence, u64)],
+    outcome: Option<JobOutcome>,
+) -> Result<Vec<Sequence>, Error> {
+    let mut held: Vec<_> = jobs.iter().map(|&(sequence, lease_id)| HeldMessage { sequence, lease_id }).collect();
+    held.sort_by_key(|message| message.sequence);
+    let report = outcome.map_or_else(|| Report::of(Outcome::InProgress), report_of);
+    let lost = lost_among(&held, &consumer.report(&held, &report).await?);
+    if let Some(outcome) = outcome {
+        count_outcomes(source, outcome, held.len() - lost.len());
+    }
+    Ok(lost)
+}
+
 fn report_of(outcome: JobOutcome) -> Report {
     match outcome {
         JobOutcome::Done => Report::of(Outcome::Ack),
@@ -298,7 +316,7 @@ fn report_of(outcome: JobOutcome) -> Report {
 
 /// Updates the client's job counters.
 fn count_outcomes<P: Platform>(source: &JobSource<P>, outcome: JobOutcome, count: usize) {
-    let vitals = &source.client.core.vitals;
+    let vitals = &source.client().core.vitals;
     match outcome {
         JobOutcome::Done => vitals.jobs_done.add(count),
         JobOutcome::Retry | JobOutcome::RetryIn(_) | JobOutcome::DeadLetter => vitals.jobs_failed.add(count),

@@ -4,8 +4,8 @@
 //! [`Worker`] holds the settings. `run.rs` calls a handler for each job, and `jobs.rs` lets a program pull jobs
 //! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` renews and settles
 //! them. `unreadable.rs` gives back those that cannot be decrypted, `order.rs` decides when a job has its turn, and
-//! `claims.rs` keeps it apart from earlier handlers.
-//! `job.rs` and `notice.rs` have the types that a program sees.
+//! `claims.rs` keeps it apart from earlier handlers. `content.rs` loads files, and `running.rs` lets a closing bus wait
+//! for its workers. `job.rs` and `notice.rs` have the types that a program sees.
 //!
 //! `consumers.rs` creates consumers, and `dead.rs` reads dead letters. Below all this, `consumer/` has the calls for
 //! one room, and `rooms_consumer/` fetches from the rooms of a filter.
@@ -13,6 +13,7 @@
 pub(crate) mod claims;
 pub(crate) mod consumer;
 mod consumers;
+pub(crate) mod content;
 mod dead;
 mod job;
 mod jobs;
@@ -21,6 +22,7 @@ mod notice;
 mod order;
 pub(crate) mod rooms_consumer;
 pub(crate) mod run;
+mod running;
 mod source;
 mod unreadable;
 
@@ -29,6 +31,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::limits::CONTENT_BYTES_DEFAULT;
 use unibus_proto::v1::{Consumer, ConsumerSettings};
 
 pub use self::consumers::{Backlog, ConsumerSetup};
@@ -74,8 +77,11 @@ impl<P: Platform> Unibus<P> {
         Ok((consumer, answer.created))
     }
 
-    /// Prepares a worker for the existing consumer `name` of a room, or of all rooms that a filter selects. Rooms that
-    /// match the filter later get the consumer too. Nothing is sent yet.
+    /// Prepares a worker for the consumer `name` of a room, or of all rooms that a filter selects. Rooms that match the
+    /// filter later get the consumer too. Nothing is sent yet.
+    ///
+    /// If the consumer does not exist when the worker begins, the worker creates it at the earliest message. For other
+    /// settings, call [`ensure_consumer`](Self::ensure_consumer) first.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
@@ -95,7 +101,9 @@ impl<P: Platform> Unibus<P> {
             in_order: false,
             count: u64::MAX,
             until_empty: false,
-            awaits_retries: false,
+            creates_consumer: true,
+            content_max: CONTENT_BYTES_DEFAULT,
+            delivers_unloaded_files: false,
             leaves_undelivered: false,
             waits_out_outages: true,
             shutdown: pending().boxed(),
@@ -123,8 +131,10 @@ pub struct Worker<P: Platform = TokioPlatform> {
     in_order: bool,
     count: u64,
     until_empty: bool,
-    awaits_retries: bool,
-    /// True if `until_empty` ends although a pause or other workers hold jobs back.
+    creates_consumer: bool,
+    content_max: u64,
+    delivers_unloaded_files: bool,
+    /// True if `until_empty` ends although jobs wait for a retry, or a pause or other workers hold them back.
     pub(crate) leaves_undelivered: bool,
     waits_out_outages: bool,
     shutdown: BoxFuture<'static, ()>,
@@ -156,11 +166,9 @@ impl<P: Platform> Worker<P> {
         Self { prefetch: jobs, ..self }
     }
 
-    /// Makes [`run`](Self::run) handle one job at a time, in the order of its room. A job begins only when no other
-    /// worker holds an earlier one, so after a crash the next worker waits for the consumer's ack wait.
-    ///
-    /// Later jobs overtake one that waits for a retry or for its key. To prevent that, a handler retries by itself, or
-    /// returns [`JobError::shutdown`].
+    /// Makes [`run`](Self::run) handle one job at a time, in the order of its room. A job begins only when all earlier
+    /// ones are done or dead letters, whichever worker had them. So it waits for a job that is retried or lacks its key,
+    /// and after a crash for the consumer's ack wait. The other rooms of a filter go on meanwhile.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -169,6 +177,33 @@ impl<P: Platform> Worker<P> {
     /// ```
     pub fn in_order(self) -> Self {
         Self { in_order: true, ..self }
+    }
+
+    /// Sets the size in bytes up to which a job that is a file has the file's content as its body. The default is
+    /// 25 MiB. If a file is larger or its download fails, its job fails without reaching the program.
+    ///
+    /// With 0, no file is loaded, and the program downloads files with [`Unibus::file_of`].
+    ///
+    /// ```no_run
+    /// # fn tour(bus: unibus_client::Unibus) {
+    /// let worker = bus.worker("scans.new", "ocr").content_max(200 << 20);
+    /// # }
+    /// ```
+    pub fn content_max(self, bytes: u64) -> Self {
+        Self { content_max: bytes, ..self }
+    }
+
+    /// Passes a job whose file was not loaded to the program, with the reason in [`Job::content_error`]. It serves
+    /// languages in which reading a body can fail.
+    #[doc(hidden)]
+    pub fn deliver_unloaded_files(self) -> Self {
+        Self { delivers_unloaded_files: true, ..self }
+    }
+
+    /// Makes the worker fail with `CONSUMER_NOT_FOUND` instead of creating its consumer.
+    #[doc(hidden)]
+    pub fn require_consumer(self) -> Self {
+        Self { creates_consumer: false, ..self }
     }
 
     /// Sets the time after which a job's lease is no longer extended. A handler that still runs then is cancelled,
@@ -194,8 +229,12 @@ impl<P: Platform> Worker<P> {
         Self { count: deliveries, ..self }
     }
 
-    /// Ends [`run`](Self::run) when every job was delivered. Jobs that wait for a retry may remain. The worker waits
-    /// for jobs that a limit of the consumer holds back, and fails with `FORBIDDEN` if the consumer is paused.
+    /// Ends [`run`](Self::run) when every job is done or a dead letter, except those that other workers hold. The worker
+    /// waits for retries, and for jobs that a limit of the consumer holds back.
+    ///
+    /// The key of a job that cannot be decrypted may never come, so `run` then ends with an error that has a
+    /// [refusal](Error::refusal), or with the error of a [parked](Notice::Parked) room. The error is `FORBIDDEN` if a
+    /// paused consumer has retries or undelivered jobs.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -206,10 +245,7 @@ impl<P: Platform> Worker<P> {
         Self { until_empty: true, ..self }
     }
 
-    /// Like [`until_empty`](Self::until_empty), but waits for retries until each failed job is done or a dead letter.
-    /// Jobs that other workers hold may remain. The key of a job that cannot be decrypted may never come, so
-    /// [`run`](Self::run) then ends with an error that has a [refusal](Error::refusal), or with the error of a
-    /// [parked](Notice::Parked) room. The error is `FORBIDDEN` if a paused consumer has retries or undelivered jobs.
+    /// Another name for [`until_empty`](Self::until_empty).
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
@@ -217,7 +253,7 @@ impl<P: Platform> Worker<P> {
     /// # }
     /// ```
     pub fn until_done(self) -> Self {
-        Self { until_empty: true, awaits_retries: true, ..self }
+        self.until_empty()
     }
 
     /// Ends [`run`](Self::run) with an error when the cluster does not answer within the client's timeout. By default
@@ -275,10 +311,10 @@ impl<P: Platform> Worker<P> {
     /// worker, the handler's future is dropped.
     ///
     /// An error of the cluster or of the key store is returned after the running handlers have finished. The error is
-    /// `CONSUMER_NOT_FOUND` if the consumer does not exist.
+    /// `CONSUMER_NOT_FOUND` if the consumer is removed.
     ///
-    /// Cancel safe in that no job is lost: the handlers are cancelled, and unacknowledged jobs are delivered again
-    /// after the consumer's ack wait. Those deliveries count, so prefer [`shutdown_on`](Self::shutdown_on).
+    /// Cancel safe: dropping the future shuts the worker down as [`shutdown_on`](Self::shutdown_on) does, and its running
+    /// handlers finish in the background. [`Unibus::close`] waits for them, and also shuts down a worker that still runs.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
@@ -297,7 +333,7 @@ impl<P: Platform> Worker<P> {
     }
 
     /// Returns a handle with which the program pulls and settles jobs itself. Settings for `run` do not apply, except
-    /// for [`job_timeout`](Self::job_timeout). Nothing is sent yet.
+    /// for [`job_timeout`](Self::job_timeout) and [`content_max`](Self::content_max). Nothing is sent yet.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {

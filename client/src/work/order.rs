@@ -1,34 +1,31 @@
 //! Decides when a job may begin in a worker that keeps the order of a room.
 //!
-//! A consumer hands out later messages while earlier ones are with another worker, or with one that has died. Its
-//! `acked_to` names the first unfinished message, so a job may begin once `acked_to` has reached it. A job that
-//! directly follows one that has had its turn may begin without asking the consumer.
+//! A consumer hands out later messages while earlier ones wait for a retry or are with another worker. Its `acked_to`
+//! names the first message that is neither done nor dead, so a job may begin once `acked_to` has reached it. That state
+//! is replicated, which makes the order hold across workers and restarts.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::Consumer;
 
-use crate::Received;
-
-/// Length of the first pause while another worker holds earlier jobs. It is short because that worker may be pausing
-/// too.
-const IN_ORDER_BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// Maximum pause of an in-order worker while another worker holds earlier jobs. The pause doubles up to this limit,
-/// because each attempt costs two Raft log entries.
-const IN_ORDER_BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Length of the first pause of a room whose job has to wait. It is short because the worker that has the earlier job may
+/// be pausing too.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// Maximum pause of a room whose job has to wait. The pause doubles up to this limit, because each attempt costs two Raft
+/// log entries.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of rooms whose last pause is remembered. A forgotten room begins again with the shortest pause.
+const PAUSED_ROOMS_MAX: usize = 1_024;
 
 /// What a worker with `in_order` knows about which job may begin next.
 #[derive(Default)]
 pub(super) struct JobOrder {
-    /// The message that may begin without asking the consumer.
+    /// The job that may begin without asking the consumer.
     next: Option<(RoomId, Sequence)>,
-    /// Set if the last check found a job behind unfinished messages that no worker held: the job's room and sequence,
-    /// and the sequence of the first such message.
-    last_blocked: Option<(RoomId, Sequence, u64)>,
-    /// The length of the last pause for another worker's earlier jobs; zero if this worker has begun a job since.
-    pause: Duration,
+    /// The length of the last pause of each room in which no job has begun since.
+    pauses: BTreeMap<RoomId, Duration>,
 }
 
 /// When the first queued job of a worker with `in_order` may begin.
@@ -36,43 +33,42 @@ pub(super) struct JobOrder {
 pub(super) enum Turn {
     /// The job begins now.
     Now,
-    /// Earlier messages may be ready, so the worker releases its jobs and fetches again.
-    AfterFetch,
-    /// Another worker may hold earlier messages, so the worker releases its jobs and pauses.
-    AfterOthers(Duration),
+    /// An earlier job is unfinished. The worker releases its jobs, and fetches from their room again after this pause.
+    After(Duration),
 }
 
 impl JobOrder {
-    /// Returns whether `message` is known to be the next job in order. If so, the following sequence becomes the next
-    /// one.
-    pub(super) fn take_turn(&mut self, message: &Received) -> bool {
-        let is_next = self.next == Some((message.room_id, message.sequence));
-        if is_next {
-            self.next = Some((message.room_id, Sequence(message.sequence.0.saturating_add(1))));
-        }
-        is_next
+    /// Returns whether a job is known to be the next one in order, and uses that permission up.
+    pub(super) fn take_turn(&mut self, room: RoomId, job: Sequence) -> bool {
+        self.next.take() == Some((room, job))
     }
 
-    /// Decides from the consumer's state whether the job `first` may begin. `held` is the number of jobs that this
-    /// worker holds.
-    pub(super) fn decide_turn(&mut self, room: RoomId, first: Sequence, held: usize, consumer: &Consumer) -> Turn {
-        let last_check = self.last_blocked.take();
-        if consumer.acked_to < first.0 {
-            if consumer.unacked.saturating_sub(consumer.waiting) as usize != held {
-                self.pause = (self.pause * 2).clamp(IN_ORDER_BACKOFF_MIN, IN_ORDER_BACKOFF_MAX);
-                return Turn::AfterOthers(self.pause);
-            }
-            // A fetch after a release begins with the earliest message that is ready. If it brings the same job again,
-            // the earlier messages wait for a key or a retry, which may never come.
-            let this_check = Some((room, first, consumer.acked_to));
-            if last_check != this_check {
-                self.last_blocked = this_check;
-                return Turn::AfterFetch;
-            }
+    /// Records that a job has succeeded. The job that directly follows it in the same fetch may begin at once, so that
+    /// both can be acknowledged together.
+    pub(super) fn record_success(&mut self, room: RoomId, job: Sequence) {
+        self.next = Some((room, Sequence(job.0.saturating_add(1))));
+    }
+
+    /// Makes the first job of a new fetch ask the consumer, where a reset or a retried dead letter may have put an
+    /// earlier job in front of it.
+    pub(super) fn begin_fetch(&mut self) {
+        self.next = None;
+    }
+
+    /// Decides whether the job `first` may begin. `acked_to` is the consumer's first unfinished sequence.
+    pub(super) fn decide_turn(&mut self, room: RoomId, first: Sequence, acked_to: u64) -> Turn {
+        let last_pause = self.pauses.remove(&room).unwrap_or_default();
+        if acked_to >= first.0 {
+            self.next = Some((room, first));
+            return Turn::Now;
         }
-        self.next = Some((room, first));
-        self.pause = Duration::ZERO;
-        Turn::Now
+
+        if self.pauses.len() == PAUSED_ROOMS_MAX {
+            self.pauses.pop_first();
+        }
+        let pause = (last_pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.pauses.insert(room, pause);
+        Turn::After(pause)
     }
 }
 
@@ -82,28 +78,27 @@ mod tests {
 
     const ROOM: RoomId = RoomId([7; 16]);
 
-    fn consumer(acked_to: u64, unacked: u32, waiting: u32) -> Consumer {
-        Consumer { acked_to, unacked, waiting, ..Consumer::default() }
-    }
-
     #[test]
-    fn a_job_waits_for_earlier_ones_that_another_worker_holds() {
+    fn a_job_waits_for_as_long_as_an_earlier_one_is_unfinished() {
         let mut order = JobOrder::default();
-        for pause in [10, 20, 40].map(Duration::from_millis) {
-            assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 12, 0)), Turn::AfterOthers(pause));
+        for pause in [10, 20, 40, 80, 160, 320, 640, 1_000, 1_000].map(Duration::from_millis) {
+            assert_eq!(order.decide_turn(ROOM, Sequence(9), 1), Turn::After(pause));
+            assert!(!order.take_turn(ROOM, Sequence(9)));
+            assert_eq!(order.decide_turn(RoomId([8; 16]), Sequence(3), 3), Turn::Now);
         }
-        assert_eq!(order.decide_turn(ROOM, Sequence(1), 4, &consumer(1, 12, 0)), Turn::Now);
+        assert_eq!(order.decide_turn(ROOM, Sequence(9), 9), Turn::Now);
+        assert!(order.take_turn(ROOM, Sequence(9)));
     }
 
     #[test]
-    fn a_job_passes_a_waiting_one_only_after_another_fetch() {
+    fn only_a_success_in_the_same_fetch_lets_the_next_job_begin_without_asking() {
         let mut order = JobOrder::default();
-        assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
-        assert_eq!(
-            order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 0)),
-            Turn::AfterOthers(IN_ORDER_BACKOFF_MIN)
-        );
-        assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::AfterFetch);
-        assert_eq!(order.decide_turn(ROOM, Sequence(9), 4, &consumer(1, 5, 1)), Turn::Now);
+        order.record_success(ROOM, Sequence(1));
+        assert!(order.take_turn(ROOM, Sequence(2)));
+        assert!(!order.take_turn(ROOM, Sequence(3)), "job 2 has not succeeded");
+
+        order.record_success(ROOM, Sequence(3));
+        order.begin_fetch();
+        assert!(!order.take_turn(ROOM, Sequence(4)));
     }
 }

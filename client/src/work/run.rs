@@ -2,15 +2,17 @@
 //!
 //! A job goes from the queue to a handler, and from there to a call that settles it. The next fetch begins when the
 //! queue is empty and fewer jobs are unsettled than handlers may run. The consumer keeps the order of keys, and a
-//! [`Claim`] covers the handlers that outlive their delivery.
+//! [`Claim`] covers the handlers that outlive their delivery. A job that is a file takes a handler's place while it loads.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::{BoxFuture, OptionFuture, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
@@ -18,9 +20,11 @@ use unibus_proto::v1::Consumer;
 
 use super::claims::{Claim, Claims};
 use super::consumer::FetchSize;
+use super::content::needs_loading;
 use super::job::FailureAction;
 use super::lease::{self, Lease};
 use super::order::{JobOrder, Turn};
+use super::running::Registration;
 use super::source::{Delivery, FETCH_WAIT, JobSource, LeasedMessages};
 use super::{Job, JobError, JobOutcome, Notice, Worker, WorkerEnd, WorkerEvent};
 use crate::bus::catch_panics;
@@ -43,6 +47,8 @@ const BLOCKED_JOB_DELAY: Duration = Duration::from_secs(1);
 /// The result of a background operation that the worker's loop has started.
 enum Completion<P: Platform> {
     Opened(Result<Vec<Delivery<P>>, Error>),
+    /// The download of a job's file has ended.
+    Loaded(Box<Job>, Lease<P>, Result<(), JobError>),
     Handled(Lease<P>, Result<(), JobError>),
     /// A handler was cancelled, because its job no longer belongs to this worker.
     Lost,
@@ -52,13 +58,12 @@ enum Completion<P: Platform> {
     CancelledFetchReleased,
     /// The room's consumers were listed, so that an in-order worker can check whether its first queued job may begin.
     TurnChecked(Result<Vec<Consumer>, Error>),
-    /// The pause of an ordered worker is over.
-    PauseEnded,
 }
 
 struct WorkerLoop<P: Platform> {
     settings: Worker<P>,
     source: Arc<JobSource<P>>,
+    registration: Registration,
     /// The fetch that waits for messages. Shutdown cancels it and releases its messages, but lets all `steps` finish.
     fetch: Option<BoxFuture<'static, Result<LeasedMessages<P>, Error>>>,
     steps: FuturesUnordered<BoxFuture<'static, Completion<P>>>,
@@ -67,12 +72,14 @@ struct WorkerLoop<P: Platform> {
     claims: Claims,
     /// The rooms whose consumer's limit of unacknowledged jobs was compared with the number of handlers.
     checked_rooms: BTreeSet<RoomId>,
-    /// True while a worker with `in_order` asks the consumer whether a job has its turn, or pauses because it has not.
+    /// True while a worker with `in_order` asks the consumer whether a job has its turn.
     awaits_turn: bool,
     /// Deliveries that wait for a free handler. Their jobs are released at `release_at`.
     queue: VecDeque<Delivery<P>>,
     release_at: Option<Duration>,
-    /// Number of running handlers.
+    /// A job whose file has just been loaded, and which gets the next handler.
+    loaded: Option<(Job, Lease<P>)>,
+    /// Number of running handlers and downloads.
     running_handlers: usize,
     /// Finished jobs that wait to be acknowledged, which happens at `ack_at` at the latest.
     awaiting_ack: Vec<Lease<P>>,
@@ -108,44 +115,94 @@ struct WorkerLoop<P: Platform> {
 /// Runs a worker to its end. A job's claim lasts as long as the handler's future, or any clone that the handler keeps.
 pub(crate) async fn run<P: Platform, F>(
     settings: Worker<P>,
-    mut handler: impl FnMut(Job, &Arc<Claim>) -> F,
+    handler: impl FnMut(Job, &Arc<Claim>) -> F,
 ) -> Result<WorkerEnd, Error>
 where
     F: Future<Output = Result<(), JobError>> + Send + 'static,
 {
-    let mut run = WorkerLoop::new(settings)?;
-    loop {
-        // No handler starts after the signal, even if a busy loop has used up its share of the scheduler.
-        if !run.is_draining && unconstrained(&mut run.settings.shutdown).now_or_never().is_some() {
-            run.begin_shutdown();
+    let mut guard = FinishOnDrop::new(WorkerLoop::new(settings)?);
+    let (worker, _) = guard.0.as_mut().expect("a new guard has its worker");
+    let ended = worker.run_to_end(handler).await;
+    if let Err(error) = &ended
+        && worker.registration.is_stopped()
+    {
+        worker.registration.fail(error.clone());
+    }
+    guard.0 = None;
+    ended
+}
+
+/// Owns a running worker. If it is dropped, a task shuts the worker down and settles its running jobs.
+struct FinishOnDrop<P: Platform>(Option<(BoxedLoop<P>, oneshot::Sender<BoxedLoop<P>>)>);
+
+type BoxedLoop<P> = Box<WorkerLoop<P>>;
+
+impl<P: Platform> FinishOnDrop<P> {
+    fn new(worker: WorkerLoop<P>) -> Self {
+        // The task starts now, because the guard may be dropped outside of a runtime.
+        let (sender, dropped) = oneshot::channel::<BoxedLoop<P>>();
+        worker.source.platform().spawn(Box::pin(in_same_trace(async move {
+            let Ok(mut worker) = dropped.await else { return };
+            worker.begin_shutdown();
+            // No job begins during a shutdown, so this handler is never called.
+            if let Err(error) = worker.run_to_end(|_, _| ready(Err(JobError::shutdown()))).await {
+                worker.registration.fail(error);
+            }
+        })));
+        Self(Some((Box::new(worker), sender)))
+    }
+}
+
+impl<P: Platform> Drop for FinishOnDrop<P> {
+    fn drop(&mut self) {
+        if let Some((worker, sender)) = self.0.take() {
+            sender.send(worker).ok();
         }
-        run.report_notices();
-        run.release_queue_if_due();
-        while let Some((job, lease)) = run.next_job() {
-            let Some((claim, lease)) = run.claim_job(&job, lease) else { continue };
-            let traceparent = job.message.traceparent().map(Arc::from);
-            let work = trace::continue_in_handler(traceparent, catch_panics(|| handler(job, &claim)));
-            run.start_handler(work, claim, lease);
-        }
-        run.acknowledge_if_due();
-        run.check_turn_if_needed();
-        run.fetch_if_free();
-        if run.fetch.is_none() && run.steps.is_empty() {
-            return run.into_result();
-        }
-        run.wait_for_completion().await;
     }
 }
 
 impl<P: Platform> WorkerLoop<P> {
+    /// Cancel safe: another call continues where this one was dropped.
+    async fn run_to_end<F>(&mut self, mut handler: impl FnMut(Job, &Arc<Claim>) -> F) -> Result<WorkerEnd, Error>
+    where
+        F: Future<Output = Result<(), JobError>> + Send + 'static,
+    {
+        loop {
+            // No handler starts after the signal, even if a busy loop has used up its share of the scheduler.
+            if !self.is_draining && unconstrained(&mut self.settings.shutdown).now_or_never().is_some() {
+                self.begin_shutdown();
+            }
+            self.report_notices();
+            self.release_queue_if_due();
+            while let Some((job, lease)) = self.next_job() {
+                let Some((claim, lease)) = self.claim_job(&job, lease) else { continue };
+                let traceparent = job.message.traceparent().map(Arc::from);
+                let work = trace::continue_in_handler(traceparent, catch_panics(|| handler(job, &claim)));
+                self.start_handler(work, claim, lease);
+            }
+            self.acknowledge_if_due();
+            self.check_turn_if_needed();
+            self.fetch_if_free();
+            if self.fetch.is_none() && self.steps.is_empty() {
+                return self.result();
+            }
+            self.registration.set_unsettled_jobs(self.unsettled_jobs);
+            self.wait_for_completion().await;
+        }
+    }
+
     fn new(mut settings: Worker<P>) -> Result<Self, Error> {
         if settings.in_order {
             settings.parallel = 1;
         }
         let source = JobSource::new(&settings)?;
         source.wait_out_outages(settings.waits_out_outages);
+        let registration = Registration::new(&settings.bus);
+        let signal = std::mem::replace(&mut settings.shutdown, pending().boxed());
+        settings.shutdown = select(signal, registration.stopped().boxed()).map(drop).boxed();
         Ok(Self {
             source,
+            registration,
             fetch: None,
             steps: FuturesUnordered::new(),
             is_decrypting: false,
@@ -155,6 +212,7 @@ impl<P: Platform> WorkerLoop<P> {
             awaits_turn: false,
             queue: VecDeque::new(),
             release_at: None,
+            loaded: None,
             running_handlers: 0,
             awaiting_ack: Vec::new(),
             ack_at: None,
@@ -186,13 +244,13 @@ impl<P: Platform> WorkerLoop<P> {
         self.found_nothing && self.was_idle_at_last_fetch
     }
 
-    fn into_result(self) -> Result<WorkerEnd, Error> {
+    fn result(&self) -> Result<WorkerEnd, Error> {
         let end = match self.deliveries_left {
             0 => WorkerEnd::Counted,
             _ if self.has_run_out_of_jobs() => WorkerEnd::Empty,
             _ => WorkerEnd::Shutdown,
         };
-        self.error.map_or(Ok(end), Err)
+        self.error.clone().map_or(Ok(end), Err)
     }
 
     fn report_notices(&mut self) {
@@ -214,6 +272,7 @@ impl<P: Platform> WorkerLoop<P> {
             Some(fetched) = OptionFuture::from(self.fetch.as_mut()) => self.on_fetched(fetched),
             Some(step) = self.steps.next() => match step {
                 Completion::Opened(deliveries) => self.on_decrypted(deliveries),
+                Completion::Loaded(job, lease, result) => self.on_loaded(*job, lease, result),
                 Completion::Handled(lease, result) => self.on_handled(lease, result),
                 Completion::Lost => {
                     self.running_handlers -= 1;
@@ -222,7 +281,6 @@ impl<P: Platform> WorkerLoop<P> {
                 Completion::Settled(count, events) => self.on_settled(count, events),
                 Completion::CancelledFetchReleased => {}
                 Completion::TurnChecked(consumers) => self.on_turn_checked(consumers),
-                Completion::PauseEnded => self.awaits_turn = false,
             },
             () = &mut self.settings.shutdown, if !self.is_draining => self.begin_shutdown(),
             Some(()) = OptionFuture::from(timer) => {}
@@ -265,12 +323,14 @@ impl<P: Platform> WorkerLoop<P> {
         let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
         self.was_idle_at_last_fetch = self.unsettled_jobs == 0;
         self.found_nothing = false;
+        self.order.begin_fetch();
         let source = self.source.clone();
-        self.fetch = Some(if self.settings.awaits_retries && self.was_idle_at_last_fetch {
+        let may_end = self.settings.until_empty && self.was_idle_at_last_fetch;
+        self.fetch = Some(if may_end && !self.settings.leaves_undelivered {
             let unreadable = self.deferred.as_ref().map(|(message, refusal)| Error::unreadable(message, *refusal));
             let unreadable = unreadable.or_else(|| self.parked.as_ref().map(|(_, error)| error.clone()));
             source.fetch_remaining(batch_size, unreadable).boxed()
-        } else if self.settings.until_empty && self.was_idle_at_last_fetch {
+        } else if may_end {
             source.fetch_ready(batch_size, wait).boxed()
         } else {
             source.fetch(batch_size, wait).boxed()
@@ -325,15 +385,14 @@ impl<P: Platform> WorkerLoop<P> {
     /// Takes the next job from the queue if a handler is free. Undecryptable messages ahead of that job are reported
     /// first, so that the program sees all deliveries in order.
     fn next_job(&mut self) -> Option<(Job, Lease<P>)> {
+        if let Some(loaded) = self.loaded.take() {
+            return Some(loaded);
+        }
         while self.running_handlers < self.settings.parallel {
-            let has_turn = match self.queue.front()? {
-                Delivery::Job(job, _) => !self.settings.in_order || self.order.take_turn(&job.message),
-                Delivery::Deferred(message, _) => {
-                    self.order.take_turn(message);
-                    true
-                }
-            };
-            if !has_turn {
+            if let Delivery::Job(_, lease) = self.queue.front()?
+                && self.settings.in_order
+                && !self.order.take_turn(lease.room_id(), lease.sequence)
+            {
                 return None;
             }
             let delivery = self.queue.pop_front()?;
@@ -345,7 +404,10 @@ impl<P: Platform> WorkerLoop<P> {
                     let place = |message: &Received| (message.room_id, message.sequence);
                     self.deferred.take_if(|(deferred, _)| place(deferred) == place(&job.message));
                     self.parked.take_if(|(subject, _)| *subject == job.message.subject);
-                    return Some((job, lease));
+                    if !needs_loading(&job.message, self.source.content_max) {
+                        return Some((job, lease));
+                    }
+                    self.start_loading(job, lease);
                 }
                 Delivery::Deferred(message, refusal) => {
                     self.deferred = Some((message.clone(), refusal));
@@ -354,6 +416,25 @@ impl<P: Platform> WorkerLoop<P> {
             }
         }
         None
+    }
+
+    fn start_loading(&mut self, mut job: Job, lease: Lease<P>) {
+        lease.restart_job_timeout();
+        self.running_handlers += 1;
+        let source = self.source.clone();
+        self.steps.push(Box::pin(async move {
+            let loaded = timeout(source.platform(), source.job_timeout, source.load_file(&mut job)).await;
+            let loaded = loaded.unwrap_or_else(|| Err(JobError::retry("the download of the file timed out")));
+            Completion::Loaded(Box::new(job), lease, loaded)
+        }));
+    }
+
+    fn on_loaded(&mut self, job: Job, lease: Lease<P>, result: Result<(), JobError>) {
+        if result.is_err() && !self.is_draining {
+            return self.on_handled(lease, result);
+        }
+        self.running_handlers -= 1;
+        self.loaded = Some((job, lease));
     }
 
     /// Claims a job for a handler. If the job is lost already or must wait for an earlier handler, it goes back instead.
@@ -390,7 +471,7 @@ impl<P: Platform> WorkerLoop<P> {
         let source = self.source.clone();
         self.awaits_turn = true;
         self.steps.push(Box::pin(async move {
-            let consumers = source.retry_during_outage(|| source.client.consumers(room)).await;
+            let consumers = source.retry_during_outage(|| source.client().consumers(room)).await;
             Completion::TurnChecked(consumers)
         }));
     }
@@ -402,23 +483,27 @@ impl<P: Platform> WorkerLoop<P> {
             Err(error) if self.source.can_continue_after(&error) => Vec::new(),
             Err(error) => return self.fail_and_shut_down(error),
         };
-        let held = self.queued_jobs();
         let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
-        let turn = match consumers.iter().find(|consumer| consumer.name == self.source.name.as_str()) {
-            Some(consumer) => self.order.decide_turn(lease.room_id(), lease.sequence, held, consumer),
-            // The release reports that the consumer is gone.
-            None => Turn::AfterFetch,
-        };
+        let room = lease.room_id();
+        // If the consumer is gone, the job waits, and its release reports that.
+        let own = consumers.iter().find(|consumer| consumer.name == self.source.name.as_str());
+        let acked_to = own.map_or(0, |consumer| consumer.acked_to);
+        let Turn::After(pause) = self.order.decide_turn(room, lease.sequence, acked_to) else { return };
 
-        if turn != Turn::Now {
-            let leases = self.take_queued_jobs();
-            self.release_jobs(leases);
-            // The time of this batch says nothing about the speed of the handler.
-            self.fetched_at = None;
-        }
-        if let Turn::AfterOthers(pause) = turn {
-            self.awaits_turn = true;
-            self.steps.push(self.source.platform().sleep(pause).map(|()| Completion::PauseEnded).boxed());
+        let leases = self.take_queued_jobs();
+        self.release_jobs(leases);
+        self.source.pause_room(room, pause);
+        // Redeliveries come in order, so a fetch of one job gets the first unfinished one as soon as that is due.
+        self.prefetch = 0;
+        self.fetched_at = None;
+
+        // The key of an earlier job may never come.
+        if let Some((message, refusal)) = &self.deferred
+            && self.settings.until_empty
+            && message.room_id == room
+            && message.sequence.0 >= acked_to
+        {
+            self.fail_and_shut_down(Error::unreadable(message, *refusal));
         }
     }
 
@@ -460,6 +545,7 @@ impl<P: Platform> WorkerLoop<P> {
         self.running_handlers -= 1;
         match result {
             Ok(()) => {
+                self.order.record_success(lease.room_id(), lease.sequence);
                 self.awaiting_ack.push(lease);
                 self.ack_at = self.ack_at.or(Some(self.now() + ACK_DELAY));
             }
@@ -490,7 +576,8 @@ impl<P: Platform> WorkerLoop<P> {
 
     fn release_queue_if_due(&mut self) {
         if self.is_draining || self.is_due(self.release_at) {
-            let leases = self.take_queued_jobs();
+            let mut leases = self.take_queued_jobs();
+            leases.extend(self.loaded.take_if(|_| self.is_draining).map(|(_, lease)| lease));
             self.release_jobs(leases);
         }
     }

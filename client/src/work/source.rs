@@ -12,15 +12,19 @@ use unibus_proto::limits::DEAD_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{self, settlement::Outcome};
+use unibus_proto::warning::WarningCode;
 
 use super::consumer::{FetchAnswer, FetchSize, OpenFetch, Report};
 use super::lease::{self, Lease};
 use super::rooms_consumer::is_consumer_gone;
-use super::{Job, JobOutcome, Notice, Worker, consumers, parse_consumer_name, unreadable};
+use super::{ConsumerSetup, Job, JobError, JobOutcome, Notice, Worker, consumers, parse_consumer_name, unreadable};
 use crate::bus::parse_room_id;
 use crate::e2e::{Opener, Refusal};
 use crate::transport::platform::timeout;
-use crate::{Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Position, Received, RoomKey, RoomsConsumer};
+use crate::{
+    Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Position, Received, RoomKey, RoomsConsumer, Start,
+    Unibus,
+};
 
 /// Maximum time for which one fetch waits for jobs. With a wildcard filter, the wait can continue this long after its
 /// caller is gone.
@@ -42,10 +46,12 @@ const READABLE_SEQUENCES_MAX: usize = 4_096;
 
 /// Fetches and decrypts the jobs of one worker, and holds the state that its fetches and leases share.
 pub(super) struct JobSource<P: Platform> {
-    pub(super) client: Client<P>,
+    pub(super) bus: Unibus<P>,
     pub(super) filter: SubjectFilter,
     pub(super) name: ConsumerName,
     pub(super) job_timeout: Duration,
+    pub(super) content_max: u64,
+    delivers_unloaded_files: bool,
     /// Number of handlers that may run at a time.
     parallel: usize,
     leaves_undelivered: bool,
@@ -54,6 +60,9 @@ pub(super) struct JobSource<P: Platform> {
     consumers: ConsumerHandles<P>,
     open_fetch: Arc<OpenFetch<P>>,
     opener: Mutex<Opener<P>>,
+    /// Set once the consumer is known to exist, and from the start if the worker may not create it. A consumer that is
+    /// removed later is not created again, because it would deliver every job again.
+    has_consumer: OnceCell<()>,
     /// Set once the device is ready to receive keys.
     ready_for_keys: OnceCell<()>,
     waits_out_outages: AtomicBool,
@@ -65,6 +74,8 @@ pub(super) struct JobSource<P: Platform> {
     notices: parking_lot::Mutex<VecDeque<Notice>>,
     /// The rooms that this device refuses, each with the time at which it is tried again.
     parked: parking_lot::Mutex<BTreeMap<Arc<str>, (RoomId, Duration)>>,
+    /// The rooms in which an in-order worker waits for an earlier job, each with the time of its next fetch.
+    paused: parking_lot::Mutex<BTreeMap<RoomId, Duration>>,
     /// For each room, the number of jobs deleted unfinished that was last reported to the program, and the time of that
     /// report.
     missed: parking_lot::Mutex<BTreeMap<Arc<str>, (u64, Duration)>>,
@@ -100,7 +111,7 @@ pub(super) async fn open_message<P: Platform>(opener: &mut Opener<P>, message: R
 
 impl<P: Platform> JobSource<P> {
     pub(super) fn new(worker: &Worker<P>) -> Result<Arc<Self>, Error> {
-        let client = worker.bus.client.clone();
+        let client = &worker.bus.client;
         let name = parse_consumer_name(&worker.name)?;
         let filter = consumers::parse_filter(&worker.rooms)?;
         let room = worker.room_id.map(RoomKey::Id).or_else(|| filter.as_subject().map(RoomKey::Subject));
@@ -110,29 +121,38 @@ impl<P: Platform> JobSource<P> {
             Some(room) => ConsumerHandles::OfRoom(client.consumer(room, name.clone())),
             None => ConsumerHandles::OfFilter(Box::new(Mutex::new(rooms))),
         };
+        let creates_consumer = worker.creates_consumer && client.consumers_of().is_none();
         Ok(Arc::new(Self {
-            client,
+            bus: worker.bus.clone(),
             filter,
             name,
             job_timeout: worker.job_timeout,
+            content_max: worker.content_max,
+            delivers_unloaded_files: worker.delivers_unloaded_files,
             parallel: worker.parallel,
             leaves_undelivered: worker.leaves_undelivered,
             room,
             consumers,
             open_fetch,
             opener: Mutex::new(Opener::new(worker.bus.keys())),
+            has_consumer: OnceCell::new_with((!creates_consumer).then_some(())),
             ready_for_keys: OnceCell::new(),
             waits_out_outages: AtomicBool::new(false),
             deliveries_max: parking_lot::Mutex::default(),
             readable: parking_lot::Mutex::default(),
             notices: parking_lot::Mutex::default(),
             parked: parking_lot::Mutex::default(),
+            paused: parking_lot::Mutex::default(),
             missed: parking_lot::Mutex::default(),
         }))
     }
 
+    pub(super) fn client(&self) -> &Client<P> {
+        &self.bus.client
+    }
+
     pub(super) fn platform(&self) -> &P {
-        &self.client.core.platform
+        &self.client().core.platform
     }
 
     /// The consumer of a worker for one room, or `None` if a filter selects the rooms.
@@ -177,6 +197,19 @@ impl<P: Platform> JobSource<P> {
         parked.values().map(|(room, _)| *room).collect()
     }
 
+    /// Fetches nothing from a room for `time`.
+    pub(super) fn pause_room(&self, room: RoomId, time: Duration) {
+        self.paused.lock().insert(room, self.platform().now() + time);
+    }
+
+    /// Returns the paused rooms, and the time until the first of their pauses ends.
+    fn paused_rooms(&self) -> (Vec<RoomId>, Option<Duration>) {
+        let now = self.platform().now();
+        let mut paused = self.paused.lock();
+        paused.retain(|_, until| now < *until);
+        (paused.keys().copied().collect(), paused.values().min().map(|until| *until - now))
+    }
+
     fn report_missed(&self, subject: Arc<str>, total: u64) {
         let now = self.platform().now();
         let mut reported = self.missed.lock();
@@ -218,15 +251,20 @@ impl<P: Platform> JobSource<P> {
     /// because looking for a key can take longer than the consumer's ack wait.
     pub(super) async fn fetch(self: Arc<Self>, size: FetchSize, wait: Duration) -> Result<LeasedMessages<P>, Error> {
         let begun = self.platform().now();
-        self.prepare_to_receive_keys().await?;
+        self.prepare_to_fetch().await?;
         let wait = wait.saturating_sub(self.platform().now() - begun);
         let fetch = || async {
+            let (mut excluded, pause) = self.paused_rooms();
             match &self.consumers {
                 ConsumerHandles::OfRoom(consumer) => {
+                    if let Some(pause) = pause {
+                        self.platform().sleep(pause).await;
+                    }
                     Ok(Some((consumer.clone(), self.open_fetch.fetch(consumer, size, wait).await?)))
                 }
                 ConsumerHandles::OfFilter(rooms) => {
-                    rooms.lock().await.fetch_except(&self.parked_room_ids(), size, wait).await
+                    excluded.extend(self.parked_room_ids());
+                    rooms.lock().await.fetch_except(&excluded, size, wait.min(pause.unwrap_or(wait))).await
                 }
             }
         };
@@ -234,9 +272,46 @@ impl<P: Platform> JobSource<P> {
         Ok(self.lease(&consumer, fetched))
     }
 
-    pub(super) async fn prepare_to_receive_keys(&self) -> Result<(), Error> {
+    /// Before the first fetch, creates the consumer if it is missing, and prepares the device to receive keys.
+    pub(super) async fn prepare_to_fetch(&self) -> Result<(), Error> {
+        let create = || self.retry_during_outage(|| Box::pin(self.create_missing_consumer()));
+        self.has_consumer.get_or_try_init(create).await?;
         let expect = || async { self.opener.lock().await.expect(&self.filter).await };
         self.ready_for_keys.get_or_try_init(expect).await.copied()
+    }
+
+    async fn create_missing_consumer(&self) -> Result<(), Error> {
+        let client = self.client();
+        let Some(room) = &self.room else {
+            return match client.adopt_filter(&self.filter, &self.name).await {
+                Err(error) if error.code == ErrorCode::ConsumerNotFound => {
+                    self.bus.ensure_consumer(self.filter.as_str(), self.name.as_str(), ConsumerSetup::default()).await
+                }
+                adopted => adopted.map(drop),
+            };
+        };
+        if client.consumers(room.clone()).await?.iter().all(|consumer| consumer.name != self.name.as_str()) {
+            let settings = v1::ConsumerSettings::default();
+            client.change_consumer(room.clone(), &self.name, settings, Some(Start::Earliest), false).await?;
+        }
+        Ok(())
+    }
+
+    /// Loads the file of a job as its body. After an error, the job must fail without reaching the program.
+    pub(super) async fn load_file(&self, job: &mut Job) -> Result<(), JobError> {
+        let error = loop {
+            let Err(error) = self.bus.load_file(&mut job.message, self.content_max).await else { return Ok(()) };
+            if let Err(error) = self.pause_or_fail(error).await {
+                break error;
+            }
+        };
+        if self.delivers_unloaded_files {
+            job.content_error = Some(Box::new(error));
+            return Ok(());
+        }
+        let code = WarningCode::HandlerFailed.as_str();
+        tracing::warn!(warning = code, consumer = %self.name, "a job has failed: {error}");
+        Err(JobError::of_unloaded_file(&error))
     }
 
     /// Starts the leases of the messages that `consumer` has just fetched, and reports any jobs that it has missed.
@@ -252,7 +327,7 @@ impl<P: Platform> JobSource<P> {
     /// Finds out in the background whether a room's consumer delivers fewer jobs at a time than the worker has handlers,
     /// and warns if so.
     pub(super) fn warn_if_capped(self: &Arc<Self>, room: RoomId) {
-        let client = self.client.clone();
+        let client = self.client().clone();
         let source = Arc::downgrade(self);
         self.platform().spawn(Box::pin(async move {
             let consumers = client.consumers(room).await.unwrap_or_default();
@@ -330,12 +405,12 @@ impl<P: Platform> JobSource<P> {
     ) -> Result<Option<v1::Consumer>, Error> {
         let is_wanted = |consumer: &v1::Consumer| consumer.name == self.name.as_str() && wanted(consumer);
         if let Some(room) = &self.room {
-            return Ok(self.client.consumers(room.clone()).await?.into_iter().find(is_wanted));
+            return Ok(self.client().consumers(room.clone()).await?.into_iter().find(is_wanted));
         }
 
         // One call covers all rooms, unless the user has more consumers than it lists.
-        if self.client.consumers_of().is_none() {
-            let listed = self.client.list_consumers(None, false).await?;
+        if self.client().consumers_of().is_none() {
+            let listed = self.client().list_consumers(None, false).await?;
             let is_selected =
                 |consumer: &&v1::Consumer| consumer.subject.parse().is_ok_and(|it| self.filter.matches(&it));
             let found = listed.consumers.iter().filter(is_selected).find(|consumer| is_wanted(consumer));
@@ -345,8 +420,8 @@ impl<P: Platform> JobSource<P> {
                 return Ok(found.cloned());
             }
         }
-        for room in self.client.list_rooms(Some(&self.filter)).await? {
-            match self.client.consumers(parse_room_id(&room)?).await.map(|all| all.into_iter().find(is_wanted)) {
+        for room in self.client().list_rooms(Some(&self.filter)).await? {
+            match self.client().consumers(parse_room_id(&room)?).await.map(|all| all.into_iter().find(is_wanted)) {
                 Ok(Some(found)) => return Ok(Some(found)),
                 Err(error) if error.is_transient() => return Err(error),
                 // The room is gone, or is of a kind that has no consumers for this user.
@@ -365,7 +440,7 @@ impl<P: Platform> JobSource<P> {
             return;
         };
         let Some(first) = fetched.messages.first() else { return };
-        let consumer = self.client.consumer(first.message.room_id, self.name.clone());
+        let consumer = self.client().consumer(first.message.room_id, self.name.clone());
         drop(consumer.report(&fetched.held_messages(), &Report::of(Outcome::Release)).await);
     }
 
@@ -392,8 +467,10 @@ impl<P: Platform> JobSource<P> {
         for ((message, refusal), lease) in opened.into_iter().zip(leases) {
             match refusal {
                 None => {
-                    let position = Position::of(&message, lease.history(), self.client.core.known_feature_level());
-                    deliveries.push(Delivery::Job(Job { message, deliveries: lease.deliveries, position }, lease));
+                    let position = Position::of(&message, lease.history(), self.client().core.known_feature_level());
+                    let lease_id = lease.held_message().lease_id;
+                    let job = Job { message, deliveries: lease.deliveries, position, lease_id, content_error: None };
+                    deliveries.push(Delivery::Job(job, lease));
                 }
                 Some(refusal) => {
                     deliveries.push(Delivery::Deferred(message.clone(), refusal));
@@ -458,11 +535,11 @@ impl<P: Platform> JobSource<P> {
     pub(super) async fn require_decryptable(&self, sequences: &[Sequence]) -> Result<(), Error> {
         let unknown: Vec<_> = sequences.iter().filter(|sequence| !self.readable.lock().contains(sequence)).collect();
         let Some(subject) = self.filter.as_subject().filter(|_| !unknown.is_empty()) else { return Ok(()) };
-        if !self.client.room(&subject).await?.policy.is_some_and(|policy| policy.encrypt) {
+        if !self.client().room(&subject).await?.policy.is_some_and(|policy| policy.encrypt) {
             return Ok(());
         }
         for &sequence in unknown {
-            let message = match self.client.message_at(&subject, sequence).await {
+            let message = match self.client().message_at(&subject, sequence).await {
                 // A job that was finished before may have been deleted, and finishing it again does no harm.
                 Err(error) if error.code == ErrorCode::OutOfRange => None,
                 found => found?,
@@ -489,7 +566,7 @@ impl<P: Platform> JobSource<P> {
         }
 
         // The limit may have been raised, so no job is given up on an old value.
-        let consumers = self.retry_during_outage(|| self.client.consumers(room)).await?;
+        let consumers = self.retry_during_outage(|| self.client().consumers(room)).await?;
         let state = consumers.into_iter().find(|consumer| consumer.name == self.name.as_str()).unwrap_or_default();
         let deliveries_max = state.settings.unwrap_or_default().deliveries_max;
         self.deliveries_max.lock().insert(room, deliveries_max);

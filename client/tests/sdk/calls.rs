@@ -487,6 +487,7 @@ async fn of_each_plaintext_room_it_is_asked_once_whether_it_is_encrypted() {
             number: 1,
             headers: Vec::new(),
             body: "hi".into(),
+            loaded_file: None,
         });
     }
     let before = cluster.lock().room_reads;

@@ -203,7 +203,7 @@ impl World {
         }
         let bus = self.bus(user);
         let journal = self.journal.clone();
-        let worker = api!(bus.worker(scope.rooms(place), scope.consumer()));
+        let worker = api!(bus.worker(scope.rooms(place), scope.consumer())).require_consumer().content_max(0);
         let worker = worker.parallel(self.random.between(1, 3) as usize).prefetch(self.random.below(3) as usize);
         let work = async move { worker.run(|job| ready(handle(&journal, user, scope, &job))).await.map(drop) };
         self.program(user).spawn(Task::new(place, scope, true), work);
@@ -216,7 +216,8 @@ impl World {
             self.lower_ack_wait_during_job(user, place).await?;
         }
 
-        let jobs = self.bus(user).worker(place.name(), Scope::Room.consumer()).jobs()?;
+        let jobs =
+            self.bus(user).worker(place.name(), Scope::Room.consumer()).require_consumer().content_max(0).jobs()?;
         let pull = async || {
             let fetched = jobs.fetch(3, Duration::ZERO).await?;
             let count = fetched.len();
@@ -242,7 +243,7 @@ impl World {
             let settings = ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() };
             self.site.insist(async || bus.change_consumer(place.subject(), name, settings, None, false).await).await
         };
-        let jobs = bus.worker(place.name(), name).jobs()?;
+        let jobs = bus.worker(place.name(), name).require_consumer().content_max(0).jobs()?;
         let began = now();
 
         set_ack_wait(LONG_ACK_WAIT_MS).await?;

@@ -72,7 +72,9 @@ impl World {
             deliveries.set(deliveries.get() + u64::from(*job.message.subject == *place.name()));
             ready(handle(&self.journal, user, scope, &job))
         };
-        let worker = || bus.worker(scope.rooms(place), scope.consumer()).parallel(4).until_empty();
+        // A retry may be an hour away, and retention may have deleted the parts of a file.
+        let worker = || bus.worker(scope.rooms(place), scope.consumer()).require_consumer().content_max(0);
+        let worker = || unibus_client::internal::until_none_is_ready(worker().parallel(4));
         self.site.insist(async || worker().run(handler).await).await?;
 
         let periods = (now() - began).as_millis() as u64 / RATE.period_ms + 1;

@@ -145,6 +145,7 @@ mod tests {
             number: 1,
             headers: vec![],
             body: body.into(),
+            loaded_file: None,
         }
     }
 

@@ -12,22 +12,20 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use unibus_client::proto::id::RoomId;
-use unibus_client::proto::limits::{BATCH_MESSAGES_MAX, DELAY_MS_MAX};
+use unibus_client::proto::limits::BATCH_MESSAGES_MAX;
 use unibus_client::proto::warning::WarningCode;
 use unibus_client::{Error, Job, JobOutcome, Jobs, LeasedJob};
 
 use super::consumers::ConsumerSpec;
-use super::handlers::{TaskSender, describe_notice, queue_notice_warning, queue_warning};
+use super::handlers::{TaskSender, describe_notice, loading_files, queue_notice_warning, queue_warning};
 use super::reply::Frame;
-use super::request::Input;
+use super::request::{Input, Outcome};
 use super::wait::{self, Wait};
 use super::{Context, catch_panic, closed_error, invalid_error, locked};
 
 /// Maximum number of consumers whose handles are cached between `fetch` calls. An evicted consumer is looked up again
 /// when needed.
 const CACHED_CONSUMERS_MAX: usize = 256;
-/// Maximum total size of the files that one batch loads. The first job's file is loaded even if it is larger.
-const BATCH_FILE_BYTES_MAX: u64 = 64 << 20;
 /// Default time in milliseconds that the host program has to report the results of a fetched batch of jobs. It equals
 /// the default timeout of a worker's job.
 const DEFAULT_TIMEOUT_MS: u64 = 3_600_000;
@@ -55,22 +53,16 @@ pub struct SettleJobs {
     delay_ms: Option<u64>,
 }
 
-#[derive(Clone, Copy, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Outcome {
-    Done,
-    Failed,
-    Dead,
-    Release,
-}
-
 /// An engine's state for the `fetch` call: the cached consumers, and the fetched jobs whose results the host program
 /// has not reported yet.
 #[derive(Default)]
 pub struct FetchState {
-    prepared_consumers: Mutex<BTreeMap<(ConsumerSpec, Option<RoomId>), Jobs>>,
+    prepared_consumers: Mutex<BTreeMap<PreparedConsumer, Jobs>>,
     unsettled_jobs: Mutex<BTreeMap<u64, (LeasedJob, OwningFetch)>>,
 }
+
+/// The arguments of a `fetch` that its cached handle depends on: the consumer, the pinned room and `content_max`.
+type PreparedConsumer = (ConsumerSpec, Option<RoomId>, Option<u64>);
 
 /// The `fetch` call that leased a job whose result the host program has not reported yet.
 #[derive(Clone)]
@@ -89,9 +81,6 @@ impl FetchState {
         &self,
         SettleJobs { tasks, outcome, reason, delay_ms }: SettleJobs,
     ) -> Result<Vec<Value>, Error> {
-        if let Some(delay_ms) = delay_ms.filter(|delay_ms| *delay_ms > DELAY_MS_MAX) {
-            return Err(invalid_error(format!("settle jobs: found a delay of {delay_ms} ms, expected at most 7 days")));
-        }
         let (jobs, batches): (Vec<_>, Vec<_>) = {
             let mut unsettled_jobs = locked(&self.unsettled_jobs);
             if !tasks.iter().all(|task| unsettled_jobs.contains_key(task)) {
@@ -146,14 +135,12 @@ async fn hold_job_batch(
 ) -> Result<Frame, Error> {
     let closing = shared.close_signal.subscribe();
     let mut end = Box::pin(wait_for_end(inputs, closing.clone()));
-    let host = TaskSender::new(shared.clone(), replies, fetch.content_max);
-    let (source, mut jobs) = tokio::select! {
+    let host = TaskSender { shared: shared.clone(), replies };
+    let (source, jobs) = tokio::select! {
         biased;
         fetched = Box::pin(fetch_from_consumer(&host, &fetch, pinned)) => fetched?,
         _ = &mut end => return Err(closed_error()),
     };
-    let surplus = jobs.split_off(count_jobs_within_content_limit(&host, &jobs));
-    drop(source.settle(surplus, JobOutcome::Release).await);
 
     let (running, mut settled) = mpsc::channel(1);
     let batch = OwningFetch { source: source.clone(), _running: running };
@@ -165,8 +152,7 @@ async fn hold_job_batch(
     let mut is_handed_over = false;
     let hand_over = async {
         for (task, job) in tasks.iter().zip(copies) {
-            host.replies
-                .push_item(host.build_task_frame(*task, &job.message, job.deliveries, Some(job.position)).await);
+            host.replies.push_item(host.build_job_frame(*task, &job).await);
         }
         host.replies.push_ready();
         is_handed_over = true;
@@ -226,13 +212,15 @@ async fn fetch_from_consumer(
     pinned: Option<RoomId>,
 ) -> Result<(Jobs, Vec<LeasedJob>), Error> {
     let prepared_consumers = &host.shared.batches.prepared_consumers;
-    let key = (fetch.setup.clone(), pinned);
+    let key = (fetch.setup.clone(), pinned, fetch.content_max);
     let bus = host.shared.bus()?;
     let known = locked(prepared_consumers).get(&key).cloned();
     let source = match known {
         Some(source) => source,
         None => {
-            wait::retry_within_wait(bus, Some(fetch.wait), fetch.setup.prepare_worker(bus, pinned)).await?.jobs()?
+            let worker =
+                wait::retry_within_wait(bus, Some(fetch.wait), fetch.setup.prepare_worker(bus, pinned)).await?;
+            loading_files(worker, fetch.content_max).jobs()?
         }
     };
 
@@ -253,15 +241,4 @@ async fn fetch_from_consumer(
     }
     prepared_consumers.insert(key, source.clone());
     Ok((source, jobs))
-}
-
-/// Returns how many jobs, counted from the start of `jobs`, can have their files loaded without exceeding
-/// [`BATCH_FILE_BYTES_MAX`] in total. The first job always counts.
-fn count_jobs_within_content_limit(host: &TaskSender, jobs: &[LeasedJob]) -> usize {
-    let mut bytes: u64 = 0;
-    let exceeds = |job: &LeasedJob| {
-        bytes = bytes.saturating_add(host.file_size_to_load(&job.message).and_then(Result::ok).unwrap_or(0));
-        bytes > BATCH_FILE_BYTES_MAX
-    };
-    jobs.iter().position(exceeds).map_or(jobs.len(), |first| first.max(1))
 }

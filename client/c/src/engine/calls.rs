@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::FutureExt;
 use serde_json::{Value, json};
+use unibus_client::proto::limits::REQUEST_TIMEOUT_DEFAULT;
 use unibus_client::proto::subject::SubjectFilter;
 use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::testing::Sandbox;
@@ -44,19 +45,21 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
             json!({ "user": sandbox.user(&name), "credentials": credentials.as_str() })
         }
         Call::Close { timeout_ms } => {
-            shared.is_closed.store(true, Ordering::Relaxed);
-            shared.is_draining.send_replace(true);
             let timeout = Duration::from_millis(timeout_ms);
             let begun = Instant::now();
-            let flushed =
-                shared.publish_flush.get_or_init(|| shared.publish_queues.clone().close(timeout).boxed().shared());
+            // Running handlers may still make calls.
+            let finished = handlers::finish_tasks(&shared, timeout).await;
+            shared.is_closed.store(true, Ordering::Relaxed);
+            let flushed = shared.publish_flush.get_or_init(|| {
+                shared.publish_queues.clone().close(timeout.saturating_sub(begun.elapsed())).boxed().shared()
+            });
             let flushed = flushed.clone().await;
             // The next holder of a lock is to find the messages of this one.
             shared.close_signal.close(timeout.saturating_sub(begun.elapsed())).await;
             if let Some(bus) = shared.bus.get() {
                 bus.end_direct_requests(timeout.saturating_sub(begun.elapsed())).await;
             }
-            flushed?;
+            flushed.and(finished)?;
             json!({})
         }
 
@@ -96,8 +99,8 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
                 to.check(room)
             };
             let question = trace.attach(build_message(headers, body));
-            let reply =
-                internal::request_if(bus?, &to.room, check, question, Duration::from_millis(timeout_ms)).await?;
+            let timeout = timeout_ms.map_or(REQUEST_TIMEOUT_DEFAULT, Duration::from_millis);
+            let reply = internal::request_if(bus?, &to.room, check, question, timeout).await?;
             let encrypted = is_encrypted.into_inner();
             let value = json!({ "message": MessageInfo::of(&reply.message, encrypted, None), "failed": reply.failed });
             return Ok(Frame::of(&value).with_body(reply.message.body));
@@ -132,7 +135,7 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
         }
 
         Call::Serve { to, parallel, direct, timeout_ms } => {
-            let timeout = Duration::from_millis(timeout_ms);
+            let timeout = timeout_ms.map(Duration::from_millis);
             return handlers::run_service(bus?, &to, parallel, direct.unwrap_or(true), timeout, context).await;
         }
         Call::PutFile(file) => return Box::pin(files::run_put_file(bus?, file, &trace, context)).await,

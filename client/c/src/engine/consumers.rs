@@ -8,7 +8,7 @@ use unibus_client::proto::id::RoomId;
 use unibus_client::proto::v1::{ConsumerSettings, Rate};
 use unibus_client::{ConsumerSetup, DeadLetter, Error, ErrorCode, Unibus, Worker};
 
-use super::handlers::TaskSender;
+use super::handlers::{build_frame_with_content, content_limit};
 use super::reply::{Frame, MessageInfo};
 use super::request::Position;
 use super::subscribing::FlowControl;
@@ -80,7 +80,7 @@ impl Consumer {
     /// jobs.
     pub async fn dead_letters(&self, bus: &Unibus, content_max: Option<u64>, context: Context) -> Result<Frame, Error> {
         let (bus, name) = self.resolve_owner(bus)?;
-        let host = TaskSender::new(context.shared.clone(), context.replies.clone(), content_max);
+        let shared = context.shared.clone();
         let mut flow = FlowControl::new(context);
         for mut letters in bus.dead_letters_of(&self.filter, name).await? {
             for dead in letters.list().await? {
@@ -96,13 +96,13 @@ impl Consumer {
                     "failed_ms": dead.failed_ms,
                 });
                 let frame = match letter {
-                    Some(DeadLetter { message, refusal, .. }) => {
-                        let encrypted = host.shared.is_encrypted(message.room_id).await;
-                        let is_readable = refusal.is_none();
+                    Some(DeadLetter { mut message, refusal, .. }) => {
+                        let encrypted = shared.is_encrypted(message.room_id).await;
+                        let content_error = bus.load_file(&mut message, content_limit(content_max)).await.err();
                         let unreadable = refusal.map(|refusal| Error::unreadable(&message, refusal));
                         let described = MessageInfo::of(&message, encrypted, unreadable);
                         let item = json!({ "dead": dead, "message": described });
-                        if is_readable { host.build_frame_with_content(item, &message).await } else { Frame::of(&item) }
+                        build_frame_with_content(item, &message, content_error.as_ref())
                     }
                     None => Frame::of(&json!({ "dead": dead, "message": null })),
                 };
@@ -136,7 +136,8 @@ impl ConsumerSpec {
     pub async fn prepare_worker(&self, bus: &Unibus, pinned: Option<RoomId>) -> Result<Worker, Error> {
         self.ensure_consumer_exists(bus).await?;
         let (bus, name) = self.consumer.resolve_owner(bus)?;
-        let worker = pinned.into_iter().fold(bus.worker(&self.consumer.filter, name), Worker::in_room);
+        let worker =
+            pinned.into_iter().fold(bus.worker(&self.consumer.filter, name).require_consumer(), Worker::in_room);
         Ok(self.timeout_ms.map(Duration::from_millis).into_iter().fold(worker, Worker::job_timeout))
     }
 }

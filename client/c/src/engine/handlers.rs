@@ -7,22 +7,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
-use unibus_client::headers::FAILED;
 use unibus_client::internal::{self, Claim};
 use unibus_client::proto::id::RoomId;
-use unibus_client::proto::limits::{CONTENT_BYTES_DEFAULT, DELAY_MS_MAX};
+use unibus_client::proto::limits::CONTENT_BYTES_DEFAULT;
 use unibus_client::proto::warning::{Warning, WarningCode};
-use unibus_client::{Error, ErrorCode, Job, JobError, Message, Notice, Position, Received, Unibus, WorkerEvent};
+use unibus_client::{
+    Error, ErrorCode, Job, JobError, Message, Notice, Received, Service, ServiceError, Unibus, Worker, WorkerEvent,
+};
 
 use super::destination::Destination;
 use super::reply::{Frame, MessageInfo, Replies, describe_error};
-use super::request::{Headers, Input, Outcome, Settle, Work, build_message};
-use super::{Context, Shared, connection, invalid_error, locked};
-
-/// The message header in which the HTTP gateway names the origin of a message, such as a webhook.
-const GATE_ORIGIN_HEADER: &str = "unibus-gate";
+use super::request::{Input, Outcome, Settle, Work, build_message};
+use super::{Context, Shared, connection, locked};
 
 /// An engine's table of the jobs and requests whose handlers are running in the host, by task number.
 #[derive(Default)]
@@ -31,6 +30,8 @@ pub struct OpenTasks {
     open: Mutex<BTreeMap<u64, oneshot::Sender<(Settle, Bytes)>>>,
     /// The claims of the jobs that the host will settle even if they are abandoned, each with its worker's number.
     claims: Mutex<BTreeMap<u64, (u64, Arc<Claim>)>>,
+    /// Each running service holds a receiver, so that `close` can wait for them all.
+    services: watch::Sender<()>,
 }
 
 impl OpenTasks {
@@ -49,8 +50,8 @@ impl OpenTasks {
     }
 }
 
-/// Keeps the claims of one worker until the host settles their tasks. Dropping it removes the remaining claims, because
-/// the host never settles the tasks that were still queued when it cancelled the worker.
+/// Keeps the claims of one worker until the host settles their tasks. Dropping it removes the remaining claims, which
+/// hold up nothing once the worker has ended.
 struct ClaimKeeper {
     shared: Arc<Shared>,
     worker: u64,
@@ -73,13 +74,11 @@ impl Drop for ClaimKeeper {
     }
 }
 
-/// Passes the jobs of one worker, or the requests of one service, to the host program's handler, and downloads the
-/// files that they carry.
+/// Passes the jobs of one worker, or the requests of one service, to the host program's handler.
 #[derive(Clone)]
 pub(super) struct TaskSender {
     pub shared: Arc<Shared>,
     pub replies: Replies,
-    content_max: Option<u64>,
 }
 
 /// A guard for a job or request whose result is awaited from the host program. If it is dropped before that result
@@ -95,109 +94,86 @@ impl Drop for AbandonGuard<'_> {
     }
 }
 
+/// Returns the size in bytes up to which files are loaded, given the `content_max` of the host's call.
+pub fn content_limit(content_max: Option<u64>) -> u64 {
+    // A frame's length has 32 bits.
+    content_max.unwrap_or(CONTENT_BYTES_DEFAULT).min(u32::MAX.into())
+}
+
+/// Makes a worker load files for the host. A job whose file is not loaded reaches the host too, where reading its body
+/// fails.
+pub fn loading_files(worker: Worker, content_max: Option<u64>) -> Worker {
+    worker.content_max(content_limit(content_max)).deliver_unloaded_files()
+}
+
+/// Builds a frame from the JSON `item` and the content of `message`. `content_error` is the reason why the message's
+/// file was not loaded.
+pub fn build_frame_with_content(mut item: Value, message: &Received, content_error: Option<&Error>) -> Frame {
+    if let Some(error) = content_error {
+        item["content_error"] = describe_error(error);
+    }
+    if message.loaded_file.is_none() {
+        return Frame::of(&item).with_body_of(message);
+    }
+    item["loaded"] = true.into();
+    Frame::of(&item).with_body(message.body.clone())
+}
+
 impl TaskSender {
-    /// Creates the sender for one call. Files of up to `content_max` bytes, or else of the default size, are loaded as
-    /// message bodies.
-    pub fn new(shared: Arc<Shared>, replies: Replies, content_max: Option<u64>) -> Self {
-        Self { shared, replies, content_max }
+    /// Builds the frame that passes a job to the host as the task with the number `task`.
+    pub async fn build_job_frame(&self, task: u64, job: &Job) -> Frame {
+        let encrypted = self.shared.is_encrypted(job.message.room_id).await;
+        let described = MessageInfo::of(&job.message, encrypted, None).at(Some(job.position));
+        let item = json!({ "task": task, "message": described, "deliveries": job.deliveries });
+        build_frame_with_content(item, &job.message, job.content_error.as_deref())
     }
 
-    /// Returns the size of the message's file if the file is to be loaded as the body, or an error if it exceeds the
-    /// limit. Returns `None` if there is no file to load.
-    pub fn file_size_to_load(&self, message: &Received) -> Option<Result<u64, Error>> {
-        let size = message.blob()?.size;
-        let limit = Some(self.content_max.unwrap_or(CONTENT_BYTES_DEFAULT)).filter(|limit| *limit > 0)?;
-        if size <= limit {
-            return Some(Ok(size));
-        }
-        let Received { subject, sequence, .. } = message;
-        Some(Err(invalid_error(format!(
-            "load the file {subject}/{sequence}: found {size} bytes, expected at most {limit}; raise the maximum \
-             content size, or download the file from its room"
-        ))))
-    }
-
-    /// Builds the frame that passes a job or request to the host as the task with the number `task`.
-    pub async fn build_task_frame(
-        &self,
-        task: u64,
-        message: &Received,
-        deliveries: u32,
-        position: Option<Position>,
-    ) -> Frame {
-        let encrypted = self.shared.is_encrypted(message.room_id).await;
-        let described = MessageInfo::of(message, encrypted, None).at(position);
-        let item = json!({ "task": task, "message": described, "deliveries": deliveries });
-        self.build_frame_with_content(item, message).await
-    }
-
-    /// Builds a frame from the JSON `item`. Its body is the body of `message` or, if the message is a file to load, the
-    /// file's content.
-    pub async fn build_frame_with_content(&self, mut item: Value, message: &Received) -> Frame {
-        let Some((size, bus)) = self.file_size_to_load(message).zip(self.shared.bus.get()) else {
-            return Frame::of(&item).with_body_of(message);
-        };
-
-        let is_too_large = size.is_err();
-        let content = match size {
-            // A frame's length has 32 bits.
-            Ok(size) => Box::pin(bus.content(message, size.min(u32::MAX.into()))).await,
-            Err(error) => Err(error),
-        };
-        match &content {
-            Ok(_) => item["loaded"] = true.into(),
-            Err(error) => {
-                // A program that has not asked for the content may download a large file itself. Webhooks are always expected.
-                let is_hook = message.header(GATE_ORIGIN_HEADER).is_some_and(|via| via.starts_with("hook/"));
-                item["content_error"] = describe_error(error);
-                item["content_optional"] = (is_too_large && self.content_max.is_none() && !is_hook).into();
-            }
-        }
-        Frame::of(&item).with_body(content.unwrap_or_default())
-    }
-
-    async fn run_task_in_host(
-        self,
-        message: Received,
-        deliveries: u32,
-        position: Option<Position>,
-        claim: Option<(Arc<ClaimKeeper>, Arc<Claim>)>,
-    ) -> (Settle, Bytes) {
-        let handlers = &self.shared.open_tasks;
-        let task = handlers.next_task_number();
-        let item = self.build_task_frame(task, &message, deliveries, position).await;
-
+    /// Passes a task's frame to the host, and waits for the task's result.
+    async fn run_task_in_host(&self, task: u64, frame: Frame) -> (Settle, Bytes) {
         let (sender, settled) = oneshot::channel();
-        locked(&handlers.open).insert(task, sender);
-        if let Some((keeper, claim)) = claim {
-            keeper.keep(task, claim);
-        }
-        let _awaited = AbandonGuard(&self, task);
-        self.replies.push_item(item);
+        locked(&self.shared.open_tasks.open).insert(task, sender);
+        let _awaited = AbandonGuard(self, task);
+        self.replies.push_item(frame);
         settled.await.expect("the sender is kept until it sends")
     }
 
     async fn run_job_in_host(self, job: Job, claim: Option<(Arc<ClaimKeeper>, Arc<Claim>)>) -> Result<(), JobError> {
-        let replies = self.replies.clone();
-        let (settle, _) = self.run_task_in_host(job.message, job.deliveries, Some(job.position), claim).await;
-        let Settle { task, outcome, reason, delay_ms, .. } = settle;
+        let task = self.shared.open_tasks.next_task_number();
+        let frame = self.build_job_frame(task, &job).await;
+        drop(job);
+        if let Some((keeper, claim)) = claim {
+            keeper.keep(task, claim);
+        }
+
+        let (Settle { outcome, reason, delay_ms, .. }, _) = self.run_task_in_host(task, frame).await;
         match (outcome, delay_ms) {
             (Outcome::Done, _) => Ok(()),
             (Outcome::Dead, _) => Err(JobError::dead_letter(reason)),
+            (Outcome::Release, _) => Err(JobError::shutdown()),
             (Outcome::Failed, None) => Err(JobError::retry(reason)),
-            (Outcome::Failed, Some(delay_ms @ ..=DELAY_MS_MAX)) => {
-                Err(JobError::retry_in(Duration::from_millis(delay_ms), reason))
-            }
-            (Outcome::Failed, Some(delay_ms)) => {
-                let message = format!(
-                    "settle task {task}: delay_ms is {delay_ms}, expected at most {DELAY_MS_MAX}; \
-                     the job is retried after the consumer's delay"
-                );
-                queue_warning(&replies, WarningCode::RetryDelayIgnored, &invalid_error(message));
-                Err(JobError::retry(reason))
-            }
+            (Outcome::Failed, Some(delay_ms)) => Err(JobError::retry_in(Duration::from_millis(delay_ms), reason)),
         }
     }
+
+    async fn answer_in_host(self, request: Received) -> Result<Message, ServiceError> {
+        let task = self.shared.open_tasks.next_task_number();
+        let encrypted = self.shared.is_encrypted(request.room_id).await;
+        let item = json!({ "task": task, "message": MessageInfo::of(&request, encrypted, None), "deliveries": 1 });
+        match self.run_task_in_host(task, Frame::of(&item).with_body_of(&request)).await {
+            (Settle { outcome: Outcome::Done, headers, .. }, body) => Ok(build_message(headers, body)),
+            (Settle { reason, .. }, _) => Err(ServiceError::new(reason)),
+        }
+    }
+}
+
+/// Stops the workers and services of a closing engine, and waits up to `timeout` for their running handlers. Fails if
+/// jobs stay unsettled.
+pub async fn finish_tasks(shared: &Shared, timeout: Duration) -> Result<(), Error> {
+    shared.is_draining.send_replace(true);
+    let Some(bus) = shared.bus.get() else { return Ok(()) };
+    // The requester of an unfinished request gets the error.
+    let services = tokio::time::timeout(timeout, shared.open_tasks.services.closed());
+    join(bus.finish_jobs(timeout), services).await.0
 }
 
 /// Waits until the host program asks the worker or service to stop taking tasks, or closes the engine.
@@ -242,7 +218,8 @@ fn describe_warning(warning: Warning, error: &Error) -> Value {
 }
 
 /// Runs the `work` call: a worker that passes each job to a handler in the host program. The worker ends after it is
-/// told to stop taking jobs or, with `until_empty`, when no job is left.
+/// told to stop taking jobs or, with `until_empty`, when no job is left. If the call is cancelled, its running jobs fail, because the
+/// host no longer reads its tasks.
 pub async fn run_worker(
     bus: &Unibus,
     work: Work,
@@ -260,7 +237,7 @@ pub async fn run_worker(
             return Ok(Frame::empty());
         }
     }
-    let worker = work.setup.prepare_worker(bus, pinned).await?;
+    let worker = loading_files(work.setup.prepare_worker(bus, pinned).await?, work.content_max);
     replies.push_ready();
 
     let mut worker = worker.parallel(work.parallel).prefetch(work.prefetch.unwrap_or(0)).shutdown_on(drained);
@@ -268,10 +245,10 @@ pub async fn run_worker(
         worker = worker.in_order();
     }
     if work.until_empty {
-        worker = worker.until_done();
+        worker = worker.until_empty();
     }
     let keeper = (work.settles_abandoned == Some(true)).then(|| ClaimKeeper::new(shared.clone()));
-    let host = TaskSender::new(shared, replies.clone(), work.content_max);
+    let host = TaskSender { shared, replies: replies.clone() };
     let recorded = Arc::new(AtomicU64::new(0));
     let counter = recorded.clone();
     let worker = worker.on_event(move |event| match event {
@@ -288,10 +265,20 @@ pub async fn run_worker(
         _ => {}
     });
 
+    // Cancelling the call drops the sender.
+    let (_running, cancelled) = watch::channel(());
     let mut begun: u64 = 0;
     let handler = |job, claim: &Arc<Claim>| {
         begun += 1;
-        host.clone().run_job_in_host(job, keeper.clone().map(|keeper| (keeper, claim.clone())))
+        let work = host.clone().run_job_in_host(job, keeper.clone().map(|keeper| (keeper, claim.clone())));
+        let mut cancelled = cancelled.clone();
+        async move {
+            tokio::select! {
+                biased;
+                result = work => result,
+                _ = cancelled.changed() => Err(JobError::retry("the worker was cancelled")),
+            }
+        }
     };
     let ended = internal::run_with_claims(worker, handler).await;
     ended.map_err(|error| {
@@ -322,36 +309,22 @@ pub async fn run_service(
     to: &Destination,
     parallel: usize,
     is_direct: bool,
-    timeout: Duration,
+    timeout: Option<Duration>,
     Context { shared, replies, inputs }: Context,
 ) -> Result<Frame, Error> {
     to.look_up_room_id(bus).await?;
     let service = bus.serve(&to.room).await?.parallel(parallel).direct(is_direct);
+    let service = timeout.into_iter().fold(service, Service::handler_timeout);
     replies.push_ready();
 
     let closing = shared.is_draining.subscribe();
-    let host = TaskSender::new(shared, replies.clone(), Some(0));
+    let running = shared.open_tasks.services.subscribe();
+    let host = TaskSender { shared, replies: replies.clone() };
     let service =
         service.on_unreadable(move |_, error| queue_warning(&replies, WarningCode::MessageUnreadable, &error));
-    let answer = |request: unibus_client::Request| {
-        let settled = tokio::time::timeout(timeout, host.clone().run_task_in_host(request.message, 1, None, None));
-        async move {
-            match settled.await {
-                Ok((Settle { outcome: Outcome::Done, headers, .. }, body)) => Ok(build_reply_message(headers, body)),
-                Ok((Settle { reason, .. }, _)) => Err(reason),
-                Err(_) => Err(format!("the handler did not finish within {timeout:?}")),
-            }
-        }
-    };
+    let answer = |request: unibus_client::Request| host.clone().answer_in_host(request.message);
     service.run_until(wait_for_drain(inputs, closing.clone()), answer).await?;
+    drop(running);
     block_if_closing(closing).await;
     Ok(Frame::empty())
-}
-
-/// Builds a service's reply from the headers and body that its handler returned. If those headers were copied from an
-/// error reply, the new reply is marked as an error too.
-fn build_reply_message(headers: Headers, body: Bytes) -> Message {
-    let has_failed = headers.iter().any(|(name, _)| name == FAILED);
-    let answer = build_message(headers, body);
-    if has_failed { answer.header(FAILED, "true") } else { answer }
 }

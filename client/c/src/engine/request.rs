@@ -161,12 +161,12 @@ pub enum Call {
         to: Destination,
         parallel: usize,
         direct: Option<bool>,
-        timeout_ms: u64,
+        timeout_ms: Option<u64>,
     },
     Request {
         to: Destination,
         headers: Headers,
-        timeout_ms: u64,
+        timeout_ms: Option<u64>,
     },
     PutFile(PutFile),
     GetFile {
@@ -235,13 +235,14 @@ pub struct Settle {
     pub headers: Headers,
 }
 
-/// The result of the host's handler: success, a failure to retry, or a dead letter.
+/// The result of the host's handler: success, a failure to retry, a dead letter, or a job that goes back uncounted.
 #[derive(Clone, Copy, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     Done,
     Failed,
     Dead,
+    Release,
 }
 
 /// A member's role in a room, as the host names it in JSON.

@@ -293,6 +293,9 @@ impl Received {
     /// Returns the blob that this message names, or `None` for an ordinary message.
     #[doc(hidden)]
     pub fn blob(&self) -> Option<Blob> {
+        if let Some(file) = &self.loaded_file {
+            return Some(Blob::clone(file));
+        }
         let is_named = |header: &Header| (&*header.name, &*header.value) == BLOB_TYPE_HEADER;
         // A message that cannot be decrypted is shown without its body, which would decode as a file without parts.
         let has_body = !self.body.is_empty();

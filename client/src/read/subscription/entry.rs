@@ -87,6 +87,7 @@ impl EntryRun {
             number: message.read_varint_field(4)?,
             headers: message.headers()?,
             body: message.read_last_bytes_field(6).map(|body| self.chunk.slice(body))?,
+            loaded_file: None,
         })
     }
 
@@ -122,6 +123,7 @@ pub(crate) fn delivery_to_item(
                 number: message.number,
                 headers: message.headers,
                 body: message.body,
+                loaded_file: None,
             })))
         }
         Some(delivery::Entry::Part(_)) => Ok(None),

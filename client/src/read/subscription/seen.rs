@@ -59,6 +59,7 @@ mod tests {
             number,
             headers: vec![],
             body: Default::default(),
+            loaded_file: None,
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, timeout_at};
-use unibus_client::Request;
+use unibus_client::{Request, ServiceError};
 use unibus_proto::limits::BODY_BYTES_MAX;
 
 use crate::base::exit::{Failure, Result};
@@ -27,7 +27,9 @@ pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
     let step = format!("reply in {}", args.subject);
     let service = bus(client)?.serve(args.subject.as_str()).await.during(&step)?;
     // Direct requests would only save the search for a replier, which costs less than starting a command.
-    let service = service.direct(false).on_unreadable(move |request, error| {
+    let service = service.direct(false);
+    // `--job-timeout` limits the command, which may get time to clean up.
+    let service = service.handler_timeout(Duration::MAX).on_unreadable(move |request, error| {
         let why = error.refusal().map_or(error.message, |refusal| refusal.to_string());
         out.warn(
             WarningCode::MessageUnreadable
@@ -47,6 +49,7 @@ pub async fn run(args: &ReplyArgs, global: &Global, out: Output) -> Result<()> {
             run_handler_for_request(&handler, streams, time_limit, &request)
                 .await
                 .inspect_err(|why| out.warn(WarningCode::HandlerFailed.with(format!("a request has failed: {why}"))))
+                .map_err(ServiceError::new)
         }
     };
     // A request that was taken is finished even after Ctrl-C, because no other replier has it.

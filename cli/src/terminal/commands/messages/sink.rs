@@ -430,6 +430,7 @@ mod tests {
             number: 9,
             headers: vec![Header { name: "a".into(), value: "b".into() }],
             body: body.to_vec().into(),
+            loaded_file: None,
         })
     }
 

@@ -592,6 +592,7 @@ pub fn to_received(saved: &SavedRoom, sequence: u64, time_ms: u64, message: Stor
         number: message.number,
         headers: message.headers,
         body: message.body,
+        loaded_file: None,
     })
 }
 

@@ -109,10 +109,7 @@ async fn send_requests(bus: &Unibus, room: &str, plan: &LoadPlan, patience: Dura
         let question = plan.body(sent);
         match Box::pin(bus.request(room, question.clone(), patience)).await {
             Ok(reply) if reply.message.body == question => plan.record(sent, &mut measured),
-            Ok(reply) => measured.fail(Failure::local(match reply.into_answer() {
-                Ok(_) => "a reply differs from its request".to_owned(),
-                Err(error) => error.to_string(),
-            })),
+            Ok(_) => measured.fail(Failure::local("a reply differs from its request")),
             Err(error) => measured.fail(error.into()),
         }
     }
