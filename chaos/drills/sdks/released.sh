@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# Builds the conformance drivers of a release against the packages of any tree. The script sets $root and $work.
+# Builds a release's examples against the packages of any tree, with that tree's conformance driver. The script sets $root and $work.
 export CGO_ENABLED=0 PYTHONDONTWRITEBYTECODE=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 export npm_config_audit=false npm_config_fund=false npm_config_update_notifier=false npm_config_prefer_offline=true
 export npm_config_loglevel=error
@@ -26,12 +26,12 @@ launcher() {
   chmod +x "$1"
 }
 
-# install_LANGUAGE TREE BIN DIR: makes DIR a project with the package of TREE and the library in BIN, and leaves the
-# release's driver as DIR/driver.
+# install_LANGUAGE TREE BIN DIR: makes DIR a project with the package of TREE and the library in BIN, and leaves that
+# tree's driver as DIR/driver.
 install_go() (
   mkdir "$3"
   cd "$3" || exit
-  cp -r "$released"/client/go/{examples/*,conformance} .
+  cp -r "$released"/client/go/examples/* "$1/client/go/conformance" .
   go mod init app 2>/dev/null
   go mod edit -replace "unibus=$1/client/go"
   go mod tidy
@@ -41,7 +41,7 @@ install_go() (
 install_python() {
   python3 -m venv "$3"
   UNIBUS_LIBRARY=$2/libunibus.so "$3/bin/pip" install --quiet "$1/client/python"
-  cp "$released/client/python/driver.py" "$3"
+  cp "$1/client/python/driver.py" "$3"
   launcher "$3/driver" "$3/bin/python" "$3/driver.py"
 }
 
@@ -57,7 +57,9 @@ install_typescript() (
   cd "$3" || exit
   echo '{"type": "module"}' >package.json
   npm install ./unibus-*.tgz "${dependencies[@]}"
-  cp -r "$package"/{conformance,examples,test,tsconfig.json} .
+  cp -r "$package"/{examples,test} "$1"/client/typescript/{conformance,tsconfig.json} .
+  # Of the release's tests, only that of its guide is a program of the manual.
+  sed -i 's|"test"|"test/guide.ts"|' tsconfig.json
   node_modules/.bin/tsc
   launcher driver "$(node -p process.execPath)" "$3/build/conformance/driver.js"
 )
