@@ -21,8 +21,8 @@ pub use crate::transport::saved::{SavedAnswers, SavedCluster};
 use crate::transport::warnings::Warnings;
 pub use crate::work::claims::Claim;
 use crate::{
-    Client, EarlierMessages, Error, ErrorCode, Importer, Job, JobError, Message, MessageId, Platform, PurgeBefore,
-    Reply, RoomPublisher, Unibus, Worker, WorkerEnd,
+    Client, Error, ErrorCode, Importer, Job, JobError, Message, MessageId, Platform, PurgeBefore, Reply, RoomPublisher,
+    Unibus, Worker, WorkerEnd,
 };
 
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
@@ -51,11 +51,6 @@ pub async fn submit_checked<P: Platform>(
     messages: Vec<(MessageId, Message)>,
 ) -> Result<Vec<CheckedFuture>, Error> {
     publisher.submit_checked(messages).await
-}
-
-/// Fails with `ID_REUSED` if the room is encrypted and the message that `earlier` has compared last differs.
-pub fn check_last_skipped<P: Platform>(earlier: &EarlierMessages<P>) -> Result<(), Error> {
-    earlier.check_last()
 }
 
 /// Like [`Unibus::request`], but sends nothing to a room for which `check` returns an error.

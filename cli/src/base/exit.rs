@@ -3,6 +3,7 @@
 use std::io;
 
 use serde_json::{Value, json};
+use unibus_client::internal::RepeatKey;
 use unibus_client::{Error, Reason};
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
@@ -27,6 +28,10 @@ pub enum Exit {
     /// Interrupted by Ctrl-C.
     Interrupted = 130,
 }
+
+/// The remedy of a command for other content under a known id.
+pub const REUSE_REMEDY: &str =
+    "use another --id, or add --keep-first if a repeat may differ and the first one should count";
 
 /// The table of exit codes in the manual.
 pub const EXIT_CODES: &str = "\
@@ -192,6 +197,15 @@ impl Failure {
     pub fn remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = Some(remedy.into());
         self
+    }
+
+    /// If this is the SDK's error for other content under a known id, replaces its advice with `remedy`, which has the
+    /// front end's spelling of the options.
+    pub fn with_reuse_remedy(self, remedy: &str) -> Self {
+        if !self.message.contains(RepeatKey::REUSE_ADVICE) {
+            return self;
+        }
+        Self { message: self.message.replace(RepeatKey::REUSE_ADVICE, ""), ..self }.remedy(remedy)
     }
 
     /// Marks the outcome as unknown, and advises the user to check for the effect before running the command again.

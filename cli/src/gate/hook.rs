@@ -339,7 +339,7 @@ async fn read_verified_delivery(gate: &Gate, name: &str, request: Request) -> Re
     let own = derive_device_secret(gate);
     let alias = key_under(&own).filter(|_| hook.deduplicate != Deduplicate::Id);
     let alias = alias.map(|alias| hex::encode(own.sign(alias.as_bytes()))).unwrap_or_default();
-    let key = key_under(secret).map(|name| IdempotencyKey { name, alias });
+    let key = key_under(secret).map(|name| IdempotencyKey { name, alias, keeps_first: true });
     let event = first_header(
         headers,
         &["x-github-event", "x-forgejo-event", "x-gitea-event", "x-gitlab-event", "x-drone-event"],

@@ -21,6 +21,7 @@ use super::routes::{HandlerResult, json_response_with_schema};
 use crate::base::exit::{Failure, Happened};
 use crate::base::parse;
 use crate::base::time::rfc3339;
+use crate::operations::open_rooms::once::IdempotencyKey;
 use crate::operations::open_rooms::writer::Published;
 
 /// Maximum body size in bytes of a request that publishes each line as a message.
@@ -38,6 +39,9 @@ const RESERVED_HEADER_PREFIX: &str = "unibus-";
 const CONVERSATION_HEADERS: [&str; 4] = [THREAD, REPLY_TO, REACTION_TO, TO];
 /// The message header that names the gate token or hook through which a message was posted.
 pub const VIA_HEADER: &str = "unibus-gate";
+/// The remedy for other content under a known idempotency key.
+pub const REUSE_REMEDY: &str =
+    "use another Idempotency-Key, or add ?keep_first=true if a repeat may differ and the first one should count";
 
 /// Handles `POST /rooms/SUBJECT`. It publishes the body as one message, or each line as a message with `?lines`.
 pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
@@ -47,17 +51,17 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     let mut options = QueryOptions::of(&parts.uri)?;
     let is_lines = options.flag("lines")?;
     let ttl = options.take("ttl", parse::positive_duration)?;
-    options.finish("lines, ttl")?;
-    let key = parse_idempotency_key(&parts.headers)?;
+    let key = parse_key(&token.name, &parts.headers, &mut options)?;
+    options.finish("keep_first, lines, ttl")?;
     let headers = build_message_headers(&parts.headers, &token.name)?;
     let bytes_max = if is_lines { LINES_BYTES_MAX } else { BODY_BYTES_MAX };
     let held = gate.memory.read(&parts.headers, body, bytes_max).await?;
     let bodies = if is_lines { split_into_lines(&held.bytes)? } else { vec![held.bytes.clone()] };
     let count = bodies.len();
     let messages = bodies.into_iter().map(|body| Message { headers: headers.clone(), body }).collect();
-    let sent = match key {
+    let sent = match &key {
         None => gate.rooms.get_to_publish(&room).await?.publish(messages, ttl).await,
-        Some(key) => gate.rooms.publish_once(&room, &scope_key_to_token(&token.name, key).into(), messages, ttl).await,
+        Some(key) => gate.rooms.publish_once(&room, key, messages, ttl).await,
     };
     let published @ Published { first, last, .. } =
         sent.map_err(|failure| publish_failure_to_problem(failure, count, key.is_some()))?;
@@ -84,7 +88,7 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
 fn publish_failure_to_problem(failure: Failure, count: usize, has_key: bool) -> Problem {
     let is_partly_stored = count > 1 && failure.happened != Happened::No && !Reason::AnswerLost.is_in(&failure.message);
     if !is_partly_stored || failure.code != ErrorCode::DiskFull.as_str() {
-        return failure.into();
+        return failure.with_reuse_remedy(REUSE_REMEDY).into();
     }
     let (retry, remedy) = match has_key {
         true => ("same_id", "once there is space, repeat the request with the same Idempotency-Key to store the rest"),
@@ -96,6 +100,20 @@ fn publish_failure_to_problem(failure: Failure, count: usize, has_key: bool) -> 
     };
     let failure = Failure { retry, ..failure.partly() };
     Problem::from(failure.remedy(remedy)).with_status(StatusCode::INSUFFICIENT_STORAGE)
+}
+
+/// Returns the key under which a request with this `token` is stored once, if it has one. Takes the option `keep_first`.
+pub fn parse_key(
+    token: &str,
+    headers: &HeaderMap,
+    options: &mut QueryOptions,
+) -> Result<Option<IdempotencyKey>, Problem> {
+    let keeps_first = options.flag("keep_first")?;
+    match parse_idempotency_key(headers)? {
+        Some(key) => Ok(Some(IdempotencyKey { keeps_first, ..scope_key_to_token(token, key).into() })),
+        None if keeps_first => Err(Problem::invalid("the option keep_first needs an Idempotency-Key header")),
+        None => Ok(None),
+    }
 }
 
 /// Returns the request's `Idempotency-Key`, if it has one. Fails if the key is invalid.

@@ -30,8 +30,7 @@ pub struct SendArguments {
     /// Ids of files that were sent with the `files` tool
     pub files: Option<Vec<String>>,
     /// Idempotency key: of the messages that are sent with the same key within a day, only the first is stored.
-    /// `"content":
-    /// "different"` in the answer means that this text differs from the first, and was not sent
+    /// Another text with that key fails, and is not sent
     pub key: Option<String>,
 }
 

@@ -207,7 +207,14 @@ impl Tools {
         let envelope = self.build_envelope(text, thread, files);
         let message = vec![envelope.to_message()];
         let mut published = match key {
-            Some(key) => self.rooms.publish_once(&to, &format!("mcp/{key}").into(), message, None).await?,
+            Some(key) => {
+                let sent = self.rooms.publish_once(&to, &format!("mcp/{key}").into(), message, None).await;
+                sent.map_err(|failure| {
+                    failure.with_reuse_remedy(
+                        "use another key if this is a new message; the first one with this key is stored",
+                    )
+                })?
+            }
             None => self.rooms.get(&to).await?.publish(message, None).await?,
         };
         // A true retry gets the same answer as the first call.

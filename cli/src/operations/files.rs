@@ -2,10 +2,10 @@
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 use unibus_client::internal::RepeatKey;
-use unibus_client::{Comparison, RoomPublisher, Unibus};
+use unibus_client::{Comparison, MessageId, RoomPublisher, Unibus};
 use unibus_proto::subject::Subject;
 
-use crate::base::exit::{Failure, Result};
+use crate::base::exit::{Failure, REUSE_REMEDY, Result};
 use crate::base::output::bytes;
 use crate::base::parse::{MessagePlace, is_plain_file_name};
 use crate::operations::Summary;
@@ -19,7 +19,7 @@ pub struct FileUpload<'a> {
     pub subject: &'a Subject,
     pub name: &'a str,
     /// An optional message id, under which the room stores the file only once.
-    pub id: Option<&'a str>,
+    pub id: Option<MessageId>,
     /// The size in bytes, if it is known. A file that cannot fit is then refused before its upload.
     pub size: Option<u64>,
     /// The description of the upload with which error messages begin.
@@ -35,6 +35,8 @@ pub struct StoredFile {
     pub is_duplicate: bool,
     /// The SDK's verdict on a file with an id.
     pub content: Option<Comparison>,
+    /// True if the earlier file was to count, whatever its content.
+    pub keeps_first: bool,
 }
 
 /// Refuses a name under which readers could not save the file.
@@ -56,6 +58,7 @@ pub async fn put(
 ) -> Result<StoredFile> {
     let FileUpload { subject, name, id, size, step } = file;
     check_name(name).map_err(|why| Failure::usage(why).during(step).remedy("give the file another name"))?;
+    let keeps_first = id.as_ref().is_some_and(MessageId::keeps_first);
     let mut writer = match id {
         Some(id) => bus.begin_file_with_id(publisher, name, id).await.during(step)?,
         None => bus.begin_file(publisher, name).await.during(step)?,
@@ -71,7 +74,8 @@ pub async fn put(
         writer.write(&buffer[..read]).await.during(step)?;
         progress(read);
     }
-    let stored = Box::pin(writer.finish()).await.during(step)?;
+    let stored =
+        Box::pin(writer.finish()).await.during(step).map_err(|failure| failure.with_reuse_remedy(REUSE_REMEDY))?;
     let place = MessagePlace { subject: subject.clone(), sequence: stored.sequence.0.into() };
     Ok(StoredFile {
         place,
@@ -79,13 +83,14 @@ pub async fn put(
         size: stored.size,
         is_duplicate: stored.duplicate.is_some(),
         content: stored.content,
+        keeps_first,
     })
 }
 
 impl StoredFile {
     /// Summarises the upload for the user.
     pub fn summary(&self) -> Summary {
-        let Self { place, name, size, is_duplicate, content } = self;
+        let Self { place, name, size, is_duplicate, content, keeps_first } = self;
         let hint = match is_duplicate {
             true => format!("stored: nothing new, known already as {place}"),
             false => format!(
@@ -93,6 +98,7 @@ impl StoredFile {
                 bytes(*size)
             ),
         };
+        let content = content.filter(|_| !(*is_duplicate && *keeps_first));
         let warning = content.and_then(|content| RepeatKey::Id.warning("the file", *is_duplicate, content));
         warning.into_iter().fold(Summary::line(place.to_string()).hint(hint), Summary::warn)
     }

@@ -20,7 +20,7 @@ fn an_erased_message_has_still_ended_the_silence_of_its_room() {
 }
 
 #[test]
-fn a_repeated_run_warns_if_it_cannot_compare_its_input() {
+fn a_repeated_run_fails_if_it_cannot_compare_its_input() {
     let node = Node::start();
     node.ok("room create team.secrets");
     let publish = || node.shell("seq 2 | u pub team.secrets --lines --producer import");
@@ -32,6 +32,6 @@ fn a_repeated_run_warns_if_it_cannot_compare_its_input() {
     node.ok("room erase team.secrets 2 --yes");
 
     let said = publish();
-    assert_eq!(said.code, Some(0), "{}", said.err);
-    assert!(said.err.contains("[DUPLICATE_UNCHECKED] line 2 was dropped"), "{}", said.err);
+    assert_eq!(said.code, Some(1), "{}", said.err);
+    assert!(said.err.contains("message 2 of a repeated run") && said.err.contains("--resume"), "{}", said.err);
 }

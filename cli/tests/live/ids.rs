@@ -2,7 +2,7 @@
 
 use futures::future::try_join;
 use serde_json::Value;
-use unibus_client::{Ack, Comparison, ErrorCode, Message};
+use unibus_client::{Ack, Comparison, ErrorCode, Message, MessageId};
 
 use super::bus::connect;
 use super::keyrings::add_profile;
@@ -22,23 +22,39 @@ fn start() -> Node {
     node
 }
 
+/// Runs a command that must fail with `ID_REUSED`, and returns its error.
+fn refused(node: &Node, line: &str) -> String {
+    let said = node.shell(&format!("u {line}"));
+    assert!(said.code == Some(1) && said.err.contains("[ID_REUSED]"), "{line}: {said:?}");
+    said.err
+}
+
+fn counts(node: &Node, line: &str) -> [u64; 3] {
+    let report = json(node, line);
+    ["stored", "different", "not_compared"].map(|field| report[field].as_u64().unwrap())
+}
+
 #[test]
-fn another_body_under_a_used_id_is_reported_in_encrypted_rooms() {
+fn another_body_under_a_used_id_fails_unless_the_first_is_kept() {
     let node = start();
     // After the purge, only a digest can tell, and a forward-secret room gets none.
     for (room, profile, is_compared_after_purge) in
-        [("ring", "dev", true), ("ring", "laptop", false), ("letters", "dev", false)]
+        [("plain", "laptop", true), ("ring", "dev", true), ("ring", "laptop", false), ("letters", "dev", false)]
     {
         let publish = format!("pub {room} --lines --id {profile}");
-        let repeat = |input: &str| {
-            let report = json(&node, &format!("--profile {profile} {publish} < <({input})"));
-            ["stored", "different", "not_compared"].map(|field| report[field].as_u64().unwrap())
-        };
-        node.ok(&format!("{publish} < <(seq 300)"));
+        let repeat = |input: &str| counts(&node, &format!("--profile {profile} {publish} --keep-first < <({input})"));
+        let first = json(&node, &format!("{publish} < <(seq 300)"));
         assert_eq!(repeat("seq 300"), [0, 0, 0], "{room} {profile}");
+
+        let said = refused(&node, &format!("--profile {profile} {publish} < <(seq 300 | sed s/^299/x/)"));
+        assert!(said.contains("line 299 differs"), "{said}");
         assert_eq!(repeat("seq 301 | sed s/^299/x/"), [1, 1, 0], "{room} {profile}");
-        let said = node.shell(&format!("u --profile {profile} pub {room} other --id {profile}/1"));
-        assert!(said.code == Some(0) && said.err.contains("already used for different content"), "{said:?}");
+
+        let other = format!("--profile {profile} pub {room} other --id {profile}/1");
+        assert!(refused(&node, &other).contains("--keep-first"));
+        assert_eq!(json(&node, &format!("{other} --keep-first"))["first_sequence"], first["first_sequence"]);
+        assert!(!node.shell(&format!("u {other} --keep-first")).err.contains("warning"));
+        node.ok(&format!("sub {room} --from earliest --until-end --raw | cmp - <(seq 301)"));
 
         node.ok(&format!("room purge {room} --before latest --yes"));
         let expected = if is_compared_after_purge { [0, 1, 0] } else { [0, 0, 2] };
@@ -47,21 +63,55 @@ fn another_body_under_a_used_id_is_reported_in_encrypted_rooms() {
 }
 
 #[test]
-fn every_line_that_a_named_producer_skips_gets_a_verdict() {
+fn a_run_with_ids_resumes_at_its_line_only_while_the_room_remembers_the_ids_since() {
+    let node = Node::start();
+    node.ok("room create log");
+    let publish = |since_ms: i64| format!("pub log --lines --id a --resume line3-{since_ms:x} < <(seq 4)");
+    let now_ms = jiff::Timestamp::now().as_millisecond();
+
+    assert!(refused(&node, &publish(now_ms - 25 * 3_600_000)).contains("has forgotten ids"));
+    node.ok(&publish(now_ms));
+    node.ok(&publish(now_ms));
+
+    assert_eq!(node.ok("sub log --from earliest --until-end --raw"), "3\n4\n");
+}
+
+#[test]
+fn a_named_producer_skips_only_lines_that_are_known_to_be_the_same() {
     let node = start();
-    // In a plaintext room, the nodes compare only the last 1,024 lines.
-    for (room, lines, unread) in [("plain", 1_100, 76), ("ring", 300, 300), ("letters", 3, 3)] {
-        let repeat = |input: &str| {
-            let report = json(&node, &format!("pub {room} --lines --producer nightly < <(seq {lines} {input})"));
-            ["stored", "different", "not_compared"].map(|field| report[field].as_u64().unwrap())
-        };
-        assert_eq!(repeat(""), [lines, 0, 0], "{room}");
-        assert_eq!(repeat(""), [0, 0, 0], "{room}");
-        assert_eq!(repeat("| sed 2s/2/x/"), [0, 1, 0], "{room}");
+    // In a plaintext room, the nodes compare the last 1,024 lines, and the client the others.
+    for (room, lines) in [("plain", 1_100), ("ring", 300), ("letters", 3)] {
+        let publish = |input: &str| format!("pub {room} --lines --producer nightly < <({input})");
+        assert_eq!(counts(&node, &publish(&format!("seq {lines}"))), [lines, 0, 0], "{room}");
+        assert_eq!(counts(&node, &publish(&format!("seq {lines}"))), [0, 0, 0], "{room}");
+        let said = refused(&node, &publish(&format!("seq {} | sed 2s/2/x/", lines + 1)));
+        assert!(said.contains("message 2 ") && !said.contains("--resume"), "{said}");
 
         node.ok(&format!("room purge {room} --before latest --yes"));
-        assert_eq!(repeat(""), [0, 0, unread], "{room}");
+        let longer = format!("seq {}", lines + 1);
+        let said = refused(&node, &publish(&longer));
+        let point = said.split_once("--resume ").unwrap().1.split_whitespace().next().unwrap();
+        let resumed = counts(&node, &format!("pub {room} --lines --resume {point} < <({longer})"));
+        assert_eq!(resumed, [1, 0, lines], "{room}");
+        assert_eq!(node.ok(&format!("sub {room} --from earliest --until-end --raw")), format!("{}\n", lines + 1));
     }
+}
+
+#[test]
+fn an_interrupted_batch_is_no_first_content_to_keep() {
+    let node = start();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let bus = connect(&node).await;
+        for room in ["plain", "ring"] {
+            let publisher = bus.publisher(room).await.unwrap();
+            // The nodes refuse a reply to a message of another room.
+            let refused = Message::new("b").header("unibus-reply-to", "01010101010101010101010101010101-0-1");
+            publisher.send_batch("k", vec!["a".into(), refused]).await.unwrap_err();
+
+            let other = publisher.send_batch(MessageId::new("k").keep_first(), vec!["x".into(), "y".into()]).await;
+            assert!(other.as_ref().is_err_and(|error| error.message.contains("incomplete")), "{room}: {other:?}");
+        }
+    });
 }
 
 #[test]
@@ -79,16 +129,10 @@ fn a_batch_that_two_publishers_send_at_once_is_stored_once() {
             let (first, second) = both.await.unwrap();
             assert_eq!(sequences(&first), sequences(&second));
 
-            let other = two.send_batch("b", lines("other")).await;
-            if room == "plain" {
-                assert_eq!(other.unwrap_err().code, ErrorCode::IdReused);
-            } else {
-                let ack = other.unwrap()[0];
-                let compared =
-                    two.compare(&[("b".into(), lines("600\n"), ack), ("b".into(), lines("other"), ack)]).await;
-                assert_eq!(compared.unwrap(), [Comparison::Same, Comparison::Different]);
-                assert_eq!(two.send_checked("b", lines("other")).await.unwrap().content, Some(Comparison::Different));
-            }
+            assert_eq!(two.send_batch("b", lines("other")).await.unwrap_err().code, ErrorCode::IdReused);
+            let kept = two.send_checked(MessageId::new("b").keep_first(), lines("other")).await.unwrap();
+            assert_eq!((sequences(&kept.acks), kept.content), (sequences(&first), Some(Comparison::Different)));
+            assert!(kept.acks.iter().all(|ack| ack.duplicate));
         });
         node.ok(&format!("sub {room} --from earliest --until-end --raw | cmp - <(seq 600)"));
     }
@@ -104,9 +148,10 @@ fn a_repeated_upload_sends_nothing_and_names_the_first_file() {
         let again = json(&node, &format!("--profile {profile} {}", put("file")));
         assert_eq!((&again["id"], &again["content"]), (&first["id"], &"same".into()), "{room} {profile}");
 
-        let other = node.shell(&format!("u --profile {profile} {}", put("other")));
-        assert!(other.err.contains("different content"), "{other:?}");
-        assert_eq!(other.code, Some(i32::from(room == "plain")), "{other:?}");
+        let other = format!("--profile {profile} {}", put("other"));
+        assert!(refused(&node, &other).contains("--keep-first"));
+        let kept = json(&node, &format!("{other} --keep-first"));
+        assert_eq!((&kept["id"], &kept["content"]), (&first["id"], &"different".into()), "{room} {profile}");
         let next = json(&node, &format!("pub {room} next"));
         assert_eq!(next["first_sequence"], first["sequence"].as_u64().unwrap() + 1, "no part was stored again");
     }
@@ -126,8 +171,10 @@ fn the_id_of_a_delayed_message_outlives_its_firing() {
             [&again["name"], &again["next"], &again["content"]],
             [&first["name"], &first["next"], &"same".into()]
         );
-        let other = node.shell(&format!("u pub {room} other --in 1h --id a"));
-        assert!(other.code == Some(i32::from(room == "plain")) && other.err.contains("different"), "{other:?}");
+        let other = format!("pub {room} other --in 1h --id a");
+        assert!(refused(&node, &other).contains("--keep-first"));
+        let kept = json(&node, &format!("{other} --keep-first"));
+        assert_eq!([&kept["next"], &kept["content"]], [&first["next"], &"different".into()]);
         assert_eq!(node.ok(&format!("schedule list {room}")), "");
     }
 }
@@ -140,6 +187,7 @@ fn a_waiting_message_is_not_replaced_under_an_id_that_the_room_does_not_remember
 
     let said = node.shell("u pub plain second --in 9d --id a");
     assert!(said.code == Some(1) && said.err.contains("still waiting"), "{said:?}");
+    assert_eq!(node.ok("pub plain second --in 9d --id a --keep-first"), name);
     assert!(node.ok("schedule list plain --bodies").contains("first"));
 }
 

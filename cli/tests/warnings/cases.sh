@@ -215,20 +215,16 @@ shared_times() {
 }
 
 shared_duplicates() {
-  q room create "$room"
+  # A forward-secret room gets no digests, so nothing can be compared once the first messages are deleted.
+  q room create "$room" --forward-secret
   q pub "$room" one --id 1
-  warns DUPLICATE_DIFFERS 'u pub $room two --id 1'
-  q pub "$room" one --producer nightly
-  q room purge "$room" --before latest
-  warns DUPLICATE_UNCHECKED 'u pub $room two --producer nightly'
-
   start_gates
-  modes=answer
-  for request in "POST /rooms/$room" "PUT /rooms/$room/files/a" "PUT /rooms/$room/schedules/a?in=1h"; do
-    key="Idempotency-Key: ${request//[^a-z]/}"
-    warns DUPLICATE_DIFFERS 'gate "${request% *}" "${request#* }" -H "$key" -d two' \
-      'strict=0 gate "${request% *}" "${request#* }" -H "$key" -d one'
-  done
+  key='Idempotency-Key: k'
+  strict=0 gate POST "/rooms/$room" -H "$key" -d one
+  q room purge "$room" --before latest
+
+  warns DUPLICATE_UNCHECKED 'u pub $room two --id 1'
+  modes=answer warns DUPLICATE_UNCHECKED 'gate POST /rooms/$room -H "$key" -d two'
 }
 
 shared_consumers() {
@@ -242,8 +238,7 @@ shared_consumers() {
 shared_workers() {
   q room create "$room"
   q pub "$room" job
-  echo 'echo soon >"$UNIBUS_RETRY_FILE"; exit 1' >failing
-  warns 'HANDLER_FAILED RETRY_DELAY_IGNORED' 'u consume $room failing$mode --until-empty -- sh failing' \
+  warns HANDLER_FAILED 'until_warned consume $room failing$mode -- false' \
     'q consumer put $room failing$mode --from earliest --retry 1h'
   warns WORKER_CAPPED 'until_warned consume $room capped$mode --parallel 2 -- true' \
     'q consumer put $room capped$mode --from earliest --unacked-max 1'
@@ -298,13 +293,14 @@ shared_services() {
 }
 
 shared_machine() {
-  q room create "$room" --plaintext
+  echo 'listen = "127.0.0.1:0"' >gate.toml
   q whoami
   cp -R "$XDG_DATA_HOME" copy
-  for file in copy/unibus/keys/*/*.keys; do echo damaged >"$file"; done
-  warns NOT_SAVED 'XDG_DATA_HOME=$PWD/copy u pub $room x'
+  # A file takes the place of the gate's folder.
+  rm -rf copy/unibus/gate
+  touch copy/unibus/gate
+  warns NOT_SAVED 'XDG_DATA_HOME=$PWD/copy until_warned gate'
 
-  echo 'listen = "127.0.0.1:0"' >gate.toml
   warns FILE_LIMIT_LOW 'ulimit -n 512; until_warned gate'
 
   # In a user namespace, any user is root, and the folders of the real root belong to another user.
@@ -318,7 +314,6 @@ shared_servers() {
   start_gates
   modes=answer
   schedules='q schedule list $room'
-  refusable SETTING_IGNORED 'q kv list $room' 'gate PUT /rooms/$room/keys/K -d x -H "Content-Encoding: gzip"'
   warns EXPIRY_REMOVED 'gate PUT /rooms/$room/keys/ban -d b' 'q kv put $room ban a --ttl 1h'
   ban=$(printf '{"room":"%s","name":"ban","text":"b"}' "$room")
   warns EXPIRY_REMOVED 'mcp put_key "$ban" --write-keys $room' 'q kv put $room ban a --ttl 1h'

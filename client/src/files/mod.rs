@@ -216,7 +216,8 @@ impl<P: Platform> Unibus<P> {
 
     /// Like [`begin_file`](Self::begin_file), but if the room remembers the id, the writer sends nothing. It only hashes
     /// the content, and [`finish`](FileWriter::finish) returns the first file as a [duplicate](StoredFile::duplicate).
-    /// In a plaintext room, another name, other headers or other content fail with `ID_REUSED`.
+    /// Another name, other headers or other content fail with `ID_REUSED`, unless the id
+    /// [keeps the first](MessageId::keep_first).
     ///
     /// A cluster below feature level 13 refuses ordinary ids for files. It accepts only the ids that `unibusctl`
     /// derives from an idempotency key. The parts are then sent again, and a duplicate in a plaintext room has the
@@ -439,25 +440,18 @@ impl<P: Platform> FileWriter<'_, P> {
                 }
                 stored => {
                     let stored = stored?;
-                    let content = publisher.conclude("a file", stored.sequence.0, false, None);
+                    let content = publisher.conclude(&id, "a file", stored.sequence.0, false, None)?;
                     return Ok(StoredFile { content, ..stored });
                 }
             },
         };
 
         // The file is a duplicate even if the comparison fails.
-        let comparison = Box::pin(publisher.compare_file(id, &hash, sequence)).await.unwrap_or(Comparison::Unknown);
-        if comparison == Comparison::Different && !publisher.is_encrypted() {
-            let message = format!(
-                "store the file {:?}: its id was already used for the different content at sequence {sequence}; give each \
-                 file an id of its own",
-                upload.name
-            );
-            let error = Error::new(ErrorCode::IdReused, message);
+        let compared = Box::pin(publisher.compare_file(id.clone(), &hash, sequence)).await.ok();
+        let content = publisher.conclude(&id, "a file", sequence.0, true, compared).map_err(|error| {
             // Untracked parts that were sent may have pushed out older messages.
-            return Err(if first.is_some() || is_tracked { error } else { error.after_partial_effect() });
-        }
-        let content = publisher.conclude("a file", sequence.0, true, Some(comparison));
+            if first.is_some() || is_tracked { error } else { error.after_partial_effect() }
+        })?;
         Ok(StoredFile { sequence, size, duplicate: content, content })
     }
 

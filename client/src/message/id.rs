@@ -32,6 +32,7 @@ impl MessageId {
 
     /// Accepts that a repeat may differ from the first message, as a handler's result does if it holds a timestamp. The
     /// room keeps the first message, and the repeat is acknowledged as its duplicate instead of failing with `ID_REUSED`.
+    /// A different repeat of an interrupted batch still fails, because there is no whole first batch to keep.
     pub fn keep_first(mut self) -> Self {
         self.1 = OnReuse::KeepFirst;
         self
@@ -67,6 +68,7 @@ impl MessageId {
     /// Derives a separate id for the message at `index` of a batch, for a cluster that does not support batch ids.
     pub(crate) fn derived_for_index(&self, index: usize) -> Self {
         let id = Self::new(line_id(&self.0.text, index as u32));
+        let id = Self(id.0, self.1);
         if self.0.room_wide { id.room_wide() } else { id }
     }
 
@@ -110,7 +112,8 @@ impl From<String> for MessageId {
 pub enum Comparison {
     /// Headers and body are the same.
     Same,
-    /// The content differs, so the room has discarded new content as a duplicate.
+    /// The content differs, and the room has kept the first. Without [`MessageId::keep_first`], that is the error
+    /// `ID_REUSED` instead.
     Different,
     /// It is unknown whether the content is the same: the nodes cannot compare the two messages, and the client cannot
     /// either, because the first one is deleted or unreadable. A message that was stored has this verdict too if its

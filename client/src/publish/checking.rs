@@ -5,11 +5,13 @@
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
+use unibus_proto::code::Outcome;
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, PRODUCER_WINDOW};
 
-use super::verdict::{RepeatKey, verdict_on_new_id};
+use super::publisher::into_batch_error;
+use super::verdict::{CheckedAcks, reused_id_error, verdict_on_new_id};
 use crate::message::ack::AckFuture;
-use crate::{Ack, Comparison, Error, Message, MessageId, Platform, Receipt, RoomPublisher};
+use crate::{Ack, Comparison, Error, ErrorCode, Message, MessageId, Platform, Receipt, RoomPublisher};
 
 /// Maximum number of messages that wait for their verdict. It is what the earlier stages hold, so that only slow
 /// comparisons make a caller wait.
@@ -29,33 +31,76 @@ pub(super) struct Unchecked {
 }
 
 impl<P: Platform> RoomPublisher<P> {
-    /// Returns the verdict on the messages of one id, which the nodes have answered with `acks`, and warns of it.
-    pub(super) async fn judge(&self, id: MessageId, messages: Vec<Message>, acks: &[Ack]) -> Option<Comparison> {
-        let first = *acks.first()?;
+    /// Gives the nodes' `answer` to the messages of one id its verdict. Fails if the room has dropped other content.
+    pub(super) async fn judge(
+        &self,
+        id: MessageId,
+        messages: Vec<Message>,
+        answer: Result<Vec<Ack>, Error>,
+    ) -> Result<CheckedAcks, Error> {
+        let count = messages.len();
+        let acks = match answer {
+            Ok(acks) => acks,
+            Err(error) => {
+                let acks = Box::pin(self.judge_refusal(&id, count, error)).await?;
+                return Ok(CheckedAcks { acks, content: Some(Comparison::Different) });
+            }
+        };
+        let Some(&first) = acks.first() else { return Ok(CheckedAcks { acks, content: None }) };
+
         let is_skipped = acks.iter().any(|ack| ack.duplicate);
         let compared = match is_skipped {
-            true => Box::pin(self.compare(&[(id, messages, first)])).await.unwrap_or_default().pop(),
+            true => Box::pin(self.compare(&[(id.clone(), messages, first)])).await.unwrap_or_default().pop(),
             false => None,
         };
-        self.conclude("a message", first.sequence.0, is_skipped, compared)
+        if compared == Some(Comparison::Different) {
+            // Another program has begun its batch at the same time, and this call has completed it.
+            if acks.iter().any(|ack| !ack.duplicate) {
+                return Err(into_batch_error(reused_id_error(&self.describe("a message"))));
+            }
+            let acks = Box::pin(self.keep_first(&id, count)).await?;
+            return Ok(CheckedAcks { acks, content: compared });
+        }
+        let content = self.conclude(&id, "a message", first.sequence.0, is_skipped, compared)?;
+        Ok(CheckedAcks { acks, content })
     }
 
-    /// Returns the verdict on a message or file with an id, and warns of it. `compared` is `None` if the comparison of
-    /// a skipped one has failed.
+    /// Acts on the refusal of `count` messages under `id`. The nodes refuse other content themselves if it is
+    /// plaintext, and know nothing of [`MessageId::keep_first`].
+    async fn judge_refusal(&self, id: &MessageId, count: usize, error: Error) -> Result<Vec<Ack>, Error> {
+        let is_reused = error.code == ErrorCode::IdReused && error.outcome == Outcome::None;
+        if is_reused { self.keep_first(id, count).await } else { Err(error) }
+    }
+
+    /// Returns the acknowledgements for `count` messages that differ from the first ones under `id`. Fails unless the
+    /// id keeps the first.
+    async fn keep_first(&self, id: &MessageId, count: usize) -> Result<Vec<Ack>, Error> {
+        if !id.keeps_first() {
+            return Err(reused_id_error(&self.describe("a message")));
+        }
+        self.acknowledge_as_first(id, count).await.map_err(Error::without_effect)
+    }
+
+    /// Returns the verdict on a message or file with an id, and [acts](crate::Client::accept_verdict) on it. `compared`
+    /// is `None` if the comparison of a skipped one has failed.
     pub(crate) fn conclude(
         &self,
+        id: &MessageId,
         what: &str,
         sequence: u64,
         is_skipped: bool,
         compared: Option<Comparison>,
-    ) -> Option<Comparison> {
+    ) -> Result<Option<Comparison>, Error> {
         let content = match is_skipped {
             true => Some(compared.unwrap_or(Comparison::Unknown)),
             false => verdict_on_new_id(self.publisher.ids_reach_ms()),
         };
-        let describe = || format!("{what} to {} (see sequence {sequence})", self.room().subject);
-        self.client.warn_of_verdict(self.publisher.room_id(), RepeatKey::Id, is_skipped, content, describe);
-        content
+        let describe = || format!("{} (see sequence {sequence})", self.describe(what));
+        self.client.accept_verdict(self.publisher.room_id(), id, is_skipped, content, describe)
+    }
+
+    fn describe(&self, what: &str) -> String {
+        format!("{what} to {}", self.room().subject)
     }
 
     /// Like [`submit_with_ids`](Self::submit_with_ids), and also returns the verdicts.
@@ -116,15 +161,23 @@ async fn check_in_order<P: Platform>(publisher: RoomPublisher<P>, mut queue: mps
             true => Vec::new().into_iter(),
             false => Box::pin(publisher.compare(&duplicates)).await.unwrap_or_default().into_iter(),
         };
-        for (Unchecked { done, verdict, .. }, answer) in answered {
-            if let Ok(ack) = &answer {
-                let comparison = if ack.duplicate { compared.next() } else { None };
-                if let Some(content) = publisher.conclude("a message", ack.sequence.0, ack.duplicate, comparison) {
-                    let _ = verdict.send(content);
+        for (Unchecked { id, done, verdict, .. }, answer) in answered {
+            let judged = match answer {
+                Ok(ack) => {
+                    let comparison = if ack.duplicate { compared.next() } else { None };
+                    let content = publisher.conclude(&id, "a message", ack.sequence.0, ack.duplicate, comparison);
+                    content.map(|content| (ack, content))
                 }
-            }
+                Err(error) => {
+                    let kept = Box::pin(publisher.judge_refusal(&id, 1, error)).await;
+                    kept.map(|acks| (acks[0], Some(Comparison::Different)))
+                }
+            };
             // The caller may have dropped its future.
-            let _ = done.send(answer);
+            if let Ok((_, Some(content))) = judged {
+                let _ = verdict.send(content);
+            }
+            let _ = done.send(judged.map(|(ack, _)| ack));
         }
     }
 }

@@ -11,10 +11,14 @@ use unibus_proto::position::Sequence;
 use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::{self, FoundId};
 
+use super::verdict::{remembers_ids_of_age, verdict_on_new_id};
 use crate::e2e::Sealer;
 use crate::e2e::digest::hash_messages;
 use crate::transport::core::unary;
 use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received, RoomPublisher};
+
+/// Number of ranges of sequences that the nodes record for a batch. They list no messages beyond these.
+const LISTED_RUNS_MAX: usize = 64;
 
 unary!(read look_up_ids, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
 
@@ -44,7 +48,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// let ack = publisher.send_with_id("order-17", "paid").await?;
     /// if ack.duplicate {
     ///     let compared = publisher.compare(&[("order-17".into(), vec!["paid".into()], ack)]).await?;
-    ///     assert_ne!(compared[0], unibus_client::Comparison::Different);
+    ///     println!("{:?}", compared[0]);
     /// }
     /// # Ok(())
     /// # }
@@ -56,6 +60,7 @@ impl<P: Platform> RoomPublisher<P> {
         let digester = self.digester().await;
         let mut stored = StoredMessages::new(self, duplicates.iter().map(|(_, messages, _)| messages.len()).sum());
         let mut comparisons = Vec::with_capacity(duplicates.len());
+        let mut may_read = true;
 
         for chunk in duplicates.chunks(BATCH_MESSAGES_MAX) {
             let mut ids = Vec::with_capacity(chunk.len());
@@ -67,8 +72,15 @@ impl<P: Platform> RoomPublisher<P> {
             for (_, messages, first) in chunk {
                 let found = found.next().unwrap_or_default();
                 comparisons.push(match Comparison::of(found.content()) {
-                    Comparison::Unknown => {
-                        stored.compare(duplicate_sequences(&found, first, messages.len()), messages).await?
+                    Comparison::Unknown if may_read => {
+                        match stored.compare(duplicate_sequences(&found, first, messages.len()), messages).await {
+                            // A user who may only publish still gets the verdicts of the nodes.
+                            Err(error) if !error.is_transient() => {
+                                may_read = false;
+                                Comparison::Unknown
+                            }
+                            compared => compared?,
+                        }
                     }
                     decided => decided,
                 });
@@ -92,15 +104,72 @@ impl<P: Platform> RoomPublisher<P> {
         let found = self.find_ids(vec![id.in_batch(0, messages.len())]).await?.pop().unwrap_or_default();
         let stored = listed_sequences(&found, messages.len());
         let is_undecided = Comparison::of(found.content()) == Comparison::Unknown && stored.len() < messages.len();
-        let Some(&last) = stored.last().filter(|_| is_undecided) else { return Ok(None) };
+        if stored.is_empty() || !is_undecided {
+            return Ok(None);
+        }
         if StoredMessages::new(self, stored.len()).compare(stored.clone(), messages).await? != Comparison::Different {
             return Ok(None);
         }
+        self.acknowledge_as_duplicates(stored, messages.len()).await.map(Some)
+    }
 
+    /// Returns acknowledgements for `count` messages, as duplicates of the different ones that the room has under `id`.
+    /// Fails if those are only the beginning of a batch, whose end would be lost.
+    pub(super) async fn acknowledge_as_first(&self, id: &MessageId, count: usize) -> Result<Vec<Ack>, Error> {
+        let Some(found) = self.find_ids(vec![id.clone()]).await?.pop() else {
+            // The cluster is too old to name the sequences.
+            return self.acknowledge_as_duplicates(Vec::new(), count).await;
+        };
+        let stored = listed_sequences(&found, usize::MAX);
+        let refusal = |why| {
+            Error::new(ErrorCode::IdReused, format!("a message to {} was not stored: {why}", self.room().subject))
+        };
+        if stored.is_empty() {
+            return Err(refusal("it conflicts with an earlier one that the room does not have under its id"));
+        }
+
+        // Without a digest, the nodes compare only the size of the batch, and a single message has none.
+        let is_batch = Comparison::of(found.content()) == Comparison::Different;
+        if is_batch && found.runs.len() < LISTED_RUNS_MAX {
+            let whole = self.find_ids(vec![id.in_batch(0, stored.len())]).await?.pop().unwrap_or_default();
+            if Comparison::of(whole.content()) == Comparison::Different {
+                return Err(refusal(
+                    "its id was already used for a different batch, which is incomplete; repeat that batch to complete \
+                     it, or use another id",
+                ));
+            }
+        }
+        self.acknowledge_as_duplicates(stored, count).await
+    }
+
+    /// Returns `count` acknowledgements of duplicates with the `stored` sequences. The last one fills any rest.
+    async fn acknowledge_as_duplicates(&self, stored: Vec<u64>, count: usize) -> Result<Vec<Ack>, Error> {
         let time_ms = self.client.node_time_ms().await?;
+        let last = stored.last().copied().unwrap_or(0);
         let duplicate =
             |sequence| Ack { sequence: Sequence(sequence), duplicate: true, time_ms, voters: 0, sent_to: None };
-        Ok(Some(stored.into_iter().chain(iter::repeat(last)).take(messages.len()).map(duplicate).collect()))
+        Ok(stored.into_iter().chain(iter::repeat(last)).take(count).map(duplicate).collect())
+    }
+
+    /// Returns whether the room would skip the message with `id` and those that followed it, if they were published
+    /// before: within a day, or else since the nodes' time `since_ms`. A room forgets its oldest ids first.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```no_run
+    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
+    /// println!("safe to repeat: {}", publisher.recognises_repeat("import/1".into(), None).await?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(hidden)]
+    pub async fn recognises_repeat(&self, id: MessageId, since_ms: Option<u64>) -> Result<bool, Error> {
+        let reach_ms = self.publisher.ids_reach_ms();
+        let remembers_all = match since_ms {
+            Some(since_ms) => remembers_ids_of_age(reach_ms, self.client.core.cluster_ms().saturating_sub(since_ms)),
+            None => verdict_on_new_id(reach_ms).is_none(),
+        };
+        Ok(remembers_all || self.find_ids(vec![id]).await?.iter().any(|found| !found.runs.is_empty()))
     }
 
     /// Looks up message ids in the publisher's room. The result is empty if the cluster is too old for such lookups.

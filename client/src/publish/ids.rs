@@ -24,9 +24,8 @@ const KEY_CONFLICT_ATTEMPTS_MAX: usize = 8;
 
 impl<P: Platform> RoomPublisher<P> {
     /// Like [`send`](Self::send), but a message whose [id](MessageId) the room remembers is not stored again. Its answer
-    /// is then a `duplicate` with the sequence of the first message. In a plaintext room, other content under the same id
-    /// fails with `ID_REUSED`. In an encrypted room it is a duplicate too, with a warning: see
-    /// [`send_checked`](Self::send_checked).
+    /// is then a `duplicate` with the sequence of the first message. Other content under the same id fails with
+    /// `ID_REUSED`, unless the id [keeps the first](MessageId::keep_first). The publisher stays usable after that error.
     ///
     /// Cancel safe: a cancelled call may have published the message, and repeating it stores nothing twice.
     ///
@@ -88,14 +87,15 @@ impl<P: Platform> RoomPublisher<P> {
     }
 
     /// Like [`send_batch`](Self::send_batch), and also returns how the content compares with what was first published
-    /// under the id. Every call with an id warns unless the id is new or the content is the same.
+    /// under the id. A duplicate that cannot be compared is a success, with the warning `DUPLICATE_UNCHECKED`.
     ///
     /// Cancel safe: a cancelled call may have published messages, and repeating it stores none twice.
     ///
     /// ```no_run
     /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
-    /// let sent = publisher.send_checked("order-17", vec!["paid".into()]).await?;
-    /// assert_ne!(sent.content, Some(unibus_client::Comparison::Different));
+    /// let id = unibus_client::MessageId::new("order-17").keep_first();
+    /// let sent = publisher.send_checked(id, vec!["paid at noon".into()]).await?;
+    /// println!("{:?}", sent.content);
     /// # Ok(())
     /// # }
     /// ```
@@ -105,9 +105,8 @@ impl<P: Platform> RoomPublisher<P> {
     }
 
     async fn send_and_judge(&self, id: MessageId, messages: Vec<Message>) -> Result<CheckedAcks, Error> {
-        let acks = Box::pin(self.send_under_id(id.clone(), messages.clone())).await?;
-        let content = self.judge(id, messages, &acks).await;
-        Ok(CheckedAcks { acks, content })
+        let answer = Box::pin(self.send_under_id(id.clone(), messages.clone())).await;
+        self.judge(id, messages, answer).await
     }
 
     /// Sends a message or a batch under one id, and waits for the nodes' answers.
@@ -217,8 +216,8 @@ impl<P: Platform> RoomPublisher<P> {
     }
 
     /// Publishes messages under an idempotency key. If any program of this device has published them under that key
-    /// before, the call returns the earlier acknowledgements. Different messages under the same key are refused, except
-    /// in encrypted rooms. Prefer [`send_batch`](Self::send_batch), unless the cluster may not [support
+    /// before, the call returns the earlier acknowledgements. Different messages under the same key are refused.
+    /// Prefer [`send_batch`](Self::send_batch), unless the cluster may not [support
     /// ids](Self::knows_ids).
     ///
     /// For a single message, the key is its [id](Self::send_with_id). For several messages, and in a cluster without
@@ -259,10 +258,8 @@ impl<P: Platform> RoomPublisher<P> {
                 true => self.send_one_with_id(self.id_of_key(&name), message).await,
                 false => {
                     let sent = self.send_as_producer(self.client.producer_named(&name), kept, message.clone()).await;
-                    if let Ok(ack) = &sent {
-                        self.judge(self.id_of_key(&name), vec![message], slice::from_ref(ack)).await;
-                    }
-                    sent
+                    let judged = self.judge(self.id_of_key(&name), vec![message], sent.map(|ack| vec![ack])).await;
+                    judged.map(|judged| judged.acks[0])
                 }
             };
             acks.push(sent.map_err(|error| if index > 0 { into_batch_error(error) } else { error })?);

@@ -226,6 +226,7 @@ impl<P: Platform> PublisherBuilder<P> {
             published_before: point.published_count(first_number) - earlier.refused,
             last_earlier_message: earlier.last,
             last_earlier_number: (self.continues_run || !has_caller_chosen_id).then_some(first_number - 1),
+            is_resumed: self.resume_from.is_some(),
             point: shared,
             no_space_error,
             ids_reach_ms,
@@ -268,6 +269,8 @@ pub struct Publisher {
     /// The producer sequence number after which this publisher continues; `None` if it sends the messages of earlier
     /// runs again.
     pub(super) last_earlier_number: Option<u64>,
+    /// True if the publisher continues a run from its [`ResumePoint`].
+    pub(super) is_resumed: bool,
     pub(super) timeout: Duration,
     pub(super) window: WindowHandle,
     queue: SealingQueue,

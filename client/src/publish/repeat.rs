@@ -35,8 +35,9 @@ pub struct EarlierMessages<P: Platform = TokioPlatform> {
     /// The stored messages in descending order; `None` until they are searched.
     runs: Option<Vec<StoredRun>>,
     stored: StoredMessages<P>,
-    /// The place and the sequence of the message that was compared last, if it differs.
-    last_difference: Option<(u64, u64)>,
+    /// True if the run has the resume point of the earlier one, which says that it has the same input.
+    is_resumed: bool,
+    has_difference: bool,
 }
 
 /// Messages with consecutive places in the input, and consecutive sequences.
@@ -73,30 +74,9 @@ impl<P: Platform> RoomPublisher<P> {
             last_to_read,
             runs: None,
             stored: StoredMessages::new(self, last_to_read as usize),
-            last_difference: None,
+            is_resumed: self.publisher.is_resumed,
+            has_difference: false,
         })
-    }
-
-    /// Checks that `message` equals the one at the place `count` of the earlier run in an encrypted room, and fails
-    /// with `ID_REUSED` if it differs. Returns false if there is nothing to compare with. Prefer
-    /// [`earlier_messages`](Self::earlier_messages), which compares any number of messages in any room.
-    ///
-    /// Cancel safe.
-    ///
-    /// ```no_run
-    /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), unibus_client::Error> {
-    /// publisher.check_earlier(1, &"the first line".into()).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[doc(hidden)]
-    pub async fn check_earlier(&self, count: u64, message: &Message) -> Result<bool, Error> {
-        if !self.is_encrypted() {
-            return Ok(false);
-        }
-        let mut earlier = self.earlier_messages().await?;
-        let content = Box::pin(earlier.read_and_compare(count, message)).await?;
-        earlier.check_last().map(|()| content == Comparison::Same)
     }
 }
 
@@ -108,8 +88,11 @@ impl<P: Platform> EarlierMessages<P> {
         self.count
     }
 
-    /// Compares `message` with the one at `place`, from 1 to [`count`](Self::count), and warns unless they are the
-    /// same. The verdict is `Unknown` if the stored message is deleted or unreadable. Ascending places are fastest.
+    /// Compares `message` with the one at `place`, from 1 to [`count`](Self::count), and fails with `ID_REUSED` if
+    /// they differ. Ascending places are fastest.
+    ///
+    /// It also fails if the stored message is deleted or unreadable, because the name may have been used for other
+    /// input. Only a publisher that [resumes](crate::PublisherBuilder::resume) a run gets the verdict `Unknown` then.
     ///
     /// If the publisher sends the messages again, the last 1,024 are not read and count as the same, because the nodes
     /// refuse a different one with `ID_REUSED`.
@@ -129,33 +112,43 @@ impl<P: Platform> EarlierMessages<P> {
             }
             compared => compared?,
         };
-        let describe = || format!("message {place} of a repeated run to {}", self.subject);
-        self.client.warn_of_verdict(self.room, RepeatKey::Producer, true, Some(content), describe);
-        Ok(content)
+
+        let what = format!("message {place} of a repeated run to {}", self.subject);
+        let why = match content {
+            Comparison::Same => return Ok(content),
+            Comparison::Unknown if self.is_resumed => {
+                self.client.warn_of_unknown_verdict(self.room, RepeatKey::Producer, true, || what);
+                return Ok(content);
+            }
+            Comparison::Unknown => {
+                "cannot be compared with that of the producer's earlier run, which is deleted or unreadable; nothing \
+                 was stored; resume that run if this is the same input, and otherwise use a new producer name"
+            }
+            Comparison::Different => {
+                self.has_difference = true;
+                "differs from that of the producer's earlier run; nothing was stored; use a new producer name for \
+                 different input"
+            }
+        };
+        Err(Error::new(ErrorCode::IdReused, format!("{what} {why}")))
     }
 
-    /// Fails with `ID_REUSED` if the room is encrypted and the message that was compared last differs. The input is
-    /// then another one, and the run must not continue it.
-    pub(crate) fn check_last(&self) -> Result<(), Error> {
-        let Some((place, sequence)) = self.last_difference.filter(|_| self.is_encrypted) else { return Ok(()) };
-        let why = format!(
-            "message {place} differs from the one that an earlier run of this producer stored at sequence {sequence}; \
-             nothing was stored; use a new producer name for different input"
-        );
-        Err(Error::new(ErrorCode::IdReused, why))
+    /// Returns whether [`compare`](Self::compare) has found a message that differs.
+    ///
+    /// See the example of [`EarlierMessages`].
+    #[doc(hidden)]
+    pub fn has_difference(&self) -> bool {
+        self.has_difference
     }
 
     async fn read_and_compare(&mut self, place: u64, message: &Message) -> Result<Comparison, Error> {
-        self.last_difference = None;
         if self.runs.is_none() {
             self.runs = Some(self.search().await?);
         }
         let Some(sequence) = sequence_at(self.runs.as_deref().unwrap_or_default(), place) else {
             return Ok(Comparison::Unknown);
         };
-        let content = self.stored.compare(vec![sequence], slice::from_ref(message)).await?;
-        self.last_difference = (content == Comparison::Different).then_some((place, sequence));
-        Ok(content)
+        self.stored.compare(vec![sequence], slice::from_ref(message)).await
     }
 
     /// Searches the room backwards for the messages that it still has.

@@ -39,6 +39,21 @@ impl ResumePoint {
         self.producer
     }
 
+    /// Returns the time at which the publisher was opened, by the nodes' clocks, in milliseconds since the Unix epoch.
+    #[doc(hidden)]
+    pub fn opened_ms(&self) -> u64 {
+        self.opened_ms
+    }
+
+    /// Returns the point for a named producer that an earlier run has opened, at a time that this run does not know. A
+    /// resumed run then searches the whole room for its messages, and fails if the nodes have forgotten the producer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_earlier_run(self) -> Self {
+        // A publisher that has replaced its producer has opened the new one itself.
+        if self.before == 0 { Self { opened_ms: 0, ..self } } else { self }
+    }
+
     /// Returns the number of messages that the publisher has published under all its producer ids, given `next`, the
     /// current producer's next sequence number. These numbers begin at 1.
     pub(super) fn published_count(&self, next: u64) -> u64 {

@@ -9,7 +9,8 @@ use unibus_machine::check_write;
 use unibus_proto::feature::{BATCH_IDS_LEVEL, KEPT_EXPIRIES_LEVEL};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
-    Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest, WriteStateResponse,
+    ContentMatch, Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest,
+    WriteStateResponse,
 };
 use unibus_proto::warning::WarningCode;
 
@@ -18,7 +19,7 @@ use super::when::{millis_rounded_up, stable_description};
 use super::{RoomState, StateError, When};
 use crate::e2e::ValueRank;
 use crate::e2e::digest::{Digester, hash_messages};
-use crate::publish::verdict::{RepeatKey, verdict_on_new_id};
+use crate::publish::verdict::{reused_id_error, verdict_on_new_id};
 use crate::{Comparison, Error, ErrorCode, Message, MessageId, Platform, TokioPlatform};
 
 /// A write of a key, a lock or a schedule, which is sent when it is awaited. The SDK retries it at other nodes, and it
@@ -123,8 +124,9 @@ impl<P: Platform> Write<P> {
     /// does even after the schedule has fired or was removed. These ids are separate from the ids of published
     /// messages. Needs feature level 13.
     ///
-    /// The nodes compare the name, the headers, the body and the times, except for the length of a delay. In a plaintext
-    /// room, other content fails with `ID_REUSED`. In an encrypted room, they can compare only the puts of one device.
+    /// The nodes compare the name, the headers, the body and the times, except for the length of a delay. Other content
+    /// fails with `ID_REUSED`, unless the id [keeps the first](MessageId::keep_first). In an encrypted room, the nodes
+    /// can compare only the puts of one device.
     pub fn id(mut self, id: impl Into<MessageId>) -> Self {
         let id = id.into();
         self.request.id = Some(id.0.clone());
@@ -238,12 +240,12 @@ impl<P: Platform> Write<P> {
         self.attach_digest_to_id().await?;
         self.check_expiry_can_be_kept().await?;
 
-        let Self { state, request, mut terms, body, .. } = self;
+        let Self { state, request, mut terms, body, id, .. } = self;
         let core = state.core();
         let kind = request.kind();
         let needs_seal = |body: &Bytes| kind != StateKind::Lock || !body.is_empty();
         let (Some(seals), Some(body)) = (&state.inner.seals, body.filter(needs_seal)) else {
-            return state.send_write_request(request).await;
+            return state.send_with_id(request, id.as_ref()).await;
         };
 
         let ends = core.platform.now() + core.config.patience;
@@ -257,10 +259,8 @@ impl<P: Platform> Write<P> {
                 let sealed = Box::pin(seals.seal(kind, &request.name, terms.clone(), body.clone())).await;
                 let content = sealed.map_err(Error::without_effect)?;
                 let rank = ValueRank::of(&content);
-                Ok::<_, Error>((
-                    state.send_write_request(WriteStateRequest { content: Some(content), ..request.clone() }).await?,
-                    rank,
-                ))
+                let request = WriteStateRequest { content: Some(content), ..request.clone() };
+                Ok::<_, Error>((state.send_with_id(request, id.as_ref()).await?, rank))
             };
             match attempt.await {
                 // Only the log gives this refusal, and remembers it, so an earlier attempt has not been applied either.
@@ -293,18 +293,46 @@ impl<P: Platform> Write<P> {
 }
 
 impl<P: Platform> RoomState<P> {
-    /// Returns the verdict on a write of the entry `name` that has an id, and warns of it. `duplicate` is the nodes'
+    /// Returns the verdict on a write of the entry `name` that has an id, and acts on it. `duplicate` is the nodes'
     /// comparison if they knew the id.
-    async fn judge_write(&self, name: &str, duplicate: Option<Comparison>) -> Option<Comparison> {
+    async fn judge_write(
+        &self,
+        name: &str,
+        id: &MessageId,
+        duplicate: Option<Comparison>,
+    ) -> Result<Option<Comparison>, Error> {
         let client = &self.inner.client;
         let content = match duplicate {
             Some(content) => Some(content),
             // The write is applied even if the lookup fails.
             None => verdict_on_new_id(client.room(self.room_id()).await.map_or(0, |room| room.ids_reach_ms)),
         };
-        let describe = || format!("the schedule {name:?} of {}", self.subject());
-        client.warn_of_verdict(self.room_id(), RepeatKey::Id, duplicate.is_some(), content, describe);
-        content
+        client.accept_verdict(self.room_id(), id, duplicate.is_some(), content, || self.describe_schedule(name))
+    }
+
+    fn describe_schedule(&self, name: &str) -> String {
+        format!("the schedule {name:?} of {}", self.subject())
+    }
+
+    /// Sends a write that may have an `id`, and acts on the refusal of other content in a plaintext room.
+    async fn send_with_id(
+        &self,
+        mut request: WriteStateRequest,
+        id: Option<&MessageId>,
+    ) -> Result<WriteStateResponse, Error> {
+        let Some(id) = id else { return self.send_write_request(request).await };
+        match self.send_write_request(request.clone()).await {
+            Err(error) if error.code == ErrorCode::IdReused && id.keeps_first() => {}
+            Err(error) if error.code == ErrorCode::IdReused => {
+                return Err(reused_id_error(&self.describe_schedule(&request.name)));
+            }
+            answer => return answer,
+        }
+
+        // Without a digest, the nodes have nothing to compare, and repeat their answer to the first put.
+        request.id = Some(id.0.clone());
+        let answer = self.send_write_request(request).await?;
+        Ok(WriteStateResponse { duplicate: answer.duplicate.and(Some(ContentMatch::Different.into())), ..answer })
     }
 
     async fn send_write_request(&self, request: WriteStateRequest) -> Result<WriteStateResponse, Error> {
@@ -340,7 +368,7 @@ impl<P: Platform> IntoFuture for Write<P> {
             let lock = self.request.fence.as_ref().map(|fence| fence.lock.clone());
             let state = self.state.clone();
             let is_put = self.body.is_some();
-            let has_id = self.request.id.is_some();
+            let id = self.id.clone();
             let answer = self.send_for_decision().await?;
             let revision = answer.revision;
             match answer.outcome() {
@@ -351,7 +379,10 @@ impl<P: Platform> IntoFuture for Write<P> {
                     if has_removed_expiry {
                         state.warn_of_removed_expiry(&name);
                     }
-                    let content = if has_id { state.judge_write(&name, duplicate).await } else { None };
+                    let content = match &id {
+                        Some(id) => state.judge_write(&name, id, duplicate).await?,
+                        None => None,
+                    };
                     Ok(Written { revision, due_ms, duplicate, content, has_removed_expiry })
                 }
                 WriteOutcome::ConditionFailed => Err(StateError::ConditionFailed { name, revision }),

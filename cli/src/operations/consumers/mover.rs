@@ -110,6 +110,10 @@ impl<'a> DeadLetterMover<'a> {
         let (message, _) = ORIGIN_HEADERS.add(found.message, subject.as_str(), Some(reason));
         match (file, key) {
             (Some(file), _) => self.copy_file(file, message.headers, key).await,
+            // The reason in the headers may be worded differently by the version that repeats the command.
+            (None, Some(key)) if self.publisher.knows_ids().await? => {
+                Ok(self.publisher.send_with_id(self.publisher.id_of_key(key).keep_first(), message).await.map(drop)?)
+            }
             (None, Some(key)) => Ok(self.publisher.send_once(key, PRODUCER_LIFETIME, vec![message]).await.map(drop)?),
             (None, None) => Ok(self.publisher.send(message).await.map(drop)?),
         }
@@ -119,7 +123,9 @@ impl<'a> DeadLetterMover<'a> {
     async fn copy_file(&self, mut reader: FileReader, mut headers: Vec<Header>, key: Option<&str>) -> Result<()> {
         let Self { bus, publisher, .. } = self;
         let writer = match key {
-            Some(key) => bus.begin_file_with_id(publisher, reader.name(), publisher.id_of_key(key)).await?,
+            Some(key) => {
+                bus.begin_file_with_id(publisher, reader.name(), publisher.id_of_key(key).keep_first()).await?
+            }
             None => bus.begin_file(publisher, reader.name()).await?,
         };
         if writer.is_duplicate() {

@@ -105,7 +105,12 @@ impl KeyRecord {
             voters: 0,
             sent_to: None,
         };
-        (self.first > 0).then(|| Published { first: ack(self.first), last: ack(self.last), content: None })
+        (self.first > 0).then(|| Published {
+            first: ack(self.first),
+            last: ack(self.last),
+            content: None,
+            keeps_first: false,
+        })
     }
 }
 

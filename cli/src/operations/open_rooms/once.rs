@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
+use unibus_client::internal::RepeatKey;
 use unibus_client::{Ack, Comparison, ErrorCode, FileWriter, Message, MessageId, RoomPublisher};
 use unibus_proto::code::Outcome;
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
@@ -33,17 +34,26 @@ pub struct IdempotencyKey {
     /// An alternative idempotency key: a message that was stored under either key counts as a duplicate. It is empty if
     /// there is none.
     pub alias: String,
+    /// If true, other content under a known key is a duplicate instead of an error.
+    pub keeps_first: bool,
 }
 
 impl From<String> for IdempotencyKey {
     fn from(name: String) -> Self {
-        Self { name, alias: String::new() }
+        Self { name, alias: String::new(), keeps_first: false }
     }
 }
 
 impl IdempotencyKey {
     fn id(&self, publisher: &RoomPublisher) -> MessageId {
-        publisher.id_of_key(&self.name).alias(&self.alias)
+        let id = publisher.id_of_key(&self.name).alias(&self.alias);
+        if self.keeps_first { id.keep_first() } else { id }
+    }
+
+    /// Returns the id for a schedule, which has no alias.
+    pub fn into_id(self) -> MessageId {
+        let id = MessageId::new(self.name);
+        if self.keeps_first { id.keep_first() } else { id }
     }
 }
 
@@ -92,16 +102,16 @@ impl Published {
     }
 
     /// Returns whether these acknowledgements can be recorded as the result for their idempotency key. Duplicates
-    /// qualify only if they were compared and not found to differ, because an encrypted room also reports different
-    /// content under the same key as a duplicate.
+    /// qualify only if they were compared and not found to differ, as they may under a key that keeps the first.
     fn can_be_recorded_for_key(&self) -> bool {
         let is_dropped = self.first.duplicate && self.last.duplicate;
         !is_dropped || self.content.is_some_and(|content| content != Comparison::Different)
     }
 
-    /// Sets `content` to `Unknown` for a duplicate that has not been compared with its original.
-    fn mark_uncompared_as_unknown(self) -> Self {
-        Self { content: self.content.or(self.first.duplicate.then_some(Comparison::Unknown)), ..self }
+    /// Completes the verdict: a duplicate that has not been compared with its original is `Unknown`.
+    fn conclude(self, key: &IdempotencyKey) -> Self {
+        let content = self.content.or(self.first.duplicate.then_some(Comparison::Unknown));
+        Self { content, keeps_first: key.keeps_first, ..self }
     }
 }
 
@@ -132,7 +142,11 @@ impl Room {
         let published = self.send_unless_recorded(&publisher, key, digest, send).await?;
 
         // An outcome from the file is not compared yet.
-        Ok(compare(published).await.mark_uncompared_as_unknown())
+        let published = compare(published).await.conclude(key);
+        if published.content == Some(Comparison::Different) && !key.keeps_first {
+            return Err(self.reused_key_error());
+        }
+        Ok(published)
     }
 
     /// Starts the upload of a file. Pass a dedicated `publisher`, because a shared one may fail during a long upload.
@@ -159,11 +173,12 @@ impl Room {
         key: Option<&IdempotencyKey>,
     ) -> Result<Published> {
         let new_key = key.filter(|_| !writer.is_duplicate());
+        let keeps_first = key.is_some_and(|key| key.keeps_first);
         let finish = async {
             let file = Box::pin(writer.finish()).await?;
             let duplicate = file.duplicate.is_some();
             let ack = Ack { sequence: file.sequence, duplicate, time_ms: now_ms(), voters: 0, sent_to: None };
-            Ok(Published { first: ack, last: ack, content: file.content })
+            Ok(Published { first: ack, last: ack, content: file.content, keeps_first })
         };
         let Some(key) = new_key else { return finish.await };
 
@@ -176,7 +191,7 @@ impl Room {
         match published {
             // The gate has refused the key, but parts may be stored already.
             Err(failure) if !has_finished => Err(Failure { happened: Happened::Unknown, ..failure }),
-            published => published.map(Published::mark_uncompared_as_unknown),
+            published => published.map(|published| published.conclude(key)),
         }
     }
 
@@ -287,16 +302,14 @@ impl Room {
         let begun_ms = now_ms();
         let has_id = publisher.knows_ids().await.during(&step)?;
         let (id, noted) = self.find_recorded(keys, &key.name, has_id, begun_ms).await?;
+        let differs = noted.as_ref().is_some_and(|noted| digest != 0 && noted.used.digest != digest);
         match &noted {
-            Some(RecordedKey { used, .. }) if digest != 0 && used.digest != digest => {
-                let message = format!(
-                    "{step}: the idempotency key was already used for another message; use a new key for each message"
-                );
-                return Err(Failure::of_code(ErrorCode::IdReused, message));
-            }
+            Some(_) if differs && !key.keeps_first => return Err(self.reused_key_error()),
             Some(RecordedKey { is_in_doubt: true, .. }) => {}
             Some(RecordedKey { used, is_remembered_by_nodes, .. }) => match used.published() {
-                Some(published) => return Ok(published),
+                Some(published) => {
+                    return Ok(Published { content: differs.then_some(Comparison::Different), ..published });
+                }
                 None if !is_remembered_by_nodes => return Err(self.forgotten_key_error()),
                 None => {}
             },
@@ -335,6 +348,15 @@ impl Room {
             (None, _) => Ok(()),
         };
         sent
+    }
+
+    fn reused_key_error(&self) -> Failure {
+        let message = format!(
+            "publish to {}: the idempotency key was already used for different content{}",
+            self.subject,
+            RepeatKey::REUSE_ADVICE
+        );
+        Failure::of_code(ErrorCode::IdReused, message)
     }
 
     fn forgotten_key_error(&self) -> Failure {

@@ -45,16 +45,19 @@ pub struct Published {
     pub last: Ack,
     /// The SDK's verdict on messages with an idempotency key; `None` if the key is new.
     pub content: Option<Comparison>,
+    /// True if the first messages under the key were to count, whatever their content.
+    pub keeps_first: bool,
 }
 
 impl Published {
-    /// Adds the verdict, if there is one, to the JSON response `answer`: the field `content`, and a warning unless the
-    /// content is the same.
+    /// Adds the verdict, if there is one, to the JSON response `answer`: the field `content`, and a warning if the
+    /// verdict is unknown.
     pub fn with_content(&self, mut answer: Value) -> Value {
         if let Some(content) = self.content {
             answer["content"] = content.as_str().into();
             let is_skipped = self.first.duplicate || self.last.duplicate;
-            if let Some(found) = RepeatKey::IdempotencyKey.warning("the message", is_skipped, content) {
+            let found = RepeatKey::IdempotencyKey.warning("the message", is_skipped, content);
+            if let Some(found) = found.filter(|_| !(is_skipped && self.keeps_first)) {
                 warning::attach(&mut answer, "warnings", &[found]);
             }
         }
@@ -63,7 +66,7 @@ impl Published {
 
     /// Takes the first and the last of `acks`. Returns `None` if the slice is empty.
     pub fn of(acks: &[Ack]) -> Option<Self> {
-        Some(Self { first: *acks.first()?, last: *acks.last()?, content: None })
+        Some(Self { first: *acks.first()?, last: *acks.last()?, content: None, keeps_first: false })
     }
 }
 

@@ -1,9 +1,8 @@
 //! Tracks the messages of a publish run that are not known to be stored, and builds the command that resumes the run.
 
-use unibus_client::ResumePoint;
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
-use super::{InputSource, PublishOptions};
+use super::{InputSource, PublishOptions, Resume};
 use crate::base::again::CommandLine;
 
 /// Tracks which input lines of `unibusctl pub` have failed, and whether the cluster may have stored them despite the
@@ -73,16 +72,17 @@ impl FailedLines {
     }
 
     /// Returns the advice on how to continue the failed publish run without storing any message twice.
-    pub fn remedy(&self, input: &PublishOptions, again: CommandLine, resume: ResumePoint) -> String {
+    pub fn remedy(&self, input: &PublishOptions, again: CommandLine, resume: Option<Resume>) -> String {
         let redirection = input.source.redirection();
         let may_be_live = input.lines && input.source == InputSource::Pipe;
         let from = if input.source == InputSource::Argument { "" } else { ", with the same input from its beginning" };
         let if_live = if may_be_live { self.piped_input_advice(input) } else { String::new() };
-        let repeat = |again: CommandLine| {
-            format!("{}{redirection}   continues{from}: nothing is stored twice{if_live}", again.line())
+        let resume = |when: &str| {
+            let command = resume.iter().fold(again.clone(), resuming).line();
+            format!("{command}{redirection}   continues{when}{from}: nothing is stored twice{if_live}")
         };
         match self.missing {
-            _ if input.id.is_some() && !self.is_refused => repeat(again),
+            _ if input.id.is_some() && self.is_refused => resume(" after you have fixed the cause"),
             Some((first, _)) if self.is_doubtful && self.is_refused => {
                 let subject = &input.subject;
                 format!(
@@ -103,15 +103,14 @@ impl FailedLines {
                     if may_be_live { "; omit --from-line if the earlier lines do not come again" } else { "" };
                 format!("{}{redirection}   continues after you have fixed the cause{if_live}", again.line())
             }
-            _ if input.producer.is_some() || input.resume.is_some() => repeat(again),
-            _ => repeat(again.with("--resume", &resume.to_string())),
+            _ => resume(""),
         }
     }
 
     /// Returns the advice on how to continue if the input came from a pipe and cannot be replayed.
     fn piped_input_advice(&self, input: &PublishOptions) -> String {
         let new_run = match (&input.id, &input.producer) {
-            (Some(_), _) => "with another --id",
+            (Some(_), _) => "with another --id and without --resume",
             (_, Some(_)) => "with another --producer name",
             _ => "without --resume",
         };
@@ -119,4 +118,10 @@ impl FailedLines {
         let timeout = self.missing.map_or("", |_| "; a longer --timeout, such as 1h, lets it wait out an outage");
         format!(". If that input is gone, as with `tail -F`, start a new run {new_run}{timeout}")
     }
+}
+
+/// Returns the command that continues a run at `resume`. A producer's name would not do: once the nodes have forgotten
+/// it, the command would begin anew, where `--resume` fails.
+pub(super) fn resuming(again: CommandLine, resume: &Resume) -> CommandLine {
+    again.without("--producer").with("--resume", &resume.to_string())
 }

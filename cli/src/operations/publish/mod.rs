@@ -5,6 +5,7 @@
 mod fates;
 mod repeat;
 mod report;
+mod resume;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,13 +16,15 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 use unibus_client::internal::{self, CheckedFuture};
-use unibus_client::{EarlierMessages, Message, MessageId, PublisherBuilder, ResumePoint, RoomPublisher, TokioPlatform};
+use unibus_client::{EarlierMessages, Message, MessageId, PublisherBuilder, RoomPublisher, TokioPlatform};
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::limits::{BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
 use unibus_proto::subject::Subject;
 
 use self::repeat::ReplayProgress;
 pub use self::report::{Report, Tally};
+use self::resume::IdProgress;
+pub use self::resume::Resume;
 use crate::base::again::CommandLine;
 use crate::base::exit::{Failure, Result};
 use crate::base::input::SizeLimit;
@@ -47,11 +50,13 @@ pub struct PublishOptions {
     pub id: Option<String>,
     /// If true, the id is shared by all users of the room instead of belonging to this user.
     pub is_id_room_wide: bool,
+    /// If true, other content under a known id is skipped instead of refused.
+    pub keeps_first: bool,
     /// The name under which the nodes deduplicate this command's messages, so that repeating the command stores none
     /// twice.
     pub producer: Option<String>,
     /// The point at which an earlier, failed `pub` command stopped, if this command continues it (`--resume`).
-    pub resume: Option<ResumePoint>,
+    pub resume: Option<Resume>,
 }
 
 impl PublishOptions {
@@ -65,6 +70,7 @@ impl PublishOptions {
             ttl: None,
             id: None,
             is_id_room_wide: false,
+            keeps_first: false,
             producer: None,
             resume: None,
         }
@@ -73,7 +79,26 @@ impl PublishOptions {
     fn id_of_line(&self, id: &str, line: u64) -> MessageId {
         let text = if self.lines { format!("{id}/{line}") } else { id.to_owned() };
         let id = MessageId::new(text);
-        if self.is_id_room_wide { id.room_wide() } else { id }
+        let id = if self.is_id_room_wide { id.room_wide() } else { id };
+        if self.keeps_first { id.keep_first() } else { id }
+    }
+
+    /// Returns how far the resumed run has come, if it had `--id`.
+    pub fn resumed_ids(&self) -> Option<IdProgress> {
+        match self.resume? {
+            Resume::Ids(progress) => Some(progress),
+            Resume::Producer(_) => None,
+        }
+    }
+
+    /// Fails if only one of this run and the resumed one has `--id`, because they would not recognise the same lines.
+    fn check_resume(&self) -> Result<()> {
+        if self.resume.is_none() || self.id.is_some() == self.resumed_ids().is_some() {
+            return Ok(());
+        }
+        let had = if self.id.is_some() { "no" } else { "an" };
+        let message = format!("publish to {}: the --resume value is that of a run with {had} --id", self.subject);
+        Err(Failure::usage(message).remedy("run the command that the failed run has printed"))
     }
 }
 
@@ -114,11 +139,11 @@ fn configure_producer(
 ) -> PublisherBuilder<TokioPlatform> {
     let publisher = if let Some(ttl) = input.ttl { publisher.ttl(ttl) } else { publisher };
     match (input.resume, &input.producer) {
-        (Some(point), _) => publisher.resume(point),
-        (None, Some(name)) => publisher.named(name),
+        (Some(Resume::Producer(point)), _) => publisher.resume(point),
+        (_, Some(name)) => publisher.named(name),
         // The ids recognise a repeated run.
-        (None, None) if input.id.is_some() => publisher,
-        (None, None) => publisher.kept(PRODUCER_LIFETIME),
+        _ if input.id.is_some() => publisher,
+        _ => publisher.kept(PRODUCER_LIFETIME),
     }
 }
 
@@ -132,6 +157,8 @@ pub struct PublishRun {
     /// Number of messages of the input that were compared with those of an earlier run.
     compared: u64,
     repeat: ReplayProgress,
+    /// The first input line that was handed to the publisher.
+    first_line: Option<u64>,
     receipts: mpsc::Sender<InFlightMessage>,
     collector: JoinHandle<Option<Failure>>,
     started: Instant,
@@ -157,6 +184,10 @@ pub enum InputEnd {
     Refused,
     /// A line is longer than a message may be.
     TooLong { line: u64, bytes: u64 },
+    /// The producer's name is known, and the messages of its earlier run cannot be compared with the input.
+    Uncompared(Failure),
+    /// The room has forgotten ids that an earlier run may have used.
+    IdsForgotten,
     /// The input is invalid.
     Bad(Failure),
 }
@@ -168,6 +199,7 @@ impl PublishRun {
         input: &PublishOptions,
         progress: impl FnMut(&Tally) + Send + 'static,
     ) -> Result<Self> {
+        input.check_resume()?;
         let publisher = publisher(&cx.client, &input.subject, |publisher| configure_producer(publisher, input)).await?;
         let earlier = Box::new(publisher.earlier_messages().await.during(format!("publish to {}", input.subject))?);
 
@@ -186,6 +218,7 @@ impl PublishRun {
             earlier,
             compared: 0,
             repeat,
+            first_line: None,
             receipts,
             collector,
             started: Instant::now(),
@@ -204,7 +237,7 @@ impl PublishRun {
         }
         if self.publisher.published_before() > 0 {
             self.tally.lock().known = 1;
-            return self.skip(1, body).await.or_else(|| self.end_skipping()).unwrap_or(InputEnd::Input);
+            return self.skip(1, body).await.unwrap_or(InputEnd::Input);
         }
         tokio::select! {
             refused = self.send(1, vec![body]) => refused.unwrap_or(InputEnd::Input),
@@ -223,13 +256,6 @@ impl PublishRun {
         self.compare_with_earlier(line, &message).await
     }
 
-    /// Returns `Some` if the run must end, because the last skipped line shows that the input is another one.
-    pub fn end_skipping(&self) -> Option<InputEnd> {
-        let error = internal::check_last_skipped(&self.earlier).err()?;
-        self.tally.lock().known = 0;
-        Some(InputEnd::Bad(error.into()))
-    }
-
     /// Counts the verdict on the next message of the input, if an earlier run has published one in its place. Returns
     /// `Some` if the run must end.
     async fn compare_with_earlier(&mut self, line: u64, message: &Message) -> Option<InputEnd> {
@@ -244,6 +270,11 @@ impl PublishRun {
                 tally.add_verdict(line, true, Some(content));
                 None
             }
+            Err(error) if error.code == ErrorCode::IdReused => {
+                tally.known = 0;
+                let failure = error.into();
+                Some(if self.earlier.has_difference() { InputEnd::Bad(failure) } else { InputEnd::Uncompared(failure) })
+            }
             Err(error) => {
                 tally.known = tally.known.min(self.compared - 1);
                 Some(InputEnd::Bad(error.into()))
@@ -251,8 +282,28 @@ impl PublishRun {
         }
     }
 
+    /// Returns `Some` if the run must not begin at `line`, because an earlier run may have stored that line under an id
+    /// which the room has forgotten.
+    async fn check_ids_are_remembered(&self, line: u64) -> Option<InputEnd> {
+        // A single message is most likely new, and a busy room must accept it.
+        let id = self.input.id.as_ref().filter(|_| self.input.lines || self.input.resume.is_some())?;
+        let since_ms = self.input.resumed_ids().map(|progress| progress.since_ms);
+        match self.publisher.recognises_repeat(self.input.id_of_line(id, line), since_ms).await {
+            Ok(true) => None,
+            Ok(false) => Some(InputEnd::IdsForgotten),
+            Err(error) => Some(InputEnd::Bad(error.into())),
+        }
+    }
+
     /// Sends consecutive input lines, starting with the line number `first`. Returns `Some` if the run must end.
     pub async fn send(&mut self, first: u64, bodies: Vec<Vec<u8>>) -> Option<InputEnd> {
+        if self.first_line.is_none() {
+            if let Some(ended) = self.check_ids_are_remembered(first).await {
+                return Some(ended);
+            }
+            self.first_line = Some(first);
+        }
+
         let sizes: Vec<u64> = bodies.iter().map(|body| body.len() as u64).collect();
         let messages: Vec<Message> = bodies.into_iter().map(|body| self.build_message(body)).collect();
         for (line, message) in (first..).zip(&messages) {
@@ -303,18 +354,24 @@ impl PublishRun {
 
     /// Waits for the results of all sent messages, or for Ctrl-C, and returns the run's report.
     pub async fn finish(self, ended: InputEnd) -> Report {
-        let Self { publisher, receipts, mut collector, tally, started, repeat, input, .. } = self;
+        let Self { publisher, receipts, mut collector, tally, started, input, earlier, first_line, .. } = self;
         drop(receipts);
         let (failure, ended) = tokio::select! {
             joined = &mut collector => (flatten_collector_result(joined), ended),
             () = interrupted() => (None, InputEnd::Interrupted),
         };
-        let failure = failure.or_else(|| repeat.short_input_error().filter(|_| matches!(ended, InputEnd::Input)));
         let tally = tally.lock().clone();
-        let report = Report { tally, failure, ended, resume: publisher.resume_point(), took: started.elapsed() };
+        let point = publisher.resume_point();
+        let is_continued = input.producer.is_some() && earlier.count() > 0;
+        let resume = match input.id {
+            Some(_) => tally.resume_ids(&input, first_line, point.opened_ms()),
+            None => Some(Resume::Producer(if is_continued { point.of_earlier_run() } else { point })),
+        };
+        let report = Report { tally, failure, ended, producer: point.producer(), resume, took: started.elapsed() };
 
         // A command that continues an earlier run may be typed again, and then needs the state of this one.
-        let is_done = report.is_done() && input.producer.is_none() && input.resume.is_none();
+        let is_done =
+            report.is_done() && input.producer.is_none() && !matches!(input.resume, Some(Resume::Producer(_)));
         if is_done && publisher.room().policy.is_some_and(|policy| policy.persist) {
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, publisher.release_unconfirmed()).await;
         }
@@ -345,6 +402,9 @@ async fn collect_acknowledgements(
             Ok((ack, content)) => {
                 let mut tally = tally.lock();
                 tally.add(&ack, bytes);
+                if failure.is_none() {
+                    tally.advance(line, &ack);
+                }
                 tally.add_verdict(line, ack.duplicate, content);
             }
             Err(error) => {

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use unibus_client::internal::RepeatKey;
-use unibus_client::{Ack, Comparison, ResumePoint};
+use unibus_client::{Ack, Comparison};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::id::ProducerId;
 
-use super::fates::FailedLines;
-use super::{InputEnd, InputSource, PublishOptions, line_too_long_error};
+use super::fates::{FailedLines, resuming};
+use super::{IdProgress, InputEnd, InputSource, PublishOptions, Resume, line_too_long_error};
 use crate::base::again::CommandLine;
-use crate::base::exit::{Exit, Failure, Happened, Result};
+use crate::base::exit::{Exit, Failure, Happened, REUSE_REMEDY, Result};
 use crate::base::output::{bytes, count, thousands};
 use crate::base::time::format_duration;
 use crate::operations::Summary;
@@ -37,7 +38,9 @@ pub struct Tally {
     pub left_out: Vec<u64>,
     /// The input lines that have failed, and whether the cluster may have stored them despite the error.
     pub failed_lines: FailedLines,
-    /// The input lines that were skipped, although they differ from the stored messages.
+    /// The end of the lines that were acknowledged before any failure; `None` until one of them was newly stored.
+    pub progress: Option<IdProgress>,
+    /// The input lines that `--keep-first` has skipped, although they differ from the stored messages.
     pub different: LineCount,
     /// The input lines that were skipped, and could not be compared with the stored messages.
     pub not_compared: LineCount,
@@ -58,7 +61,8 @@ impl LineCount {
         self.count += 1;
     }
 
-    fn warn(self, summary: Summary, is_skipped: bool, content: Comparison, input: &PublishOptions) -> Summary {
+    /// Adds the warning that these lines have the verdict `Unknown`.
+    fn warn(self, summary: Summary, is_skipped: bool, input: &PublishOptions) -> Summary {
         let Some(first) = self.first else { return summary };
         let what = match self.count - 1 {
             _ if !input.lines => "the message".into(),
@@ -66,7 +70,7 @@ impl LineCount {
             more => format!("line {first} (like {} more)", thousands(more)),
         };
         let key = if input.id.is_some() { RepeatKey::Id } else { RepeatKey::Producer };
-        key.warning(&what, is_skipped, content).into_iter().fold(summary, Summary::warn)
+        key.warning(&what, is_skipped, Comparison::Unknown).into_iter().fold(summary, Summary::warn)
     }
 }
 
@@ -95,6 +99,21 @@ impl Tally {
         if ack.voters > 0 {
             self.voters = ack.voters;
         }
+    }
+
+    /// Records that the input is stored up to and including `line`.
+    pub fn advance(&mut self, line: u64, ack: &Ack) {
+        // After a duplicate, the next lines may have been stored by an earlier run.
+        let since_ms = if ack.duplicate { self.progress.map(|progress| progress.since_ms) } else { Some(ack.time_ms) };
+        self.progress = since_ms.map(|since_ms| IdProgress { line: line + 1, since_ms });
+    }
+
+    /// Returns the point at which a later command continues this run with `--id`, or `None` if it must repeat it. The
+    /// run has sent the lines from `first_line` on, after the nodes' time `opened_ms`.
+    pub(super) fn resume_ids(&self, input: &PublishOptions, first_line: Option<u64>, opened_ms: u64) -> Option<Resume> {
+        let is_first_attempt = self.known == 0 && input.resume.is_none();
+        let start = first_line.filter(|_| is_first_attempt).map(|line| IdProgress { line, since_ms: opened_ms });
+        self.progress.or(start).map(Resume::Ids).or(input.resume)
     }
 
     /// Counts the SDK's verdict on the message of an input line.
@@ -151,7 +170,9 @@ pub struct Report {
     pub tally: Tally,
     pub failure: Option<Failure>,
     pub ended: InputEnd,
-    pub resume: ResumePoint,
+    pub producer: ProducerId,
+    /// The point at which a later command continues the run. If it is `None`, that command must repeat the run.
+    pub resume: Option<Resume>,
     pub took: Duration,
 }
 
@@ -166,22 +187,24 @@ impl Report {
     fn refusal(&self) -> Option<&Failure> {
         match &self.ended {
             // A publisher that has ended refuses the next message; the collector has the reason.
-            InputEnd::Bad(failure) => self.failure.as_ref().or(Some(failure)),
+            InputEnd::Bad(failure) | InputEnd::Uncompared(failure) => self.failure.as_ref().or(Some(failure)),
             _ => self.failure.as_ref(),
         }
     }
 
-    /// Returns whether the `--producer` name of an earlier command was reused with different input. Publishing cannot
+    /// Returns whether the producer of an earlier command was reused with input that is not known to be the same. Publishing cannot
     /// be resumed then, because lines that were skipped as duplicates may differ too.
     fn is_producer_reused_with_other_input(&self, input: &PublishOptions) -> bool {
         let is_reused = self.refusal().is_some_and(|failure| failure.code == ErrorCode::IdReused.as_str());
-        is_reused && input.producer.is_some() && self.tally.stored == 0
+        let continues_producer = input.producer.is_some() || matches!(input.resume, Some(Resume::Producer(_)));
+        is_reused && continues_producer && self.tally.stored == 0
     }
 
     /// Returns whether the message counts should be printed. After a failure, they are printed only if some messages
     /// are known to be published.
     pub fn has_result(&self, input: &PublishOptions) -> bool {
-        let has_failed = self.refusal().is_some() || matches!(self.ended, InputEnd::TooLong { .. });
+        let has_failed =
+            self.refusal().is_some() || matches!(self.ended, InputEnd::TooLong { .. } | InputEnd::IdsForgotten);
         !has_failed || (self.tally.total() > 0 && !self.is_producer_reused_with_other_input(input))
     }
 
@@ -189,8 +212,19 @@ impl Report {
     /// to resume with.
     pub fn verdict(&self, input: &PublishOptions, again: CommandLine) -> Result<()> {
         let failure = match (self.refusal().cloned(), &self.ended) {
+            (Some(failure), InputEnd::Uncompared(_)) => {
+                let resumed = self.resume.iter().fold(again, resuming).line();
+                failure.remedy(format!(
+                    "publish different input under another --producer name; if it is the same input, skip what the \
+                     earlier run has published with: {resumed}{}",
+                    input.source.redirection()
+                ))
+            }
             (Some(failure), _) if self.is_producer_reused_with_other_input(input) => {
-                failure.remedy("publish different input under another --producer name")
+                failure.remedy(match input.producer {
+                    Some(_) => "publish different input under another --producer name",
+                    None => "publish different input without --resume",
+                })
             }
             (Some(failure), _) => self.with_resume_advice(failure, input, again),
             (None, InputEnd::TooLong { line, bytes }) => {
@@ -201,6 +235,7 @@ impl Report {
                     again,
                 )
             }
+            (None, InputEnd::IdsForgotten) => forgotten_ids_error(input),
             (None, InputEnd::Interrupted) => Failure::interrupted(),
             (None, _) => return Ok(()),
         };
@@ -219,9 +254,10 @@ impl Report {
         if tally.total() > 0 || self.in_doubt() == 0 {
             summary = summary.hint(tally.words());
         }
-        summary = tally.different.warn(summary, true, Comparison::Different, input);
-        summary = tally.not_compared.warn(summary, true, Comparison::Unknown, input);
-        summary = tally.perhaps_repeated.warn(summary, false, Comparison::Unknown, input);
+        if !input.keeps_first {
+            summary = tally.not_compared.warn(summary, true, input);
+        }
+        summary = tally.perhaps_repeated.warn(summary, false, input);
         if let in_doubt @ 1.. = self.in_doubt() {
             summary = summary.hint(format!(
                 "not acknowledged before the interruption, but perhaps stored: {}",
@@ -257,6 +293,7 @@ impl Report {
 
     /// Extends `failure` with a note on which messages are stored, and with the command that resumes the run.
     pub(super) fn with_resume_advice(&self, failure: Failure, input: &PublishOptions, again: CommandLine) -> Failure {
+        let failure = failure.with_reuse_remedy(REUSE_REMEDY);
         let (before, failed_lines) = (self.tally.total(), &self.tally.failed_lines);
         if let Some(line) = failed_lines.changed_line(input) {
             let message = format!(
@@ -265,7 +302,9 @@ impl Report {
                 failure.message,
                 count(before, "other line")
             );
-            let failure = Failure { message, ..failure }.remedy("publish new or changed lines with another --id");
+            let failure = Failure { message, ..failure }.remedy(
+                "publish only the changed lines with another --id; add --keep-first to skip them and store the new lines",
+            );
             return if self.tally.stored > 0 { failure.partly() } else { failure };
         }
         if before == 0 && !failed_lines.is_doubtful() {
@@ -293,4 +332,27 @@ impl Report {
             None => failure.remedy(failed_lines.remedy(input, again, self.resume)),
         }
     }
+}
+
+/// Returns the error for a run that cannot tell whether an earlier one has stored its lines.
+fn forgotten_ids_error(input: &PublishOptions) -> Failure {
+    let subject = &input.subject;
+    let remedy = match input.resumed_ids() {
+        Some(IdProgress { line, .. }) if input.lines => format!(
+            "find the first missing line ({line} or later) with `unibusctl sub {subject} --from earliest --until-end`, \
+             and publish with --from-line instead of --id and --resume"
+        ),
+        Some(_) => format!(
+            "look for the message with `unibusctl sub {subject} --from earliest --until-end`, and publish it without \
+             --resume if it is missing"
+        ),
+        None => {
+            "continue a failed run with the --resume command that it has printed; publish new input with --producer \
+                 NAME instead of --id, which works in a room with any number of ids"
+                .into()
+        }
+    };
+    let message = "the room has forgotten ids that an earlier run may have used, so messages could be stored twice; \
+                   nothing was stored";
+    Failure::of_code(ErrorCode::IdReused, message).remedy(remedy)
 }

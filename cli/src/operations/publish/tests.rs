@@ -1,3 +1,4 @@
+use unibus_proto::id::ProducerId;
 use unibus_proto::position::Sequence;
 
 use std::time::Duration;
@@ -18,7 +19,8 @@ fn tally(acks: impl IntoIterator<Item = Ack>) -> Tally {
 }
 
 fn report(tally: Tally, ended: InputEnd) -> Report {
-    Report { tally, failure: None, ended, resume: RUN.parse().unwrap(), took: Duration::from_secs(1) }
+    let producer = ProducerId([0xab; 8]);
+    Report { tally, failure: None, ended, producer, resume: RUN.parse().ok(), took: Duration::from_secs(1) }
 }
 
 fn input() -> PublishOptions {
@@ -120,12 +122,12 @@ fn advice_names_what_is_in_doubt_and_goes_on_there() {
     let remedy = lost.remedy.unwrap();
     assert!(remedy.starts_with(&format!("unibusctl pub ops.dpkg --lines --resume {RUN}")), "{remedy}");
 
-    // A named run continues under its name.
+    // The nodes may have forgotten a name when the command is run.
     let named = PublishOptions { producer: Some("imp".into()), ..input() };
     let line = "unibusctl pub ops.dpkg --lines --producer imp";
     let lost = failed(doubt(3..=3), ErrorCode::NoLeader);
     let remedy = lost.with_resume_advice(lost.failure.clone().unwrap(), &named, again(line)).remedy.unwrap();
-    assert!(remedy.starts_with(line) && !remedy.contains("--resume"), "{remedy}");
+    assert!(remedy.starts_with(&format!("{COMMAND} --resume {RUN}")), "{remedy}");
 
     // The refused message has used up its number, so another producer continues from there.
     let mut refused = tally([ack(1, false), ack(2, false)]);
@@ -138,6 +140,28 @@ fn advice_names_what_is_in_doubt_and_goes_on_there() {
     let remedy = judged(&named, line).remedy.unwrap();
     assert!(remedy.starts_with("unibusctl pub ops.dpkg --lines --producer imp-3 --from-line 3"), "{remedy}");
     assert_eq!(judged(&input(), line).exit, Exit::Partly);
+}
+
+#[test]
+fn a_run_with_ids_continues_after_its_last_acknowledged_line() {
+    let input = PublishOptions { id: Some("import".into()), ..input() };
+    let resume = |acks: &[Ack]| {
+        let mut tally = tally(acks.iter().copied());
+        (1..).zip(acks).for_each(|(line, ack)| tally.advance(line, ack));
+        tally.resume_ids(&input, Some(1), 7)
+    };
+    let at = |line, since_ms| Some(Resume::Ids(IdProgress { line, since_ms }));
+
+    assert_eq!(resume(&[]), at(1, 7));
+    assert_eq!(resume(&[ack(1, true), Ack { time_ms: 9, ..ack(2, false) }]), at(3, 9));
+    assert_eq!(resume(&[ack(1, true)]), None, "an earlier run may have stored line 2 at any time");
+
+    let mut tally = tally([ack(1, false)]);
+    tally.failed_lines.failed(2, ErrorCode::RateLimited, Outcome::None);
+    let report = Report { resume: at(2, 255), ..failed(tally, ErrorCode::RateLimited) };
+    let remedy = report.verdict(&input, again(COMMAND)).unwrap_err().remedy.unwrap();
+    assert!(remedy.starts_with(&format!("{COMMAND} --resume line2-ff ")), "{remedy}");
+    assert_eq!("line2-ff".parse().ok(), at(2, 255));
 }
 
 #[test]

@@ -68,6 +68,8 @@ pub struct Scheduled {
     pub written: Written,
     when: When,
     warnings: Vec<Warning>,
+    /// True if an earlier put with the same id was to count, whatever its content.
+    keeps_first: bool,
 }
 
 impl Scheduled {
@@ -90,7 +92,7 @@ impl Scheduled {
     fn warnings(&self) -> Vec<Warning> {
         let is_skipped = self.written.duplicate.is_some();
         let mut warnings = if is_skipped { Vec::new() } else { self.warnings.clone() };
-        let verdict = self.written.content;
+        let verdict = self.written.content.filter(|_| !(is_skipped && self.keeps_first));
         warnings.extend(verdict.and_then(|content| RepeatKey::Id.warning("the message", is_skipped, content)));
         warnings
     }
@@ -137,7 +139,7 @@ pub async fn put(source: StateSource<'_>, input: PutSchedule, is_strict: bool) -
         (called, _) => called?,
     };
     warnings.extend(has_other_rules.then(|| WarningCode::ZoneRulesDiffer.with(ZONE_RULES_REPLACED)));
-    Ok(Scheduled { name, written, when, warnings })
+    Ok(Scheduled { name, written, when, warnings, keeps_first: id.as_ref().is_some_and(MessageId::keeps_first) })
 }
 
 /// Returns whether the schedule `name` already exists with the same cron rule, but with time zone rules that differ

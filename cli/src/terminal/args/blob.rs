@@ -33,10 +33,12 @@ pub enum BlobCommand {
         /// A message id of your choice: the room stores only the first file with this id
         ///
         /// If you repeat the command with the same --id, it uploads nothing and prints the SUBJECT/SEQUENCE of the
-        /// first file. In a plaintext room, a different file with the same --id fails with the error ID_REUSED. In an
-        /// encrypted room, the different file is dropped with a warning.
+        /// first file. A different file with the same --id fails with the error ID_REUSED.
         #[arg(long, value_name = "ID", value_parser = parse::message_id)]
         id: Option<String>,
+        /// Succeed if --id was already used for a different file, and keep that first file
+        #[arg(long, requires = "id")]
+        keep_first: bool,
     },
     /// Fetches a file from a room
     ///

@@ -3,11 +3,12 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use unibus_client::{MessageId, ResumePoint};
+use unibus_client::MessageId;
 use unibus_proto::subject::Subject;
 
 use super::{DelayArgs, InputArgs};
 use crate::base::parse;
+use crate::operations::publish::Resume;
 
 /// Publishes messages to a room
 ///
@@ -97,17 +98,25 @@ pub struct PubArgs {
     /// An id of your choice, such as an order number: the room stores only the first message with this id
     ///
     /// If you repeat the command with the same id, from any of your devices, it succeeds and reports the sequence
-    /// number of the first message. With --lines, each line gets the id ID/NUMBER, where NUMBER is the line number. A
-    /// room remembers an id for a day; if it receives more than 250,000 ids a day, it remembers each for at least two
-    /// minutes, and the command warns that a stored message may be a repetition. In a plaintext room, a different
-    /// message with the same id fails with the error ID_REUSED. In an encrypted room, the different message is dropped
-    /// with a warning. Ids are not encrypted, so the nodes can read them.
+    /// number of the first message. A different message with the same id fails with the error ID_REUSED, unless you add
+    /// --keep-first. With --lines, each line gets the id ID/NUMBER, where NUMBER is the line number. Ids are not
+    /// encrypted, so the nodes can read them.
+    ///
+    /// A room remembers an id for a day; if it receives more than 250,000 ids a day, it remembers each for at least two
+    /// minutes. The command then warns that a stored message may be a repetition, and refuses --lines whose first id the
+    /// room does not know. Use --producer for such a room, and for a long input.
     ///
     /// With --in or --at, repeating the command does not schedule the message again, even if it has been published or
     /// cancelled in the meantime. The ids of delayed messages are separate from those of messages that are published
     /// immediately.
-    #[arg(long, value_name = "ID", conflicts_with_all = ["producer", "resume"], value_parser = parse::message_id)]
+    #[arg(long, value_name = "ID", conflicts_with = "producer", value_parser = parse::message_id)]
     pub id: Option<String>,
+
+    /// Succeed if --id was already used for a different message, and keep that first message
+    ///
+    /// Use it if a repeat may differ, as the result of a job does if it holds a timestamp.
+    #[arg(long, requires = "id")]
+    pub keep_first: bool,
 
     /// Scope in which --id must be unique: `user` (the default) covers your own devices, and `room` covers all users
     /// who also publish with `--id-scope room`
@@ -118,9 +127,9 @@ pub struct PubArgs {
     /// input, messages that are already stored are not stored a second time
     ///
     /// A --producer name applies only to the same device publishing to the same room. The cluster remembers the name
-    /// for 24 hours after the last message published under it. Every skipped message is compared with the stored one,
-    /// and the command warns of those that differ or cannot be read. If the end of the skipped input differs, the
-    /// command fails with the error ID_REUSED.
+    /// for 24 hours after the last message published under it. Every skipped message is compared with the stored one.
+    /// If it differs, or the stored one is deleted or unreadable, the command fails with the error ID_REUSED. In the
+    /// second case, the error shows the --resume value that continues the same input.
     #[arg(long, value_name = "NAME")]
     pub producer: Option<String>,
 
@@ -129,7 +138,7 @@ pub struct PubArgs {
     /// When `pub` fails, its error message shows the value to pass to --resume. Provide the same input as in the failed
     /// run. You can resume up to a day after that run published its last message.
     #[arg(long, value_name = "RUN", conflicts_with = "producer")]
-    pub resume: Option<ResumePoint>,
+    pub resume: Option<Resume>,
 }
 
 /// The scope in which a message id is unique: one user's devices, or all users of the room who choose that scope.

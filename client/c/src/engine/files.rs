@@ -18,16 +18,22 @@ pub struct PutFile {
     name: String,
     size: Option<u64>,
     id: Option<String>,
+    #[serde(default)]
+    keep_first: bool,
     headers: Option<Headers>,
 }
 
 /// Runs the `put_file` call, which uploads a file that the host program supplies piece by piece. The call asks for each
 /// piece by sending a `ready` result.
 pub async fn run_put_file(bus: &Unibus, file: PutFile, trace: &Trace, mut context: Context) -> Result<Frame, Error> {
-    let PutFile { to, name, size, id, headers } = file;
+    let PutFile { to, name, size, id, keep_first, headers } = file;
+    if keep_first && id.is_none() {
+        return Err(invalid_error(format!("put {name} into {}: keep_first needs an id", to.room)));
+    }
     let publisher = bus.publisher(&to.room).await?;
     to.check(publisher.room())?;
     let mut writer = match id {
+        Some(id) if keep_first => bus.begin_file_with_id(&publisher, &name, MessageId::new(id).keep_first()).await?,
         Some(id) => bus.begin_file_with_id(&publisher, &name, MessageId::new(id)).await?,
         None => bus.begin_file(&publisher, &name).await?,
     };
@@ -48,10 +54,7 @@ pub async fn run_put_file(bus: &Unibus, file: PutFile, trace: &Trace, mut contex
     // The file is stored even if this fails, and the nodes then forget the producer later.
     drop(publisher.release_unconfirmed().await);
 
-    // The earlier message with this id may have any other content.
-    let is_duplicate = file.duplicate.is_some();
-    let size = if is_duplicate { 0 } else { file.size };
-    let mut result = json!({ "sequence": file.sequence.0, "size": size, "duplicate": is_duplicate });
+    let mut result = json!({ "sequence": file.sequence.0, "size": file.size, "duplicate": file.duplicate.is_some() });
     if let Some(content) = file.content {
         result["content"] = content.as_str().into();
     }

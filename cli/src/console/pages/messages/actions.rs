@@ -108,12 +108,11 @@ async fn publish(cx: &Context, values: &Values) -> Result<Summary> {
 
 async fn put_file(cx: &Context, values: &Values) -> Result<Summary> {
     let subject: Subject = values.required("subject", str::parse)?;
-    let id = values.optional("id", parse::message_id)?;
+    let id = values.optional("id", parse::message_id)?.map(Into::into);
     let name = Some(values.get("name")).filter(|name| !name.is_empty()).or(values.file_name()).unwrap_or_default();
     let content = values.input("file");
     let step = format!("put a file into {subject}");
-    let input =
-        FileUpload { subject: &subject, name, id: id.as_deref(), size: Some(content.len() as u64), step: &step };
+    let input = FileUpload { subject: &subject, name, id, size: Some(content.len() as u64), step: &step };
 
     let bus = bus(cx.client.clone())?;
     let publisher = publisher_on(&bus, &subject, |publisher| publisher).await?;

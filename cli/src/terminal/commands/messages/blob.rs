@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
-use unibus_client::{Comparison, ErrorCode, Unibus, internal};
+use unibus_client::{Comparison, ErrorCode, MessageId, Unibus, internal};
 use unibus_proto::subject::Subject;
 
 use crate::base::download::rename_without_replacing;
@@ -34,8 +34,9 @@ pub async fn run(command: &BlobCommand, global: &Global, out: Output) -> Result<
     let bus = bus(Session::open(global, out)?.client)?;
     let work = async {
         match command {
-            BlobCommand::Put { subject, file, name, id } => {
-                upload_file(&bus, subject, file, name.as_deref(), id.as_deref(), out).await
+            BlobCommand::Put { subject, file, name, id, keep_first } => {
+                let id = id.as_ref().map(MessageId::new).map(|id| if *keep_first { id.keep_first() } else { id });
+                upload_file(&bus, subject, file, name.as_deref(), id, out).await
             }
             BlobCommand::Get { id, out: to, .. } => download_file(&bus, id, to.as_deref(), out).await,
         }
@@ -54,7 +55,7 @@ async fn upload_file(
     subject: &Subject,
     path: &Path,
     name: Option<&str>,
-    id: Option<&str>,
+    id: Option<MessageId>,
     out: Output,
 ) -> Result<()> {
     let step = format!("put {} into {subject}", path.display());
@@ -130,6 +131,7 @@ async fn download_file(bus: &Unibus, id: &MessagePlace, to: Option<&Path>, out: 
         size: reader.size(),
         is_duplicate: false,
         content: None,
+        keeps_first: false,
     };
     out.json_or_text("blob", || stored_file_json(&stored, Some(&path)), || path.clone())
 }

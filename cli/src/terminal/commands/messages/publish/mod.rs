@@ -38,8 +38,9 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     }
     let step = format!("publish to {}", args.subject);
     let input = PublishOptions::from(args);
+    let from_line = args.from_line.max(input.resumed_ids().map(|progress| progress.line)).unwrap_or(1);
     if args.lines && !args.skip_long {
-        check_line_lengths(&input.source, args.from_line.unwrap_or(1)).map_err(|failure| failure.during(&step))?;
+        check_line_lengths(&input.source, from_line).map_err(|failure| failure.during(&step))?;
     }
 
     let cx = context(global, out)?;
@@ -48,7 +49,7 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     let mut flow = PublishRun::open(&cx, &input, move |tally| bar.iter_mut().for_each(|bar| bar.show(tally))).await?;
     let ended = match args.lines {
         false => publish_one(&mut flow, args, out).await,
-        true => publish_lines(&mut flow, args).await,
+        true => publish_lines(&mut flow, args, from_line).await,
     };
     let report = flow.finish(ended).await;
     if report.has_result(&input) {
@@ -72,6 +73,7 @@ impl From<&PubArgs> for PublishOptions {
             ttl: args.ttl,
             id: args.id.clone(),
             is_id_room_wide: args.id_scope == Some(IdScope::Room),
+            keeps_first: args.keep_first,
             producer: args.producer.clone(),
             resume: args.resume,
         }
@@ -104,7 +106,7 @@ async fn publish_one(flow: &mut PublishRun, args: &PubArgs, out: Output) -> Inpu
     }
 }
 
-async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
+async fn publish_lines(flow: &mut PublishRun, args: &PubArgs, from_line: u64) -> InputEnd {
     let stdin = BufReader::with_capacity(READ_BUFFER_BYTES, Utf8Reader::new(tokio::io::stdin()));
     let mut lines = Lines::new(stdin, BODY_BYTES_MAX);
     let known = flow.publisher.published_before();
@@ -120,7 +122,7 @@ async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
         };
         let first = lines.number();
         let mut batch = match line {
-            Ok(Some(_)) if args.from_line.is_some_and(|from| first < from) => continue,
+            Ok(Some(_)) if first < from_line => continue,
             Ok(Some(line)) if skipped < known => {
                 skipped += 1;
                 let ended = tokio::select! {
@@ -128,7 +130,7 @@ async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
                     () = &mut stop => Some(InputEnd::Interrupted),
                     ended = flow.skip(first, line) => ended,
                 };
-                if let Some(ended) = ended.or_else(|| if skipped == known { flow.end_skipping() } else { None }) {
+                if let Some(ended) = ended {
                     return ended;
                 }
                 continue;
@@ -137,9 +139,9 @@ async fn publish_lines(flow: &mut PublishRun, args: &PubArgs) -> InputEnd {
             Ok(None) => {
                 // The input may be shorter than that of the earlier run.
                 flow.tally.lock().known -= known - skipped;
-                return flow.end_skipping().unwrap_or(InputEnd::Input);
+                return InputEnd::Input;
             }
-            Err(LineError::TooLong { line, .. }) if args.from_line.is_some_and(|from| line < from) => continue,
+            Err(LineError::TooLong { line, .. }) if line < from_line => continue,
             Err(LineError::TooLong { line, .. }) if args.skip_long => {
                 flow.tally.lock().left_out.push(line);
                 continue;
@@ -205,8 +207,8 @@ fn publish_report_json(report: &Report, args: &PubArgs) -> Value {
         "sent": tally.sent.map(|(count, _)| count),
         "sent_to_nodes": tally.sent.map(|(_, nodes)| nodes),
         "left_out_lines": tally.left_out,
-        "producer": report.resume.producer().to_string(),
-        "resume": (!report.is_done() && args.id.is_none()).then(|| report.resume.to_string()),
+        "producer": report.producer.to_string(),
+        "resume": report.resume.filter(|_| !report.is_done()).map(|resume| resume.to_string()),
         "duration_ms": report.took.as_millis() as u64,
         "longest_gap_ms": tally.longest_gap.as_millis() as u64,
     })
