@@ -33,8 +33,9 @@ func (m *Map[T]) Get(key string) *T {
 	if e == nil {
 		return nil
 	}
-	e.kept = e.value.Value()
-	e.idle.Reset(idleMax)
+	if e.kept = e.value.Value(); e.kept != nil {
+		e.idle.Reset(idleMax)
+	}
 	return e.kept
 }
 
@@ -81,7 +82,6 @@ func (m *Map[T]) deleteCollected(key string) {
 	defer m.mu.Unlock()
 	// The key may have a new value by now.
 	if e := m.entries[key]; e != nil && e.value.Value() == nil {
-		e.letGo()
 		delete(m.entries, key)
 	}
 }
