@@ -26,6 +26,7 @@ use unibus_broker::setup::certs::{Authority, Issued, Validity};
 use unibus_broker::setup::config::AdminAccess;
 use unibus_broker::setup::tls::{self, ClientTls, Material};
 use unibus_proto::id::{ClusterId, NodeId};
+use unibus_proto::limits::STREAMS_PER_CONNECTION_MAX;
 use unibus_proto::signed::sha256;
 
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -184,6 +185,48 @@ async fn a_client_without_http2_is_cut_off() {
     let port = serve().await;
     let stream = handshake(&port, &[]).await;
     assert!(hung_up(stream).await);
+}
+
+/// Encodes an HTTP/2 frame with a payload of less than 256 bytes.
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&[0, 0, payload.len() as u8, kind, flags], &stream.to_be_bytes()[..], payload].concat()
+}
+
+#[tokio::test]
+async fn a_client_that_cancels_all_its_calls_keeps_its_connection() {
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+    const END_HEADERS: u8 = 4;
+    const CANCEL: u32 = 8;
+    /// `POST`, `https` and `/`, as entries of HPACK's static table.
+    const REQUEST: [u8; 3] = [0x83, 0x87, 0x84];
+    let port = serve().await;
+    let mut connection = handshake(&port, &[b"h2"]).await;
+
+    // In one write, so that the port reads each cancellation before it accepts the call.
+    let last_stream = 2 * STREAMS_PER_CONNECTION_MAX - 1;
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    bytes.extend(frame(SETTINGS, 0, 0, &[]));
+    for stream in (1..last_stream).step_by(2) {
+        bytes.extend(frame(HEADERS, END_HEADERS, stream, &REQUEST));
+        bytes.extend(frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
+    }
+    bytes.extend(frame(HEADERS, END_HEADERS, last_stream, &REQUEST));
+    connection.write_all(&bytes).await.expect("written");
+    connection.flush().await.expect("flushed");
+
+    loop {
+        let mut head = [0; 9];
+        tokio::time::timeout(PATIENCE, connection.read_exact(&mut head)).await.expect("in time").expect("still open");
+        assert_ne!(head[3], GOAWAY, "the port closes the connection");
+        if head[3] == HEADERS && head[5..] == last_stream.to_be_bytes() {
+            break;
+        }
+        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+        connection.read_exact(&mut payload).await.expect("a whole frame");
+    }
 }
 
 async fn handshake(port: &Port, protocols: &[&[u8]]) -> tokio_rustls::client::TlsStream<TcpStream> {

@@ -36,7 +36,6 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(3600);
 /// Time that open streams get to finish after their connection has reached [`CONNECTION_AGE_MAX`]. The SDKs resume on a
 /// new connection.
 const CONNECTION_AGE_GRACE: Duration = Duration::from_secs(60);
-const PENDING_RESETS_MAX: usize = 20;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent TLS handshakes, each of which costs the node a signature. The limit is far above the
 /// number of connections that one IP address may have before signing in, so that one address cannot block others with
@@ -76,8 +75,9 @@ pub fn limited() -> Server {
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_connection_age(CONNECTION_AGE_MAX)
-        .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
-        .http2_max_local_error_reset_streams(Some(PENDING_RESETS_MAX))
+        // A client may cancel all of its calls at once. Beyond these limits, h2 closes the connection.
+        .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_CONNECTION_MAX as usize))
+        .http2_max_local_error_reset_streams(Some(STREAMS_PER_CONNECTION_MAX as usize))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .tcp_nodelay(true)
