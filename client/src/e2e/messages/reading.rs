@@ -154,10 +154,14 @@ impl<P: Platform> Sealer<P> {
         if firings::is_firing(&message) {
             return self.open_firing(&mut state, message).await;
         }
+        // A message counts as read only once it is decided. Later messages name its place, and would otherwise seem to
+        // reveal a fork after an error, after a cancelled call, or when its key arrives.
         let opened = self.decrypt_message(&mut state, &message).await?;
-        if matches!(opened, Err(Refusal::KeyPending | Refusal::Withheld)) {
-            // The message was not read, so it would contradict the content of later ones once its key arrives.
-            state.read_ranges.remove(&message.room_id);
+        match opened {
+            Err(Refusal::KeyPending | Refusal::Withheld) => _ = state.read_ranges.remove(&message.room_id),
+            Err(Refusal::NotEncrypted) => {}
+            _ if message.ephemeral => {}
+            _ => state.extend_read_range(message.room_id, message.sequence.0),
         }
         if opened.is_ok() && self.is_unverified_guest(&state, &message).await? {
             message.mark_unverified();
@@ -202,9 +206,6 @@ impl<P: Platform> Sealer<P> {
         let Ok(sealed) = SealedBody::decode(message.body.clone()) else { return Ok(Err(Refusal::NotEncrypted)) };
         if !state.rosters.contains_key(&message.room_id) {
             self.read_roster(state, message.room_id).await?;
-        }
-        if !message.ephemeral {
-            state.extend_read_range(message.room_id, message.sequence.0);
         }
         let id = session_cache_key(message, &sealed);
         let now_ms = self.client.core.platform.wall_ms();
@@ -461,9 +462,15 @@ impl SealerState {
     /// Records that the entry at `sequence` was read. This extends the room's range of entries read without a gap, or
     /// starts a new range after a gap.
     pub(in crate::e2e) fn extend_read_range(&mut self, room: RoomId, sequence: u64) {
-        let passed = self.read_ranges.entry(room).or_insert((sequence, sequence));
-        let follows = sequence == passed.1.saturating_add(1) || sequence == passed.1;
-        *passed = (if follows { passed.0 } else { sequence }, sequence);
+        self.read_ranges.insert(room, (self.read_range_start(room, sequence), sequence));
+    }
+
+    /// Returns the sequence from which a room has been read without a gap up to the entry at `sequence`.
+    fn read_range_start(&self, room: RoomId, sequence: u64) -> u64 {
+        match self.read_ranges.get(&room) {
+            Some(&(first, last)) if sequence == last || sequence == last.saturating_add(1) => first,
+            _ => sequence,
+        }
     }
 }
 
@@ -475,6 +482,7 @@ fn open_with_loaded_keys(
     sealed: &SealedBody,
     now_ms: u64,
 ) -> Result<Bytes, Refusal> {
+    let read_from = state.read_range_start(message.room_id, roster_sequence_of(message));
     let (Some(opening), Some(roster)) = (state.inbound_sessions.get_mut(id), state.rosters.get(&message.room_id))
     else {
         return Err(Refusal::KeyPending);
@@ -490,7 +498,7 @@ fn open_with_loaded_keys(
         user: &message.user,
         device: &message.device.0,
         headers: &message.headers,
-        read_from: state.read_ranges.get(&message.room_id).map_or(u64::MAX, |(from, _)| *from),
+        read_from,
     };
     opening.open(&shown, sealed, roster)
 }
