@@ -27,6 +27,7 @@ mod oldest_client;
 mod orphan;
 mod publish;
 mod quotas;
+mod rejoin;
 mod rekey;
 mod removal;
 mod retention;

@@ -70,7 +70,7 @@ func UntilEnd() ReadOption { return func(o *readOptions) { o.untilEnd = true } }
 func OnSubscribed(ready func()) ReadOption { return func(o *readOptions) { o.onReady = ready } }
 
 // Messages iterates over the messages of all rooms that a filter selects, including rooms that the user joins later.
-// It resumes at another node without a gap or a duplicate.
+// It resumes at another node without a gap or a duplicate, and delivers the same messages there.
 //
 // A message that cannot be read is an item whose [Message.Body] fails. The iteration ends after an error, except
 // after a [CutError].
@@ -97,6 +97,7 @@ func (b *Bus) subscribe(
 			lastTimeMs:   map[string]uint64{},
 			subjects:     map[string]string{},
 			restoredFrom: map[string][]*v1.Position{},
+			interrupted:  map[string]bool{},
 		}
 		ctx, cancel := b.conn.Bind(ctx)
 		defer cancel(nil)
@@ -131,6 +132,12 @@ type subscription struct {
 	lastTimeMs map[string]uint64
 	// restoredFrom has the first sequence of each room that was read in each history other than 0.
 	restoredFrom map[string][]*v1.Position
+	// origin says when and how the subscription began, by which each node starts a room without a position at the same
+	// entry.
+	origin *v1.SubscriptionOrigin
+	// interrupted has the rooms whose next entry may lie after their position, because the user was without the right
+	// to read them.
+	interrupted map[string]bool
 
 	backoff transport.Backoff
 	heardAt time.Time
@@ -231,8 +238,11 @@ func (s *subscription) stream(ctx context.Context) error {
 		HeartbeatMs: heartbeatMs,
 		History:     s.history,
 		Selector:    s.selector,
+		Origin:      s.origin,
+
+		AcceptsInterruptions: !s.untilEnd,
 	}
-	// After the end of the history, a room without a position is newer than the subscription.
+	// This is for a node that ignores the origin: a room without a position may have been created meanwhile.
 	if s.isCaughtUp {
 		request.Start = earliest
 	}
@@ -240,6 +250,9 @@ func (s *subscription) stream(ctx context.Context) error {
 		position := &v1.RoomPosition{RoomId: []byte(room), NextSequence: next, TimeMs: s.lastTimeMs[room]}
 		request.Resume = append(request.Resume, position)
 		request.RestoredFrom = append(request.RestoredFrom, s.restoredFrom[room]...)
+		if s.interrupted[room] {
+			request.InterruptedRoomIds = append(request.InterruptedRoomIds, position.RoomId)
+		}
 	}
 	s.earlier = slices.Clone(s.recent)
 
@@ -288,7 +301,9 @@ func (s *subscription) ready() {
 func (s *subscription) accept(ctx context.Context, response *v1.SubscribeResponse) error {
 	s.hasResponse = true
 	if restore := response.GetHeartbeat().GetRestore(); restore != nil {
-		return s.acceptRestore(restore)
+		if err := s.acceptRestore(restore); err != nil {
+			return err
+		}
 	}
 	if s.history == nil {
 		s.history = new(uint64)
@@ -299,21 +314,40 @@ func (s *subscription) accept(ctx context.Context, response *v1.SubscribeRespons
 		return s.acceptBatch(ctx, item.Batch, false)
 	case *v1.SubscribeResponse_Ephemeral:
 		return s.acceptBatch(ctx, item.Ephemeral, true)
+	case *v1.SubscribeResponse_Heartbeat:
+		for _, room := range item.Heartbeat.InterruptedRoomIds {
+			s.interrupted[string(room)] = true
+		}
+		if opening := item.Heartbeat.Opening; opening != nil {
+			s.origin = opening.Origin
+			return s.acceptPositions(opening.Positions)
+		}
 	case *v1.SubscribeResponse_CaughtUp:
-		for _, position := range item.CaughtUp.Positions {
-			room := string(position.RoomId)
-			if err := s.checkIsOnly(room); err != nil {
-				return err
-			}
-			if _, isKnown := s.next[room]; !isKnown {
-				s.next[room] = position.NextSequence
-			}
-			if s.next[room] == position.NextSequence && position.TimeMs > 0 {
-				s.lastTimeMs[room] = position.TimeMs
-			}
+		if err := s.acceptPositions(item.CaughtUp.Positions); err != nil {
+			return err
 		}
 		s.isCaughtUp = true
 		s.ready()
+	}
+	return nil
+}
+
+// acceptPositions keeps the node's positions for the rooms that have none or are interrupted, because a later stream
+// needs them. The positions of the other rooms are already known more exactly.
+func (s *subscription) acceptPositions(positions []*v1.RoomPosition) error {
+	for _, position := range positions {
+		room := string(position.RoomId)
+		if err := s.checkIsOnly(room); err != nil {
+			return err
+		}
+		if next, isKnown := s.next[room]; !isKnown || s.interrupted[room] && next < position.NextSequence {
+			s.next[room] = position.NextSequence
+			delete(s.lastTimeMs, room)
+		}
+		delete(s.interrupted, room)
+		if s.next[room] == position.NextSequence && position.TimeMs > 0 {
+			s.lastTimeMs[room] = position.TimeMs
+		}
 	}
 	return nil
 }
@@ -405,7 +439,7 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 		case isEphemeral || !hasPosition:
 		case delivery.Sequence < next:
 			continue
-		case delivery.Sequence > next:
+		case delivery.Sequence > next && !s.interrupted[room]:
 			const problem = "read %s: a node has skipped entries: found sequence %d, expected %d"
 			return fault.New(fault.Corrupt, problem, batch.Subject, delivery.Sequence, next)
 		}
@@ -420,6 +454,7 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 			s.next[room] = delivery.Sequence + 1
 			s.lastTimeMs[room] = delivery.TimeMs
 			s.noteRead(room, delivery.Sequence)
+			delete(s.interrupted, room)
 		}
 		if m == nil {
 			continue

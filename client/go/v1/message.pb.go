@@ -2479,9 +2479,19 @@ type SubscribeRequest struct {
 	RestoredFrom []*Position `protobuf:"bytes,8,rep,name=restored_from,json=restoredFrom,proto3" json:"restored_from,omitempty"`
 	// Delivers only those messages of ephemeral rooms that a requester or a replier needs. Stored entries, rosters among
 	// them, always pass. Nodes that do not know this field deliver everything.
-	Selector      *RequestSelector `protobuf:"bytes,9,opt,name=selector,proto3" json:"selector,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Selector *RequestSelector `protobuf:"bytes,9,opt,name=selector,proto3" json:"selector,omitempty"`
+	// The subscriber keeps Heartbeat.opening, and accepts the gaps that Heartbeat.interrupted_room_ids announces. Without
+	// this, a room that the user loses and regains continues at its old position, or fails with OUT_OF_RANGE.
+	AcceptsInterruptions bool `protobuf:"varint,10,opt,name=accepts_interruptions,json=acceptsInterruptions,proto3" json:"accepts_interruptions,omitempty"`
+	// The origin from the Opening of the subscription's first stream. Under a filter, it replaces `start` for the rooms
+	// without a position, which then start where they would have started in that first stream. Nodes that do not know this
+	// field use `start`, so a subscriber that has caught up sets that to `earliest`, in order to miss nothing.
+	Origin *SubscriptionOrigin `protobuf:"bytes,11,opt,name=origin,proto3" json:"origin,omitempty"`
+	// Rooms of `resume` that continue at their earliest entry if their position was deleted (16 bytes each): those of
+	// Heartbeat.interrupted_room_ids that have delivered nothing since. Needs `accepts_interruptions`.
+	InterruptedRoomIds [][]byte `protobuf:"bytes,12,rep,name=interrupted_room_ids,json=interruptedRoomIds,proto3" json:"interrupted_room_ids,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
@@ -2577,6 +2587,82 @@ func (x *SubscribeRequest) GetSelector() *RequestSelector {
 	return nil
 }
 
+func (x *SubscribeRequest) GetAcceptsInterruptions() bool {
+	if x != nil {
+		return x.AcceptsInterruptions
+	}
+	return false
+}
+
+func (x *SubscribeRequest) GetOrigin() *SubscriptionOrigin {
+	if x != nil {
+		return x.Origin
+	}
+	return nil
+}
+
+func (x *SubscribeRequest) GetInterruptedRoomIds() [][]byte {
+	if x != nil {
+		return x.InterruptedRoomIds
+	}
+	return nil
+}
+
+// When and how a subscription began. The subscriber passes it on unchanged.
+type SubscriptionOrigin struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The start position of the first stream.
+	Start *StartFrom `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	// The log time of each Raft group at that moment, by the group's number, in milliseconds since the Unix epoch.
+	LogTimesMs    []uint64 `protobuf:"varint,2,rep,packed,name=log_times_ms,json=logTimesMs,proto3" json:"log_times_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubscriptionOrigin) Reset() {
+	*x = SubscriptionOrigin{}
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubscriptionOrigin) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubscriptionOrigin) ProtoMessage() {}
+
+func (x *SubscriptionOrigin) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubscriptionOrigin.ProtoReflect.Descriptor instead.
+func (*SubscriptionOrigin) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *SubscriptionOrigin) GetStart() *StartFrom {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *SubscriptionOrigin) GetLogTimesMs() []uint64 {
+	if x != nil {
+		return x.LogTimesMs
+	}
+	return nil
+}
+
 // The role of a subscriber in requests and replies (see RequestHeaders). Exactly one field is set, or the subscription
 // is refused (INVALID). A selector saves traffic. It gives no privacy, as any member can subscribe without one.
 type RequestSelector struct {
@@ -2591,7 +2677,7 @@ type RequestSelector struct {
 
 func (x *RequestSelector) Reset() {
 	*x = RequestSelector{}
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2603,7 +2689,7 @@ func (x *RequestSelector) String() string {
 func (*RequestSelector) ProtoMessage() {}
 
 func (x *RequestSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2616,7 +2702,7 @@ func (x *RequestSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestSelector.ProtoReflect.Descriptor instead.
 func (*RequestSelector) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RequestSelector) GetRequester() []byte {
@@ -2651,7 +2737,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2663,7 +2749,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2676,7 +2762,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SubscribeResponse) GetItem() isSubscribeResponse_Item {
@@ -2773,7 +2859,7 @@ type DeliveryBatch struct {
 
 func (x *DeliveryBatch) Reset() {
 	*x = DeliveryBatch{}
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2785,7 +2871,7 @@ func (x *DeliveryBatch) String() string {
 func (*DeliveryBatch) ProtoMessage() {}
 
 func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2798,7 +2884,7 @@ func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryBatch.ProtoReflect.Descriptor instead.
 func (*DeliveryBatch) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DeliveryBatch) GetRoomId() []byte {
@@ -2833,7 +2919,7 @@ type CaughtUp struct {
 
 func (x *CaughtUp) Reset() {
 	*x = CaughtUp{}
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2845,7 +2931,7 @@ func (x *CaughtUp) String() string {
 func (*CaughtUp) ProtoMessage() {}
 
 func (x *CaughtUp) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2858,7 +2944,7 @@ func (x *CaughtUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CaughtUp.ProtoReflect.Descriptor instead.
 func (*CaughtUp) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CaughtUp) GetPositions() []*RoomPosition {
@@ -2873,14 +2959,19 @@ type Heartbeat struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Set in the first item of a stream if the cluster's history differs from SubscribeRequest.history, or from 0 if that
 	// is not set. A rollback of all disks keeps the history, so it is set too if a position has a cut.
-	Restore       *Restore `protobuf:"bytes,1,opt,name=restore,proto3" json:"restore,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Restore *Restore `protobuf:"bytes,1,opt,name=restore,proto3" json:"restore,omitempty"`
+	// Set in the first item of a stream whose request has `accepts_interruptions` and no origin.
+	Opening *Opening `protobuf:"bytes,2,opt,name=opening,proto3" json:"opening,omitempty"`
+	// Rooms whose next batch may begin after the subscriber's position (16 bytes each), because the user has lost the right
+	// to read them, or was without it for a time. Set only with `accepts_interruptions`.
+	InterruptedRoomIds [][]byte `protobuf:"bytes,3,rep,name=interrupted_room_ids,json=interruptedRoomIds,proto3" json:"interrupted_room_ids,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2892,7 +2983,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2905,12 +2996,81 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Heartbeat) GetRestore() *Restore {
 	if x != nil {
 		return x.Restore
+	}
+	return nil
+}
+
+func (x *Heartbeat) GetOpening() *Opening {
+	if x != nil {
+		return x.Opening
+	}
+	return nil
+}
+
+func (x *Heartbeat) GetInterruptedRoomIds() [][]byte {
+	if x != nil {
+		return x.InterruptedRoomIds
+	}
+	return nil
+}
+
+// What a subscriber needs in order to resume a subscription that has delivered nothing yet.
+type Opening struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The value for SubscribeRequest.origin.
+	Origin *SubscriptionOrigin `protobuf:"bytes,1,opt,name=origin,proto3" json:"origin,omitempty"`
+	// The positions that the start `latest` stands for, in the rooms that the request does not resume.
+	Positions     []*RoomPosition `protobuf:"bytes,2,rep,name=positions,proto3" json:"positions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Opening) Reset() {
+	*x = Opening{}
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Opening) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Opening) ProtoMessage() {}
+
+func (x *Opening) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Opening.ProtoReflect.Descriptor instead.
+func (*Opening) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *Opening) GetOrigin() *SubscriptionOrigin {
+	if x != nil {
+		return x.Origin
+	}
+	return nil
+}
+
+func (x *Opening) GetPositions() []*RoomPosition {
+	if x != nil {
+		return x.Positions
 	}
 	return nil
 }
@@ -2932,7 +3092,7 @@ type Restore struct {
 
 func (x *Restore) Reset() {
 	*x = Restore{}
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2944,7 +3104,7 @@ func (x *Restore) String() string {
 func (*Restore) ProtoMessage() {}
 
 func (x *Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2957,7 +3117,7 @@ func (x *Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restore.ProtoReflect.Descriptor instead.
 func (*Restore) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Restore) GetHistory() uint64 {
@@ -3000,7 +3160,7 @@ type FetchRangeRequest struct {
 
 func (x *FetchRangeRequest) Reset() {
 	*x = FetchRangeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3012,7 +3172,7 @@ func (x *FetchRangeRequest) String() string {
 func (*FetchRangeRequest) ProtoMessage() {}
 
 func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3025,7 +3185,7 @@ func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeRequest.ProtoReflect.Descriptor instead.
 func (*FetchRangeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *FetchRangeRequest) GetRoom() *RoomRef {
@@ -3082,7 +3242,7 @@ type PageRequest struct {
 
 func (x *PageRequest) Reset() {
 	*x = PageRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3094,7 +3254,7 @@ func (x *PageRequest) String() string {
 func (*PageRequest) ProtoMessage() {}
 
 func (x *PageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3107,7 +3267,7 @@ func (x *PageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
 func (*PageRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PageRequest) GetStart() isPageRequest_Start {
@@ -3203,7 +3363,7 @@ type PageExtent struct {
 
 func (x *PageExtent) Reset() {
 	*x = PageExtent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[36]
+	mi := &file_unibus_v1_message_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3215,7 +3375,7 @@ func (x *PageExtent) String() string {
 func (*PageExtent) ProtoMessage() {}
 
 func (x *PageExtent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[36]
+	mi := &file_unibus_v1_message_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3228,7 +3388,7 @@ func (x *PageExtent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageExtent.ProtoReflect.Descriptor instead.
 func (*PageExtent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{36}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PageExtent) GetRoom() *Room {
@@ -3290,7 +3450,7 @@ type FetchRangeResponse struct {
 
 func (x *FetchRangeResponse) Reset() {
 	*x = FetchRangeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[37]
+	mi := &file_unibus_v1_message_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3302,7 +3462,7 @@ func (x *FetchRangeResponse) String() string {
 func (*FetchRangeResponse) ProtoMessage() {}
 
 func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[37]
+	mi := &file_unibus_v1_message_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3315,7 +3475,7 @@ func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeResponse.ProtoReflect.Descriptor instead.
 func (*FetchRangeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{37}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *FetchRangeResponse) GetDeliveries() []*Delivery {
@@ -3527,7 +3687,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04from\"\b\n" +
 	"\x06Latest\"\n" +
 	"\n" +
-	"\bEarliest\"\x85\x03\n" +
+	"\bEarliest\"\xa3\x04\n" +
 	"\x10SubscribeRequest\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.unibus.v1.StartFromR\x05start\x12/\n" +
@@ -3538,9 +3698,17 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\ventries_max\x18\a \x01(\rR\n" +
 	"entriesMax\x128\n" +
 	"\rrestored_from\x18\b \x03(\v2\x13.unibus.v1.PositionR\frestoredFrom\x126\n" +
-	"\bselector\x18\t \x01(\v2\x1a.unibus.v1.RequestSelectorR\bselectorB\n" +
+	"\bselector\x18\t \x01(\v2\x1a.unibus.v1.RequestSelectorR\bselector\x123\n" +
+	"\x15accepts_interruptions\x18\n" +
+	" \x01(\bR\x14acceptsInterruptions\x125\n" +
+	"\x06origin\x18\v \x01(\v2\x1d.unibus.v1.SubscriptionOriginR\x06origin\x120\n" +
+	"\x14interrupted_room_ids\x18\f \x03(\fR\x12interruptedRoomIdsB\n" +
 	"\n" +
-	"\b_history\"I\n" +
+	"\b_history\"b\n" +
+	"\x12SubscriptionOrigin\x12*\n" +
+	"\x05start\x18\x01 \x01(\v2\x14.unibus.v1.StartFromR\x05start\x12 \n" +
+	"\flog_times_ms\x18\x02 \x03(\x04R\n" +
+	"logTimesMs\"I\n" +
 	"\x0fRequestSelector\x12\x1c\n" +
 	"\trequester\x18\x01 \x01(\fR\trequester\x12\x18\n" +
 	"\areplier\x18\x02 \x01(\fR\areplier\"\xf1\x01\n" +
@@ -3557,9 +3725,14 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"deliveries\x18\x03 \x03(\v2\x13.unibus.v1.DeliveryR\n" +
 	"deliveries\"A\n" +
 	"\bCaughtUp\x125\n" +
-	"\tpositions\x18\x01 \x03(\v2\x17.unibus.v1.RoomPositionR\tpositions\"9\n" +
+	"\tpositions\x18\x01 \x03(\v2\x17.unibus.v1.RoomPositionR\tpositions\"\x99\x01\n" +
 	"\tHeartbeat\x12,\n" +
-	"\arestore\x18\x01 \x01(\v2\x12.unibus.v1.RestoreR\arestore\"z\n" +
+	"\arestore\x18\x01 \x01(\v2\x12.unibus.v1.RestoreR\arestore\x12,\n" +
+	"\aopening\x18\x02 \x01(\v2\x12.unibus.v1.OpeningR\aopening\x120\n" +
+	"\x14interrupted_room_ids\x18\x03 \x03(\fR\x12interruptedRoomIds\"w\n" +
+	"\aOpening\x125\n" +
+	"\x06origin\x18\x01 \x01(\v2\x1d.unibus.v1.SubscriptionOriginR\x06origin\x125\n" +
+	"\tpositions\x18\x02 \x03(\v2\x17.unibus.v1.RoomPositionR\tpositions\"z\n" +
 	"\aRestore\x12\x18\n" +
 	"\ahistory\x18\x01 \x01(\x06R\ahistory\x12+\n" +
 	"\x04cuts\x18\x02 \x03(\v2\x17.unibus.v1.RoomPositionR\x04cuts\x12(\n" +
@@ -3619,7 +3792,7 @@ func file_unibus_v1_message_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_unibus_v1_message_proto_goTypes = []any{
 	(ContentMatch)(0),          // 0: unibus.v1.ContentMatch
 	(UploadChange_Action)(0),   // 1: unibus.v1.UploadChange.Action
@@ -3651,19 +3824,21 @@ var file_unibus_v1_message_proto_goTypes = []any{
 	(*Latest)(nil),             // 27: unibus.v1.Latest
 	(*Earliest)(nil),           // 28: unibus.v1.Earliest
 	(*SubscribeRequest)(nil),   // 29: unibus.v1.SubscribeRequest
-	(*RequestSelector)(nil),    // 30: unibus.v1.RequestSelector
-	(*SubscribeResponse)(nil),  // 31: unibus.v1.SubscribeResponse
-	(*DeliveryBatch)(nil),      // 32: unibus.v1.DeliveryBatch
-	(*CaughtUp)(nil),           // 33: unibus.v1.CaughtUp
-	(*Heartbeat)(nil),          // 34: unibus.v1.Heartbeat
-	(*Restore)(nil),            // 35: unibus.v1.Restore
-	(*FetchRangeRequest)(nil),  // 36: unibus.v1.FetchRangeRequest
-	(*PageRequest)(nil),        // 37: unibus.v1.PageRequest
-	(*PageExtent)(nil),         // 38: unibus.v1.PageExtent
-	(*FetchRangeResponse)(nil), // 39: unibus.v1.FetchRangeResponse
-	(*RosterEntry)(nil),        // 40: unibus.v1.RosterEntry
-	(*RoomRef)(nil),            // 41: unibus.v1.RoomRef
-	(*Room)(nil),               // 42: unibus.v1.Room
+	(*SubscriptionOrigin)(nil), // 30: unibus.v1.SubscriptionOrigin
+	(*RequestSelector)(nil),    // 31: unibus.v1.RequestSelector
+	(*SubscribeResponse)(nil),  // 32: unibus.v1.SubscribeResponse
+	(*DeliveryBatch)(nil),      // 33: unibus.v1.DeliveryBatch
+	(*CaughtUp)(nil),           // 34: unibus.v1.CaughtUp
+	(*Heartbeat)(nil),          // 35: unibus.v1.Heartbeat
+	(*Opening)(nil),            // 36: unibus.v1.Opening
+	(*Restore)(nil),            // 37: unibus.v1.Restore
+	(*FetchRangeRequest)(nil),  // 38: unibus.v1.FetchRangeRequest
+	(*PageRequest)(nil),        // 39: unibus.v1.PageRequest
+	(*PageExtent)(nil),         // 40: unibus.v1.PageExtent
+	(*FetchRangeResponse)(nil), // 41: unibus.v1.FetchRangeResponse
+	(*RosterEntry)(nil),        // 42: unibus.v1.RosterEntry
+	(*RoomRef)(nil),            // 43: unibus.v1.RoomRef
+	(*Room)(nil),               // 44: unibus.v1.Room
 }
 var file_unibus_v1_message_proto_depIdxs = []int32{
 	2,  // 0: unibus.v1.OutgoingMessage.headers:type_name -> unibus.v1.Header
@@ -3689,7 +3864,7 @@ var file_unibus_v1_message_proto_depIdxs = []int32{
 	21, // 20: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
 	8,  // 21: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
 	23, // 22: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
-	40, // 23: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
+	42, // 23: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
 	23, // 24: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
 	2,  // 25: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
 	27, // 26: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
@@ -3697,35 +3872,40 @@ var file_unibus_v1_message_proto_depIdxs = []int32{
 	26, // 28: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
 	25, // 29: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
 	24, // 30: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
-	30, // 31: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
-	32, // 32: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
-	33, // 33: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
-	34, // 34: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
-	32, // 35: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
-	22, // 36: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
-	25, // 37: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
-	35, // 38: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
-	25, // 39: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
-	41, // 40: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
-	37, // 41: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
-	26, // 42: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
-	24, // 43: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
-	42, // 44: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
-	22, // 45: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
-	38, // 46: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
-	15, // 47: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
-	15, // 48: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
-	29, // 49: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
-	36, // 50: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
-	20, // 51: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
-	20, // 52: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
-	31, // 53: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
-	39, // 54: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
-	51, // [51:55] is the sub-list for method output_type
-	47, // [47:51] is the sub-list for method input_type
-	47, // [47:47] is the sub-list for extension type_name
-	47, // [47:47] is the sub-list for extension extendee
-	0,  // [0:47] is the sub-list for field type_name
+	31, // 31: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
+	30, // 32: unibus.v1.SubscribeRequest.origin:type_name -> unibus.v1.SubscriptionOrigin
+	26, // 33: unibus.v1.SubscriptionOrigin.start:type_name -> unibus.v1.StartFrom
+	33, // 34: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
+	34, // 35: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
+	35, // 36: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
+	33, // 37: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
+	22, // 38: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
+	25, // 39: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
+	37, // 40: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
+	36, // 41: unibus.v1.Heartbeat.opening:type_name -> unibus.v1.Opening
+	30, // 42: unibus.v1.Opening.origin:type_name -> unibus.v1.SubscriptionOrigin
+	25, // 43: unibus.v1.Opening.positions:type_name -> unibus.v1.RoomPosition
+	25, // 44: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
+	43, // 45: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
+	39, // 46: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
+	26, // 47: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
+	24, // 48: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
+	44, // 49: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
+	22, // 50: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
+	40, // 51: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
+	15, // 52: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
+	15, // 53: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
+	29, // 54: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
+	38, // 55: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
+	20, // 56: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
+	20, // 57: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
+	32, // 58: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
+	41, // 59: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
+	56, // [56:60] is the sub-list for method output_type
+	52, // [52:56] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_message_proto_init() }
@@ -3753,13 +3933,13 @@ func file_unibus_v1_message_proto_init() {
 		(*StartFrom_TimeMs)(nil),
 	}
 	file_unibus_v1_message_proto_msgTypes[27].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[29].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[30].OneofWrappers = []any{
 		(*SubscribeResponse_Batch)(nil),
 		(*SubscribeResponse_CaughtUp)(nil),
 		(*SubscribeResponse_Heartbeat)(nil),
 		(*SubscribeResponse_Ephemeral)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[35].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[37].OneofWrappers = []any{
 		(*PageRequest_From)(nil),
 		(*PageRequest_Position)(nil),
 	}
@@ -3769,7 +3949,7 @@ func file_unibus_v1_message_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_message_proto_rawDesc), len(file_unibus_v1_message_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   38,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -5458,6 +5458,29 @@ pub struct SubscribeRequest {
     /// them, always pass. Nodes that do not know this field deliver everything.
     #[prost(message, optional, tag = "9")]
     pub selector: ::core::option::Option<RequestSelector>,
+    /// The subscriber keeps Heartbeat.opening, and accepts the gaps that Heartbeat.interrupted_room_ids announces. Without
+    /// this, a room that the user loses and regains continues at its old position, or fails with OUT_OF_RANGE.
+    #[prost(bool, tag = "10")]
+    pub accepts_interruptions: bool,
+    /// The origin from the Opening of the subscription's first stream. Under a filter, it replaces `start` for the rooms
+    /// without a position, which then start where they would have started in that first stream. Nodes that do not know this
+    /// field use `start`, so a subscriber that has caught up sets that to `earliest`, in order to miss nothing.
+    #[prost(message, optional, tag = "11")]
+    pub origin: ::core::option::Option<SubscriptionOrigin>,
+    /// Rooms of `resume` that continue at their earliest entry if their position was deleted (16 bytes each): those of
+    /// Heartbeat.interrupted_room_ids that have delivered nothing since. Needs `accepts_interruptions`.
+    #[prost(bytes = "bytes", repeated, tag = "12")]
+    pub interrupted_room_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// When and how a subscription began. The subscriber passes it on unchanged.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubscriptionOrigin {
+    /// The start position of the first stream.
+    #[prost(message, optional, tag = "1")]
+    pub start: ::core::option::Option<StartFrom>,
+    /// The log time of each Raft group at that moment, by the group's number, in milliseconds since the Unix epoch.
+    #[prost(uint64, repeated, tag = "2")]
+    pub log_times_ms: ::prost::alloc::vec::Vec<u64>,
 }
 /// The role of a subscriber in requests and replies (see RequestHeaders). Exactly one field is set, or the subscription
 /// is refused (INVALID). A selector saves traffic. It gives no privacy, as any member can subscribe without one.
@@ -5512,6 +5535,23 @@ pub struct Heartbeat {
     /// is not set. A rollback of all disks keeps the history, so it is set too if a position has a cut.
     #[prost(message, optional, tag = "1")]
     pub restore: ::core::option::Option<Restore>,
+    /// Set in the first item of a stream whose request has `accepts_interruptions` and no origin.
+    #[prost(message, optional, tag = "2")]
+    pub opening: ::core::option::Option<Opening>,
+    /// Rooms whose next batch may begin after the subscriber's position (16 bytes each), because the user has lost the right
+    /// to read them, or was without it for a time. Set only with `accepts_interruptions`.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub interrupted_room_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// What a subscriber needs in order to resume a subscription that has delivered nothing yet.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Opening {
+    /// The value for SubscribeRequest.origin.
+    #[prost(message, optional, tag = "1")]
+    pub origin: ::core::option::Option<SubscriptionOrigin>,
+    /// The positions that the start `latest` stands for, in the rooms that the request does not resume.
+    #[prost(message, repeated, tag = "2")]
+    pub positions: ::prost::alloc::vec::Vec<RoomPosition>,
 }
 /// The effect of restores on the positions of a subscription.
 #[derive(Clone, PartialEq, ::prost::Message)]

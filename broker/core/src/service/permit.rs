@@ -161,6 +161,15 @@ impl<E: Env> Service<E> {
             .find(|it| self.decide_action(user, it, Action::Read).is_ok())
     }
 
+    /// Returns whether `user` could read the permit's room without being a member.
+    pub(super) fn reads_by_grant(&self, user: &Handle, permit: &Permit) -> bool {
+        let (Ok(replica), Ok(subject)) = (self.shards().group(permit.shard), permit.row.subject.parse()) else {
+            return false;
+        };
+        let target = AccessTarget::of_room(subject, &permit.row, None, Right::Subscribe);
+        decide(Right::Subscribe, &target, &replica.view(|machine| machine.standing(user))).allows()
+    }
+
     /// Returns a permit for `action` in a room after read barriers, so that the decision reflects all committed
     /// changes.
     pub(super) async fn linearizable_permit(

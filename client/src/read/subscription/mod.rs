@@ -2,8 +2,9 @@
 //! in any room, even if a node dies.
 //!
 //! After a broken connection, the client tells the next node the next sequence of each room that it has read.
-//! `track.rs` checks each entry against that sequence, so the guarantee does not depend on the node. A room that first
-//! appears after the subscription has caught up is newer than the subscription, and starts at its first sequence.
+//! `track.rs` checks each entry against that sequence, so a node cannot skip one unnoticed. The client also passes on
+//! the subscription's origin, from which the node starts a room that the user has got meanwhile as the first node would
+//! have. A room has a gap only where a node announces that the user was without the right to read it.
 //!
 //! Messages of ephemeral rooms are delivered live or never, and reach the subscriber reliably only after
 //! [`Item::CaughtUp`]. A change of node may miss some, but delivers none twice (`seen.rs`).
@@ -348,8 +349,8 @@ impl<P: Platform> Subscription<P> {
                 checked.and_then(|()| self.track.accept_ephemeral(batch, &mut self.queue))
             }
             Some(WireItem::CaughtUp(caught_up)) => self.track.note_caught_up(caught_up, &mut self.queue),
-            Some(WireItem::Heartbeat(v1::Heartbeat { restore: Some(restore) })) => self.note_restore(restore),
-            Some(WireItem::Heartbeat(_)) | None => Ok(()),
+            Some(WireItem::Heartbeat(heartbeat)) => self.handle_heartbeat(heartbeat),
+            None => Ok(()),
         };
         self.track.note_response();
         match accepted {
@@ -365,12 +366,17 @@ impl<P: Platform> Subscription<P> {
         }
     }
 
-    fn note_restore(&mut self, restore: v1::Restore) -> Result<(), Error> {
-        if self.track.accept_restore(restore, &mut self.queue)? {
+    fn handle_heartbeat(&mut self, heartbeat: v1::Heartbeat) -> Result<(), Error> {
+        if let Some(restore) = heartbeat.restore
+            && self.track.accept_restore(restore, &mut self.queue)?
+        {
             // The heads of the earlier history may never be reached.
             self.end_sequences.clear();
         }
-        Ok(())
+        if let Some(opening) = heartbeat.opening {
+            self.track.accept_opening(opening)?;
+        }
+        self.track.accept_interruptions(&heartbeat.interrupted_room_ids)
     }
 
     /// Returns whether `error` reports lost or omitted entries that another node should be asked for. If so, it counts
@@ -441,9 +447,9 @@ impl<P: Platform> Subscription<P> {
         Ok(())
     }
 
-    /// Handles `OUT_OF_RANGE` in a subscription to the last messages: a room whose chosen start was deleted by
-    /// retention begins at its earliest entry instead. Returns whether any start has changed, so that connecting again
-    /// can succeed.
+    /// Handles `OUT_OF_RANGE` from a node that does not move tentative positions itself: a room whose position was
+    /// deleted by retention begins at its earliest entry instead. Returns whether any start has changed, so that
+    /// connecting again can succeed.
     async fn drop_deleted_starts(&mut self, error: &Error) -> Result<bool, Error> {
         if error.code != ErrorCode::OutOfRange || !self.track.has_tentative_starts() {
             return Ok(false);

@@ -40,8 +40,10 @@ pub(super) struct PositionTracker {
     /// The time of the entry before each room's next sequence, by which a node notices a rollback of all disks. 0 means
     /// that the time is unknown.
     last_time_ms: BTreeMap<RoomId, u64>,
-    /// The rooms whose start is only tentative, because they have delivered nothing yet. If retention deletes such a
-    /// start, the room is read from its earliest remaining entry instead.
+    /// When and how the subscription began, by which each node starts a room that has no position at the same entry.
+    origin: Option<v1::SubscriptionOrigin>,
+    /// The rooms whose position is only tentative, because they have delivered nothing yet, or nothing since the user has
+    /// lost them. Their next batch may begin later, for example because retention has deleted the position.
     rooms_with_tentative_start: BTreeSet<RoomId>,
     /// Identifies the last restore of the cluster before the positions were read. It is 0 if there was none, and `None`
     /// until a node has responded. The dated history of a saved position stays here until a node has named the plain
@@ -66,6 +68,7 @@ impl PositionTracker {
             start,
             next,
             last_time_ms: BTreeMap::new(),
+            origin: None,
             rooms_with_tentative_start: BTreeSet::new(),
             history: None,
             restored_from: BTreeMap::new(),
@@ -136,7 +139,7 @@ impl PositionTracker {
         };
         SubscribeRequest {
             filter: filter.as_str().into(),
-            // After the end of history, a room without a position is newer than the subscription.
+            // This is for a node that ignores the origin: a room without a position may have been created meanwhile.
             start: Some(if self.caught_up { Start::Earliest } else { self.start }.wire()),
             resume: resume.map(position).collect(),
             until_end,
@@ -149,7 +152,27 @@ impl PositionTracker {
                 .iter()
                 .map(|(&(room, history), &sequence)| v1::Position { room_id: room.to_bytes(), history, sequence })
                 .collect(),
+            accepts_interruptions: !until_end,
+            origin: self.origin.clone(),
+            interrupted_room_ids: self.rooms_with_tentative_start.iter().map(|room| room.to_bytes()).collect(),
         }
+    }
+
+    /// Keeps what another node needs in order to continue the subscription.
+    pub fn accept_opening(&mut self, opening: v1::Opening) -> Result<(), Error> {
+        self.origin = opening.origin;
+        self.accept_positions(opening.positions)
+    }
+
+    /// Records that the next batch of each of these rooms may begin after its position.
+    pub fn accept_interruptions(&mut self, room_ids: &[Bytes]) -> Result<(), Error> {
+        for id in room_ids {
+            let room = RoomId::from_bytes(id).map_err(malformed_error)?;
+            if self.next.contains_key(&room) {
+                self.rooms_with_tentative_start.insert(room);
+            }
+        }
+        Ok(())
     }
 
     /// Records that a node has responded. A node reports a restore before anything else, so if none was reported, the
@@ -181,6 +204,7 @@ impl PositionTracker {
         for room_id in restore.missing_room_ids {
             let room = RoomId::from_bytes(&room_id).map_err(malformed_error)?;
             self.restored_from.retain(|(of, _), _| *of != room);
+            self.rooms_with_tentative_start.remove(&room);
             self.last_time_ms.remove(&room);
             let Some((_, subject)) = self.next.remove(&room).zip(self.subjects.get(&room)) else { continue };
             let message = format!(
@@ -213,12 +237,19 @@ impl PositionTracker {
         Ok(())
     }
 
-    /// Queues the entries of a batch. Entries that were read before are dropped, and a gap is an error.
+    /// Queues the entries of a batch. Entries that were read before are dropped, and a gap is an error, unless the
+    /// room's position is tentative.
     pub fn accept(&mut self, batch: DeliveryBatch, queue: &mut ItemQueue) -> Result<(), Error> {
         let room = RoomId::from_bytes(&batch.room_id).map_err(malformed_error)?;
-        self.rooms_with_tentative_start.remove(&room);
         let subject = batch.subject.clone();
-        batch.into_chunks().into_iter().try_for_each(|chunk| self.accept_chunk(room, &subject, chunk, queue))
+        let chunks = batch.into_chunks();
+        if self.rooms_with_tentative_start.remove(&room)
+            && let Some(next) = self.next.get_mut(&room)
+            && let Some(chunk) = chunks.iter().find(|chunk| !chunk.is_empty())
+        {
+            *next = peek_entry(chunk, 0)?.0.max(*next);
+        }
+        chunks.into_iter().try_for_each(|chunk| self.accept_chunk(room, &subject, chunk, queue))
     }
 
     fn accept_chunk(
@@ -278,21 +309,29 @@ impl PositionTracker {
         }
     }
 
-    /// Records that all stored messages were delivered. It keeps the node's positions for the rooms that have delivered
-    /// nothing, because a later connection needs them. The positions of the other rooms are already known more exactly.
+    /// Records that all stored messages were delivered.
     pub fn note_caught_up(&mut self, caught_up: CaughtUp, queue: &mut ItemQueue) -> Result<(), Error> {
-        for position in caught_up.positions {
-            let room = RoomId::from_bytes(&position.room_id).map_err(malformed_error)?;
-            if *self.next.entry(room).or_insert(position.next_sequence) == position.next_sequence
-                && position.time_ms > 0
-            {
-                self.last_time_ms.insert(room, position.time_ms);
-            }
-        }
+        self.accept_positions(caught_up.positions)?;
         if !self.caught_up {
             self.caught_up = true;
-            self.rooms_with_tentative_start.clear();
             queue.push_back(QueuedItem::CaughtUp);
+        }
+        Ok(())
+    }
+
+    /// Keeps the node's positions for the rooms that have none or a tentative one, because a later connection needs them.
+    /// The positions of the other rooms are already known more exactly.
+    fn accept_positions(&mut self, positions: Vec<RoomPosition>) -> Result<(), Error> {
+        for RoomPosition { room_id, next_sequence, time_ms } in positions {
+            let room = RoomId::from_bytes(&room_id).map_err(malformed_error)?;
+            let next = self.next.entry(room).or_insert(next_sequence);
+            if self.rooms_with_tentative_start.remove(&room) && *next < next_sequence {
+                *next = next_sequence;
+                self.last_time_ms.remove(&room);
+            }
+            if *next == next_sequence && time_ms > 0 {
+                self.last_time_ms.insert(room, time_ms);
+            }
         }
         Ok(())
     }
@@ -471,6 +510,22 @@ mod tests {
         assert_eq!(dropped, [true, false, false, false]);
         let request = track.request(&">".parse().expect("a filter"), false);
         assert_eq!((request.start, request.resume.len()), (Some(Start::Earliest.wire()), 3));
+    }
+
+    #[test]
+    fn a_gap_is_accepted_only_once_after_an_interruption() {
+        let room = RoomId([1; 16]);
+        let batch =
+            |sequence| DeliveryBatch::of(room.to_bytes(), "a", &[v1::Delivery { sequence, ..Default::default() }]);
+        let mut track = PositionTracker::new(Start::Latest, &[(room, Sequence(3))].into());
+        let mut queue = ItemQueue::new();
+        assert_eq!(track.accept(batch(7), &mut queue).map_err(|error| error.code), Err(ErrorCode::Corrupt));
+
+        assert_eq!(track.accept_interruptions(&[room.to_bytes()]), Ok(()));
+
+        assert_eq!(track.request(&">".parse().expect("a filter"), false).interrupted_room_ids, [room.to_bytes()]);
+        assert_eq!(track.accept(batch(7), &mut queue), Ok(()));
+        assert_eq!(track.accept(batch(9), &mut queue).map_err(|error| error.code), Err(ErrorCode::Corrupt));
     }
 
     #[test]

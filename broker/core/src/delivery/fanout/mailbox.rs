@@ -23,13 +23,8 @@ const NOTICES_PER_TAKE_MAX: usize = 64;
 pub enum Item {
     /// New entries of a room, shared by all its subscribers.
     Entries(Entries),
-    /// The subscriber has gained or lost access to a room, from this point in the queue on.
-    Member {
-        /// The room to which the subscriber's access has changed.
-        room: RoomId,
-        /// True if the subscriber has gained access, and false if it has lost access.
-        is_member: bool,
-    },
+    /// The subscriber's right to read this room may have changed, so the subscription must check it again.
+    Member(RoomId),
     /// The subscriber's user or devices have changed, so the subscription must check its sign-in again.
     Access,
     /// The subscriber's rights have changed, so the subscription must check again which rooms it may read.
@@ -49,7 +44,7 @@ impl Item {
         match self {
             Self::Entries(entries) => ITEM_OVERHEAD_BYTES + entries.bytes.len(),
             Self::Ephemeral(burst) => ITEM_OVERHEAD_BYTES + burst.bytes.len(),
-            Self::Member { .. } | Self::Access | Self::Rights | Self::Reset | Self::Lease => 0,
+            Self::Member(_) | Self::Access | Self::Rights | Self::Reset | Self::Lease => 0,
         }
     }
 }
@@ -108,7 +103,7 @@ impl Mailbox {
             let Some(item) = state.pop() else { return };
             match &item {
                 Item::Entries(_) | Item::Ephemeral(_) => bytes += item.bytes(),
-                Item::Member { .. } | Item::Access | Item::Rights | Item::Reset | Item::Lease => notice_count += 1,
+                Item::Member(_) | Item::Access | Item::Rights | Item::Reset | Item::Lease => notice_count += 1,
             }
             out.push_back(item);
         }
@@ -272,10 +267,10 @@ mod tests {
         mailbox.set_live(ROOM);
         mailbox.set_live(other);
         mailbox.push(entries(ROOM, 1, SUBSCRIBER_QUEUE_BYTES_MAX / 2));
-        mailbox.push(Item::Member { room: other, is_member: false });
+        mailbox.push(Item::Member(other));
         mailbox.push(entries(ROOM, 2, SUBSCRIBER_QUEUE_BYTES_MAX / 2));
         assert_eq!(mailbox.take_dropped(), BTreeSet::from([ROOM]));
-        assert!(matches!(taken(&mailbox, 1).pop_front(), Some(Item::Member { .. })));
+        assert!(matches!(taken(&mailbox, 1).pop_front(), Some(Item::Member(_))));
         mailbox.push(entries(ROOM, 3, 1));
         assert!(taken(&mailbox, 1).is_empty(), "the room is read from the segments now");
         mailbox.push(entries(other, 1, 1));
@@ -292,7 +287,7 @@ mod tests {
         mailbox.set_live(ROOM);
         assert_eq!(mailbox.push_burst(burst(1, SUBSCRIBER_QUEUE_BYTES_MAX / 2)), 0);
         mailbox.push(entries(ROOM, 1, SUBSCRIBER_QUEUE_BYTES_MAX / 2));
-        mailbox.push(Item::Member { room: ROOM, is_member: false });
+        mailbox.push(Item::Member(ROOM));
         assert_eq!(mailbox.push_burst(burst(2, SUBSCRIBER_QUEUE_BYTES_MAX / 3)), 0);
         assert_eq!(mailbox.push_burst(burst(3, SUBSCRIBER_QUEUE_BYTES_MAX / 3)), 10, "the first goes");
         let words = taken(&mailbox, usize::MAX).into_iter().map(|item| match item {
@@ -300,7 +295,7 @@ mod tests {
             Item::Entries(entries) => format!("entry {}", entries.first),
             other => format!("{other:?}"),
         });
-        let member = Item::Member { room: ROOM, is_member: false };
+        let member = Item::Member(ROOM);
         let expected = ["entry 1".into(), format!("{member:?}"), "burst 2".into(), "burst 3".into()];
         assert_eq!(words.collect::<Vec<_>>(), expected, "in the order in which they came");
         let state = mailbox.state();

@@ -91,12 +91,9 @@ fn notify<E: Env>(shards: &Shards<E>, registry: &Registry, group: GroupId, event
         Event::RoomCreated { room } => announce_new_room(shards, registry, group, *room),
         // Meta may be behind the shard: a subscriber that came in between found the room in neither.
         Event::DirectoryChanged { room, shard, .. } => announce_new_room(shards, registry, *shard, *room),
-        Event::MemberChanged { room, user, role } => {
-            let (room, is_member) = (*room, role.is_some());
-            registry.to_user(user, || Item::Member { room, is_member });
-        }
+        Event::MemberChanged { room, user, .. } => registry.to_user(user, || Item::Member(*room)),
         // Its last event is on its way to them already.
-        Event::RoomClosed { room } => registry.to_followers(*room, || Item::Member { room: *room, is_member: false }),
+        Event::RoomClosed { room } => registry.to_followers(*room, || Item::Member(*room)),
         Event::StateChanged { room, kind, name, revision } => {
             registry.watchers().notify_of_change(*room, *kind, name, *revision)
         }
@@ -124,7 +121,7 @@ fn announce_new_room<E: Env>(shards: &Shards<E>, registry: &Registry, group: Gro
     let subject = replica.view(|machine| machine.room(room)).and_then(|row| row.subject.parse().ok());
     for (user, mailbox) in subject.map(|subject| registry.that_select(&subject)).unwrap_or_default() {
         if replica.view(|machine| machine.room_access(room, &user)).is_some_and(|(_, may)| may.subscribe) {
-            mailbox.push(Item::Member { room, is_member: true });
+            mailbox.push(Item::Member(room));
         }
     }
 }

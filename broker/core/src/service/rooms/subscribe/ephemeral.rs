@@ -4,13 +4,12 @@
 use std::sync::Arc;
 
 use unibus_machine::is_ephemeral;
-use unibus_proto::id::RoomId;
 use unibus_proto::v1::{DeliveryBatch, SubscribeResponse, start_from::From, subscribe_response};
 use unibus_raft_store::env::Env;
 use unibus_raft_store::mutants;
 
+use super::Subscription;
 use super::stream::to_subscribe_response;
-use super::{DeliveryMode, Subscription};
 use crate::delivery::ephemeral::Listening;
 use crate::delivery::fanout::{Burst, CHUNK_BYTES};
 use crate::service::permit::Permit;
@@ -52,9 +51,7 @@ impl<E: Env> Subscription<E> {
     /// leases) and the user may still read the room.
     pub(super) fn deliver_burst(&mut self, burst: Burst) -> Outcome<()> {
         let Some(followed) = self.rooms.get(&burst.room) else { return Ok(()) };
-        let Some(listening) = followed.listening.as_ref().filter(|_| followed.mode != DeliveryMode::Left) else {
-            return Ok(());
-        };
+        let Some(listening) = &followed.listening else { return Ok(()) };
         if !listening.holds() {
             return Err(self.service.inner.ephemeral.refusal(followed.shard, &self.user));
         }
@@ -93,15 +90,5 @@ impl<E: Env> Subscription<E> {
         let is_broken = |listening: &Listening<E>| !listening.holds();
         let broken = self.rooms.values().find(|followed| followed.listening.as_ref().is_some_and(is_broken));
         broken.map_or(Ok(()), |followed| Err(self.service.inner.ephemeral.refusal(followed.shard, &self.user)))
-    }
-
-    /// Listens again to a room that the user has rejoined.
-    pub(super) async fn resume_ephemeral_listening(&mut self, room: RoomId) -> Outcome<()> {
-        let Some(permit) = self.service.find_read_permit_in_shards(&self.user, room) else { return Ok(()) };
-        let listening = self.listen(&permit).await?;
-        if let Some(followed) = self.rooms.get_mut(&room) {
-            followed.listening = listening;
-        }
-        Ok(())
     }
 }

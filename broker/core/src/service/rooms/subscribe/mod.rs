@@ -3,12 +3,16 @@
 //! Per room, the next wanted sequence is the only state that counts. Entries below it are skipped; when the live tail
 //! begins above it, the gap is read from the segments. This one mechanism joins history to the live tail, lets a slow
 //! subscriber catch up, and survives a snapshot.
+//!
+//! A subscription follows the rooms that its user may read. A notice about members or grants only prompts a new check of
+//! that right, and `membership.rs` decides where a room begins or continues.
 
 mod ephemeral;
+mod membership;
 mod position;
 mod stream;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +22,8 @@ use unibus_proto::id::{GroupId, Handle, RoomId};
 use unibus_proto::request::Selector;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{
-    Heartbeat, StartFrom, SubscribeRequest, SubscribeResponse, start_from::From, subscribe_response,
+    Heartbeat, Opening, StartFrom, SubscribeRequest, SubscribeResponse, SubscriptionOrigin, start_from::From,
+    subscribe_response,
 };
 use unibus_raft_store::env::{Env, InstantOf, now};
 
@@ -41,7 +46,11 @@ pub struct Subscription<E: Env> {
     /// The only room of the subscription, if its filter has no wildcard. The subscription ends when the user loses that
     /// room.
     single_room: Option<RoomId>,
+    /// The start that this stream's request names.
     start: From,
+    origin: Origin,
+    /// True if the subscriber accepts a gap in a room after a notice.
+    accepts_interruptions: bool,
     until_end: bool,
     /// Maximum number of entries to deliver per room. Only a subscription that stops at the end can have this limit.
     entries_max: Option<u64>,
@@ -51,14 +60,13 @@ pub struct Subscription<E: Env> {
     wake_receiver: mpsc::Receiver<()>,
     registration: Registration,
     rooms: BTreeMap<RoomId, FollowedRoom<E>>,
+    /// The next sequence in each room that the user may no longer read, so that nothing is repeated if the right returns.
+    lost_rooms: BTreeMap<RoomId, u64>,
     /// The rooms that must be read from the segment files, in round-robin order.
     rooms_behind: VecDeque<RoomId>,
     /// Number of rooms that have not yet delivered all entries that they had when the subscription began.
     rooms_catching_up: usize,
     caught_up: bool,
-    /// Each Raft group's time, in Unix milliseconds, when the subscription began. A room that is created after that
-    /// time is delivered from its beginning.
-    log_time_at_open_ms: BTreeMap<GroupId, u64>,
     /// Entries and notices that were taken from the subscription's queue, but not processed yet.
     pending_items: VecDeque<Item>,
     pending_responses: VecDeque<SubscribeResponse>,
@@ -71,6 +79,28 @@ pub struct Subscription<E: Env> {
     ended: bool,
 }
 
+/// When and how a subscription began, which may have been in an earlier stream.
+struct Origin {
+    start: From,
+    /// Each Raft group's log time at that moment in Unix milliseconds, by the group's number.
+    log_times_ms: Vec<u64>,
+}
+
+impl Origin {
+    fn log_time_ms(&self, group: GroupId) -> u64 {
+        self.log_times_ms.get(group.0 as usize).copied().unwrap_or(0)
+    }
+}
+
+/// What a request says about the earlier streams of its subscription.
+struct Resumption {
+    /// The next sequence of each room that was read before.
+    positions: BTreeMap<RoomId, u64>,
+    /// The rooms that continue at their earliest entry if their position was deleted.
+    interrupted: BTreeSet<RoomId>,
+    has_origin: bool,
+}
+
 /// Where a subscription currently gets a room's entries from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DeliveryMode {
@@ -81,8 +111,6 @@ enum DeliveryMode {
     Joining,
     /// New entries of the room reach the subscription through its queue as they are committed.
     Live,
-    /// The user is no longer a member; the position is kept in case they return.
-    Left,
 }
 
 /// A subscription's position and state in one of its rooms.
@@ -94,13 +122,13 @@ struct FollowedRoom<E: Env> {
     /// The sequence after the newest entry that is known to exist in the room.
     known_end: u64,
     /// True if the subscription may move its start in this room forward when retention deletes entries. That holds
-    /// until the first delivery, and only if it starts at the oldest entry or at a time.
+    /// until the first delivery, if it starts at the oldest entry or at a time, or if the user has just got the room.
     may_skip_deleted: bool,
     /// The sequence at which the subscription counts as caught up in this room; `None` once it is reached. It is the
     /// room's end when the subscription began, but at most `entries_max` entries after the start.
     catch_up_end: Option<u64>,
     mode: DeliveryMode,
-    /// The registration for the messages of an ephemeral room; `None` for a stored room, and after the user has left.
+    /// The registration for the messages of an ephemeral room; `None` for a stored room.
     listening: Option<Listening<E>>,
 }
 
@@ -113,8 +141,15 @@ impl<E: Env> Service<E> {
         let entries_max = validate_entries_max(&request)?;
         let selector = request.selector.as_ref().map(Selector::from_wire).transpose();
         let selector = selector.map_err(|error| Failure::invalid(format!("subscribe: {error}")))?;
-        let mut resume = position::resume_positions(&request)?;
-        let restore = self.rewind_positions_after_restore(user, &request, &mut resume).await?;
+        let mut positions = position::resume_positions(&request)?;
+        let restore = self.rewind_positions_after_restore(user, &request, &mut positions).await?;
+        let interrupted = position::interrupted_rooms(&request)?;
+        let resume = Resumption { positions, interrupted, has_origin: request.origin.is_some() };
+        let start = requested_start(request.start.as_ref());
+        let origin = match request.origin {
+            Some(origin) => Origin { start: requested_start(origin.start.as_ref()), log_times_ms: origin.log_times_ms },
+            None => Origin { start, log_times_ms: Vec::new() },
+        };
         let (mailbox, wake_receiver) = Mailbox::new();
         let registration = self.inner.registry.register(user, &filter, Arc::clone(&mailbox))?;
         let mut subscription = Subscription {
@@ -124,7 +159,9 @@ impl<E: Env> Service<E> {
             user: user.clone(),
             filter,
             single_room: None,
-            start: requested_start(request.start.as_ref()),
+            start,
+            origin,
+            accepts_interruptions: request.accepts_interruptions,
             until_end: request.until_end,
             entries_max,
             selector,
@@ -132,10 +169,10 @@ impl<E: Env> Service<E> {
             wake_receiver,
             registration,
             rooms: BTreeMap::new(),
+            lost_rooms: BTreeMap::new(),
             rooms_behind: VecDeque::new(),
             rooms_catching_up: 0,
             caught_up: false,
-            log_time_at_open_ms: BTreeMap::new(),
             pending_items: VecDeque::new(),
             pending_responses: VecDeque::new(),
             last_batch_bytes: 0,
@@ -144,12 +181,14 @@ impl<E: Env> Service<E> {
             heartbeat: stream::heartbeat_interval(request.heartbeat_ms),
             ended: false,
         };
-        if restore.is_some() {
-            subscription
-                .pending_responses
-                .push_back(stream::to_subscribe_response(subscribe_response::Item::Heartbeat(Heartbeat { restore })));
-        }
         subscription.open(&resume).await?;
+
+        let opening = (request.accepts_interruptions && !resume.has_origin).then(|| subscription.opening(&resume));
+        if restore.is_some() || opening.is_some() {
+            let heartbeat = Heartbeat { restore, opening, ..Heartbeat::default() };
+            let first = stream::to_subscribe_response(subscribe_response::Item::Heartbeat(heartbeat));
+            subscription.pending_responses.push_front(first);
+        }
         Ok(subscription)
     }
 }
@@ -176,15 +215,18 @@ fn requested_start(start: Option<&StartFrom>) -> From {
 }
 
 impl<E: Env> Subscription<E> {
-    async fn open(&mut self, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
+    async fn open(&mut self, resume: &Resumption) -> Outcome<()> {
         let shards = self.service.shards().clone();
         match self.filter.as_subject() {
             Some(subject) => self.open_single_room(RoomLookup::Subject(subject), resume).await?,
             None => {
-                if self.needs_read_barrier() {
+                // Replicas from before the subscription began could show a membership that had ended by then.
+                let is_behind_origin =
+                    self.log_times_ms().iter().zip(&self.origin.log_times_ms).any(|(own, at)| own < at);
+                if self.needs_read_barrier() || is_behind_origin {
                     shards.barriers(shards.ids()).await?;
                 }
-                self.remember_log_times();
+                self.remember_log_times(resume);
                 self.open_matching_rooms(resume).await?;
             }
         }
@@ -194,20 +236,22 @@ impl<E: Env> Subscription<E> {
         Ok(())
     }
 
-    async fn open_single_room(&mut self, wanted: RoomLookup, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
+    async fn open_single_room(&mut self, wanted: RoomLookup, resume: &Resumption) -> Outcome<()> {
         // The subject may stand for another room by now, in which the position means nothing.
-        let removed =
-            resume.keys().find(|room| self.service.removed_room_permit(&self.user, &RoomLookup::Id(**room)).is_some());
+        let removed = resume
+            .positions
+            .keys()
+            .find(|room| self.service.removed_room_permit(&self.user, &RoomLookup::Id(**room)).is_some());
         if let Some(room) = removed {
             return Err(self.service.no_access_failure(&self.user, &RoomLookup::Id(*room)));
         }
         let mut permit = self.service.permit(&self.caller, &wanted, Action::Read).await?;
         // A client that gives a position may go on while there is no leader to ask for the newest entry.
-        if self.until_end || self.needs_read_barrier() && !resume.contains_key(&permit.room) {
+        if self.until_end || self.needs_read_barrier() && !resume.positions.contains_key(&permit.room) {
             permit = self.service.linearizable_permit(&self.caller, &wanted, Action::Read).await?;
         }
         self.single_room = Some(permit.room);
-        self.remember_log_times();
+        self.remember_log_times(resume);
         self.open_room(permit, resume).await
     }
 
@@ -217,15 +261,41 @@ impl<E: Env> Subscription<E> {
         self.until_end || !matches!(self.start, From::Earliest(_))
     }
 
-    fn remember_log_times(&mut self) {
+    fn log_times_ms(&self) -> Vec<u64> {
         let shards = self.service.shards();
-        let time = |group| Some((group, shards.group(group).ok()?.view(|machine| machine.log_time())));
-        self.log_time_at_open_ms = shards.ids().filter_map(time).collect();
+        let time = |group| shards.group(group).map_or(0, |replica| replica.view(|machine| machine.log_time()));
+        shards.ids().map(time).collect()
     }
 
-    async fn open_matching_rooms(&mut self, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
+    fn remember_log_times(&mut self, resume: &Resumption) {
+        if !resume.has_origin {
+            self.origin.log_times_ms = self.log_times_ms();
+        }
+    }
+
+    /// Describes a subscription that has just begun, so that another node can continue it.
+    fn opening(&self, resume: &Resumption) -> Opening {
+        let start = Some(StartFrom { from: Some(self.origin.start) });
+        let origin = SubscriptionOrigin { start, log_times_ms: self.origin.log_times_ms.clone() };
+        // Every other start means the same at a later time.
+        let is_latest = matches!(self.origin.start, From::Latest(_));
+        let begun = self.rooms.iter().filter(|(room, _)| is_latest && !resume.positions.contains_key(room));
+        let positions = begun.map(|(room, followed)| self.position_in(*room, followed)).collect();
+        Opening { origin: Some(origin), positions }
+    }
+
+    async fn open_matching_rooms(&mut self, resume: &Resumption) -> Outcome<()> {
         for permit in self.matching_rooms()? {
-            self.open_room(permit, resume).await?;
+            match self.open_room(permit, resume).await {
+                // The user has lost the room, which this node has learned only now.
+                Err(failure) if matches!(failure.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => {}
+                opened => opened?,
+            }
+        }
+        for (&room, &next) in &resume.positions {
+            if !self.rooms.contains_key(&room) {
+                self.note_lost_room(room, next);
+            }
         }
         Ok(())
     }
@@ -252,36 +322,38 @@ impl<E: Env> Subscription<E> {
         Failure::new(ErrorCode::QuotaExceeded, message)
     }
 
-    /// Adds a room that existed when the subscription began, starting at its position in `resume` if it has one.
-    async fn open_room(&mut self, permit: Permit, resume: &BTreeMap<RoomId, u64>) -> Outcome<()> {
-        let resumed = resume.get(&permit.room);
+    /// Adds a room that the user may read when the stream opens, at its position in `resume` if it has one.
+    async fn open_room(&mut self, permit: Permit, resume: &Resumption) -> Outcome<()> {
+        let resumed = resume.positions.get(&permit.room);
         self.check_ephemeral_start(&permit, resumed.is_some())?;
-        let next = match resumed {
-            Some(&next) => self.validate_resume_sequence(&permit, next).await?,
-            None => self.service.start_position(&permit, self.start).await?,
+        let (next, may_skip_deleted) = match resumed {
+            Some(&next) => {
+                let is_interrupted =
+                    resume.interrupted.contains(&permit.room) || !self.absences_ahead(&permit, next)?.is_empty();
+                self.validate_resume_sequence(&permit, if is_interrupted { next.max(permit.row.floor) } else { next })
+                    .await?;
+                (next, is_interrupted)
+            }
+            None if resume.has_origin && self.single_room.is_none() => {
+                (self.start_of_joined_room(&permit).await?, true)
+            }
+            None => {
+                let starts_at_oldest_kept = matches!(self.start, From::Earliest(_) | From::TimeMs(_));
+                (self.service.start_position(&permit, self.start).await?, starts_at_oldest_kept)
+            }
         };
         let catch_up_end = catch_up_end_sequence(next, permit.row.next_sequence, self.entries_max);
-        let may_skip_deleted = resumed.is_none() && self.starts_at_oldest_kept();
         self.follow(permit, next, may_skip_deleted, catch_up_end).await
-    }
-
-    /// Returns true if rooms start at the earliest entry or at a time, so that entries which retention has deleted may
-    /// be skipped.
-    fn starts_at_oldest_kept(&self) -> bool {
-        matches!(self.start, From::Earliest(_) | From::TimeMs(_))
     }
 
     /// Checks that a subscription can resume a room at the sequence `next`. A sequence beyond the end of the local
     /// replica is checked again after a read barrier, because this node may be behind.
-    async fn validate_resume_sequence(&self, permit: &Permit, next: u64) -> Outcome<u64> {
-        if next > permit.row.next_sequence {
-            let now =
-                self.service.linearizable_permit(&self.caller, &RoomLookup::Id(permit.room), Action::Read).await?;
-            super::messages::check_sequence_in_range(&now.row, next)?;
-        } else {
-            super::messages::check_sequence_in_range(&permit.row, next)?;
+    async fn validate_resume_sequence(&self, permit: &Permit, next: u64) -> Outcome<()> {
+        if next <= permit.row.next_sequence {
+            return super::messages::check_sequence_in_range(&permit.row, next);
         }
-        Ok(next)
+        let now = self.service.linearizable_permit(&self.caller, &RoomLookup::Id(permit.room), Action::Read).await?;
+        super::messages::check_sequence_in_range(&now.row, next)
     }
 
     async fn follow(
@@ -315,23 +387,22 @@ impl<E: Env> Subscription<E> {
         Ok(())
     }
 
-    /// Adds a room to the subscription that was created, or that the user got access to, after the subscription began.
-    async fn follow_new_room(&mut self, room: RoomId) -> Outcome<()> {
-        if self.single_room.is_some_and(|single_room| single_room != room) || self.rooms.contains_key(&room) {
+    /// Adds a room that was created, or that the user has got the right to read, while the stream is open.
+    async fn follow_joined_room(&mut self, permit: Permit) -> Outcome<()> {
+        let is_selected = permit.row.subject.parse().is_ok_and(|subject| self.filter.matches(&subject));
+        if self.single_room.is_some() || !is_selected {
             return Ok(());
         }
-        let Some(permit) = self.service.find_read_permit_in_shards(&self.user, room) else { return Ok(()) };
-        if !permit.row.subject.parse().is_ok_and(|subject| self.filter.matches(&subject)) {
-            return Ok(());
+        match self.lost_rooms.remove(&permit.room) {
+            // A position from another node may lie beyond this replica's end. The subscriber drops what is repeated.
+            Some(next) => {
+                let next = next.min(permit.row.next_sequence);
+                self.follow(permit, next, self.accepts_interruptions, None).await
+            }
+            None => {
+                let next = self.start_of_joined_room(&permit).await?;
+                self.follow(permit, next, true, None).await
+            }
         }
-        let is_new = permit.row.created_ms > self.log_time_at_open_ms.get(&permit.shard).copied().unwrap_or(0);
-        let may_skip_deleted = is_new || self.starts_at_oldest_kept();
-        let next = match self.start {
-            _ if is_new => permit.row.floor,
-            // Entries stored after the subscription began, from the user's addition on.
-            From::Latest(_) => permit.member_since_sequence().max(permit.row.floor),
-            start => self.service.start_position(&permit, start).await.unwrap_or(permit.member_since_sequence()),
-        };
-        self.follow(permit, next, may_skip_deleted, None).await
     }
 }

@@ -1,6 +1,6 @@
 //! Determines the sequence at which a subscription starts in each room.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, RoomId};
@@ -25,6 +25,12 @@ pub(super) fn resume_positions(request: &SubscribeRequest) -> Outcome<BTreeMap<R
     }
     let position = |position: &RoomPosition| Ok((RoomId::from_bytes(&position.room_id)?, position.next_sequence));
     request.resume.iter().map(position).collect()
+}
+
+/// Returns the rooms in which the subscriber accepts that its position was deleted.
+pub(super) fn interrupted_rooms(request: &SubscribeRequest) -> Outcome<BTreeSet<RoomId>> {
+    let ids = request.interrupted_room_ids.iter().filter(|_| request.accepts_interruptions);
+    ids.map(|id| Ok(RoomId::from_bytes(id)?)).collect()
 }
 
 impl<E: Env> Service<E> {

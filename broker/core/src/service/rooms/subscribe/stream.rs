@@ -7,13 +7,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
+use unibus_proto::v1::start_from::From;
 use unibus_proto::v1::{CaughtUp, DeliveryBatch, Heartbeat, RoomPosition, SubscribeResponse, subscribe_response};
 use unibus_raft_store::env::{Env, Instant, now, sleep, timeout};
 use unibus_raft_store::mutants;
 
-use super::{DeliveryMode, Subscription};
+use super::membership::next_run;
+use super::{DeliveryMode, FollowedRoom, Subscription};
 use crate::delivery::fanout::{CHUNK_BYTES, Entries, Item, Joiner};
-use crate::service::permit::RoomLookup;
+use crate::service::permit::{Permit, RoomLookup};
 use crate::service::{Failure, Outcome};
 
 /// Interval at which the rights and rooms of a subscription are checked.
@@ -146,9 +148,7 @@ impl<E: Env> Subscription<E> {
                 self.deliver_live(&entries);
                 Ok(())
             }
-            Item::Member { room, is_member: true } => self.handle_access_gained(room).await,
-            Item::Member { is_member: false, .. } if mutants::is("removal-unnoticed") => Ok(()),
-            Item::Member { room, is_member: false } => self.handle_access_lost(room),
+            Item::Member(room) => self.recheck_room(room).await,
             Item::Access => self.recheck_device().await,
             Item::Reset | Item::Rights => self.recheck_everything().await,
             Item::Ephemeral(burst) => self.deliver_burst(burst),
@@ -173,7 +173,7 @@ impl<E: Env> Subscription<E> {
                     self.service.counters().deliveries.observe(took);
                 }
             }
-            DeliveryMode::Joining | DeliveryMode::Live | DeliveryMode::Behind | DeliveryMode::Left => {}
+            DeliveryMode::Joining | DeliveryMode::Live | DeliveryMode::Behind => {}
         }
     }
 
@@ -214,18 +214,18 @@ impl<E: Env> Subscription<E> {
     /// switches the room to live delivery.
     async fn read_history(&mut self, room: RoomId) -> Outcome<()> {
         let Some(followed) = self.rooms.get(&room) else { return Ok(()) };
-        if !matches!(followed.mode, DeliveryMode::Behind | DeliveryMode::Joining) {
+        if followed.mode == DeliveryMode::Live {
             return Ok(());
         }
         if self.until_end && followed.catch_up_end.is_none() {
             return Ok(());
         }
-        let (shard, next) = (followed.shard, followed.next);
+        let FollowedRoom { shard, next, may_skip_deleted, .. } = *followed;
         let count =
             self.entries_max.map_or(HISTORY_READ_ENTRIES_MAX, |limit| HISTORY_READ_ENTRIES_MAX.min(limit as usize));
-        let entries = match self.service.read_timeline(shard, room, next, CHUNK_BYTES, count).await {
-            Err(failure) if failure.code == ErrorCode::OutOfRange => return self.handle_deleted_start(room, failure),
-            read => read?,
+        let read = match self.service.read_timeline(shard, room, next, CHUNK_BYTES, count).await {
+            Err(failure) if failure.code != ErrorCode::OutOfRange => return Err(failure),
+            read => read,
         };
         // The notice that ends this stream may still wait in the mailbox.
         self.service.reauthenticate_stream(&self.caller).await?;
@@ -234,6 +234,22 @@ impl<E: Env> Subscription<E> {
         let Some(permit) = self.service.find_read_permit_in_shards(&self.user, room) else {
             return self.handle_access_lost(room);
         };
+
+        // A subscriber that is merely too slow must fail, because it would miss entries.
+        let mut absences = self.absences_ahead(&permit, next)?;
+        let skips_deleted = read.is_err() && (may_skip_deleted || !absences.is_empty());
+        // Every other start asks for the history that a new member may read.
+        if !matches!(self.origin.start, From::Latest(_)) {
+            absences.clear();
+        }
+        let run = next_run(if skips_deleted { next.max(permit.row.floor) } else { next }, &absences);
+        if run.start > next {
+            self.skip_to(&permit, run.start);
+            return Ok(());
+        }
+        let mut entries = read?;
+        entries.retain(|entry| entry.sequence.0 < run.end);
+
         let is_certain = entries.last().is_none_or(|last| last.sequence.0 < permit.row.next_sequence);
         if !is_certain || (entries.is_empty() && next < self.known_end(room)) {
             sleep::<E>(REREAD_PAUSE).await;
@@ -249,29 +265,33 @@ impl<E: Env> Subscription<E> {
         Ok(())
     }
 
-    /// Handles the case that retention has deleted the next entry to deliver from `room`. A subscriber that asked for
-    /// the earliest entry and has received none yet moves on to the new earliest entry. Any other subscription fails,
-    /// because it would miss entries.
-    fn handle_deleted_start(&mut self, room: RoomId, failure: Failure) -> Outcome<()> {
-        let Some(permit) = self.service.find_read_permit_in_shards(&self.user, room) else {
-            return self.handle_access_lost(room);
-        };
-        let Some(followed) = self.rooms.get_mut(&room) else { return Ok(()) };
-        match permit.row.floor {
-            floor if followed.may_skip_deleted && floor > followed.next => {
-                followed.next = floor;
-                // The end moves with the start. Otherwise a room that was never empty could appear so.
-                if followed.catch_up_end.is_some() {
-                    followed.catch_up_end =
-                        super::catch_up_end_sequence(floor, permit.row.next_sequence, self.entries_max);
-                    followed.known_end = followed.known_end.max(permit.row.next_sequence);
-                    self.rooms_catching_up -= usize::from(followed.catch_up_end.is_none());
-                }
-                self.rooms_behind.push_back(room);
-                Ok(())
-            }
-            _ => Err(failure),
+    /// Moves the position in a room forward, past entries that are deleted or were stored during the user's absence.
+    fn skip_to(&mut self, permit: &Permit, next: u64) {
+        let Some(followed) = self.rooms.get_mut(&permit.room) else { return };
+        followed.next = next;
+        followed.may_skip_deleted = true;
+        // The end moves with the start. Otherwise a room that was never empty could appear so.
+        if followed.catch_up_end.is_some() {
+            followed.catch_up_end = super::catch_up_end_sequence(next, permit.row.next_sequence, self.entries_max);
+            followed.known_end = followed.known_end.max(permit.row.next_sequence);
+            self.rooms_catching_up -= usize::from(followed.catch_up_end.is_none());
         }
+        self.rooms_behind.push_back(permit.room);
+        self.announce_interruption(permit.room);
+    }
+
+    /// Tells the subscriber that the room's next batch may begin after its position.
+    fn announce_interruption(&mut self, room: RoomId) {
+        if !self.accepts_interruptions {
+            return;
+        }
+        if let Some(SubscribeResponse { item: Some(subscribe_response::Item::Heartbeat(last)) }) =
+            self.pending_responses.back_mut()
+        {
+            return last.interrupted_room_ids.push(room.to_bytes());
+        }
+        let heartbeat = Heartbeat { interrupted_room_ids: vec![room.to_bytes()], ..Heartbeat::default() };
+        self.pending_responses.push_back(to_subscribe_response(subscribe_response::Item::Heartbeat(heartbeat)));
     }
 
     fn known_end(&self, room: RoomId) -> u64 {
@@ -293,10 +313,9 @@ impl<E: Env> Subscription<E> {
 
     fn switch_to_segment_reads(&mut self, room: RoomId) {
         self.mailbox.set_not_live(room);
-        if let Some(followed) = self.rooms.get_mut(&room)
-            && matches!(followed.mode, DeliveryMode::Live | DeliveryMode::Left)
-        {
-            followed.mode = DeliveryMode::Behind;
+        let Some(followed) = self.rooms.get_mut(&room) else { return };
+        // A joining room already waits in `rooms_behind`.
+        if std::mem::replace(&mut followed.mode, DeliveryMode::Behind) == DeliveryMode::Live {
             self.rooms_behind.push_back(room);
         }
     }
@@ -307,46 +326,49 @@ impl<E: Env> Subscription<E> {
             return Err(Failure::new(ErrorCode::Overloaded, message));
         }
         for room in self.mailbox.take_dropped() {
-            match self.rooms.get_mut(&room) {
-                // The room waits in `rooms_behind`; the mailbox must be joined once more.
-                Some(followed) if followed.mode == DeliveryMode::Joining => followed.mode = DeliveryMode::Behind,
-                Some(followed) if followed.mode == DeliveryMode::Live => self.switch_to_segment_reads(room),
-                _ => {}
-            }
+            self.switch_to_segment_reads(room);
         }
         Ok(())
     }
 
-    async fn handle_access_gained(&mut self, room: RoomId) -> Outcome<()> {
-        match self.rooms.get(&room).map(|followed| followed.mode) {
-            Some(DeliveryMode::Left) => {
-                self.registration.follow(room);
-                self.switch_to_segment_reads(room);
-                self.resume_ephemeral_listening(room).await
+    /// Follows a room if the user may read it now, and otherwise stops doing so.
+    async fn recheck_room(&mut self, room: RoomId) -> Outcome<()> {
+        match (self.service.find_read_permit_in_shards(&self.user, room), self.rooms.get(&room)) {
+            (None, _) if mutants::is("removal-unnoticed") => Ok(()),
+            (None, _) => self.handle_access_lost(room),
+            (Some(permit), None) => self.follow_joined_room(permit).await,
+            (Some(permit), Some(followed)) => {
+                // The user may have been removed and added again. Only reading from disk leaves out such an absence.
+                if permit.member_since_sequence() > followed.next {
+                    self.switch_to_segment_reads(room);
+                }
+                Ok(())
             }
-            Some(_) => Ok(()),
-            None => self.follow_new_room(room).await,
         }
     }
 
     /// Stops delivering a room that the user may no longer read. Fails if it is the only room of a subscription without
     /// wildcards.
     fn handle_access_lost(&mut self, room: RoomId) -> Outcome<()> {
-        let Some(followed) = self.rooms.get_mut(&room) else { return Ok(()) };
-        (followed.mode, followed.listening) = (DeliveryMode::Left, None);
-        self.rooms_catching_up -= usize::from(followed.catch_up_end.take().is_some());
+        let Some(followed) = self.rooms.remove(&room) else { return Ok(()) };
+        self.rooms_catching_up -= usize::from(followed.catch_up_end.is_some());
+        self.rooms_behind.retain(|behind| *behind != room);
         self.mailbox.set_not_live(room);
         self.registration.unfollow(room);
         if self.single_room == Some(room) {
-            let subject = followed.subject.parse()?;
-            return Err(self.service.lost_access_failure(
-                &self.user,
-                followed.shard,
-                room,
-                &RoomLookup::Subject(subject),
-            ));
+            let wanted = RoomLookup::Subject(followed.subject.parse()?);
+            return Err(self.service.lost_access_failure(&self.user, followed.shard, room, &wanted));
         }
+        self.note_lost_room(room, followed.next);
         Ok(())
+    }
+
+    /// Keeps the position in a room that the user may not read, unless the room was removed and so cannot return.
+    pub(super) fn note_lost_room(&mut self, room: RoomId, next: u64) {
+        if self.service.removed_room_permit(&self.user, &RoomLookup::Id(room)).is_none() {
+            self.lost_rooms.insert(room, next);
+            self.announce_interruption(room);
+        }
     }
 
     /// Stops delivering the rooms that the user may no longer read. Switches a room back to reading from disk if it has
@@ -358,7 +380,7 @@ impl<E: Env> Subscription<E> {
             let Some(followed) = self.rooms.get(&room) else { continue };
             let (mode, next) = (followed.mode, followed.next);
             match self.service.find_read_permit_in_shards(&self.user, room) {
-                None if mode != DeliveryMode::Left => self.handle_access_lost(room)?,
+                None => self.handle_access_lost(room)?,
                 Some(permit) if mode == DeliveryMode::Live && permit.row.next_sequence > next => {
                     self.switch_to_segment_reads(room)
                 }
@@ -381,21 +403,24 @@ impl<E: Env> Subscription<E> {
         self.recheck_rooms()?;
         if self.single_room.is_none() {
             for permit in self.matching_rooms()? {
-                self.handle_access_gained(permit.room).await?;
+                self.recheck_room(permit.room).await?;
             }
         }
         Ok(())
     }
 
-    fn send_caught_up(&mut self) {
-        self.caught_up = true;
-        let positions = self.rooms.iter().filter(|(_, followed)| followed.mode != DeliveryMode::Left);
-        let position = |(room, followed): (&RoomId, &super::FollowedRoom<E>)| RoomPosition {
+    pub(super) fn position_in(&self, room: RoomId, followed: &FollowedRoom<E>) -> RoomPosition {
+        RoomPosition {
             room_id: room.to_bytes(),
             next_sequence: followed.next,
-            time_ms: self.service.head_time_ms(followed.shard, *room, followed.next),
-        };
-        let caught_up = CaughtUp { positions: positions.map(position).collect() };
+            time_ms: self.service.head_time_ms(followed.shard, room, followed.next),
+        }
+    }
+
+    fn send_caught_up(&mut self) {
+        self.caught_up = true;
+        let positions = self.rooms.iter().map(|(room, followed)| self.position_in(*room, followed));
+        let caught_up = CaughtUp { positions: positions.collect() };
         self.pending_responses.push_back(to_subscribe_response(subscribe_response::Item::CaughtUp(caught_up)));
     }
 }

@@ -273,7 +273,7 @@ impl BackupContents {
 
         let send = |item: Item| responses.blocking_send(Ok(encode_item(item))).is_ok();
         let restore = v1::Restore { history: self.meta.restored_ms(), ..v1::Restore::default() };
-        let mut is_read = send(Item::Heartbeat(v1::Heartbeat { restore: Some(restore) }));
+        let mut is_read = send(Item::Heartbeat(v1::Heartbeat { restore: Some(restore), ..v1::Heartbeat::default() }));
         let mut positions = Vec::new();
         for (room, start) in starts {
             let mut batch = Vec::new();
