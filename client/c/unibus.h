@@ -29,7 +29,8 @@ unibus_subscription *unibus_subscribe(unibus_client *client, const char *filter,
 
 /* Waits up to `wait_ms` for the next message; NULL if none came. {"subject", "sequence", "time_ms", "user",
  * "device", "headers": [[name, value]], "body": base64}; with "refused" and no body if a message of an encrypted room
- * cannot be read or verified. {"caught_up": true} comes once, after all messages that were stored before. */
+ * cannot be read or verified. A file has "file": {"name", "size"} and no body; the call `get_file` of unibus_submit
+ * fetches its content. {"caught_up": true} comes once, after all messages that were stored before. */
 char *unibus_next(unibus_subscription *subscription, uint32_t wait_ms);
 
 void unibus_free(char *text);

@@ -113,9 +113,11 @@ impl UnibusSubscription {
                         "device": message.device.to_string(),
                         "headers": headers,
                     });
-                    match refusal {
-                        Some(refusal) => value["refused"] = refusal.as_str().into(),
-                        None => value["body"] = BASE64.encode(&message.body).into(),
+                    match (refusal, message.blob()) {
+                        (Some(refusal), _) => value["refused"] = refusal.as_str().into(),
+                        // The body of a file's message holds only the file's key and list of parts.
+                        (None, Some(file)) => value["file"] = json!({ "name": file.name, "size": file.size }),
+                        (None, None) => value["body"] = BASE64.encode(&message.body).into(),
                     }
                     return Ok(Some(value));
                 }
