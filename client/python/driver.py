@@ -2,7 +2,10 @@
 
 import asyncio
 import functools
+import gc
+import itertools
 import json
+import os
 import sys
 import time
 from base64 import b64decode, b64encode
@@ -34,15 +37,17 @@ def seconds(request: Fields, name: str) -> Any:
 
 def describe(message: unibus.Message) -> Fields:
     fields = {name: getattr(message, name) for name in ("subject", "sequence", "position", "user", "headers")}
+    if message.file:
+        fields["file"] = asdict(message.file)
     try:
         return fields | {"body": b64encode(message.body).decode()}
     except unibus.Error as error:
         return fields | {"unreadable": error.code}
 
 
-def describe_job(job: unibus.Job) -> Fields:
-    body = b64encode(job.body).decode()
-    return {"subject": job.subject, "sequence": job.sequence, "deliveries": job.deliveries, "body": body}
+def describe_job(job: unibus.Job, body: bytes | None = None) -> Fields:
+    encoded = b64encode(job.body if body is None else body).decode()
+    return {"subject": job.subject, "sequence": job.sequence, "deliveries": job.deliveries, "body": encoded}
 
 
 def describe_write(written: unibus.Written | unibus.Entry) -> Fields:
@@ -59,6 +64,10 @@ def describe_entry(entry: unibus.Entry) -> Fields:
 
 def describe_snapshot(snapshot: unibus.Snapshot) -> Fields:
     return {"revision": snapshot.revision, "entries": [describe_entry(entry) for entry in snapshot.entries]}
+
+
+def identity(request: Fields) -> Fields:
+    return {"id": request.get("message_id"), "keep_first": bool(request.get("keep_first"))}
 
 
 def conditions(request: Fields) -> Fields:
@@ -123,7 +132,6 @@ class Driver:
         self.questions: dict[str, unibus.Job] = {}
         self.events: list[unibus.ConnectionEvent] = []
         self.tasks: dict[int, asyncio.Task[None]] = {}
-        self.stops: dict[int, asyncio.Event] = {}
 
     async def run(self) -> None:
         lines = asyncio.StreamReader(LINE_BYTES_MAX)
@@ -131,6 +139,8 @@ class Driver:
         async for line in lines:
             request = json.loads(line)
             self.tasks[request["id"]] = asyncio.create_task(self.answer(request))
+        # The protocol demands the exit code 0 at once, and a normal end would wait for the running work.
+        os._exit(0)
 
     async def answer(self, request: Fields) -> None:
         try:
@@ -145,7 +155,6 @@ class Driver:
             write(request, error=fields)
         finally:
             del self.tasks[request["id"]]
-            self.stops.pop(request["id"], None)
 
     async def room(self, request: Fields) -> unibus.Room:
         if request["room"] not in self.rooms:
@@ -204,9 +213,7 @@ class Driver:
         await self.bus.close(seconds(request, "timeout_ms"))
 
     async def do_cancel(self, request: Fields) -> None:
-        if stop := self.stops.get(request["target"]):
-            stop.set()
-        elif task := self.tasks.get(request["target"]):
+        if task := self.tasks.get(request["target"]):
             task.cancel()
 
     async def do_room(self, request: Fields) -> Fields:
@@ -234,9 +241,9 @@ class Driver:
 
     async def do_publish(self, request: Fields) -> Fields:
         room = await self.room(request)
-        ack = await room.publish(
-            b64decode(request["body"]), id=request.get("message_id"), headers=request.get("headers")
-        )
+        body = b64decode(request["body"])
+        ttl = seconds(request, "ttl_ms")
+        ack = await room.publish(body, headers=request.get("headers"), ttl=ttl, **identity(request))
         return asdict(ack)
 
     async def do_reply(self, request: Fields) -> Fields:
@@ -250,12 +257,14 @@ class Driver:
         room = await self.room(request)
         prefix = request["prefix"].encode()
         pending: deque[asyncio.Future[unibus.Ack]] = deque()
+        ttls = itertools.cycle([ttl_ms / 1000 or None for ttl_ms in request.get("ttls_ms") or [0]])
         began = time.monotonic()
         try:
             for number in range(request["count"]):
                 if len(pending) >= request["in_flight"]:
                     await pending.popleft()
-                pending.append(await room.enqueue((b"%s-%d" % (prefix, number)).ljust(request["size"], b".")))
+                body = (b"%s-%d" % (prefix, number)).ljust(request["size"], b".")
+                pending.append(await room.enqueue(body, ttl=next(ttls)))
             while pending:
                 await pending.popleft()
         finally:
@@ -284,31 +293,31 @@ class Driver:
 
     async def do_work(self, request: Fields) -> None:
         async def handle(job: unibus.Job) -> None:
-            details = {}
-            if request.get("details"):
-                details = {"headers": job.headers, "file": job.file and asdict(job.file), "trace_id": trace_id()}
-            if job.body.startswith(b"ask"):
-                self.questions[job.body.decode()] = job
-            write(request, item={"job": describe_job(job) | details})
+            file = job.file and asdict(job.file)
+            body = b"" if file and request.get("content_max") == 0 else job.body
+            details = {"headers": job.headers, "file": file, "trace_id": trace_id()} if request.get("details") else {}
+            if body.startswith(b"ask"):
+                self.questions[body.decode()] = job
+            write(request, item={"job": describe_job(job, body) | details})
             await asyncio.sleep(seconds(request, "delay_ms") or 0)
-            if job.body.startswith(b"raise"):
-                raise RuntimeError(f"cannot handle {job.body!r}")
-            if job.body.startswith(b"dead"):
+            if body.startswith(b"raise"):
+                raise RuntimeError(f"cannot handle {body!r}")
+            if body.startswith(b"dead"):
                 raise unibus.DeadLetter("the job asks for it")
-            if job.body.startswith(b"retry ") and job.deliveries == 1:
-                raise unibus.RetryIn(int(job.body.removeprefix(b"retry ")) / 1000, "busy")
-            if job.body.startswith(b"hang"):
+            if body.startswith(b"retry ") and job.deliveries == 1:
+                raise unibus.RetryIn(int(body.removeprefix(b"retry ")) / 1000, "busy")
+            if body.startswith(b"hang"):
                 await asyncio.Event().wait()
 
-        stop = self.stops.setdefault(request["id"], asyncio.Event())
-        await self.consumer(request).run(
-            handle,
-            parallel=request["parallel"],
-            timeout=seconds(request, "timeout_ms"),
-            until_empty=request.get("until_empty", False),
-            content_max=request.get("content_max"),
-            stop=stop,
-        )
+        with suppress(asyncio.CancelledError):
+            await self.consumer(request).run(
+                handle,
+                parallel=request["parallel"],
+                timeout=seconds(request, "timeout_ms"),
+                until_empty=request.get("until_empty", False),
+                in_order=bool(request.get("in_order")),
+                content_max=request.get("content_max"),
+            )
 
     async def do_ensure_consumer(self, request: Fields) -> None:
         await self.consumer(request).ensure()
@@ -331,10 +340,18 @@ class Driver:
 
     async def do_fetch(self, request: Fields) -> Fields:
         async with self.consumer(request).fetch(request["count"], seconds(request, "wait_ms")) as batch:
-            await batch.retry((job for job in batch if job.body.startswith(b"raise")), "busy")
-            await batch.dead_letter((job for job in batch if job.body.startswith(b"dead")), "the job asks for it")
-            await batch.release(job for job in batch if job.body.startswith(b"release"))
-            return {"jobs": [describe_job(job) for job in batch]}
+            jobs: list[Fields] = []
+            for job in batch:
+                if len(jobs) == request.get("stop_after"):
+                    break
+                if job.body.startswith(b"raise"):
+                    await batch.retry(job, "busy")
+                elif job.body.startswith(b"dead"):
+                    await batch.dead_letter(job, "the job asks for it")
+                elif job.body.startswith(b"release"):
+                    await batch.release(job)
+                jobs.append(describe_job(job))
+        return {"jobs": jobs}
 
     async def do_serve(self, request: Fields) -> None:
         async def upper(message: unibus.Message) -> unibus.Response:
@@ -348,30 +365,28 @@ class Driver:
             await ready.wait()
             write(request, item={"ready": True})
 
-        stop = self.stops.setdefault(request["id"], asyncio.Event())
         ready = asyncio.Event()
         announcing = asyncio.create_task(announce())
         try:
-            await (await self.room(request)).serve(upper, parallel=request["parallel"], stop=stop, ready=ready)
+            with suppress(asyncio.CancelledError):
+                await (await self.room(request)).serve(upper, parallel=request["parallel"], ready=ready)
         finally:
             announcing.cancel()
 
     async def do_request(self, request: Fields) -> Fields:
         room = await self.room(request)
-        ask = room.call if request.get("checked") else room.request
+        options = {"timeout": seconds(request, "timeout_ms")} if request.get("timeout_ms") is not None else {}
         try:
-            reply = await ask(
-                b64decode(request["body"]), headers=request.get("headers"), timeout=seconds(request, "timeout_ms")
-            )
-        except unibus.ServiceError:
-            return {"service_error": True}
+            reply = await room.call(b64decode(request["body"]), headers=request.get("headers"), **options)
+        except unibus.ServiceError as error:
+            return {"service_error": True, "reason": error.reason}
         details = {"headers": reply.headers} if request.get("details") else {}
-        return {"failed": reply.failed, "body": b64encode(reply.body).decode(), **details}
+        return {"body": b64encode(reply.body).decode(), **details}
 
     async def do_put_file(self, request: Fields) -> Fields:
         room = await self.room(request)
         stored = await room.put_file(
-            request["path"], name=request["name"], id=request.get("message_id"), headers=request.get("headers")
+            request["path"], name=request["name"], headers=request.get("headers"), **identity(request)
         )
         return asdict(stored) if request.get("message_id") else {"sequence": stored.sequence, "size": stored.size}
 
@@ -407,7 +422,12 @@ class Driver:
     async def do_lock(self, request: Fields) -> None:
         state = await self.state(request)
         times = {"ttl": seconds(request, "ttl_ms"), "wait": seconds(request, "wait_ms")}
-        async with state.lock(request["name"], value=b64decode(request.get("value", "")), **times) as lock:
+        value = b64decode(request.get("value", ""))
+        if request.get("forget"):
+            await state.lock(request["name"], value=value, **times)
+            gc.collect()
+            return
+        async with state.lock(request["name"], value=value, **times) as lock:
             write(request, item={"held": {"token": lock.token}})
             with suppress(asyncio.CancelledError):
                 await lock.wait_lost()

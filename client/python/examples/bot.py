@@ -15,7 +15,7 @@ async def main() -> None:
                 return
             room = await bus.room(message.subject)
             text = f"{message.user} wrote {len(message.body.split())} words"
-            await room.publish(text, reply_to=message, id=f"answer-{message.sequence}")
+            await room.publish(text, reply_to=message, id=f"answer-{message.sequence}", keep_first=True)
 
         await bus.consumer("talk.>", "answers").run(answer, stop=stop)
 

@@ -214,34 +214,73 @@ async def test_a_job_is_retried_unless_its_handler_returns_and_only_the_type_of_
     assert "the secret" in caplog.text
 
 
-@pytest.mark.parametrize("is_graceful", [True, False])
+@pytest.mark.parametrize("way", ["stop", "cancel", "close"])
 @in_loop
-async def test_stopping_lets_a_handler_finish_and_cancelling_acknowledges_nothing(room, is_graceful):
+async def test_a_stopped_worker_lets_its_handler_finish_and_publish_and_takes_no_other_job(room, plain, way):
     began = asyncio.Event()
     stop = asyncio.Event()
-    again = asyncio.Queue()
 
     async def handle(job):
         began.set()
-        await stop.wait()
-        await asyncio.sleep(0.2)
+        await asyncio.sleep(0.5)
+        await results.publish(job.body)
 
-    room.publish(b"job")
+    room.publish(b"running")
+    room.publish(b"next")
     async with unibus.connect() as bus:
-        consumer = bus.consumer(room.subject, "w", ack_wait=2)
-        running = asyncio.create_task(consumer.run(handle, stop=stop))
+        results = await bus.room(plain.subject)
+        running = asyncio.create_task(bus.consumer(room.subject, "w", ack_wait=600).run(handle, stop=stop))
         await began.wait()
-        if is_graceful:
+        if way == "stop":
             stop.set()
             await running
-            assert "done" in ctl("explain", room.subject, "1", "--consumer", "w")
-        else:
+        elif way == "cancel":
             running.cancel()
             await asyncio.wait([running])
-            running = asyncio.create_task(consumer.run(again.put, stop=stop))
-            assert (await again.get()).body == b"job"
-            stop.set()
-            await running
+            assert running.cancelled()
+        else:
+            await bus.close(60)
+            with raises("INVALID", "connect again"):
+                await running
+
+    assert bodies(plain) == [b"running"]
+    assert ctl("explain", room.subject, "1", "--consumer", "w").startswith("done")
+    assert room.consumer("w").backlog().running == 0
+
+
+@pytest.mark.parametrize("way", ["cancel twice", "cancel once", "close"])
+@in_loop
+async def test_a_handler_that_outlasts_the_stop_is_cancelled_and_acknowledges_nothing(room, monkeypatch, way):
+    began = asyncio.Event()
+    cancelled = asyncio.Event()
+
+    async def hang(job):
+        began.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    monkeypatch.setattr(unibus._handlers, "CLOSE_TIMEOUT", 600 if way == "cancel twice" else 0.2)
+    room.publish(b"job")
+    bus = await unibus.connect()
+    running = asyncio.create_task(bus.consumer(room.subject, "w", ack_wait=2).run(hang))
+    await began.wait()
+    if way == "close":
+        with raises("OUTCOME_UNKNOWN"):
+            await bus.close(0.2)
+    else:
+        running.cancel()
+        await asyncio.sleep(0)
+        if way == "cancel twice":
+            running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+    assert cancelled.is_set()
+    if way != "close":
+        await bus.close()
+    with room.consumer("w").fetch(1, wait=60) as batch:
+        assert [job.body for job in batch] == [b"job"]
 
 
 @in_loop
@@ -255,12 +294,14 @@ async def test_a_service_answers_and_tells_the_requester_only_the_type_of_an_err
         room = await bus.ensure_room("rpc.async", stored=False)
         serving = asyncio.create_task(room.serve(handle, parallel=4, stop=stop, ready=ready))
         await ready.wait()
-        replies = [await room.request(body, timeout=60) for body in (b"text", b"none", b"number", b"secret")]
+        replies = [await room.call(body, timeout=60) for body in (b"text", b"none")]
+        calls = (room.call(body, timeout=60) for body in (b"number", b"secret"))
+        failures = await asyncio.gather(*calls, return_exceptions=True)
         stop.set()
         await serving
 
-    expected = [(False, b"TEXT"), (False, b""), (True, b"TypeError"), (True, b"KeyError")]
-    assert [(reply.failed, reply.body) for reply in replies] == expected
+    assert [reply.body for reply in replies] == [b"TEXT", b""]
+    assert [failure.reason for failure in failures] == ["TypeError", "KeyError"]
 
 
 @in_loop
@@ -302,6 +343,22 @@ def test_a_bus_refuses_another_event_loop_and_stops_once_it_is_unreachable(clust
     del bus
     gc.collect()
     assert unibus._engine._running == before
+
+
+def test_closing_in_another_event_loop_waits_for_the_messages_of_one_that_has_ended(plain):
+    async def enqueue():
+        bus = await unibus.connect()
+        room = await bus.room(plain.subject)
+        for body in (b"first", bytes(2 << 20), b"last"):
+            await room.enqueue(body)
+        return bus
+
+    bus = asyncio.run(enqueue())
+    for _ in range(2):
+        with raises("INVALID", "close: 1 of the enqueued"):
+            asyncio.run(bus.close(60))
+
+    assert bodies(plain) == [b"first", b"last"]
 
 
 def test_errors_can_be_passed_between_processes():

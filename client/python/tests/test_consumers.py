@@ -13,8 +13,6 @@ import unibus
 from unibus.sync import Consumer, Room
 from unibus.testing import Sandbox
 
-pytestmark = pytest.mark.filterwarnings("error::unibus.UncheckedBodyWarning")
-
 
 def consumer_with(room: Room, jobs: int) -> Consumer:
     for number in range(jobs):
@@ -22,7 +20,7 @@ def consumer_with(room: Room, jobs: int) -> Consumer:
     return room.consumer("w", retry=3600, ack_wait=600)
 
 
-def test_a_batch_settles_each_job_once_and_acknowledges_the_rest(room: Room) -> None:
+def test_a_batch_settles_each_job_once(room: Room) -> None:
     consumer = consumer_with(room, 4)
 
     with consumer.fetch(10, wait=30) as batch:
@@ -32,11 +30,12 @@ def test_a_batch_settles_each_job_once_and_acknowledges_the_rest(room: Room) -> 
         batch.dead_letter(batch[1:3], "bad")
         with raises("INVALID", "settled already"):
             batch.dead_letter([batch[3], batch[0]])
-        with raises("INVALID", "7 days"):
+        with raises("INVALID", "0 or more"):
             batch.retry(delay=-1)
         for change in (batch.dead_letter, batch.ack, consumer.drop_dead):
             with pytest.raises(TypeError, match="None"):
                 change(None)
+        batch.ack()
 
     assert consumer.backlog() == unibus.Backlog(undelivered=1, running=0, waiting=1, dead=2)
     first, second = consumer.dead_letters()
@@ -46,57 +45,53 @@ def test_a_batch_settles_each_job_once_and_acknowledges_the_rest(room: Room) -> 
 
 
 @pytest.mark.parametrize("order", [iter, reversed])
-def test_a_settling_loop_that_is_left_early_releases_the_jobs_that_it_has_not_reached(plain: Room, order) -> None:
-    consumer = consumer_with(plain, 5)
+@pytest.mark.parametrize("settles", [False, True])
+@pytest.mark.parametrize("turns", [0, 1, 2, 3])
+def test_a_loop_that_is_left_early_releases_its_job_and_the_later_ones(plain: Room, order, settles, turns) -> None:
+    consumer = consumer_with(plain, 3)
+    left = {b"0", b"1", b"2"}
 
     with consumer.fetch(10, wait=30) as batch:
-        jobs = order(batch)
-        batch.ack(next(jobs))
-        next(jobs)
-
-    with consumer.fetch(10, wait=30) as rest:
-        expected = [b"2", b"3", b"4"] if order is iter else [b"0", b"1", b"2"]
-        assert [(job.body, job.deliveries) for job in rest] == [(body, 1) for body in expected]
-
-
-@pytest.mark.parametrize(("stop_at", "acknowledged"), [(b"0", 3), (b"1", 1), (b"2", 1), (b"never", 0)])
-def test_a_batch_warns_if_it_acknowledges_the_job_at_which_a_loop_was_left(
-    plain: Room, caplog: pytest.LogCaptureFixture, stop_at: bytes, acknowledged: int
-) -> None:
-    with consumer_with(plain, 3).fetch(10, wait=30) as batch:
-        for job in batch:
-            if job.body == stop_at:
+        assert {job.body for job in batch} == left
+        for turn, job in enumerate(order(batch)):
+            if turn == turns:
                 break
-            batch.ack(job)
+            left.remove(job.body)
+            if settles:
+                batch.ack(job)
 
-    warnings = [text for text in caplog.messages if "a loop over a batch was left" in text]
-    assert [f"the open jobs ({acknowledged})" in text for text in warnings] == [True] * (acknowledged > 0)
+    with consumer.fetch(10, wait=30 if left else 0) as rest:
+        assert [(job.body, job.deliveries) for job in rest] == [(body, 1) for body in sorted(left)]
+    assert consumer.backlog() == unibus.Backlog(undelivered=0, running=0, waiting=0, dead=0)
 
 
 def test_a_batch_warns_if_its_result_comes_too_late(plain: Room, caplog: pytest.LogCaptureFixture) -> None:
     consumer = consumer_with(plain, 1)
 
-    with consumer.fetch(1, wait=30):
-        ctl("consumer", "reset", plain.subject, "w", "--to", "earliest", "--yes")
+    with consumer.fetch(1, wait=30) as batch:
+        for _ in batch:
+            ctl("consumer", "reset", plain.subject, "w", "--to", "earliest", "--yes")
 
     assert "was taken from this worker" in caplog.text
     assert "JOB_LOST" in [getattr(record, "warning", None) for record in caplog.records]
     assert consumer.backlog().undelivered == 1
 
 
-@pytest.mark.parametrize("use", ["peek", "whole loop", "index"])
-def test_any_other_batch_acknowledges_the_rest(plain: Room, use: str) -> None:
+@pytest.mark.parametrize(("use", "left"), [("nothing", 3), ("peek", 3), ("index", 2), ("whole loop", 0)])
+def test_a_batch_acknowledges_no_job_that_has_had_no_turn(plain: Room, use: str, left: int) -> None:
     consumer = consumer_with(plain, 3)
 
     with consumer.fetch(10, wait=30) as batch:
+        assert batch[0] in batch
         if use == "peek":
             next(iter(batch))
         elif use == "whole loop":
             batch.ack([job for job in batch if job.body == b"0"])
-        else:
-            assert batch[0] in batch
+        elif use == "index":
             batch.ack(batch[0])
 
+    with consumer.fetch(10, wait=30 if left else 0) as rest:
+        assert [job.deliveries for job in rest] == [1] * left
     assert consumer.backlog() == unibus.Backlog(undelivered=0, running=0, waiting=0, dead=0)
 
 
@@ -177,7 +172,7 @@ def test_an_interrupted_or_closed_batch_is_released_without_counting_a_delivery(
     assert not consumer.fetch(1, wait=0)
 
 
-def test_a_cancelled_or_dropped_batch_counts_its_deliveries(plain: Room, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_cancelled_or_dropped_batch_counts_its_deliveries(plain: Room) -> None:
     plain.publish("poison")
     consumer = plain.consumer("w", deliveries_max=2, retry=0.1, ack_wait=600)
 
@@ -188,8 +183,6 @@ def test_a_cancelled_or_dropped_batch_counts_its_deliveries(plain: Room, caplog:
     assert deliveries == [2]
     wait_until(lambda: consumer.backlog().dead)
     assert [dead.reason for dead in consumer.dead_letters()] == ["the batch ended without a result for the job"]
-    assert "dropped with 1 unsettled jobs" in caplog.text
-    assert "BATCH_UNSETTLED" in [getattr(record, "warning", None) for record in caplog.records]
 
 
 def test_a_file_above_the_limit_fails_its_job_and_its_dead_letter_has_the_content(room: Room) -> None:
@@ -203,7 +196,7 @@ def test_a_file_above_the_limit_fails_its_job_and_its_dead_letter_has_the_conten
         _ = next(consumer.dead_letters(content_max=6)).message.body
 
 
-def test_a_job_has_its_file_by_default_and_a_larger_one_raises_unless_the_handler_has_checked(plain: Room) -> None:
+def test_a_job_has_its_file_by_default_and_a_larger_one_raises_whatever_the_handler_has_checked(plain: Room) -> None:
     size = (25 << 20) + 1
     plain.put_file(io.BytesIO(b"content"), name="small")
     plain.put_file(io.BytesIO(bytes(size)), name="large")
@@ -215,14 +208,18 @@ def test_a_job_has_its_file_by_default_and_a_larger_one_raises_unless_the_handle
 
     small, large = jobs_of("default")
     assert small.body == b"content"
+    assert large.file.size == size
     with raises("INVALID", f"found {size} bytes"):
         _ = large.body
-    assert (large.file.size, large.body) == (size, b"")
 
     _, large = jobs_of("limited", content_max=7)
     with raises("INVALID", "expected at most 7"):
         _ = (large.file, large.body)
-    assert [(job.file.name, job.body) for job in jobs_of("off", content_max=0)] == [("small", b""), ("large", b"")]
+    unloaded = jobs_of("off", content_max=0)
+    assert [job.file.name for job in unloaded] == ["small", "large"]
+    for job in unloaded:
+        with raises("INVALID", "get_file"):
+            _ = job.body
 
 
 def test_a_misplaced_bundle_and_an_unshared_consumer_are_explained(unibus_sandbox: Sandbox) -> None:
@@ -247,17 +244,15 @@ def test_a_handler_in_a_thread_sees_the_context_of_run(plain: Room) -> None:
     assert seen == [("acme", b"0"), ("acme", b"1"), ("acme", b"2")]
 
 
-def test_the_body_of_a_file_is_its_content_or_warns_unless_the_program_has_checked(room: Room) -> None:
+def test_the_body_of_a_file_is_its_content_or_an_error(room: Room) -> None:
     stored = [room.put_file(io.BytesIO(b"content"), name="a", id="once", headers={"k": "v"}) for _ in range(2)]
     [message] = room.messages(start="earliest", until_end=True)
 
     assert ([file.duplicate for file in stored], message.headers["k"]) == ([False, True], "v")
-    assert [file.size for file in stored] == [7, 0]
-    with pytest.warns(unibus.UncheckedBodyWarning, match="get_file") as warned:
-        assert message.body == b""
-    assert warned[0].filename == __file__
-    assert getattr(warned[0].message, "warning", None) == "BODY_UNCHECKED"
-    assert (message.file.size, message.body) == (7, b"")
+    assert [file.size for file in stored] == [7, 7]
+    assert (message.file.size, message.error) == (7, None)
+    with raises("INVALID", "get_file"):
+        _ = message.body
 
     jobs = []
     room.consumer("w").run(jobs.append, content_max=7, until_empty=True)
@@ -265,7 +260,7 @@ def test_the_body_of_a_file_is_its_content_or_warns_unless_the_program_has_check
 
 
 @in_loop
-async def test_a_failed_service_raises_from_call_and_warns_from_an_unchecked_body(cluster: object) -> None:
+async def test_a_failed_service_raises_from_call(cluster: object) -> None:
     async def handle(request: unibus.Message) -> unibus.Response:
         return unibus.Response({b"known": "42"}[request.body], {"unit": "EUR"})
 
@@ -276,14 +271,10 @@ async def test_a_failed_service_raises_from_call_and_warns_from_an_unchecked_bod
         answer = await room.call("known", timeout=60)
         with pytest.raises(unibus.ServiceError) as raised:
             await room.call("other", timeout=60)
-        failure = await room.request("other", timeout=60)
         stop.set()
         await serving
 
     assert (answer.body, answer.headers["unit"], raised.value.reason) == (b"42", "EUR", "KeyError")
-    with pytest.warns(unibus.UncheckedBodyWarning, match="Room.call"):
-        assert (failure.file, failure.body) == (None, b"KeyError")
-    assert (failure.failed, failure.body) == (True, b"KeyError")
 
 
 def test_all_values_of_a_repeated_header_are_readable(plain: Room) -> None:

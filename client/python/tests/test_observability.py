@@ -103,5 +103,16 @@ def test_one_trace_leads_through_a_job_and_a_request_and_has_no_content(unibus_s
     assert not any("secret" in span.to_json() for span in chain)
 
 
+@pytest.mark.parametrize("encrypted", [True, False])
+def test_a_repeat_from_another_trace_is_the_same_content(unibus_sandbox: Sandbox, encrypted: bool) -> None:
+    bus = unibus_sandbox.connect(tracing=Tracing(TracerProvider()))
+    room = bus.ensure_room(unibus_sandbox.subject("orders"), encrypted=encrypted)
+
+    messages = [room.publish("order", id="message") for _ in range(2)]
+    files = [room.put_file(io.BytesIO(b"order"), name="order", id="file") for _ in range(2)]
+
+    assert [ack.content for ack in messages + files] == [None, "same"] * 2
+
+
 def test_the_example_of_the_guide_runs(unibus_env: Sandbox) -> None:
     assert "published: 0\n" in output_of(example("observability.md", "watched.py"))

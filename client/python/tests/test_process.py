@@ -1,6 +1,7 @@
 """Imports, libraries, forks, signals and exits, each in a program of its own."""
 
 import http.client
+import io
 import signal
 import socket
 import subprocess
@@ -77,6 +78,16 @@ def test_the_client_of_the_single_file_binding_is_part_of_the_package(room):
         client.close()
     """
     assert output_of(source, room.subject) == "1 b'old'\nROOM_NOT_FOUND\n"
+
+
+def test_the_single_file_binding_gives_a_file_no_body(room):
+    room.put_file(io.BytesIO(b"content"), name="a")
+    source = """
+        client = unibus.Client.from_env()
+        message = next(client.subscribe(sys.argv[1], "earliest"))
+        print(message["file"]["name"], message["file"]["size"], "body" in message)
+    """
+    assert output_of(source, room.subject) == "a 7 False\n"
 
 
 def test_a_forked_child_cannot_use_or_harm_what_it_inherits_and_can_connect(room):
@@ -162,6 +173,11 @@ def test_gunicorn_forks_workers_from_a_master_that_is_connected(bus, tmp_path):
     assert sorted(bodies(bus.room("web.visits"))) == sorted(text.encode() for text in ["master", *paths])
 
 
+# Spares the tests of a hung handler or an outage the wait of 10 s.
+BRIEF_WAIT = """
+        unibus._handlers.CLOSE_TIMEOUT = unibus._exit.CLOSE_TIMEOUT = 1
+"""
+
 BLOCKED = {
     "sync read": """
         with unibus.sync.connect() as bus, bus.messages(sys.argv[1]) as messages:
@@ -190,7 +206,7 @@ BLOCKED = {
 @pytest.mark.parametrize("name", BLOCKED)
 def test_ctrl_c_ends_a_blocked_program_and_acknowledges_nothing(room, name):
     room.publish(b"job")
-    with program(BLOCKED[name], room.subject) as ran:
+    with program(BRIEF_WAIT + BLOCKED[name], room.subject) as ran:
         assert ran.stdout.readline() == "blocked\n"
         ran.send_signal(signal.SIGINT)
         _, errors = ran.communicate(timeout=TIMEOUT)
@@ -199,6 +215,41 @@ def test_ctrl_c_ends_a_blocked_program_and_acknowledges_nothing(room, name):
     assert errors.endswith("KeyboardInterrupt\n")
     if "handler" in name:
         assert not ctl("explain", room.subject, "1", "--consumer", "w").startswith("done")
+
+
+FINISHING = {
+    "sync": """
+        def handle(job):
+            print("running")
+            time.sleep(1)
+        with unibus.sync.connect() as bus:
+            signal.signal(signal.SIGTERM, lambda *_: (bus.close(), sys.exit()))
+            bus.consumer(sys.argv[1], "w").run(handle)
+    """,
+    "async": """
+        async def handle(job):
+            print("running")
+            await asyncio.sleep(1)
+        async def main():
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
+            async with unibus.connect() as bus:
+                await bus.consumer(sys.argv[1], "w").run(handle)
+        asyncio.run(main())
+    """,
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "number"), [("sync", signal.SIGINT), ("sync", signal.SIGTERM), ("async", signal.SIGTERM)]
+)
+def test_a_signal_lets_the_running_job_finish(room, name, number):
+    room.publish(b"job")
+    with program(FINISHING[name], room.subject) as ran:
+        assert ran.stdout.readline() == "running\n"
+        ran.send_signal(number)
+        ran.communicate(timeout=TIMEOUT)
+
+    assert ctl("explain", room.subject, "1", "--consumer", "w").startswith("done")
 
 
 def test_ctrl_c_ends_a_publish_during_an_outage_and_says_that_it_may_be_stored(cluster, room):
@@ -243,11 +294,53 @@ LEAVING = {
 
 
 @pytest.mark.parametrize("name", LEAVING)
-def test_an_exit_with_messages_in_flight_warns_and_does_not_wait(cluster, room, name):
-    with program(LEAVING[name], room.subject) as ran:
+def test_an_exit_fails_if_its_messages_get_no_answer(cluster, room, name):
+    with program(BRIEF_WAIT + LEAVING[name], room.subject) as ran:
         assert ran.stdout.readline() == "connected\n"
         with cluster.stopped():
             _, errors = ran.communicate("\n", timeout=TIMEOUT)
 
-    assert ran.returncode == 0
-    assert errors == "unanswered messages: 3. They may or may not be stored; close the bus to wait for them\n"
+    assert ran.returncode == 1
+    assert "may or may not be stored" in errors
+
+
+ENQUEUE = """
+        import gc, multiprocessing
+        sent = [bytes(int(sys.argv[2]))] + [b"%d" % number for number in range(500)]
+        def enqueue(bus):
+            room = bus.room(sys.argv[1])
+            return [room.enqueue(body) for body in sent]
+        async def main():
+            room = await (await unibus.connect()).room(sys.argv[1])
+            for body in sent:
+                (await room.enqueue(body)).add_done_callback(id)
+        sys.unflushed = open(sys.argv[3], "w")
+        sys.unflushed.write("flushed")
+"""
+
+ENDINGS = {
+    "sync": "enqueue(unibus.sync.connect())",
+    "collected": "enqueue(unibus.sync.connect())[-1].result(); gc.collect()",
+    "sys.exit": "with unibus.sync.connect() as bus: enqueue(bus); sys.exit()",
+    "async": "asyncio.run(main())",
+    "stopped loop": "asyncio.new_event_loop().run_until_complete(main())",
+    "loop in a thread": """loop = asyncio.new_event_loop()
+        threading.Thread(target=loop.run_forever, daemon=True).start()
+        asyncio.run_coroutine_threadsafe(main(), loop).result()""",
+    "child": """child = multiprocessing.get_context("fork").Process(target=lambda: enqueue(unibus.sync.connect()))
+        child.start()
+        child.join()
+        sys.exit(child.exitcode)""",
+}
+
+
+@pytest.mark.parametrize("name", ENDINGS)
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_an_exit_waits_for_its_messages_and_fails_if_one_is_refused(plain, tmp_path, name, is_refused):
+    first_size = 2 << 20 if is_refused else 0
+    with program(f"{ENQUEUE}        {ENDINGS[name]}", plain.subject, str(first_size), tmp_path / "file") as ran:
+        _, errors = ran.communicate(timeout=TIMEOUT)
+
+    assert (ran.returncode, "1 of the enqueued messages failed" in errors) == (is_refused, is_refused), errors
+    assert bodies(plain) == [b""] * (not is_refused) + [b"%d" % number for number in range(500)]
+    assert (tmp_path / "file").read_text() == "flushed"

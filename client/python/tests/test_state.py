@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 
 import pytest
-from support import in_loop, output_of, program, raises, wait_until
+from support import TIMEOUT, in_loop, output_of, program, raises, wait_until
 
 import unibus
 
@@ -85,11 +85,25 @@ def test_threads_take_turns_and_an_exception_releases_the_lock(plain):
     assert state.get("count").value == b"8"
 
 
-def test_a_lock_ends_with_its_object_and_with_its_bus(plain):
+def test_a_lock_outlives_every_reference_and_ends_with_its_program(plain):
+    source = """
+        import gc
+        unibus.sync.connect().room(sys.argv[1]).state().lock("leader", ttl=300)
+        gc.collect()
+        input("leading\\n")
+    """
     state = plain.state()
-    state.lock("forgotten", ttl=TTL)
-    wait_until(lambda: state.holder("forgotten") is None)
+    with program(source, plain.subject) as leader:
+        assert leader.stdout.readline() == "leading\n"
+        with raises("LOCK_HELD"):
+            state.lock("leader", wait=1)
+        assert leader.communicate("\n", timeout=TIMEOUT) == ("", "")
 
+    assert (leader.returncode, state.holder("leader")) == (0, None)
+
+
+def test_a_lock_ends_with_its_bus(plain):
+    state = plain.state()
     with unibus.sync.connect() as own:
         lock = own.room(plain.subject).state().lock("kept", ttl=TTL)
         assert (lock.held, lock.wait_lost(0.01)) == (True, False)

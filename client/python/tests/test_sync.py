@@ -131,7 +131,7 @@ def test_an_encrypted_room_sends_nothing_into_a_plaintext_room_that_replaced_it(
         with pytest.raises(unibus.Error):
             room.publish(b"secret")
     with raises("ROOM_CLOSED"):
-        room.request(b"secret")
+        room.call(b"secret")
     with raises("ROOM_CLOSED"):
         room.put_file(io.BytesIO(b"secret"), name="secret")
     with raises("ROOM_CLOSED"):
@@ -186,7 +186,7 @@ def test_a_service_may_use_the_bus_and_ends_with_it(room):
         log = bus.room(room.subject)
         serving = pool.submit(service.serve, lambda request: str(log.publish(request.body).sequence), ready=ready)
         assert ready.wait(TIMEOUT)
-        assert service.request(b"note", timeout=60).body == b"1"
+        assert service.call(b"note", timeout=60).body == b"1"
 
     with raises("INVALID", "connect again"):
         serving.result()
@@ -308,9 +308,40 @@ def test_a_handler_in_a_thread_chooses_its_retry_delay_under_a_rate(plain: unibu
     assert "100/s" in ctl("consumer", "list", plain.subject)
 
 
+@pytest.mark.parametrize("seconds", [8 * 24 * 3600, math.inf])
+def test_a_retry_delay_above_the_maximum_waits_for_the_maximum(plain: unibus.sync.Room, seconds: float) -> None:
+    plain.publish(b"job")
+    consumer = plain.consumer("w", retry=0.01)
+
+    consumer.fetch(1, wait=30).retry(delay=seconds)
+
+    assert unibus.RetryIn(seconds).seconds == 7 * 24 * 3600
+    assert (len(consumer.fetch(1, wait=0.5)), consumer.backlog().waiting) == (0, 1)
+
+
+@pytest.mark.parametrize("kind", ["room", "plain"])
+def test_other_content_under_an_id_raises_unless_the_first_is_kept(request, kind):
+    room = request.getfixturevalue(kind)
+    senders = {
+        "publish": room.publish,
+        "enqueue": lambda body, **options: room.enqueue(body, **options).result(),
+        "put_file": lambda body, **options: room.put_file(io.BytesIO(body), name="a", **options),
+    }
+    for id, send in senders.items():
+        first = send(b"paid", id=id)
+        with raises("ID_REUSED", "keep_first"):
+            send(b"refunded", id=id)
+        kept = send(b"refunded", id=id, keep_first=True)
+        with raises("INVALID"):
+            send(b"refunded", keep_first=True)
+
+        assert (kept.sequence, kept.duplicate, kept.content) == (first.sequence, True, "different")
+    assert len(list(room.messages(start="earliest", until_end=True))) == len(senders)
+
+
 def test_bad_retry_delays_and_rates_are_refused(plain: unibus.sync.Room) -> None:
-    for seconds in (-1, math.nan, math.inf, 7 * 24 * 3600 + 1):
-        with raises("INVALID", "7 days"):
+    for seconds in (-1, math.nan):
+        with raises("INVALID", "0 or more"):
             unibus.RetryIn(seconds)
     with pytest.raises(TypeError, match="expected a number"):
         unibus.RetryIn("30")
@@ -360,7 +391,7 @@ def test_neither_a_room_nor_an_answer_reaches_a_later_room_with_the_subject(bus,
 
     for call in (
         lambda: later.publish(b"answer", reply_to=question),
-        lambda: room.request(b"secret"),
+        lambda: room.call(b"secret"),
         lambda: room.put_file(io.BytesIO(), name="secret"),
         lambda: room.get_file(1, io.BytesIO()),
         lambda: next(room.messages(start="earliest")),

@@ -78,6 +78,9 @@ def test_constructed_values_have_the_given_fields() -> None:
     assert (job.body, job.subject, job.user, job.sequence, job.deliveries) == ("ä".encode(), "a.b", "bob", 7, 3)
     assert (job.headers, job.header_values("k"), job.file, job.error) == ({"k": "v"}, ["v"], None, None)
     assert testing.message(file=unibus.File("a", 9)).file == unibus.File("a", 9)
+    assert testing.job("abc", file=unibus.File("a", 3)).body == b"abc"
+    with raises("INVALID", "get_file"):
+        _ = testing.job(file=unibus.File("a", 3)).body
 
 
 def test_a_mock_of_a_blocking_room_blocks_and_checks_its_arguments() -> None:

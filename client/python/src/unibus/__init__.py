@@ -14,7 +14,7 @@ from . import sync
 from ._bus import Bus, Room, Subscription, connect
 from ._consumer import Backlog, Batch, Consumer, DeadJob, DeadLetters
 from ._entries import Change, Entry, Fence, Removed, Resealed, Schedule, Snapshot, Written
-from ._errors import Cut, DeadLetter, Error, RetryIn, ServiceError, UncheckedBodyWarning
+from ._errors import Cut, DeadLetter, Error, RetryIn, ServiceError
 from ._locks import Lock
 from ._monitor import ConnectionEvent, Health, Stats
 from ._state import State, Watch
@@ -56,7 +56,6 @@ __all__ = [
     "Stats",
     "StoredFile",
     "Subscription",
-    "UncheckedBodyWarning",
     "UnibusError",
     "Watch",
     "Written",

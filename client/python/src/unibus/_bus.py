@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast, final
 from . import _files, _requests
 from ._connection import Connection, Opening, Reader, Resource
 from ._consumer import Consumer
-from ._engine import Fields, Item
+from ._engine import CLOSE_TIMEOUT, Fields, Item
 from ._errors import Cut, Error, ServiceError
 from ._files import PathOrFile
 from ._handlers import run_handlers
@@ -118,7 +118,7 @@ class Bus(Resource):
         retention: Retention | None = None,
         work_queue: bool | None = None,
     ) -> Room:
-        """Creates a room unless it exists. An existing room with another policy or `retention` is refused.
+        """Creates a room unless it exists. An existing room must have this policy, and `retention` if it is given.
 
         A `private` room does not get the cluster's spare admin, who could read it. A `work_queue` deletes each job that
         all its consumers have finished. Without that option, a new room is none, and an existing one may be either.
@@ -187,14 +187,21 @@ class Bus(Resource):
         """Waits for the first connection of a lazy bus. Raises if it is refused, and `TimeoutError` after `timeout`."""
         await self._connection.call(encode("wait_connected"), timeout=timeout)
 
-    async def close(self, timeout: float = 10) -> None:
-        """Waits for the publishes in flight, releases the locks, and ends all other calls.
+    async def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
+        """Lets running handlers finish, waits for the publishes in flight, releases the locks, and ends all calls.
 
-        Raises `OUTCOME_UNKNOWN` if some publishes have no answer after `timeout`, and otherwise the error of an
-        enqueued message whose answer nobody has asked for. The bus is closed in any case, and closing again waits for
-        the same result.
+        Raises `OUTCOME_UNKNOWN` if a handler or a publish has not ended after `timeout`, and the error of an enqueued
+        message whose answer nobody has asked for. The bus is closed in any case, and closing again waits for the same
+        result. The end of the program closes the bus too, and exits with the code 1 if that fails.
         """
         await self._connection.close(timeout)
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        # `sys.exit()` reports success, so it must wait and fail as the normal end of the block does.
+        if isinstance(error, SystemExit) and not error.code:
+            await self.close()
+        else:
+            await super().__aexit__(kind, error, traceback)
 
     async def _leave(self, error: BaseException | None, timeout: float | None) -> None:
         await (self.close() if timeout is None else self.close(timeout))
@@ -229,6 +236,7 @@ class Room:
         body: Body,
         *,
         id: str | None = None,
+        keep_first: bool = False,
         headers: Headers | None = None,
         ttl: float | None = None,
         reply_to: Message | None = None,
@@ -236,9 +244,10 @@ class Room:
         """Publishes a message, and returns once a majority of the nodes has stored it.
 
         A cancelled or interrupted publish may still be stored. The room stores each `id` once, so repeating is safe.
+        Other content under a known `id` raises `ID_REUSED`, unless `keep_first` says that the first message counts.
         `reply_to` makes the message an answer to another one of this room, in that message's thread.
         """
-        request = self._publish(id, headers, ttl, reply_to)
+        request = self._publish(id, keep_first, headers, ttl, reply_to)
         connection = self._connection
         if connection.tracing is None:
             return await connection.publish(self._subject, request, to_bytes(body))
@@ -252,33 +261,39 @@ class Room:
         body: Body,
         *,
         id: str | None = None,
+        keep_first: bool = False,
         headers: Headers | None = None,
         ttl: float | None = None,
         reply_to: Message | None = None,
     ) -> asyncio.Future[Ack]:
         """Begins a `publish`, and returns the future of its answer. It waits only while too many are in flight.
 
-        Messages with the same `ttl` are stored in the order of the calls.
+        The messages of a room are stored in the order of the calls.
         """
-        request = self._enqueued(id, headers, ttl, reply_to)
+        request = self._enqueued(id, keep_first, headers, ttl, reply_to)
         return await cast(LoopConnection, self._connection).enqueue(self._subject, request, to_bytes(body))
 
-    def _enqueued(self, id: str | None, headers: Headers | None, ttl: float | None, reply_to: Message | None) -> bytes:
-        request = self._publish(id, headers, ttl, reply_to)
+    def _enqueued(
+        self, id: str | None, keep_first: bool, headers: Headers | None, ttl: float | None, reply_to: Message | None
+    ) -> bytes:
+        request = self._publish(id, keep_first, headers, ttl, reply_to)
         if self._connection.tracing is None:
             return request
         with self._connection.span("send", self._subject, id=id):
             return self._connection.traced(request)
 
-    def _publish(self, id: str | None, headers: Headers | None, ttl: float | None, reply_to: Message | None) -> bytes:
-        if id is None and headers is None and ttl is None and reply_to is None:
+    def _publish(
+        self, id: str | None, keep_first: bool, headers: Headers | None, ttl: float | None, reply_to: Message | None
+    ) -> bytes:
+        if id is None and headers is None and ttl is None and reply_to is None and not keep_first:
             return self._plain_publish
         listed = pairs(headers)
         question = None
         if reply_to is not None:
             listed = pairs(self._answering(reply_to) | dict(listed))
             question = reply_to.position
-        return encode("publish", to=self._to, id=id, headers=listed, ttl_ms=milliseconds("ttl", ttl), reply_to=question)
+        fields = {"headers": listed, "ttl_ms": milliseconds("ttl", ttl), "reply_to": question}
+        return encode("publish", to=self._to, id=id, keep_first=keep_first, **fields)
 
     def _answering(self, message: Message) -> dict[str, str]:
         if not isinstance(message, Message):
@@ -322,26 +337,19 @@ class Room:
 
     async def call(self, body: Body, *, headers: Headers | None = None, timeout: float = 10) -> Reply:
         """Sends a request to one of the room's services, and returns its reply or raises `ServiceError`."""
-        reply = await self.request(body, headers=headers, timeout=timeout)
-        if reply.failed:
-            raise ServiceError(self.subject, reply.body.decode(errors="replace"))
-        return reply
-
-    async def request(self, body: Body, *, headers: Headers | None = None, timeout: float = 10) -> Reply:
-        """Like `call`, but also returns the reply of a service that has failed. Check `Reply.failed`."""
         request = encode("request", to=self._to, headers=pairs(headers), timeout_ms=milliseconds("timeout", timeout))
         with self._connection.span("request", self.subject):
             fields, answer = await self._connection.call(request, to_bytes(body))
-            if fields["failed"] and self._connection.tracing is not None:
-                self._connection.tracing._fail(ServiceError.__name__)
-        return Reply(fields["message"], answer, fields["failed"])
+            if fields["failed"]:
+                raise ServiceError(self.subject, answer.decode(errors="replace"))
+        return Reply(fields["message"], answer)
 
     async def serve(
         self,
         handler: Callable[[Message], Awaitable[Body | Response | None]],
         *,
         parallel: int = 1,
-        timeout: float = 60,
+        timeout: float = 3600,
         direct: bool = True,
         stop: asyncio.Event | None = None,
         ready: asyncio.Event | None = None,
@@ -349,8 +357,7 @@ class Room:
         """Answers requests with the results of `handler`, and sets `ready` once requests can arrive.
 
         If the handler raises, the requester learns only the exception's type. After `timeout` the request fails, and
-        the handler is cancelled unless it runs in a thread. After `stop` is set, the running handlers finish and the
-        call returns.
+        the handler is cancelled unless it runs in a thread. A service stops as `Consumer.run` does.
 
         With `direct`, consecutive requests skip the search for a free replier. If this process crashes, such a request
         ends with `OUTCOME_UNKNOWN` instead of going to another replier.
@@ -361,18 +368,23 @@ class Room:
         await run_handlers(self._connection, request, handler, stop, ready, is_direct=direct)
 
     async def put_file(
-        self, source: PathOrFile, *, name: str | None = None, id: str | None = None, headers: Headers | None = None
+        self,
+        source: PathOrFile,
+        *,
+        name: str | None = None,
+        id: str | None = None,
+        keep_first: bool = False,
+        headers: Headers | None = None,
     ) -> StoredFile:
         """Stores the content of a path or of an open binary file. `name` defaults to the last part of the path.
 
         After a failure, a seekable file is back where it was. Any other is consumed, so open it again for a retry.
-        The room stores each `id` once.
+        `id` and `keep_first` are those of `publish`.
         """
         connection = self._connection
         with connection.span("send", self.subject, id=id), _files.reading(source, name) as (content, stored_name):
-            request = encode(
-                "put_file", to=self._to, name=stored_name, size=content.size, id=id, headers=pairs(headers)
-            )
+            fields = {"name": stored_name, "size": content.size, "headers": pairs(headers)}
+            request = encode("put_file", to=self._to, id=id, keep_first=keep_first, **fields)
             with closing(connection.items(connection.traced(request))) as upload:
                 while await upload.next():
                     upload.stream.write(to_bytes(await connection.blocking(content.read)))

@@ -13,8 +13,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
+from . import _exit
 from ._engine import CLEANUP_TIMEOUT, Engine, Frame, Item, Stream, fields_of
-from ._errors import Error, Unseen, still_closing, warn
+from ._errors import Error, Unseen, log, still_closing
 from ._requests import encode, extend, milliseconds_or_zero
 from ._values import Ack, Message
 
@@ -31,6 +32,10 @@ Work = Coroutine[Any, Any, None]
 NO_SPAN = nullcontext()
 
 
+def close_request(timeout: float) -> bytes:
+    return encode("close", timeout_ms=milliseconds_or_zero("timeout", timeout))
+
+
 class Event(Protocol):
     """An event of `asyncio` or of `threading`."""
 
@@ -42,7 +47,6 @@ class Event(Protocol):
 class Answer(ABC):
     """Receives one result, for which any number of callers may wait."""
 
-    weight = 0
     frame: Frame | None = None
 
     @abstractmethod
@@ -104,6 +108,10 @@ class Pool(ABC):
     def start(self, task: Task) -> None: ...
 
     @abstractmethod
+    def running(self) -> list[Message]:
+        """Returns the jobs or requests whose handlers have not ended."""
+
+    @abstractmethod
     def abandon(self, task: int) -> None:
         """Gives up a handler that has exceeded its timeout or lost its job. Its task is settled when it ends."""
 
@@ -120,9 +128,11 @@ class Connection(ABC):
         self.tracing: Tracing | None = None
         self.in_background = in_background
         """Begins coroutines in the order of the calls. It has no reference to this object."""
+        self.workers: set[Items] = set()
+        """The calls of the workers and services that are running."""
         self._first_close = threading.RLock()
         self._closing: Answer | None = None
-        weakref.finalize(self, self.engine.stop).atexit = False
+        _exit.register(self)
 
     @abstractmethod
     def answer(self) -> Answer: ...
@@ -132,6 +142,14 @@ class Connection(ABC):
 
     @abstractmethod
     def pool(self, request: bytes, handler: Handler, stop: Event | None, ready: Event | None) -> Pool: ...
+
+    @abstractmethod
+    def spawn(self, work: Work) -> None:
+        """Runs a coroutine beside the caller, with a copy of the caller's context variables."""
+
+    @abstractmethod
+    def close_at_exit(self, timeout: float) -> None:
+        """Does what `close` does, in the thread that ends the program."""
 
     @abstractmethod
     async def publish(self, room: str, request: bytes, body: bytes) -> Ack: ...
@@ -183,18 +201,29 @@ class Connection(ABC):
         finally:
             self.engine.cancel(call)
 
+    @property
+    def is_closing(self) -> bool:
+        """True from the first `close` on. The handlers that it waits for may still make calls."""
+        return self._closing is not None
+
+    @property
+    def has_ended(self) -> bool:
+        """True if `close` has nothing to wait for."""
+        return self.engine.is_closed if self._closing is None else self._closing.frame is not None
+
     async def close(self, timeout: float) -> None:
-        request = encode("close", timeout_ms=milliseconds_or_zero("timeout", timeout))
+        request = close_request(timeout)
         if self.engine.is_inherited():
             return
 
         closing = self.answer()
         try:
             with self._first_close:
-                if not self.engine.is_closed:
+                if self._closing is None and not self.engine.is_closed:
                     self.check_caller()
                     self._closing = closing
-                    self.engine.is_closed = True
+                    # The library lets running handlers finish first, and refuses their calls only after that.
+                    self.engine.is_closed = not self.workers
                     self.flush()
                     self.engine.begin(closing, request)
             if self._closing is None:
@@ -204,10 +233,12 @@ class Connection(ABC):
         finally:
             if self._closing is closing:
                 self.stop()
+        self._raise_undone(self._closing)
 
-        if self._closing.frame is None:
+    def _raise_undone(self, closing: Answer) -> None:
+        if closing.frame is None:
             raise still_closing()
-        await self._closing.result()
+        fields_of(*closing.frame[:2])
         self.unseen.check()
 
 
@@ -229,7 +260,7 @@ class Resource(ABC):
         try:
             await self._leave(error, CLEANUP_TIMEOUT)
         except (Error, TimeoutError) as failure:
-            warn("UNCLEAN_CLOSE", "%r was not closed cleanly: %s", self, failure)
+            log.error("%r was not closed cleanly: %s", self, failure)
 
 
 class Opening(Generic[ResourceT]):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,10 +12,10 @@ from typing import final, overload
 from . import _requests
 from ._connection import Connection, Items, Opening, Reader, Resource
 from ._engine import Fields, Item
-from ._errors import DeadLetter, Error, RetryIn, warn
+from ._errors import DeadLetter, Error, RetryIn
 from ._handlers import log_warning, outcome_of, run_handlers
 from ._requests import encode, milliseconds, milliseconds_or_zero
-from ._values import Job, Message, job_of, note_content_error, time_of
+from ._values import Job, Message, job_of, time_of
 
 # The default for "all" is not None, which is also the result of a search that has found nothing.
 Jobs = Job | Iterable[Job] | EllipsisType
@@ -74,18 +73,20 @@ class Consumer:
         A handler that returns acknowledges its job. If it raises or exceeds `timeout`, the job is retried.
         `RetryIn` chooses the delay of that retry, and `DeadLetter` gives the job up.
 
-        After `stop` is set, the running handlers finish and the call returns.
+        After `stop` is set, the running handlers finish and the call returns. Closing the bus has the same effect,
+        within the timeout of `close`. If the call is cancelled or interrupted, the handlers get 10 s to finish, and a
+        second cancellation or Ctrl-C ends that wait.
+
         `until_empty` waits for retries and for the consumer's limits. It raises if a job is left that waits for its
-        key, or whose consumer is paused.
-        `prefetch` is the number of jobs to fetch ahead. `in_order` takes the jobs of a room one at a time, in order.
+        key, or whose consumer is paused. `prefetch` is the number of jobs to fetch ahead. `in_order` takes the jobs of
+        a room one at a time, in order, so later jobs wait for one that is retried.
 
         A job that is a file of at most `content_max` bytes, by default 25 MiB, has the content as its body. Reading the
-        body raises if the file is larger or its download has failed. Without `content_max`, it is empty instead for a
-        handler that has looked at `file`, unless the job is a webhook. With 0, no file is loaded.
+        body raises if the file is larger or its download has failed. With 0, no file is loaded.
 
-        With asyncio, a handler is cancelled if it exceeds `timeout`, if its job is lost to another worker, or if the
-        call is cancelled. In `unibus.sync`, handlers run in threads, which nothing can interrupt. Until such a handler
-        has ended, this worker starts neither its job again nor another one with the same key.
+        With asyncio, a handler is cancelled if it exceeds `timeout`, or if its job is lost to another worker. In
+        `unibus.sync`, handlers run in threads, which nothing can interrupt. Until such a handler has ended, this worker
+        starts neither its job again nor another one with the same key.
         """
         request = encode(
             "work",
@@ -174,40 +175,41 @@ class DeadLetters(Reader[DeadJob]):
     def _value_of(self, item: Item) -> DeadJob:
         fields, body = item
         dead = fields["dead"]
-        message = fields["message"] and Message(fields["message"], body)
-        if message:
-            note_content_error(message, fields)
+        message = fields["message"] and Message(fields["message"], body, fields)
         time = time_of(dead["failed_ms"])
         return DeadJob(dead["subject"], dead["sequence"], dead["deliveries"], dead["reason"], time, message)
 
 
-class LoopProgress:
-    """Records how far the program's loops over a batch have come."""
+class Loops:
+    """Records which jobs the program's loops over a batch have finished."""
 
     def __init__(self) -> None:
-        self.reached: set[Job] = set()
-        self.current: Job | None = None
-        """The job that the last loop got last; None if that loop has run to its end."""
+        self._ended_turns: list[set[Job]] = []
+
+    def begin(self, jobs: Iterable[Job]) -> Iterator[Job]:
+        """Yields the jobs of one loop. The turn of a job ends when the loop asks for the next one."""
+        ended: set[Job] = set()
+        self._ended_turns.append(ended)
+        for job in jobs:
+            yield job
+            ended.add(job)
+
+    def have_finished(self, job: Job) -> bool:
+        """A loop that was left early outweighs a complete one, which may only have logged or counted the jobs."""
+        return bool(self._ended_turns) and all(job in ended for ended in self._ended_turns)
 
 
 class JobSequence(Sequence[Job]):
     """The jobs of a batch, including the settled ones."""
 
     _jobs: list[Job]
-    _progress: LoopProgress
+    _loops: Loops
 
     def __iter__(self) -> Iterator[Job]:
-        return self._noting(self._jobs)
+        return self._loops.begin(self._jobs)
 
     def __reversed__(self) -> Iterator[Job]:
-        return self._noting(reversed(self._jobs))
-
-    def _noting(self, jobs: Iterable[Job]) -> Iterator[Job]:
-        for job in jobs:
-            self._progress.reached.add(job)
-            self._progress.current = job
-            yield job
-        self._progress.current = None
+        return self._loops.begin(reversed(self._jobs))
 
     def __contains__(self, job: object) -> bool:
         # The inherited method would count as an iteration that was left early.
@@ -226,20 +228,13 @@ class JobSequence(Sequence[Job]):
         return self._jobs[index]
 
 
-def _warn_of_unsettled(tasks: dict[Job, int]) -> None:
-    if tasks:
-        text = "a batch was dropped with %d unsettled jobs; use it in a `with` block, or call `ack`"
-        warn("BATCH_UNSETTLED", text, len(tasks))
-
-
 @final
 class Batch(JobSequence, Resource):
     """Jobs that the program settles itself. Each method takes one job or several, and by default all open ones.
 
-    Leaving a `with` block settles the open jobs as the end of a handler would. They also fail if the block is
+    A `with` block that ends normally acknowledges the open jobs whose turn in a loop over the batch has ended, and
+    releases the others. If the block raises, they fail as the job of a handler would. They also fail if the block is
     cancelled, or if nothing refers to this object any more. Ctrl-C, `SystemExit` and closing the bus release them.
-    If the program has settled single jobs and has left its loop over the batch early, the jobs that no loop has
-    reached are released instead of acknowledged. The job at which a loop was left is acknowledged with a warning.
 
     If the cluster does not confirm a call, its jobs are no longer open, and may be delivered again.
     """
@@ -248,9 +243,8 @@ class Batch(JobSequence, Resource):
         self._connection = connection
         self._items = items
         self._jobs = list(tasks)
-        self._progress = LoopProgress()
+        self._loops = Loops()
         self._open = tasks
-        weakref.finalize(self, _warn_of_unsettled, tasks).atexit = False
 
     def __repr__(self) -> str:
         return f"<Batch of {len(self)} jobs, {len(self._open)} open>"
@@ -298,28 +292,11 @@ class Batch(JobSequence, Resource):
             raise Error("INVALID", f"settle a batch: {job!r} is settled already, or belongs to another batch")
         return self._open[job]
 
-    async def _finish(self) -> None:
-        """Acknowledges the open jobs, except those that a loop which settles its jobs has not reached."""
-        reached, current = self._progress.reached, self._progress.current
-        unreached = [job for job in self._open if job not in reached]
-        settles_singly = len(self._open) < len(self._jobs)
-        if reached and settles_singly:
-            await self.release(unreached)
-        # `zip` may stop at the last job without ending the loop, so that alone does not show a `break`.
-        if current in self._open and (settles_singly or unreached):
-            warn(
-                "BATCH_UNSETTLED",
-                "a loop over a batch was left at %r, and the end of the block acknowledges the open jobs (%d); "
-                "call `release` if they are not done, or else `ack`",
-                current,
-                len(self._open),
-            )
-        await self.ack()
-
     async def _leave(self, error: BaseException | None, timeout: float | None) -> None:
         try:
             if error is None:
-                await self._finish()
+                await self.ack([job for job in self._open if self._loops.have_finished(job)])
+                await self.release()
             elif isinstance(error, (KeyboardInterrupt, SystemExit)):
                 await self._settle(..., {"outcome": "release"}, timeout)
             else:

@@ -1,6 +1,5 @@
 """Passes calls to the library and results to their receivers. docs/internals/bindings.md specifies both."""
 
-import atexit
 import ctypes
 import itertools
 import json
@@ -12,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from . import _errors, _library
-from ._errors import Error, warn
+from ._errors import Error
 
 DONE = 0
 FAILED = 1
@@ -25,6 +24,8 @@ CLOSED = 3
 WINDOW = 32 << 20
 # A message weighs its body and this much, so that empty ones are limited too.
 MESSAGE_WEIGHT = 8 << 10
+# The default number of seconds that `close`, a cancelled worker and the end of the program wait for running work.
+CLOSE_TIMEOUT = 10
 # After an exception or Ctrl-C, publishes and cancelled handlers get this many seconds, which does not feel like a hang.
 CLEANUP_TIMEOUT = 2.0
 
@@ -43,6 +44,7 @@ Frame = tuple[int, bytes, bytes]
 Item = tuple[Fields, bytes]
 
 _decode = json.JSONDecoder().raw_decode
+# The receivers of an engine's calls keep their connection alive, and this set keeps the engine alive.
 _running: set["Engine"] = set()
 
 
@@ -58,9 +60,6 @@ def fields_of(kind: int, text: bytes) -> Fields:
 
 class Receiver(Protocol):
     """Takes the results of one call."""
-
-    weight: int
-    """The share of the window that a publish holds, or 0 for another call."""
 
     def receive(self, kind: int, text: bytes, body: bytes) -> None: ...
 
@@ -177,29 +176,21 @@ class Engine:
             if (receiver := self._calls.pop(call, None)) is not None:
                 receiver.receive(CLOSED, b"", b"")
 
-    def warn_of_unanswered(self) -> None:
-        """Logs the publishes that the program leaves behind."""
-        count = sum(receiver.weight > 0 for receiver in self._calls.copy().values())
-        if count and not self.is_inherited():
-            text = "unanswered messages: %d. They may or may not be stored; close the bus to wait for them"
-            warn("UNCLEAN_CLOSE", text, count)
-
-
-@atexit.register
-def _warn_at_exit() -> None:
-    # The engines are not stopped. Their threads never enter the interpreter, and so may run until the process ends.
-    for engine in _running.copy():
-        engine.warn_of_unanswered()
+    def replace_receivers(self, replacement: Callable[[Receiver], Receiver | None]) -> None:
+        """Gives the running calls other receivers. The results of those that get None are dropped, as are events."""
+        self._on_event = None
+        replaced = {call: replacement(receiver) for call, receiver in self._calls.copy().items()}
+        self._calls = {call: receiver for call, receiver in replaced.items() if receiver is not None}
 
 
 class Stream:
     """A call with items. It hands its frames to `put`, and its reader passes each of them to `take`."""
 
-    weight = 0
-
     def __init__(self, engine: Engine, request: bytes, put: Callable[[Frame], None], has_credit: bool) -> None:
         self.result: Fields = {}
         """The last result, once `take` has returned None."""
+        self.has_succeeded = False
+        """True once `take` has seen the call end without an error or a cancellation."""
         self._engine = engine
         self._put = put
         self._has_credit = has_credit
@@ -222,6 +213,7 @@ class Stream:
             if kind == CLOSED and not self._is_finished:
                 raise _errors.closed()
             self.result = fields_of(kind, text)
+            self.has_succeeded = True
             return None
 
         fields = fields_of(kind, text)

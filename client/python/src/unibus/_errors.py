@@ -86,13 +86,6 @@ class ServiceError(Exception):
         return f"request to {self.subject}: the service has failed: {self.reason}"
 
 
-class UncheckedBodyWarning(RuntimeWarning):
-    """The program has read the body of a file or of a failed reply without checking `file` or `failed` first."""
-
-    warning = "BODY_UNCHECKED"
-    """The stable code of the warning."""
-
-
 class DeadLetter(Exception):
     """Raised by a worker's handler to give its job up. The nodes can read the reason, also in an encrypted room."""
 
@@ -101,7 +94,7 @@ class DeadLetter(Exception):
 
 
 class RetryIn(Exception):
-    """Raised by a worker's handler to have its job delivered again after `seconds`, at most 7 days.
+    """Raised by a worker's handler to have its job delivered again after `seconds`, or after 7 days if that is sooner.
 
     The delivery counts towards `deliveries_max`. The nodes can read the reason, also in an encrypted room.
     """
@@ -111,10 +104,10 @@ class RetryIn(Exception):
             raise TypeError(f"RetryIn: seconds is of type {type(seconds).__name__}; expected a number")
         if not isinstance(reason, str):
             raise TypeError(f"RetryIn: reason is of type {type(reason).__name__}; expected a str")
-        if not 0 <= seconds <= DELAY_MAX:
-            raise Error("INVALID", f"RetryIn: seconds is {seconds}; expected 0 to {DELAY_MAX}, which is 7 days")
+        if not seconds >= 0:
+            raise Error("INVALID", f"RetryIn: seconds is {seconds}; expected 0 or more")
         super().__init__(seconds, reason)
-        self.seconds = seconds
+        self.seconds = min(seconds, DELAY_MAX)
         self.reason = reason
 
     def __str__(self) -> str:
@@ -139,8 +132,11 @@ class Unseen:
     def remove(self) -> None:
         self._removed += 1
 
+    def __len__(self) -> int:
+        return max(0, self._added - self._removed)
+
     def check(self) -> None:
-        count = self._added - self._removed
+        count = len(self)
         if self._reported is None and count > 0 and (first := self._first) is not None:
             message = f"close: {count} of the enqueued messages failed, for example with: {first.message}"
             # Other messages may be stored, so only a refusal keeps its code.
@@ -159,7 +155,7 @@ def closed() -> Error:
 
 def still_closing() -> Error:
     """Returns the error of a `close` whose timeout is over before an earlier one has its result."""
-    message = "close: an earlier `close` still waits for messages, which may or may not be stored"
+    message = "close: an earlier `close` still waits for handlers, or for messages that may or may not be stored"
     return Error("OUTCOME_UNKNOWN", message, "same_id", "unknown", "close the bus again to wait for the result")
 
 

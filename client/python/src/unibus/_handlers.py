@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
-from ._connection import Connection, Event, Handler, Task
-from ._engine import Fields, Item, Stream
-from ._errors import DeadLetter, Error, RetryIn, log, warn
+from ._connection import Connection, Event, Handler, Pool, Task
+from ._engine import CLEANUP_TIMEOUT, CLOSE_TIMEOUT, DONE, Fields, Item, Stream
+from ._errors import DeadLetter, Error, RetryIn, closed, log, warn
 from ._requests import encode, pairs, to_bytes
 from ._values import Message, Response, job_of
 
@@ -118,6 +118,73 @@ def keep_alive(connection: Connection, until: float) -> None:
             timer.start()
 
 
+class Worker:
+    """A running worker or service.
+
+    It starts its handlers from a task or thread of its own. The caller of `run` or `serve` only waits, so cancelling
+    or interrupting that caller loses no job, and its signal handler may close the bus.
+    """
+
+    def __init__(self, connection: Connection, pool: Pool, ready: Event | None, consumer: str | None) -> None:
+        self.items = pool.items
+        self.ended = connection.answer()
+        self.error: BaseException | None = None
+        """The reason why the call has failed, once it has ended."""
+        self.last_task_at = -math.inf
+        """The time of the monotonic clock at which the last job or request came."""
+        self._connection = connection
+        self._pool = pool
+        self._ready = ready
+        self._consumer = consumer
+        self._is_ready = False
+
+    async def dispatch(self) -> None:
+        """Passes the items of the call on until it ends, and then cancels the handlers that are left."""
+        try:
+            while item := await self._pool.next():
+                self._take(item)
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001
+            self.error = error
+        self.items.close()
+        try:
+            await self._pool.close()
+        finally:
+            self.ended.receive(DONE, b"{}", b"")
+
+    def _take(self, item: Item) -> None:
+        fields = item[0]
+        if "task" in fields:
+            self.last_task_at = time.monotonic()
+            self._pool.start(Delivery(self._connection, self.items.stream, item, self._consumer))
+        elif "abandoned" in fields:
+            self._pool.abandon(fields["abandoned"])
+        elif "warning" in fields:
+            log_warning(fields["warning"])
+        elif "ready" in fields:
+            self._is_ready = True
+            if self._ready is not None:
+                self._ready.set()
+
+    async def finish(self) -> None:
+        """Gives the running handlers as long as `close` would. Cancelling or interrupting this gives them up."""
+        if not self._is_ready:
+            # No handler runs yet, and during an outage the library would drain only after its retries.
+            self.items.close()
+            return
+        try:
+            self.items.stream.drain()
+            await self.ended.wait(CLOSE_TIMEOUT)
+        finally:
+            if self.ended.frame is None:
+                for message in self._pool.running():
+                    warn("HANDLER_FAILED", "the handler of %r is given up, because its worker was cancelled", message)
+                self.items.close()
+                await self.ended.wait(CLEANUP_TIMEOUT)
+        # A bus that is closed meanwhile ends the call with an error, and reports unfinished work itself.
+        if isinstance(self.error, Error) and not self._connection.is_closing:
+            log.error("a cancelled worker or service has failed: %s", self.error)
+
+
 async def run_handlers(
     connection: Connection,
     request: bytes,
@@ -129,24 +196,24 @@ async def run_handlers(
 ) -> None:
     """Runs a worker of `consumer`, or else a service."""
     connection.check_callback("the handler", handler)
-    pool = connection.pool(request, handler, stop, ready)
-    direct_until = 0.0
+    if connection.is_closing:
+        raise closed()
+
+    worker = Worker(connection, connection.pool(request, handler, stop, ready), ready, consumer)
     try:
-        while item := await pool.next():
-            fields = item[0]
-            if "task" in fields:
-                if is_direct:
-                    direct_until = time.monotonic() + DIRECT_WINDOW
-                pool.start(Delivery(connection, pool.items.stream, item, consumer))
-            elif "abandoned" in fields:
-                pool.abandon(fields["abandoned"])
-            elif "warning" in fields:
-                log_warning(fields["warning"])
-            elif "ready" in fields and ready is not None:
-                ready.set()
+        connection.workers.add(worker.items)
+        connection.spawn(worker.dispatch())
+        await worker.ended.wait(None)
+    except GeneratorExit:
+        # The event loop has ended, so nothing can be awaited.
+        raise
     except BaseException:
-        keep_alive(connection, direct_until)
+        await worker.finish()
         raise
     finally:
-        pool.items.close()
-        await pool.close()
+        connection.workers.discard(worker.items)
+        worker.items.stream.forget()
+        if is_direct and not worker.items.stream.has_succeeded:
+            keep_alive(connection, worker.last_task_at + DIRECT_WINDOW)
+    if worker.error is not None:
+        raise worker.error

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
 from collections import deque
 from typing import final
 
@@ -15,9 +14,9 @@ from ._errors import Error
 class Stages:
     """Passes the results of a call to one receiver each. Those that are left when the call ends get its last result."""
 
-    weight = 0
-
-    def __init__(self, *receivers: Receiver) -> None:
+    def __init__(self, connection: Connection, *receivers: Receiver) -> None:
+        # A connection stops when it is collected, which would end the renewal of a lock that the program relies on.
+        self._connection = connection
         self._waiting = deque(receivers)
 
     def receive(self, kind: int, text: bytes, body: bytes) -> None:
@@ -27,7 +26,7 @@ class Stages:
 
 @final
 class Lock(Resource):
-    """A held lock, which the library renews. It is released when the bus is closed or nothing refers to this object.
+    """A held lock, which the library renews until it is released or the bus is closed.
 
     A holder that is paused can outlive its lock without noticing. Only a write with `fence` is safe against that.
     """
@@ -44,15 +43,14 @@ class Lock(Resource):
         self._acquired = connection.answer()
         self._lost = connection.answer()
         self._ended = connection.answer()
-        self._call = self._engine.begin(Stages(self._acquired, self._lost, self._ended), request, value)
-        self._cancel = weakref.finalize(self, self._engine.cancel, self._call)
-        self._cancel.atexit = False
+        stages = Stages(connection, self._acquired, self._lost, self._ended)
+        self._call = self._engine.begin(stages, request, value)
 
     async def _acquire(self) -> Lock:
         try:
             fields, _ = await self._acquired.result()
         except BaseException:
-            self._cancel()
+            self._engine.cancel(self._call)
             raise
         self.token = fields["token"]
         return self

@@ -6,10 +6,13 @@ from collections import Counter, deque
 from collections.abc import Callable, Generator
 from typing import Any
 
-from ._connection import Answer, Connection, Event, Handler, Items, Pool, T, Task, Work
-from ._engine import CLEANUP_TIMEOUT, MESSAGE_WEIGHT, WINDOW, Frame, Item
-from ._errors import Error, warn
-from ._values import Ack, ack_of
+from ._connection import Answer, Connection, Event, Handler, Items, Pool, T, Task, Work, close_request
+from ._engine import CLEANUP_TIMEOUT, MESSAGE_WEIGHT, WINDOW, Frame, Item, Receiver, fields_of
+from ._errors import Error, Unseen, warn
+from ._values import Ack, Message, ack_of
+
+# Python handles Ctrl-C only between calls of the library, so a wait in the main thread lasts at most this long.
+INTERRUPT_INTERVAL_MS = 100
 
 
 class Background:
@@ -59,6 +62,9 @@ class LoopConnection(Connection):
             raise TypeError("expected `stop` and `ready` to be of type asyncio.Event")
         return TaskPool(self.items(request), handler, stop)
 
+    def spawn(self, work: Work) -> None:
+        self.in_background(work)
+
     async def blocking(self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
 
@@ -97,10 +103,38 @@ class LoopConnection(Connection):
             self._admit(next(iter(self._waiting)))
 
     async def close(self, timeout: float) -> None:
-        if self.loop.is_closed() and not self.engine.is_closed:
-            self.engine.warn_of_unanswered()
+        if self.loop.is_closed() and not (self.is_closing or self.engine.is_closed or self.engine.is_inherited()):
+            await asyncio.to_thread(self._close_without_loop, timeout)
+        else:
+            await super().close(timeout)
+
+    def close_at_exit(self, timeout: float) -> None:
+        if self.loop.is_running():
+            # The loop belongs to a daemon thread, and may be blocked.
+            asyncio.run_coroutine_threadsafe(self.close(timeout), self.loop).result(timeout + CLEANUP_TIMEOUT)
+        else:
+            self._close_without_loop(timeout)
+
+    def _close_without_loop(self, timeout: float) -> None:
+        """Reads the library's results in this thread. No handler can finish, and no future can be completed."""
+
+        def replacement(receiver: Receiver) -> Receiver | None:
+            is_wanted = isinstance(receiver, Publish) and not receiver.future.cancelled()
+            return OrphanedPublish(self.unseen) if is_wanted else None
+
+        closing = self._closing = self.answer()
+        self.engine.is_closed = True
+        try:
+            for worker in self.workers:
+                worker.stream.forget()
+            self.engine.replace_receivers(replacement)
+            self.engine.begin(closing, close_request(timeout))
+            while closing.frame is None and self.engine.dispatch(INTERRUPT_INTERVAL_MS):
+                pass
+        finally:
             self.engine.stop()
-        await super().close(timeout)
+            self.engine.end_calls()
+        self._raise_undone(closing)
 
     def stop(self) -> None:
         self.loop.remove_reader(self._descriptor)
@@ -188,6 +222,19 @@ class Publish:
             self.future.fail(error.with_traceback(None))
 
 
+class OrphanedPublish:
+    """Receives the answer to a publish whose event loop has ended, and leaves a failure for `close` to report."""
+
+    def __init__(self, unseen: Unseen) -> None:
+        self._unseen = unseen
+
+    def receive(self, kind: int, text: bytes, body: bytes) -> None:
+        try:
+            fields_of(kind, text)
+        except Error as error:
+            self._unseen.add(error.with_traceback(None))
+
+
 class LoopItems(Items):
     def __init__(self, connection: Connection, request: bytes, has_credit: bool) -> None:
         self._frames: asyncio.Queue[Frame] = asyncio.Queue()
@@ -229,6 +276,9 @@ class TaskPool(Pool):
             return await returned if inspect.isawaitable(returned) else returned
         finally:
             self._running.pop(task.id, None)
+
+    def running(self) -> list[Message]:
+        return [task.message for task, _ in self._running.values()]
 
     def abandon(self, task: int) -> None:
         if task in self._running:

@@ -88,7 +88,7 @@ class State:
     def lock(
         self, name: str, *, value: Body = b"", ttl: float | None = None, wait: float | None = None
     ) -> Opening[Lock]:
-        """Acquires a lock. Use it in a `with` block, or keep the result.
+        """Acquires a lock, and holds it until `release`, the end of its `with` block, or the end of the bus.
 
         It waits without limit, or raises `LOCK_HELD` after `wait`, which may be 0. Others can read `value`, such as
         the address of an elected leader. The lock of a holder that has died is free after `ttl`: 10 to 300 s, by

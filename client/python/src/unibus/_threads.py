@@ -15,7 +15,7 @@ from contextlib import suppress
 from ._connection import Answer, Connection, Event, Handler, Items, Pool, T, Task, Work
 from ._engine import DONE, MESSAGE_WEIGHT, WINDOW, Engine, Frame, Item, fields_of
 from ._errors import Error, log, warn
-from ._values import Ack, ack_of
+from ._values import Ack, Message, ack_of
 
 # Stopping an engine ends the wait at once, so this only has to be long.
 POLL_MS = 60_000
@@ -31,6 +31,11 @@ def complete(awaitable: Awaitable[T]) -> T:
         result: T = end.value
         return result
     raise RuntimeError("unibus.sync cannot await; pass plain functions, or use unibus instead of unibus.sync")
+
+
+def _start_thread(name: str, work: Work) -> None:
+    context = contextvars.copy_context()
+    threading.Thread(target=context.run, args=[complete, work], name=name, daemon=True).start()
 
 
 def _read(engine: Engine, starting_thread: int) -> None:
@@ -112,6 +117,12 @@ class ThreadConnection(Connection):
 
     def pool(self, request: bytes, handler: Handler, stop: Event | None, ready: Event | None) -> Pool:
         return ThreadPool(self.items(request), handler, stop)
+
+    def spawn(self, work: Work) -> None:
+        _start_thread("unibus-worker", work)
+
+    def close_at_exit(self, timeout: float) -> None:
+        complete(self.close(timeout))
 
     def check_callback(self, name: str, callback: object) -> None:
         super().check_callback(name, callback)
@@ -259,10 +270,7 @@ class ThreadPool(Pool):
     def start(self, task: Task) -> None:
         self._running[task.id] = task
         if len(self._running) > self._threads:
-            context = contextvars.copy_context()
-            threading.Thread(
-                target=context.run, args=[complete, self._work()], name="unibus-handler", daemon=True
-            ).start()
+            _start_thread("unibus-handler", self._work())
             self._threads += 1
         self._tasks.put(task)
 
@@ -278,6 +286,9 @@ class ThreadPool(Pool):
         finally:
             # The task leaves before it is settled, so that the next one finds this thread free.
             del self._running[task.id]
+
+    def running(self) -> list[Message]:
+        return [task.message for task in self._running.copy().values()]
 
     def abandon(self, task: int) -> None:
         if late := self._running.get(task):

@@ -1,13 +1,12 @@
 """The values that calls return and that handlers get."""
 
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import Literal
 
 from ._engine import Fields, Item, fields_of
-from ._errors import Error, UncheckedBodyWarning
+from ._errors import Error
 
 Body = bytes | bytearray | memoryview | str
 Headers = Mapping[str, str]
@@ -15,10 +14,6 @@ Role = Literal["reader", "member", "admin"]
 Comparison = Literal["same", "different", "unknown"]
 
 EPOCH = datetime.fromtimestamp(0, timezone.utc)
-
-# Python shows a warning once for each text and line, so these texts name no message.
-UNCHECKED_FILE = "the message is a file, so its body is empty; check `file` first and call `get_file`"
-UNCHECKED_FAILURE = "the service has failed, so the body is no answer; use `Room.call`, or check `failed` first"
 
 
 def time_of(time_ms: int) -> datetime:
@@ -35,8 +30,8 @@ class Ack:
     content: Comparison | None = field(default=None, compare=False)
     """How the message compares with the first one under its id; None if the id is new.
 
-    It is "unknown" also for a stored message whose id the room may have forgotten early. The SDK logs a warning for
-    "different" and "unknown".
+    It is "different" only with `keep_first`. "unknown" is logged as a warning, and is also the result for a stored
+    message whose id the room may have forgotten early.
     """
 
 
@@ -55,7 +50,7 @@ class StoredFile:
     sequence: int
     size: int
     duplicate: bool = False
-    """True if the room already had this id. `sequence` is then that of the earlier message, and `size` is 0."""
+    """True if the room already had this id. `sequence` is then that of the earlier message."""
     content: Comparison | None = field(default=None, compare=False)
     """How the file compares with the first one under its id, as for `Ack.content`."""
 
@@ -91,14 +86,13 @@ class Message:
 
     __slots__ = (
         "_body",
-        "_file",
-        "_is_content_optional",
-        "_obstacle",
+        "_content_error",
         "_repeated",
         "_room_id",
         "_time_ms",
         "encrypted",
         "error",
+        "file",
         "headers",
         "position",
         "sequence",
@@ -106,7 +100,8 @@ class Message:
         "user",
     )
 
-    def __init__(self, fields: Fields, body: bytes) -> None:
+    def __init__(self, fields: Fields, body: bytes, loading: Fields | None = None) -> None:
+        """`loading` is the item of a job or dead letter, which says whether `body` is the content of its file."""
         self.subject: str = fields["subject"]
         self.sequence: int = fields["sequence"]
         self.position: str | None = fields.get("position")
@@ -123,37 +118,27 @@ class Message:
         self._time_ms: int = fields["time_ms"]
         self._body = body
         self._repeated: list[list[str]] | None = pairs if pairs and len(self.headers) < len(pairs) else None
-        self._file = File(**fields["file"]) if "file" in fields else None
-        self._obstacle: str | Error | None = UNCHECKED_FILE if self._file and len(body) != self._file.size else None
-        """The warning or the error for a program that reads the body."""
-        self._is_content_optional = self._obstacle is not None
-        """True if a look at `file` removes the obstacle, because the program may download the file itself."""
+        self.file = File(**fields["file"]) if "file" in fields else None
+        """The file that `get_file` fetches with this message's sequence, if there is one."""
+        self._content_error = None if self.file is None else self._why_not_loaded(loading or {})
+
+    def _why_not_loaded(self, loading: Fields) -> Error | None:
+        if loading.get("loaded"):
+            return None
+        if error := loading.get("content_error"):
+            return Error(**error)
+        found = f"read the body of {self.subject}/{self.sequence}: the message is a file, whose content is not loaded"
+        return Error("INVALID", found, remedy="check `file` first, and fetch the content with `get_file`")
 
     @property
     def body(self) -> bytes:
         """The content. Raises `error` if the message is unreadable.
 
-        The body of a job that is a file is the file's content, or raises if that is not loaded; see `Consumer.run`.
-        The body of any other file is empty, and reading it warns unless `file` was checked.
+        It also raises for a file, unless a job or dead letter has loaded the file's content; see `Consumer.run`.
         """
-        if self.error is not None:
-            raise self.error.with_traceback(None)
-        if self._obstacle is not None:
-            if isinstance(self._obstacle, Error):
-                raise self._obstacle.with_traceback(None)
-            warnings.warn(self._obstacle, UncheckedBodyWarning, stacklevel=2)
+        if (error := self.error or self._content_error) is not None:
+            raise error.with_traceback(None)
         return self._body
-
-    @property
-    def file(self) -> File | None:
-        """The file that `get_file` fetches with this message's sequence, if there is one."""
-        if self._is_content_optional:
-            self._obstacle = None
-        return self._file
-
-    @file.setter
-    def file(self, file: File | None) -> None:
-        self._file = file
 
     def header_values(self, name: str) -> list[str]:
         """Returns all values of a header, in the sender's order."""
@@ -174,8 +159,8 @@ class Job(Message):
 
     __slots__ = ("deliveries",)
 
-    def __init__(self, fields: Fields, body: bytes, deliveries: int) -> None:
-        super().__init__(fields, body)
+    def __init__(self, fields: Fields, body: bytes, deliveries: int, loading: Fields | None = None) -> None:
+        super().__init__(fields, body, loading)
         self.deliveries = deliveries
         """The number of deliveries, including this one."""
 
@@ -183,25 +168,7 @@ class Job(Message):
 class Reply(Message):
     """The answer to a request."""
 
-    __slots__ = ("_failed",)
-
-    def __init__(self, fields: Fields, body: bytes, failed: bool) -> None:
-        super().__init__(fields, body)
-        self._failed = failed
-        if failed:
-            self._obstacle = UNCHECKED_FAILURE
-            self._is_content_optional = False
-
-    @property
-    def failed(self) -> bool:
-        """True if the service's handler has failed. The body then describes the failure."""
-        if self._obstacle == UNCHECKED_FAILURE:
-            self._obstacle = None
-        return self._failed
-
-    @failed.setter
-    def failed(self, failed: bool) -> None:
-        self._failed = failed
+    __slots__ = ()
 
 
 def ack_of(kind: int, text: bytes) -> Ack:
@@ -212,13 +179,4 @@ def ack_of(kind: int, text: bytes) -> Ack:
 
 def job_of(item: Item) -> Job:
     fields, body = item
-    job = Job(fields["message"], body, fields["deliveries"])
-    note_content_error(job, fields)
-    return job
-
-
-def note_content_error(message: Message, item: Fields) -> None:
-    """Makes the body raise if the message's file was to be loaded and is not."""
-    if error := item.get("content_error"):
-        message._obstacle = Error(**error)
-        message._is_content_optional = item.get("content_optional", False)
+    return Job(fields["message"], body, fields["deliveries"], fields)

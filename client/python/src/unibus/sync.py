@@ -181,7 +181,7 @@ class Batch(_Closing[_consumer.Batch], _consumer.JobSequence):
     def __init__(self, inner: _consumer.Batch) -> None:
         super().__init__(inner)
         self._jobs = inner._jobs
-        self._progress = inner._progress
+        self._loops = inner._loops
 
     ack = _blocking(_consumer.Batch.ack)
     retry = _blocking(_consumer.Batch.retry)
@@ -234,7 +234,7 @@ class Room(_Wrapper[_bus.Room]):
         handler: Callable[[Message], Body | Response | None],
         *,
         parallel: int = 1,
-        timeout: float = 60,
+        timeout: float = 3600,
         direct: bool = True,
         stop: threading.Event | None = None,
         ready: threading.Event | None = None,
@@ -246,13 +246,14 @@ class Room(_Wrapper[_bus.Room]):
         body: Body,
         *,
         id: str | None = None,
+        keep_first: bool = False,
         headers: Headers | None = None,
         ttl: float | None = None,
         reply_to: Message | None = None,
     ) -> Pending:
         # Each API has its own kind of future, and a coroutine would add a fifth to the interpreter's work here.
         room = self._inner
-        request = room._enqueued(id, headers, ttl, reply_to)
+        request = room._enqueued(id, keep_first, headers, ttl, reply_to)
         return cast(ThreadConnection, room._connection).begin_publish(room._subject, request, to_bytes(body))
 
     enqueue.__doc__ = _bus.Room.enqueue.__doc__
@@ -261,7 +262,6 @@ class Room(_Wrapper[_bus.Room]):
     messages = _returning(Subscription, _bus.Room.messages)
     consumer = _returning(Consumer, _bus.Room.consumer)
     call = _blocking(_bus.Room.call)
-    request = _blocking(_bus.Room.request)
     put_file = _blocking(_bus.Room.put_file)
     get_file = _blocking(_bus.Room.get_file)
     state = _returning(State, _bus.Room.state)

@@ -40,6 +40,10 @@ def _fields(subject: str, headers: Headers | None, user: str, sequence: int, fil
     return fields | {"room_id": "", "encrypted": True, "time_ms": time.time_ns() // 1_000_000}
 
 
+def _loading(content: bytes, file: File | None) -> Fields:
+    return {"loaded": file is not None and file.size == len(content)}
+
+
 def message(
     body: Body = b"",
     *,
@@ -50,7 +54,8 @@ def message(
     file: File | None = None,
 ) -> Message:
     """Returns a message or a request to pass to a handler. It needs neither a cluster nor the library."""
-    return Message(_fields(subject, headers, user, sequence, file), to_bytes(body))
+    content = to_bytes(body)
+    return Message(_fields(subject, headers, user, sequence, file), content, _loading(content, file))
 
 
 def job(
@@ -63,13 +68,14 @@ def job(
     file: File | None = None,
     deliveries: int = 1,
 ) -> Job:
-    """Returns a job to pass to a worker's handler."""
-    return Job(_fields(subject, headers, user, sequence, file), to_bytes(body), deliveries)
+    """Returns a job to pass to a worker's handler. With `file`, reading a body of another size raises."""
+    content = to_bytes(body)
+    return Job(_fields(subject, headers, user, sequence, file), content, deliveries, _loading(content, file))
 
 
-def reply(body: Body = b"", *, headers: Headers | None = None, user: str = "test", failed: bool = False) -> Reply:
-    """Returns a reply for a mock of `Room.call` or `Room.request`."""
-    return Reply(_fields("test", headers, user, 1), to_bytes(body), failed)
+def reply(body: Body = b"", *, headers: Headers | None = None, user: str = "test") -> Reply:
+    """Returns a reply for a mock of `Room.call`. For a failed service, let the mock raise `ServiceError`."""
+    return Reply(_fields("test", headers, user, 1), to_bytes(body))
 
 
 def _neutral_environment() -> dict[str, str]:
