@@ -15,7 +15,6 @@ import { isOnState, performOnState, type StateRequest } from "./state.js";
 interface Request extends StateRequest {
   id: number;
   ack_wait_ms: number;
-  checked?: boolean;
   consumer: string;
   content_max?: number;
   count: number;
@@ -26,6 +25,8 @@ interface Request extends StateRequest {
   encrypted: boolean;
   filter: string;
   in_flight: number;
+  in_order?: boolean;
+  keep_first?: boolean;
   lazy?: boolean;
   message_id?: string;
   owner?: string;
@@ -44,6 +45,7 @@ interface Request extends StateRequest {
   signed: boolean;
   size: number;
   start: Start;
+  stop_after?: number;
   stored: boolean;
   stream?: boolean;
   target: number;
@@ -51,6 +53,7 @@ interface Request extends StateRequest {
   to: string;
   traceparent?: string;
   tracing?: boolean;
+  ttls_ms?: number[];
   until_empty?: boolean;
   until_end: boolean;
   user: string;
@@ -84,7 +87,8 @@ function consumer(request: Request): Consumer {
   return bus().consumer(request.filter, request.consumer, { start, key, owner, rate, ackWait, retry, deliveriesMax });
 }
 
-function describeJob({ subject, sequence, deliveries, body }: Job): object {
+function describeJob(job: Job, body = job.body): object {
+  const { subject, sequence, deliveries } = job;
   return { subject, sequence, deliveries, body: body.toString("base64") };
 }
 
@@ -93,9 +97,13 @@ function describeRoom({ subject, encrypted }: Room): object {
 }
 
 function describeMessage(message: Message): object {
-  const { subject, sequence, position, user, headers, error } = message;
-  const content = error ? { unreadable: error.code } : { body: message.body.toString("base64") };
-  return { subject, sequence, position, user, headers, ...content };
+  const { subject, sequence, position, user, headers, file } = message;
+  const fields = { subject, sequence, position, user, headers, file };
+  try {
+    return { ...fields, body: message.body.toString("base64") };
+  } catch (error) {
+    return { ...fields, unreadable: (error as UnibusError).code };
+  }
 }
 
 function describeError(error: unknown): object {
@@ -109,7 +117,7 @@ function describeError(error: unknown): object {
 }
 
 async function publishMany(room: Room, request: Request, signal: AbortSignal): Promise<object> {
-  const { prefix, count, size, in_flight } = request;
+  const { prefix, count, size, in_flight, ttls_ms = [] } = request;
   const began = performance.now();
   const window: Pending[] = [];
   for (let number = 0; number < count + in_flight; number++) {
@@ -117,7 +125,8 @@ async function publishMany(room: Room, request: Request, signal: AbortSignal): P
       await window[number % in_flight]?.ack({ signal });
     }
     if (number < count) {
-      window[number % in_flight] = await room.enqueue(`${prefix}-${number}`.padEnd(size, "."), { signal });
+      const ttl = ttls_ms[number % ttls_ms.length] || undefined;
+      window[number % in_flight] = await room.enqueue(`${prefix}-${number}`.padEnd(size, "."), { ttl, signal });
     }
   }
   return { seconds: (performance.now() - began) / 1000 };
@@ -149,13 +158,15 @@ async function subscribe(request: Request, signal: AbortSignal, emit: Emit): Pro
 
 function work(request: Request, signal: AbortSignal, emit: Emit): Promise<void> {
   const handle = async (job: Job): Promise<void> => {
-    const { deliveries, text } = job;
+    const { deliveries, file } = job;
+    const body = file && request.content_max === 0 ? Buffer.alloc(0) : job.body;
+    const text = body.toString();
     if (text.startsWith("ask")) {
       questions.set(text, job);
     }
     const trace_id = tracing?.traceId() ?? null;
-    const details = request.details ? { headers: job.headers, file: job.file ?? null, trace_id } : {};
-    emit({ job: { ...describeJob(job), ...details } });
+    const details = request.details ? { headers: job.headers, file: file ?? null, trace_id } : {};
+    emit({ job: { ...describeJob(job, body), ...details } });
     if (request.delay_ms) {
       await setTimeout(request.delay_ms, undefined, { signal: job.signal });
     }
@@ -173,18 +184,28 @@ function work(request: Request, signal: AbortSignal, emit: Emit): Promise<void> 
     }
   };
   const { parallel, timeout_ms: timeout, until_empty: untilEmpty, content_max: contentMax } = request;
-  return consumer(request).run(handle, { parallel, timeout, untilEmpty, contentMax, signal });
+  return consumer(request).run(handle, { parallel, timeout, untilEmpty, contentMax, inOrder: request.in_order, signal });
 }
 
 async function fetchBatch(request: Request, signal: AbortSignal): Promise<object> {
-  const batch = await consumer(request).fetch(request.count, { wait: request.wait_ms, signal });
-  const beginning = (word: string): Job[] => batch.jobs.filter((job) => job.text.startsWith(word));
-  await batch.process(async () => {
-    await batch.retry(beginning("raise"), { reason: "busy" });
-    await batch.deadLetter(beginning("dead"), { reason: "given up" });
-    await batch.release(beginning("release"));
-  });
-  return { jobs: batch.jobs.map(describeJob) };
+  await using batch = await consumer(request).fetch(request.count, { wait: request.wait_ms, signal });
+  const jobs = [];
+  for (const job of batch) {
+    if (jobs.length === request.stop_after) {
+      break;
+    }
+    if (job.text.startsWith("raise")) {
+      await batch.retry(job, { reason: "busy" });
+    } else if (job.text.startsWith("dead")) {
+      await batch.deadLetter(job, { reason: "given up" });
+    } else if (job.text.startsWith("release")) {
+      await batch.release(job);
+    } else {
+      await batch.ack(job);
+    }
+    jobs.push(describeJob(job));
+  }
+  return { jobs };
 }
 
 async function deadLetters(request: Request, signal: AbortSignal): Promise<object> {
@@ -198,12 +219,12 @@ async function deadLetters(request: Request, signal: AbortSignal): Promise<objec
 async function ask(room: Room, request: Request, signal: AbortSignal): Promise<object> {
   const options = { timeout: request.timeout_ms, headers: request.headers, signal };
   try {
-    const reply = await room[request.checked ? "call" : "request"](Buffer.from(request.body, "base64"), options);
+    const reply = await room.call(Buffer.from(request.body, "base64"), options);
     const headers = request.details ? reply.headers : undefined;
-    return { body: reply.body.toString("base64"), failed: reply.failed, headers };
+    return { body: reply.body.toString("base64"), headers };
   } catch (error) {
     if (error instanceof ServiceError) {
-      return { service_error: true };
+      return { service_error: true, reason: error.reason };
     }
     throw error;
   }
@@ -262,7 +283,8 @@ async function performInRoom(room: Room, request: Request, signal: AbortSignal, 
     case "remove_member":
       return room.removeMember(request.user, { signal });
     case "publish": {
-      const options = { id: request.message_id, headers: request.headers, signal };
+      const { message_id: id, keep_first: keepFirst, headers, ttl_ms: ttl } = request;
+      const options = { id, keepFirst, headers, ttl, signal };
       const { sequence, duplicate, content } = await room.publish(Buffer.from(request.body, "base64"), options);
       return { sequence, duplicate, content };
     }
@@ -273,8 +295,8 @@ async function performInRoom(room: Room, request: Request, signal: AbortSignal, 
     case "request":
       return ask(room, request, signal);
     case "put_file": {
-      const { path, name, message_id: id, headers } = request;
-      return room.putFile(path, { name, id, headers, signal });
+      const { path, name, message_id: id, keep_first: keepFirst, headers } = request;
+      return room.putFile(path, { name, id, keepFirst, headers, signal });
     }
     case "get_file":
       if (request.stream) {
@@ -363,4 +385,6 @@ async function answer(request: Request): Promise<void> {
 for await (const line of createInterface({ input: process.stdin })) {
   void answer(JSON.parse(line, (_, value: unknown) => value ?? undefined) as Request);
 }
+// The protocol demands the exit code 0 at once, and the package would wait for the running work.
+process.removeAllListeners("exit");
 process.stdout.write("", () => process.exit(0));

@@ -1,6 +1,8 @@
 // The driver's operations on keys, locks and schedules.
 
 import { once } from "node:events";
+import { setFlagsFromString } from "node:v8";
+import { runInNewContext } from "node:vm";
 
 import type { Entry, Fence, Snapshot, State, Watch, Written } from "unibus";
 
@@ -14,6 +16,7 @@ export interface StateRequest {
   cron?: string;
   every_ms?: number;
   fence?: Fence;
+  forget?: boolean;
   headers?: Record<string, string>;
   if_revision?: number;
   keep_expiry?: boolean;
@@ -81,7 +84,14 @@ export async function performOnState(
     case "kv_watch":
       return follow(state.watch(prefix, { after: request.after, signal }), emit);
     case "lock": {
-      await using lock = await state.lock(name, { value, ttl, wait: request.wait_ms, signal });
+      const options = { value, ttl, wait: request.wait_ms, signal };
+      if (request.forget) {
+        await state.lock(name, options);
+        setFlagsFromString("--expose-gc");
+        runInNewContext("gc()");
+        return {};
+      }
+      await using lock = await state.lock(name, options);
       emit({ held: { token: lock.token } });
       await Promise.race([lock.lost(), once(signal, "abort")]);
       return {};

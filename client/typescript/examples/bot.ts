@@ -7,9 +7,9 @@ const bus = await connect();
 await bus.consumer("chat.>", "shouter").run(
   async (message) => {
     // Ignoring replies keeps the bot from answering itself or another bot.
-    if (message.headers["unibus-reply-to"] === undefined) {
+    if (message.file === undefined && message.headers["unibus-reply-to"] === undefined) {
       const id = `answer-${message.sequence}`;
-      await message.reply(message.text.toUpperCase(), { id });
+      await message.reply(message.text.toUpperCase(), { id, keepFirst: true });
     }
   },
   { signal: stop.signal },

@@ -12,7 +12,7 @@ export interface DeadLetterOptions extends Abortable {
 }
 
 export interface RetryOptions extends DeadLetterOptions {
-  /** Milliseconds before the next delivery, at most 7 days. The default is the consumer's delay. */
+  /** Milliseconds before the next delivery, which waits for at most 7 days. The default is the consumer's delay. */
   delay?: number | undefined;
 }
 
@@ -55,6 +55,38 @@ export async function fetchBatch(
   return new Batch(engine, tasks);
 }
 
+/** Records which jobs the program's loops over a batch have left unfinished. */
+class Loops {
+  /** For each loop, the jobs whose turn has not ended. */
+  #unfinished: Set<Job>[] = [];
+
+  /** Makes `for...of` over an array of jobs, its `values()` or its `entries()` count as a loop. */
+  watch(jobs: Job[]): Job[] {
+    const values = { value: () => this.#loop(jobs, (job) => job) };
+    const entries = { value: () => this.#loop(jobs, (job, index) => [index, job]) };
+    return Object.defineProperties(jobs, { [Symbol.iterator]: values, values, entries });
+  }
+
+  reset(): void {
+    this.#unfinished = [];
+  }
+
+  hasLeft(job: Job): boolean {
+    return this.#unfinished.some((jobs) => jobs.has(job));
+  }
+
+  /** The turn of a job ends when the loop asks for the next one. */
+  *#loop<T>(jobs: Job[], select: (job: Job, index: number) => T): Generator<T, undefined> {
+    const order = jobs.slice();
+    const unfinished = new Set(order);
+    this.#unfinished.push(unfinished);
+    for (const [index, job] of order.entries()) {
+      yield select(job, index);
+      unfinished.delete(job);
+    }
+  }
+}
+
 /**
  * Jobs that the program settles itself. Their leases are renewed until then, or until the `timeout` of `fetch`. Each
  * method takes one job or several, by default all open ones, and resolves once the cluster has recorded the result.
@@ -66,10 +98,11 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
   readonly #engine: Engine;
   /** The library's task of each job that is not settled. */
   readonly #open: Map<Job, number>;
+  readonly #loops = new Loops();
 
   /** @internal */
   constructor(engine: Engine, tasks: Map<Job, number>) {
-    this.jobs = [...tasks.keys()];
+    this.jobs = this.#loops.watch([...tasks.keys()]);
     this.#engine = engine;
     this.#open = tasks;
   }
@@ -109,6 +142,9 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
   /**
    * Calls the handler, unless the batch is empty, and settles the jobs that it leaves open as a worker would: they are
    * acknowledged if it returns. If it throws, they are retried or given up, and the error is thrown again.
+   *
+   * If the handler leaves a `for...of` loop over the jobs early, the job at which it has left and those behind it are
+   * retried instead. Destructuring, as in `[first] = jobs`, is such a loop.
    */
   async process(handler: (jobs: readonly Job[]) => unknown): Promise<void> {
     callable("handler", handler);
@@ -116,7 +152,8 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
       return;
     }
     const done = this.#process(handler);
-    const worker = { drain: () => done.catch(nothing), running: () => [...this.#open.keys()] };
+    // The library's `close` releases the jobs of a batch without waiting for them.
+    const worker = { drain: () => done.catch(nothing), running: () => [...this.#open.keys()], abandon: nothing };
     this.#engine.workers.add(worker);
     await done.finally(() => this.#engine.workers.delete(worker));
   }
@@ -146,6 +183,7 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
   }
 
   async #process(handler: (jobs: readonly Job[]) => unknown): Promise<void> {
+    this.#loops.reset();
     try {
       refuseGenerator(await handler(this.jobs));
     } catch (error) {
@@ -153,7 +191,8 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
       await this.#settle(this.open, verdictOfJob(error)).catch(nothing);
       throw error;
     }
-    await this.ack();
+    await this.ack(this.open.filter((job) => !this.#loops.hasLeft(job)));
+    await this.retry(this.open, { reason: "a loop over the batch was left before the job was done" });
   }
 
   async #settle(jobs: Iterable<Job>, verdict: object, signal?: AbortSignal): Promise<void> {

@@ -7,6 +7,7 @@ import { toHealth, toStats } from "./connection.js";
 import { Consumer, type ConsumerOptions } from "./consumer.js";
 import { Engine, type Logger, TIMER_MAX_MS } from "./engine.js";
 import { cancelled, invalid, UnibusError } from "./errors.js";
+import { atExit, CLOSE_TIMEOUT_MS, timeLeft } from "./exit.js";
 import { type Respond, responder } from "./message.js";
 import { Outbox } from "./publishing.js";
 import { type DescribedRoom, Room } from "./room.js";
@@ -14,11 +15,7 @@ import { abortable } from "./signals.js";
 import { type MessagesOptions, Subscription } from "./subscription.js";
 import { NO_TRACING, type Tracing } from "./tracing.js";
 
-const CLOSE_TIMEOUT_MS = 10_000;
 const HEALTH_TIMEOUT_MS = 2000;
-
-/** The least time that `close` gives the library, whose publishers need up to 200 ms to end even when they are idle. */
-const FLUSH_MIN_MS = 300;
 
 export interface ConnectOptions extends Abortable {
   /** Milliseconds for which each call of the bus is retried during an outage. */
@@ -59,7 +56,7 @@ export interface EnsureRoomOptions extends Abortable {
   shareHistory?: boolean | undefined;
   /** Leaves out the cluster's spare admin, who could read the room. The default is false. */
   private?: boolean | undefined;
-  /** Limits what the room keeps. The default is no limit, and an existing room must have the same limits. */
+  /** Limits what the room keeps. An existing room must have the same limits, or any if this is missing. */
   retention?: Retention | undefined;
   /** Deletes each job that all consumers have finished. By default a new room does not, and an existing one may. */
   workQueue?: boolean | undefined;
@@ -68,8 +65,6 @@ export interface EnsureRoomOptions extends Abortable {
 export interface CloseOptions extends Abortable {
   /** Milliseconds to wait for handlers and publishes. The default is 10 seconds. */
   timeout?: number | undefined;
-  /** Throws if a handler is still running after the timeout. By default, that is only logged. */
-  strict?: boolean | undefined;
 }
 
 /** Signs in with the option `credentials`, or else with those in the environment, or else with the default profile. */
@@ -154,6 +149,7 @@ export class Bus implements AsyncDisposable {
   readonly #engine: Engine;
   readonly #outbox: Outbox;
   readonly #respond: Respond;
+  readonly #forgetAtExit: () => void;
   #state: ConnectionState;
   #closing: Promise<void> | undefined;
 
@@ -165,6 +161,7 @@ export class Bus implements AsyncDisposable {
     this.#engine = engine;
     this.#outbox = new Outbox(engine);
     this.#respond = responder(engine);
+    this.#forgetAtExit = atExit((timeout) => this.#closeAtExit(timeout));
     this.#state = lazy ? "connecting" : "connected";
     followEvents(engine, (event) => {
       this.#state = event.kind === "connected" || event.kind === "reconnected" ? "connected" : "disconnected";
@@ -243,18 +240,18 @@ export class Bus implements AsyncDisposable {
 
   /**
    * Stops workers and services gracefully, waits for the publishes in flight, releases the locks, and disconnects.
-   * Other calls that are still running then fail. It throws if a publish has no answer in time, or if an enqueued
-   * message has failed and the program has not asked for its answer. The bus is closed even then. A second call waits
-   * for the same result.
+   * Other calls that are still running then fail. It throws if a handler or a publish has not ended in time, or if an
+   * enqueued message has failed and the program has not asked for its answer. The bus is closed even then. A second
+   * call waits for the same result.
    */
   async close(options: CloseOptions = {}): Promise<void> {
-    const { timeout, strict = false, signal } = known(options, "timeout", "strict", "signal");
+    const { timeout, signal } = known(options, "timeout", "signal");
     checkSignal(signal);
     if (this.#closing !== undefined) {
       return abortable(this.#closing, signal, () => cancelled("close", "unknown", signal?.reason));
     }
     const wait = timeout === 0 ? 0 : milliseconds("timeout", timeout);
-    this.#closing = this.#close(wait ?? CLOSE_TIMEOUT_MS, strict, signal);
+    this.#closing = this.#close(wait ?? CLOSE_TIMEOUT_MS, signal);
     return this.#closing;
   }
 
@@ -262,7 +259,7 @@ export class Bus implements AsyncDisposable {
     return this.close();
   }
 
-  async #close(timeout: number, isStrict: boolean, signal: AbortSignal | undefined): Promise<void> {
+  async #close(timeout: number, signal: AbortSignal | undefined): Promise<void> {
     const deadline = performance.now() + timeout;
     const abort = (): Error => cancelled("close", "unknown", signal?.reason);
     let unfinished: UnibusError | undefined;
@@ -270,25 +267,38 @@ export class Bus implements AsyncDisposable {
       // Running handlers may still make calls.
       if (this.#engine.workers.size > 0) {
         await abortable(this.#drain(timeout), signal, abort);
-        unfinished = this.#reportUnfinished(timeout);
+        unfinished = this.#abandonWorkers(timeout);
       }
 
-      const request = { op: "close", timeout_ms: Math.max(Math.ceil(deadline - performance.now()), FLUSH_MIN_MS) };
+      const request = { op: "close", timeout_ms: timeLeft(deadline) };
       const flush = new Call(this.#engine, { step: "close", request, happened: "unknown", result: nothing });
       this.#engine.isClosed = true;
       await abortable(flush.result, signal, abort);
     } finally {
+      this.#forgetAtExit();
       this.#engine.stop();
     }
-    this.#outbox.check();
-    if (isStrict && unfinished) {
-      throw unfinished;
+    const undone = this.#outbox.unseenFailure() ?? unfinished;
+    if (undone) {
+      throw undone;
     }
   }
 
-  /** Logs the handlers that `close` abandons, and returns the error for them. */
-  #reportUnfinished(timeout: number): UnibusError | undefined {
-    const jobs = [...this.#engine.workers].flatMap((worker) => worker.running());
+  #closeAtExit(timeout: number): boolean {
+    const error = this.#engine.closeBlocking(timeout)[0] ?? this.#outbox.unseenFailure();
+    if (error !== undefined) {
+      this.#engine.log("error", `the program has ended with unfinished work on its bus: ${(error as Error).message}`);
+    }
+    return error === undefined;
+  }
+
+  /** Gives up the workers that have not ended in time, and returns the error for their running handlers. */
+  #abandonWorkers(timeout: number): UnibusError | undefined {
+    const workers = [...this.#engine.workers];
+    const jobs = workers.flatMap((worker) => worker.running());
+    for (const worker of workers) {
+      worker.abandon();
+    }
     if (jobs[0] === undefined) {
       return undefined;
     }
@@ -296,7 +306,6 @@ export class Bus implements AsyncDisposable {
       `close: ${jobs.length} of the running jobs and requests did not finish within ${timeout} ms, such as ` +
       `${jobs[0].subject} #${jobs[0].sequence}; these jobs are delivered again, and may run twice`;
     const remedy = "give `close` a longer `timeout`, or abort the worker's `signal` and await `run` first";
-    this.#engine.warn("UNCLEAN_CLOSE", `${message}; ${remedy}`);
     return new UnibusError({ code: "OUTCOME_UNKNOWN", message, retry: "never", happened: "unknown", remedy });
   }
 

@@ -14,6 +14,8 @@ export interface Plan<T> {
   /** The effect that the call has had if it is interrupted. */
   happened: Happened;
   signal?: AbortSignal | undefined;
+  /** True if the end of the program waits for the call, and fails with it. */
+  isPublish?: boolean;
   /** Takes the items. The call fails with anything that this throws. */
   item?: (value: never, body: Buffer, size: number) => void;
   /** Makes the call's result from its last frame. */
@@ -39,6 +41,7 @@ function encode(request: object | string, carrier: Carrier | undefined): string 
 /** A running call. It keeps the event loop running until it ends, unless `hold(false)` says otherwise. */
 export class Call<T> implements Receiver {
   readonly result: Promise<T>;
+  readonly isPublish: boolean;
 
   readonly #engine: Engine;
   readonly #plan: Omit<Plan<T>, "request" | "body">;
@@ -50,8 +53,9 @@ export class Call<T> implements Receiver {
   #hasEnded = false;
 
   /** Begins the call, or throws if the bus is closed or the signal is aborted. */
-  constructor(engine: Engine, { step, request, body, happened, signal, item, result }: Plan<T>) {
+  constructor(engine: Engine, { step, request, body, happened, signal, isPublish = false, item, result }: Plan<T>) {
     admit(engine, step, signal);
+    this.isPublish = isPublish;
     this.#engine = engine;
     this.#plan = { step, happened, item, result };
     // A call with items may run for days, and so belongs to no span.

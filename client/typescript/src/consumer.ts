@@ -36,8 +36,7 @@ export interface ConsumerOptions {
 export interface ContentOptions {
   /**
    * Maximum size in bytes of a file whose content becomes the job's `body`. The default is 25 MiB, and with 0 no file
-   * is loaded. `body` throws if the file is larger or its download has failed. Without this option, it is empty instead
-   * for a program that has read `file` before, unless the job is a webhook.
+   * is loaded. `body` throws if the file is larger or its download has failed.
    */
   contentMax?: number | undefined;
 }
@@ -83,7 +82,7 @@ interface DescribedDeadJob extends Loading {
 export interface RunOptions extends HandlerOptions, ContentOptions {
   /** Number of jobs that the worker takes ahead of its handlers. */
   prefetch?: number | undefined;
-  /** Handles the jobs of a room one at a time, in the order of their sequences. */
+  /** Handles the jobs of a room one at a time, in order. Later jobs wait for one that is retried. */
   inOrder?: boolean | undefined;
   /**
    * Ends when no job is left, apart from those that other workers hold. It waits for the retries of failed jobs and

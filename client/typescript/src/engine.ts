@@ -14,10 +14,14 @@ const ITEM = 2;
 /** The longest delay that Node's timers accept. */
 export const TIMER_MAX_MS = 2 ** 31 - 1;
 
+/** The pause between two looks at the results while the program exits, when the library cannot wake it. */
+const EXIT_POLL_MS = 1;
+
 const EMPTY = Buffer.alloc(0);
 
 /** The recipient of a call's results. Its methods must not throw. */
 export interface Receiver {
+  readonly isPublish?: boolean;
   /** Takes a result after which the call goes on. `size` is the credit that it costs. */
   item(value: unknown, body: Buffer, size: number): void;
   done(value: unknown, body: Buffer): void;
@@ -39,6 +43,8 @@ export interface Worker {
   drain(): Promise<unknown>;
   /** Returns the jobs whose handlers have not ended. */
   running(): { subject: string; sequence: number }[];
+  /** Gives up the running handlers, so that the library no longer waits for them. */
+  abandon(): void;
 }
 
 /** One connection of the library. */
@@ -116,6 +122,36 @@ export class Engine {
     if (--this.#holds === 0) {
       this.#keepAlive.unref();
     }
+  }
+
+  /**
+   * Closes the library's connection without the event loop, for a program that is exiting. Returns the errors of the
+   * publishes that were in flight, and of closing. No other call gets a result any more.
+   */
+  closeBlocking(timeout: number): unknown[] {
+    const errors: unknown[] = [];
+    const ignore = (): void => undefined;
+    const collector: Receiver = { item: ignore, done: ignore, fail: (error) => errors.push(error), stopped: ignore };
+    for (const worker of this.workers) {
+      worker.abandon();
+    }
+    for (const [id, receiver] of this.#receivers) {
+      if (receiver.isPublish) {
+        this.#receivers.set(id, collector);
+      } else {
+        this.#receivers.delete(id);
+      }
+    }
+
+    // The library ends this call at its timeout.
+    const closing = this.begin(JSON.stringify({ op: "close", timeout_ms: timeout }), undefined, collector);
+    const pause = new Int32Array(new SharedArrayBuffer(4));
+    while (this.#native !== undefined && this.#receivers.has(closing)) {
+      Atomics.wait(pause, 0, 0, EXIT_POLL_MS);
+      this.#dispatch();
+    }
+    this.stop();
+    return errors;
   }
 
   /** Ends all calls, connections and threads. */

@@ -26,6 +26,8 @@ export interface PutFileOptions extends Abortable {
   name?: string | undefined;
   /** A room stores only one file or message with this id, so the upload is safe to repeat. */
   id?: string | undefined;
+  /** Lets the first file or message with this `id` count if the content differs, which otherwise throws `ID_REUSED`. */
+  keepFirst?: boolean | undefined;
   headers?: HeadersInit | undefined;
 }
 
@@ -33,7 +35,7 @@ export interface StoredFile {
   /** The sequence of the file's message, which `Room.getFile` takes. */
   readonly sequence: number;
   readonly size: number;
-  /** With an `id`: true if the room had it already. `sequence` then names the earlier message, and `size` is 0. */
+  /** With an `id`: true if the room had it already. `sequence` then names the earlier message. */
   readonly duplicate?: boolean;
   /** Absent if the file has no id, or a new one. */
   readonly content?: Comparison;
@@ -77,7 +79,7 @@ export async function putFile(
   source: FileSource,
   options: PutFileOptions,
 ): Promise<StoredFile> {
-  known(options, "name", "id", "headers", "signal");
+  known(options, "name", "id", "keepFirst", "headers", "signal");
   const id = options.id === undefined ? undefined : text("id", options.id);
   const headers = headerPairs(options.headers);
   const isPath = typeof source === "string";
@@ -107,9 +109,10 @@ export async function putFile(
     call.send({ op: piece.done ? "finish" : "write" }, piece.value);
     readAhead();
   };
+  const fields = { name, size: sizeOf(source), id, keep_first: options.keepFirst, headers };
   const call = new Call(engine, {
     step: `put ${name} into ${to.room}`,
-    request: { op: "put_file", to, name, size: sizeOf(source), id, headers, ...engine.tracing.carrier() },
+    request: { op: "put_file", to, ...fields, ...engine.tracing.carrier() },
     happened: "unknown",
     signal: options.signal,
     item: () => void write().catch(fail),

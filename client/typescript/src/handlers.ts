@@ -24,7 +24,7 @@ export class RetryIn extends Error {
   /** Milliseconds before the next delivery. */
   readonly delay: number;
 
-  /** Throws `INVALID` unless `delay` is a number of milliseconds from 0 to 7 days. */
+  /** `delay` is in milliseconds, and a longer one than 7 days waits for 7 days. */
   constructor(delay: number, reason = "the handler asked for a retry") {
     super(reason);
     this.delay = retryDelay("delay of RetryIn", delay);
@@ -33,10 +33,10 @@ export class RetryIn extends Error {
 
 /** @internal */
 export function retryDelay(name: string, delay: number): number {
-  if (!Number.isFinite(delay) || delay < 0 || delay > DELAY_MS_MAX) {
-    throw wrong(name, `0 to ${DELAY_MS_MAX} milliseconds (7 days)`, delay);
+  if (typeof delay !== "number" || !(delay >= 0)) {
+    throw wrong(name, "0 or more milliseconds", delay);
   }
-  return Math.ceil(delay);
+  return Math.min(Math.ceil(delay), DELAY_MS_MAX);
 }
 
 export interface HandlerOptions {
@@ -125,7 +125,7 @@ export async function runHandlers(engine: Engine, duty: Duty, options: HandlerOp
   } finally {
     engine.workers.delete(pool);
     unwatch?.();
-    pool.abandonAll();
+    pool.abortHandlers();
   }
 }
 
@@ -174,7 +174,11 @@ class Pool implements Worker {
     return [...this.#running.values()].map(({ job }) => job);
   }
 
-  abandonAll(): void {
+  abandon(): void {
+    this.call.stopped();
+  }
+
+  abortHandlers(): void {
     for (const { controller } of this.#running.values()) {
       controller.abort();
     }
@@ -187,7 +191,7 @@ class Pool implements Worker {
         this.call.fail(error);
       });
     } else if ("abandoned" in notice) {
-      this.#abandon(notice.abandoned);
+      this.#abortHandler(notice.abandoned);
     } else if ("warning" in notice) {
       this.#onError(new UnibusError(notice.warning));
     } else {
@@ -215,7 +219,7 @@ class Pool implements Worker {
     }
   }
 
-  #abandon(task: number): void {
+  #abortHandler(task: number): void {
     const running = this.#running.get(task);
     if (running === undefined) {
       return;

@@ -1,6 +1,6 @@
 import { type Body, headerPairs } from "./arguments.js";
 import type { Engine } from "./engine.js";
-import { type Failure, UnibusError } from "./errors.js";
+import { type Failure, invalid, UnibusError } from "./errors.js";
 import { type Ack, checkPublish, Publisher, type PublishOptions } from "./publishing.js";
 
 const THREAD = "unibus-thread";
@@ -38,24 +38,6 @@ export interface Loading {
   loaded?: boolean;
   /** The reason why it is not: the file exceeds the limit, or its download has failed. */
   content_error?: Failure;
-  /** True if the program has not asked for the content, and so may download the file itself. */
-  content_optional?: boolean;
-}
-
-/** The warnings for a body that is not the content, by the property that says so. */
-const FALSE_BODIES = {
-  failed: "the service has failed, and the body is only the reason; use `room.call`, or check `reply.failed`",
-  file: "it is a file, and the body is empty; check `message.file` and use `room.getFile`",
-};
-type Flag = keyof typeof FALSE_BODIES;
-
-/** Each warning is emitted once in a process, as Node's deprecations are. */
-const warned = new Set<Flag>();
-const failures = new WeakSet<object>();
-
-/** @internal Returns whether a value is a failed reply, which does not count as the program's check. */
-export function isFailure(value: unknown): boolean {
-  return failures.has(value as object);
 }
 
 /** @internal Publishes in the room of a message. */
@@ -86,15 +68,13 @@ export class Message {
   readonly #described: Described;
   readonly #body: Buffer;
   readonly #respond: Respond;
-  /** The reason why the file of a job is not loaded. `body` throws it until the program has read `file`. */
-  readonly #contentError: Failure | undefined;
+  /** False for a file whose content is not loaded. */
+  readonly #hasContent: boolean;
   #headers: Record<string, string> | undefined;
-  /** The property that marks the body as something other than the content, until the program has read it. */
-  #unchecked: Flag | undefined;
 
   /** @internal */
   constructor(described: Described, body: Buffer, respond: Respond, loading: Loading = {}) {
-    const failure = described.unreadable ?? (loading.content_optional ? undefined : loading.content_error);
+    const failure = described.unreadable ?? loading.content_error;
     this.subject = described.subject;
     this.sequence = described.sequence;
     this.position = described.position;
@@ -105,26 +85,21 @@ export class Message {
     this.#described = described;
     this.#body = body;
     this.#respond = respond;
-    this.#contentError = loading.content_error;
-    if (this.file !== undefined && !loading.loaded) {
-      this.expectCheck("file", this.file);
-    }
+    this.#hasContent = described.file === undefined || loading.loaded === true;
   }
 
   /**
-   * The content. Throws `error` if the message cannot be read. The body of a job that is a file is the file's content,
-   * or throws if that is not loaded; see `contentMax`. Any other file and a failed reply have no content here, so
-   * reading their body emits a warning unless you also read `file` or `failed`.
+   * The content. Throws `error` if the message cannot be read. It also throws for a file, unless a job or dead letter
+   * has loaded the file's content; see `contentMax`.
    */
   get body(): Buffer {
     if (this.error !== undefined) {
       throw this.error;
     }
-    if (this.#unchecked !== undefined) {
-      if (this.#contentError !== undefined) {
-        throw new UnibusError(this.#contentError);
-      }
-      this.#warn(this.#unchecked);
+    if (!this.#hasContent) {
+      const step = `read the body of ${this.subject}/${this.sequence}`;
+      const remedy = "check `file` first, and fetch the content with `room.getFile` or `room.streamFile`";
+      throw invalid(`${step}: the message is a file, whose content is not loaded`, remedy);
     }
     return this.#body;
   }
@@ -164,45 +139,10 @@ export class Message {
     }
     return this.#respond(this.#described, body, { ...options, headers });
   }
-
-  /** @internal Replaces a property with a getter that notes that the program has read it. */
-  protected expectCheck(flag: Flag, value: unknown): void {
-    this.#unchecked = flag;
-    const get = (): unknown => {
-      this.#unchecked = undefined;
-      return value;
-    };
-    Object.defineProperty(this, flag, { get });
-  }
-
-  #warn(flag: Flag): void {
-    const warning = new Error(`read the body of a message of ${this.subject}: ${FALSE_BODIES[flag]}`);
-    // The check may follow at once, as in `const { body, failed } = reply`.
-    queueMicrotask(() => {
-      if (this.#unchecked !== undefined && !warned.has(flag)) {
-        warned.add(flag);
-        const detail = warning.stack?.replace(/^.*\n/, "");
-        process.emitWarning(warning.message, { type: "UnibusWarning", code: "BODY_UNCHECKED", detail });
-      }
-    });
-  }
 }
 
 /** The answer to a request. */
-export class Reply extends Message {
-  /** True if the service's handler has failed. The body then describes the failure. */
-  readonly failed: boolean;
-
-  /** @internal */
-  constructor(described: Described, body: Buffer, respond: Respond, failed: boolean) {
-    super(described, body, respond);
-    this.failed = failed;
-    if (failed) {
-      failures.add(this);
-      this.expectCheck("failed", failed);
-    }
-  }
-}
+export class Reply extends Message {}
 
 /** A message that a worker or service gives to its handler. */
 export class Job extends Message {

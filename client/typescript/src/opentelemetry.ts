@@ -5,7 +5,7 @@ import { SpanKind, SpanStatusCode, trace, type TracerProvider } from "@opentelem
 
 import { typeName } from "./arguments.js";
 import { UnibusError } from "./errors.js";
-import { isFailure, type Message } from "./message.js";
+import type { Message } from "./message.js";
 import type { Carrier, Operation, Tracing } from "./tracing.js";
 
 const KINDS = { send: SpanKind.PRODUCER, process: SpanKind.CONSUMER, request: SpanKind.CLIENT, serve: SpanKind.SERVER };
@@ -56,17 +56,15 @@ function carrier(): Carrier | undefined {
 
 /** Ends a span with the result of its work. Of an error it records only the type, because the text may be secret. */
 async function record<T>(span: Span, name: Operation["name"], work: () => Promise<T>): Promise<T> {
-  const fail = (type: string): Span => span.setAttribute("error.type", type).setStatus({ code: SpanStatusCode.ERROR });
   try {
     const result = await work();
     if (name === "send") {
       span.setAttributes({ [SEQUENCE]: (result as { sequence: number }).sequence || undefined });
-    } else if (isFailure(result)) {
-      fail("ServiceError");
     }
     return result;
   } catch (error) {
-    fail(error instanceof UnibusError ? error.code : typeName(error));
+    const type = error instanceof UnibusError ? error.code : typeName(error);
+    span.setAttribute("error.type", type).setStatus({ code: SpanStatusCode.ERROR });
     throw error;
   } finally {
     span.end();

@@ -1,6 +1,6 @@
 import { type Abortable, type Body, bytes, checkSignal, headerPairs, type HeadersInit } from "./arguments.js";
 import { known, milliseconds, text } from "./arguments.js";
-import { admit, Call } from "./call.js";
+import { admit, Call, type Plan } from "./call.js";
 import type { Engine } from "./engine.js";
 import { cancelled, UnibusError } from "./errors.js";
 import { abortable } from "./signals.js";
@@ -12,14 +12,17 @@ const IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024;
 export interface PublishOptions extends Abortable {
   /** A room stores only one message with this id, so the publish is safe to repeat. */
   id?: string | undefined;
+  /** Lets the first message with this `id` count if the content differs. Without it, that throws `ID_REUSED`. */
+  keepFirst?: boolean | undefined;
   headers?: HeadersInit | undefined;
   /** Milliseconds after which the message expires. */
   ttl?: number | undefined;
 }
 
 /**
- * The verdict on a message or file with an `id`: how it compares with the first one under that id. It is "unknown" also
- * for a stored one whose id the room may have forgotten early. The SDK warns of "different" and "unknown".
+ * The verdict on a message or file with an `id`: how it compares with the first one under that id. It is "different"
+ * only with `keepFirst`. "unknown" is logged as a warning, and is also the verdict on a stored one whose id the room
+ * may have forgotten early.
  */
 export type Comparison = "same" | "different" | "unknown";
 
@@ -48,7 +51,7 @@ export interface Destination {
 
 /** @internal */
 export function checkPublish(options: PublishOptions): PublishOptions {
-  return known(options, "id", "headers", "ttl", "signal");
+  return known(options, "id", "keepFirst", "headers", "ttl", "signal");
 }
 
 function toAck(stored: { sequence: number; time_ms: number; duplicate: boolean; content?: Comparison }): Ack {
@@ -75,19 +78,28 @@ export class Publisher {
 
   /** Hands a message to the library before it returns, so that messages keep the order of the calls. */
   send(body: Body, options: PublishOptions, signal: AbortSignal | undefined, replyTo?: string): Promise<Ack> {
-    const { id, headers, ttl } = options;
+    const { id, keepFirst, headers, ttl } = options;
     let request: string | object = this.#plain;
-    if (id !== undefined || headers !== undefined || ttl !== undefined || replyTo !== undefined) {
+    if (id !== undefined || keepFirst || headers !== undefined || ttl !== undefined || replyTo !== undefined) {
       request = {
         op: "publish",
         to: this.#to,
         id: id === undefined ? id : text("id", id),
+        keep_first: keepFirst,
         headers: headerPairs(headers),
         ttl_ms: milliseconds("ttl", ttl),
         reply_to: replyTo,
       };
     }
-    const plan = { step: this.step, request, body: bytes(body), happened: "unknown", signal, result: toAck } as const;
+    const plan: Plan<Ack> = {
+      step: this.step,
+      request,
+      body: bytes(body),
+      happened: "unknown",
+      signal,
+      isPublish: true,
+      result: toAck,
+    };
     const operation = { name: "send", subject: this.room, id } as const;
     return this.#engine.tracing.span(operation, () => new Call(this.#engine, plan).result);
   }
@@ -132,17 +144,17 @@ export class Outbox {
     return pending;
   }
 
-  /** Throws if a message has failed whose answer the program has not asked for. */
-  check(): void {
+  /** Returns the error of `close` if a message has failed whose answer the program has not asked for. */
+  unseenFailure(): UnibusError | undefined {
     if (this.#unseenError === undefined) {
-      return;
+      return undefined;
     }
     const { code: firstCode, retry: firstRetry, remedy, message: reason } = this.#unseenError;
     // Other messages may be stored, so only a refusal keeps its code.
     const code = firstRetry === "safe" && firstCode !== "DISK_FULL" ? "OUTCOME_UNKNOWN" : firstCode;
     const retry = firstRetry === "safe" ? "same_id" : firstRetry;
     const message = `close: ${this.#unseenFailures} of the enqueued messages failed, for example with: ${reason}`;
-    throw new UnibusError({ code, message, retry, happened: "unknown", remedy }, { cause: this.#unseenError });
+    return new UnibusError({ code, message, retry, happened: "unknown", remedy }, { cause: this.#unseenError });
   }
 
   #track({ step, room }: Publisher, inFlight: InFlight, answer: Promise<Ack>, size: number): Pending {

@@ -73,7 +73,7 @@ export class Room {
 
   /**
    * Publishes a message without waiting for its acknowledgement. It waits only while too many messages are in flight.
-   * Messages with the same `ttl` are stored in the order of the calls. The signal cancels only this wait.
+   * The messages of a room are stored in the order of the calls. The signal cancels only this wait.
    */
   enqueue(body: Body, options: PublishOptions = {}): Promise<Pending> {
     return this.#outbox.enqueue(this.#publisher, body, options);
@@ -91,31 +91,28 @@ export class Room {
 
   /** Sends a request to one of the room's services, and returns the answer. Throws a `ServiceError` if it fails. */
   async call(body: Body, options: RequestOptions = {}): Promise<Reply> {
-    const reply = await this.request(body, options);
-    if (reply.failed) {
-      throw new ServiceError(this.subject, reply.text);
-    }
-    return reply;
-  }
-
-  /** Like `call`, but returns the failure of a service as a reply with `failed` set. */
-  async request(body: Body, options: RequestOptions = {}): Promise<Reply> {
     const { headers, timeout, signal } = known(options, "headers", "timeout", "signal");
     const timeout_ms = milliseconds("timeout", timeout) ?? REQUEST_TIMEOUT_MS;
-    const plan: Plan<Reply> = {
+    const plan: Plan<Reply | ServiceError> = {
       step: `request to ${this.subject}`,
       request: { op: "request", to: this.#to, headers: headerPairs(headers), timeout_ms },
       body: bytes(body),
       happened: "unknown",
       signal,
       result: ({ message, failed }: { message: Described; failed: boolean }, content: Buffer) =>
-        new Reply(message, content, this.#respond, failed),
+        failed ? new ServiceError(this.subject, content.toString()) : new Reply(message, content, this.#respond),
     };
     const operation = { name: "request", subject: this.subject } as const;
-    return this.#engine.tracing.span(operation, () => new Call(this.#engine, plan).result);
+    return this.#engine.tracing.span(operation, async () => {
+      const reply = await new Call(this.#engine, plan).result;
+      if (reply instanceof ServiceError) {
+        throw reply;
+      }
+      return reply;
+    });
   }
 
-  /** Answers requests with the handler's result until it is stopped. If the handler throws, the reply is `failed`. */
+  /** Answers requests with the handler's result until it is stopped. If the handler throws, so does `call`. */
   async serve(handler: (request: Job) => Answer | Promise<Answer>, options: ServeOptions = {}): Promise<void> {
     callable("handler", handler);
     const { direct = true } = known(options, "parallel", "timeout", "direct", "signal", "onReady", "onError");

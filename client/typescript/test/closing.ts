@@ -4,7 +4,7 @@ import { setTimeout } from "node:timers/promises";
 
 import { connect, type Job } from "unibus";
 
-import { bus, check, duringOutage, failure, home, latch, newRoom, recorder, storedTexts } from "./cluster.js";
+import { bus, check, duringOutage, failure, home, latch, newRoom, storedTexts } from "./cluster.js";
 
 check("close waits for enqueued messages, and every later call is refused", async () => {
   const own = await connect("dev");
@@ -21,7 +21,7 @@ check("close waits for enqueued messages, and every later call is refused", asyn
     own.rooms(),
     room.publish("late"),
     room.enqueue("late"),
-    room.request("late"),
+    room.call("late"),
     room.serve(() => "late"),
     room.consumer("w").run(() => undefined),
     room.getFile(1, join(home, "late")),
@@ -96,7 +96,7 @@ check("close gives up on a hung handler, whose job is delivered again", async ()
   const run = failure(room.consumer("w", { ackWait: 1000 }).run(hang));
   await began.opened;
 
-  await own.close({ timeout: 100 });
+  await assert.rejects(own.close({ timeout: 100 }), { code: "OUTCOME_UNKNOWN" });
 
   assert.match((await run).message, /closed/);
   assert.ok(jobs[0]?.signal.aborted);
@@ -109,21 +109,18 @@ check("close gives up on a hung handler, whose job is delivered again", async ()
   assert.equal(jobs[1]?.text, "job");
 });
 
-check("close logs the job that it abandons, and throws if it is strict", async () => {
-  for (const strict of [false, true]) {
-    const { logger, lines } = recorder();
-    const own = await connect({ logger });
-    const room = await newRoom();
-    const { sequence } = await room.publish("job");
-    const began = latch();
-    const run = failure(own.consumer(room.subject, "w").run(() => new Promise(began.open)));
-    await began.opened;
+check("close throws for the job that it abandons, and names it", async () => {
+  const own = await connect();
+  const room = await newRoom();
+  const { sequence } = await room.publish("job");
+  const began = latch();
+  const run = failure(own.consumer(room.subject, "w").run(() => new Promise(began.open)));
+  await began.opened;
 
-    const closing = own.close({ timeout: 0, strict });
+  const error = await failure(own.close({ timeout: 0 }));
 
-    await (strict ? assert.rejects(closing, { code: "OUTCOME_UNKNOWN", message: /may run twice/ }) : closing);
-    await run;
-    assert.match(lines.join("\n"), new RegExp(`close: 1 .* ${room.subject} #${sequence};.*timeout`));
-    assert.match(lines.join("\n"), /^warn unibus: \[UNCLEAN_CLOSE\] close: /m);
-  }
+  await run;
+  assert.equal(error.code, "OUTCOME_UNKNOWN");
+  assert.match(error.message, new RegExp(`close: 1 .* ${room.subject} #${sequence};.*may run twice`));
+  assert.match(error.remedy ?? "", /timeout/);
 });

@@ -34,6 +34,26 @@ check("a batch settles each job once, and the error of its handler decides on th
   assert.deepEqual([await consumer.dropDead([]), await consumer.dropDead()], [0, 1]);
 });
 
+check("a loop that is left early has its job and the later ones retried", async () => {
+  for (const way of ["jobs", "batch", "entries"] as const) {
+    const consumer = (await roomWith("done", "left", "unseen")).consumer("w", { retry: 10 });
+    const batch = await consumer.fetch(10, { wait: TIMEOUT_MS });
+
+    await batch.process((jobs) => {
+      assert.equal([...jobs].length, 3);
+      for (const item of { jobs, batch, entries: jobs.entries() }[way]) {
+        if ((Array.isArray(item) ? item[1] : item).text === "left") {
+          break;
+        }
+      }
+    });
+
+    const left: string[] = [];
+    await consumer.run((job) => left.push(job.text), { untilEmpty: true });
+    assert.deepEqual(left.sort(), ["left", "unseen"]);
+  }
+});
+
 check("a batch that is disposed of or has timed out acknowledges nothing, and its delivery counts", async () => {
   const consumer = (await roomWith("job")).consumer("w", { retry: 100 });
   await (await consumer.fetch(1, { wait: TIMEOUT_MS }))[Symbol.asyncDispose]();
@@ -57,7 +77,7 @@ check("a file above the limit fails its job, and its dead letter has the content
   assert.equal(dead?.message?.text, "content");
 });
 
-check("a job has its file by default, and a larger one throws unless the handler has checked", async () => {
+check("a job has its file by default, and a larger one throws whatever the handler has checked", async () => {
   const room = await newRoom({ encrypted: false });
   const size = 25 * 2 ** 20 + 1;
   await room.putFile(Buffer.from("content"), { name: "small" });
@@ -70,12 +90,11 @@ check("a job has its file by default, and a larger one throws unless the handler
 
   const [small, large] = await jobsOf("default");
   assert.equal(small?.text, "content");
-  assert.throws(() => large?.body, { code: "INVALID", message: new RegExp(`found ${size} bytes`) });
-  assert.deepEqual([large?.file?.size, large?.text, large?.error], [size, "", undefined]);
+  assert.equal(large?.file?.size, size);
+  assert.throws(() => large.body, { code: "INVALID", message: new RegExp(`found ${size} bytes`) });
 
   const [, limited] = await jobsOf("limited", 7);
   assert.throws(() => [limited?.file, limited?.body], /expected at most 7/);
-  assert.deepEqual((await jobsOf("off", 0)).map((job) => [job.file?.name, job.text]), [["small", ""], ["large", ""]]);
 });
 
 check("a fetch that is aborted before the program has its jobs uses up no delivery", async () => {
@@ -121,7 +140,7 @@ check("close waits for a batch that is being processed", async () => {
   const batch = await own.consumer(subject, "w").fetch(1, { wait: TIMEOUT_MS });
   const finish = latch();
 
-  const ends = [batch.process(() => finish.opened), own.close({ timeout: TIMEOUT_MS, strict: true })];
+  const ends = [batch.process(() => finish.opened), own.close({ timeout: TIMEOUT_MS })];
   finish.open();
   await Promise.all(ends);
 

@@ -192,7 +192,7 @@ check("a callback that throws ends its worker with that error", async () => {
 
 check("a service answers, and tells a requester only the type of its failure", async () => {
   const room = await newRoom({ stored: false });
-  assert.equal((await failure(room.request("nobody", { timeout: 500 }))).happened, "none");
+  assert.equal((await failure(room.call("nobody", { timeout: 500 }))).happened, "none");
   const stop = new AbortController();
   const ready = latch();
   const logged: unknown[] = [];
@@ -207,16 +207,14 @@ check("a service answers, and tells a requester only the type of its failure", a
   );
   await ready.opened;
 
-  const failed = await room.request("door code");
-  const empty = await room.request("nothing");
-  const reply = await room.request("hello");
+  const message = `request to ${room.subject}: the service has failed: SyntaxError`;
+  await assert.rejects(room.call("door code"), { name: "ServiceError", reason: "SyntaxError", message });
+  await assert.rejects(room.call("nothing"), { name: "ServiceError" });
+  const reply = await room.call("hello");
   stop.abort();
   await serving;
 
-  assert.deepEqual([failed.failed, empty.failed, logged.length], [true, true, 2]);
-  assert.match(failed.text, /SyntaxError/);
-  assert.doesNotMatch(failed.text, /door code/);
-  assert.deepEqual([reply.failed, reply.text, reply.headers["n"]], [false, "HELLO", "1"]);
+  assert.deepEqual([logged.length, reply.text, reply.headers["n"]], [2, "HELLO", "1"]);
 });
 
 check("a generator function acknowledges nothing", async () => {
@@ -253,10 +251,22 @@ check("untilEmpty waits for the retry of a failed job", async () => {
   assert.deepEqual(deliveries, [1, 2]);
 });
 
+check("a retry delay above the maximum waits for the maximum", async () => {
+  const room = await newRoom();
+  await room.publish("job");
+  const consumer = room.consumer("w", { retry: 10 });
+  const batch = await consumer.fetch(1, { wait: TIMEOUT_MS });
+
+  await batch.retry(batch.open, { delay: Infinity });
+
+  assert.equal(new RetryIn(604_800_001).delay, 604_800_000);
+  assert.deepEqual([(await consumer.fetch(1, { wait: 500 })).jobs, (await consumer.backlog()).waiting], [[], 1]);
+});
+
 check("bad retry delays and rates are refused", async () => {
   const room = await newRoom();
-  for (const delay of [-1, NaN, Infinity, 604_800_001, "30" as never]) {
-    assert.throws(() => new RetryIn(delay), { code: "INVALID", message: /7 days/ });
+  for (const delay of [-1, NaN, "30" as never]) {
+    assert.throws(() => new RetryIn(delay), { code: "INVALID", message: /0 or more/ });
   }
   assert.throws(() => room.consumer("w", { rate: 10 as never }), { code: "INVALID", message: /rate/ });
 

@@ -20,12 +20,25 @@ check("an open bus and an unread subscription do not keep a program running", as
   assert.deepEqual(await run("idle", (await newRoom()).subject), [0, ""]);
 });
 
-check("enqueued messages keep a program running, and a failed one is no unhandled rejection", async () => {
+check("enqueued messages keep a program running, and a failed one makes it fail", async () => {
   const room = await newRoom();
 
-  assert.deepEqual(await run("enqueue", room.subject), [0, ""]);
+  const [code, output] = await run("enqueue", room.subject);
 
+  assert.equal(code, 1);
+  assert.match(output, /^unibus: the program has ended .* 1 of the enqueued messages failed.*\n$/);
   assert.deepEqual(await storedTexts(room), ["stored without close"]);
+});
+
+check("process.exit waits for enqueued messages, and fails if one is refused", async () => {
+  for (const [scenario, expected] of [["exit-enqueued", 0], ["exit-refused", 1]] as const) {
+    const room = await newRoom({ encrypted: false });
+
+    const [code, output] = await run(scenario, room.subject);
+
+    assert.deepEqual([code, output !== ""], [expected, expected !== 0], output);
+    assert.deepEqual(await storedTexts(room), Array.from({ length: 500 }, (_, number) => String(number)));
+  }
 });
 
 check("process.exit with calls pending ends with its code", async () => {

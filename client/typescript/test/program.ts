@@ -56,21 +56,16 @@ switch (scenario) {
       process.kill(process.pid, "SIGKILL");
     }
     break;
-  case "failed-reply": {
+  case "exit-enqueued":
+  case "exit-refused": {
     const room = await open();
-    const { text, failed } = await room.request("checked", { timeout: 60_000 });
-    const unchecked = await room.request("unchecked", { timeout: 60_000 });
-    console.error(failed, text);
-    console.error(unchecked.text, unchecked.body.length);
-    break;
-  }
-  case "file-body": {
-    const room = await open();
-    const untilEmpty = true;
-    await room.consumer("a").run((job) => console.error(job.headers["kind"], job.text), { untilEmpty });
-    const unloaded = { untilEmpty, contentMax: 0 };
-    await room.consumer("b").run((job) => console.error(job.file?.name, job.body.length), unloaded);
-    await room.consumer("c").run((job) => console.error(job.body.length), unloaded);
+    if (scenario === "exit-refused") {
+      await room.enqueue(Buffer.alloc(2 * 1024 * 1024));
+    }
+    for (let number = 0; number < 500; number++) {
+      await room.enqueue(String(number));
+    }
+    process.exit(0);
     break;
   }
   case "exit":

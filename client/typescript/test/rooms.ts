@@ -47,6 +47,25 @@ check("a message keeps its bytes and headers, and is stored once per id", async 
   assert.deepEqual(Object.entries(message.headers), [["a", "2"], ["__proto__", "ü"]]);
 });
 
+check("other content under an id throws unless the first is kept", async () => {
+  for (const encrypted of [true, false]) {
+    const room = await newRoom({ encrypted });
+    const senders = {
+      publish: (body: string, options: object) => room.publish(body, options),
+      putFile: (body: string, options: object) => room.putFile(Buffer.from(body), { name: "a", ...options }),
+    };
+    for (const [id, send] of Object.entries(senders)) {
+      const first = await send("paid", { id });
+      await assert.rejects(send("refunded", { id }), { code: "ID_REUSED" });
+      const kept = await send("refunded", { id, keepFirst: true });
+      await assert.rejects(send("refunded", { keepFirst: true }), { code: "INVALID" });
+
+      assert.deepEqual([kept.sequence, kept.duplicate, kept.content], [first.sequence, true, "different"]);
+    }
+    assert.equal((await stored(room)).length, 2);
+  }
+});
+
 check("logging a message does not show its body", async () => {
   const room = await newRoom();
   await room.publish("door code");
@@ -166,7 +185,7 @@ check("nothing that was meant for an encrypted room goes into its plaintext succ
 
   await failure(room.publish("secret"));
   await failure(room.publish("secret"));
-  await failure(room.request("secret"));
+  await failure(room.call("secret"));
   await failure(room.putFile(Buffer.from("secret"), { name: "secret" }));
   await failure(viaRoom.reply("secret"));
   await failure(viaFilter.reply("secret"));
@@ -185,7 +204,7 @@ check("neither a room nor a reply reaches a later room with the subject", async 
   await later.publish("precious");
 
   const calls = [
-    room.request("secret"),
+    room.call("secret"),
     room.putFile(Buffer.from("secret"), { name: "secret" }),
     room.getFile(1, `${home}/stale`),
     room.messages({ start: "earliest" }).next(),

@@ -98,8 +98,10 @@ check("close gives back the locks that are granted while it runs", async () => {
 });
 
 check("a held lock keeps a program running only while it waits for the loss", async () => {
-  const { subject } = await newRoom();
+  const room = await newRoom();
+  const { subject } = room;
 
   assert.deepEqual(await run("lock", subject), [0, ""]);
+  assert.equal(await (await room.state()).holder("unreleased"), undefined);
   assert.deepEqual(await run("broken-lock", subject), [0, "lost\n"]);
 });

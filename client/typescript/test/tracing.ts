@@ -17,7 +17,7 @@ check("a trace goes through a job and its request, and records only the types of
   const service = await newRoom({ stored: false }, own);
   await startService(service, ({ text }) => Promise.reject(new RangeError(text)));
   const forward = ({ body, rawHeaders }: Job): unknown =>
-    service.request(body, { headers: rawHeaders, timeout: TIMEOUT_MS });
+    service.call(body, { headers: rawHeaders, timeout: TIMEOUT_MS }).catch(() => undefined);
 
   const { sequence } = await jobs.publish("door code", { id: "order-17" });
   await jobs.consumer("w").run(forward, { untilEmpty: true });
