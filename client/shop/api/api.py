@@ -71,6 +71,8 @@ async def get_health(request: Request) -> Response:
 async def refuse(request: Request, error: Exception) -> Response:
     assert isinstance(error, unibus.Error)
     logging.getLogger(__name__).warning("%s %s: %s", request.method, request.url.path, error)
+    if error.code == "ID_REUSED":
+        return Response("this number belongs to another order", 409)
     return Response(error.code, 500 if error.retry == "never" else 503)
 
 

@@ -23,7 +23,7 @@ def client(orders: Room, monkeypatch: pytest.MonkeyPatch) -> Iterator[TestClient
 def test_an_order_is_queued_once(client: TestClient, orders: Room) -> None:
     answers = [client.put("/orders/7", json={"item": "tea", "count": count}) for count in (0, 2, 2, 3)]
 
-    assert [answer.status_code for answer in answers] == [400, 202, 200, 200]
+    assert [answer.status_code for answer in answers] == [400, 202, 200, 409]
     queued = [json.loads(message.body) for message in orders.messages(start="earliest", until_end=True)]
     assert queued == [{"number": "7", "item": "tea", "count": 2}]
 
