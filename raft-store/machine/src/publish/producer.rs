@@ -184,9 +184,11 @@ pub(crate) fn check_may_open_producer<R: Rows>(
     }
     let most = if producers_max == 0 { DEFAULT_PRODUCERS_MAX } else { producers_max };
     if count_user_producers(step.rows, room, user) >= most {
+        // No row stores this text: the refused group has no producer that could remember its answer.
         let message = format!(
-            "{user} has {most} live producers in room {room}, the most a user may have; \
-             publish more messages with each, or wait until one has been idle for 24 h"
+            "{user} has {most} live producers in room {room}, the most a user may have; keep one connection open \
+             instead of connecting for each message, and retry in a few minutes, when the producers of ended programs \
+             have expired; a named or resumable producer counts for up to a day"
         );
         return Err(reject(ErrorCode::QuotaExceeded, message));
     }

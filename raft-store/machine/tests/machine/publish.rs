@@ -161,6 +161,8 @@ fn live_producers_per_user_and_room_are_as_many_as_the_entry_says() {
         log.publish(group(&format!("p{at}"), 0));
     }
     assert_eq!(short(&log.publish(group("p63", 63))), ["1 QUOTA_EXCEEDED"]);
+    let refusal = format!("{:?}", log.publish(group("p63", 63)));
+    assert!(refusal.contains("retry in a few minutes"), "{refusal}");
     assert_eq!(short(&log.publish(group("p63", 64))), ["1 stored at 66"]);
     assert_eq!(short(&log.publish(group("one more", 0))), ["1 QUOTA_EXCEEDED"], "64 where it does not say it");
     assert_eq!(short(&log.publish(bob.group("a.b", "bobs", 1, &["x"]))), ["1 stored at 67"]);
