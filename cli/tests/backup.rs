@@ -163,7 +163,8 @@ async fn name_again(dev: &Dev, room: &str, sequence: u64) {
     let bus = Unibus::from_identity(identity, &profile.ca, profile.nodes).await.unwrap();
     let bus = bus.keys_in(home.join("data/unibus/keys"));
     let named = bus.subscribe(room).from_sequence(sequence).await.unwrap().next().await.unwrap().unwrap();
-    bus.publisher(room).await.unwrap().send(Message::of_blob(&named.blob().unwrap())).await.unwrap();
+    let publisher = bus.publisher_with(room, unibus_client::internal::keep_protocol_headers).await.unwrap();
+    publisher.send(Message::of_blob(&named.blob().unwrap())).await.unwrap();
 }
 
 fn a_pipe_carries_a_whole_backup(dev: &Dev) {

@@ -1,25 +1,38 @@
-//! Graceful shutdown: waits for the publishes and direct requests of a bus before its program ends.
+//! Graceful shutdown: ends the workers, publishes, locks and direct requests of a bus before its program ends.
 
 use std::time::Duration;
 
 use futures::future::join;
 
+use crate::bus::closing::Closing;
 use crate::publish::pending::PendingPublishes;
 use crate::request::dispatcher::InvitationWindow;
 use crate::transport::platform::timeout;
 use crate::{Error, Platform, Unibus};
 
+/// Time that publishes and locks get even if handlers have used up the timeout of a close: a few round trips.
+const FINAL_STEPS_TIME: Duration = Duration::from_millis(300);
+
+/// Returns the time for the rest of a close with this `timeout`, after it has waited for handlers for the time `waited`.
+pub fn time_after_handlers(timeout: Duration, waited: Duration) -> Duration {
+    timeout.saturating_sub(waited).max(timeout.min(FINAL_STEPS_TIME))
+}
+
 impl<P: Platform> Unibus<P> {
-    /// Waits until the cluster has answered every message that was handed to a publisher of this bus or of its clones,
-    /// even if the publisher or the answer's future was dropped. Only the messages of a cancelled `send` or `submit`
-    /// are not waited for. Call it before the program ends. Clones of the bus stay usable.
+    /// Ends the work of this bus and its clones. Call it before the program ends. Clones of the bus stay usable.
+    ///
+    /// 1. Workers take no more jobs, and their running jobs finish.
+    /// 2. The cluster answers every message that was handed to an outbox or a publisher, even if the publisher or the
+    ///    answer's future was dropped. Only the messages of a publisher's cancelled `send` or `submit` are not waited
+    ///    for. The outboxes release their producers.
+    /// 3. Locks count as lost and are released, and waiting requests for locks fail.
     ///
     /// The call also turns [direct requests](crate::Service::direct) off in the running services, and waits until no
     /// more can arrive, which takes up to 1.5 s after their last answer.
     ///
-    /// The error is `OUTCOME_UNKNOWN` if answers are still missing after `deadline`. The call also fails if the last
-    /// message of a publisher failed and the program has not awaited that answer. Every later `close` reports that
-    /// failure too.
+    /// The error is `OUTCOME_UNKNOWN` if jobs or messages are left after `deadline`. If the jobs take all that time, the
+    /// other steps get up to 0.3 s more. The call also fails if a message of an outbox, or the last one of a publisher,
+    /// has failed and the program has not awaited that answer. Every later `close` reports that failure too.
     ///
     /// Cancel safe: the messages stay in flight.
     ///
@@ -32,16 +45,35 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     pub async fn close(self, deadline: Duration) -> Result<(), Error> {
+        join(Box::pin(self.end_work(deadline)), self.end_direct_requests(deadline)).await.0
+    }
+
+    /// Takes all steps of closing, also after one has failed, and returns the first error.
+    async fn end_work(&self, deadline: Duration) -> Result<(), Error> {
         let core = &self.client.core;
+        let begun = core.platform.now();
+        let finished = self.finish_jobs(deadline).await;
+
+        let now = core.platform.now();
+        let ends = now.saturating_add(time_after_handlers(deadline, now - begun));
+        let left = || ends.saturating_sub(core.platform.now());
         self.request_channels().retire_all();
+        let flushed = self.close_outboxes(left()).await;
         let pending = core.shared::<PendingPublishes>();
-        let settling = timeout(&core.platform, deadline, pending.settle());
-        let (settled, ()) = join(settling, self.end_direct_requests(deadline)).await;
-        settled.unwrap_or_else(|| {
-            Err(Error::outcome_unknown(format_args!(
-                "close: some messages have no answer after {deadline:?}, so they may or may not be stored"
-            )))
-        })
+        let settled = timeout(&core.platform, left(), pending.settle()).await;
+
+        // A lock that is not released in time expires.
+        let closing = core.shared::<Closing>();
+        timeout(&core.platform, left(), closing.locks.end()).await;
+        finished.and(flushed).and(settled.unwrap_or_else(|| Err(unanswered_error(deadline))))
+    }
+
+    pub(crate) async fn close_outboxes(&self, deadline: Duration) -> Result<(), Error> {
+        let core = &self.client.core;
+        let closing = core.shared::<Closing>();
+        let has_ended = timeout(&core.platform, deadline, closing.outboxes.end()).await.is_some();
+        // A producer that is not released in time expires.
+        if has_ended || closing.outboxes.unfinished() == 0 { Ok(()) } else { Err(unanswered_error(deadline)) }
     }
 
     /// Turns [direct requests](crate::Service::direct) off in the running services of this bus and its clones, and waits
@@ -63,4 +95,10 @@ impl<P: Platform> Unibus<P> {
             core.platform.sleep(left.min(deadline)).await;
         }
     }
+}
+
+fn unanswered_error(waited: Duration) -> Error {
+    Error::outcome_unknown(format_args!(
+        "close: some messages have no answer after {waited:.1?}, so they may or may not be stored"
+    ))
 }

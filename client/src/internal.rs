@@ -10,19 +10,22 @@ use unibus_proto::id::RoomId;
 use unibus_proto::v1::{Room, Upload};
 use unibus_proto::warning::Warning;
 
+pub use crate::close::time_after_handlers;
 use crate::e2e::AckFuture;
 pub use crate::e2e::run::{open_run_message, seal_run_messages};
 pub use crate::error::doubt::allows_unknown_outcome;
 pub use crate::publish::checking::CheckedFuture;
+pub use crate::publish::outbox::Answer;
+use crate::publish::outbox::Draft;
 pub use crate::publish::verdict::RepeatKey;
 use crate::publish::verdict::VerdictWarnings;
-use crate::transport::retries;
 pub use crate::transport::saved::{SavedAnswers, SavedCluster};
 use crate::transport::warnings::Warnings;
+use crate::transport::{retries, trace};
 pub use crate::work::claims::Claim;
 use crate::{
-    Client, Error, ErrorCode, Importer, Job, JobError, Message, MessageId, Platform, PurgeBefore, Reply, RoomPublisher,
-    Unibus, Worker, WorkerEnd,
+    Client, Error, ErrorCode, Importer, Job, JobError, Message, MessageId, Outbox, Platform, Publication,
+    PublisherBuilder, PurgeBefore, Reply, RoomPublisher, Unibus, Worker, WorkerEnd,
 };
 
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
@@ -51,6 +54,41 @@ pub async fn submit_checked<P: Platform>(
     messages: Vec<(MessageId, Message)>,
 ) -> Result<Vec<CheckedFuture>, Error> {
     publisher.submit_checked(messages).await
+}
+
+/// Queues a message in the outbox of `room` without waiting for space, and calls `done`, which must not block, with its
+/// answer. `prepare` gets the room that the message is about to go to, and can change the message or refuse the room.
+pub fn queue_message<P: Platform>(
+    bus: &Unibus<P>,
+    room: &str,
+    publication: Publication,
+    traceparent: Option<&str>,
+    prepare: impl Fn(&Room, Message) -> Result<Message, Error> + Send + Sync + 'static,
+    done: impl FnOnce(Answer) + Send + 'static,
+) {
+    let traceparent = traceparent.filter(|text| trace::is_well_formed(text)).map(Arc::from);
+    bus.queue_message(room, Draft { publication, traceparent, prepare: Some(Box::new(prepare)) }, None, done);
+}
+
+/// Runs `call` with the publisher of an outbox, whose messages get the time to live `ttl`. If it fails without effect,
+/// and a new publisher may do better, it runs once more.
+pub async fn with_publisher<P: Platform, T, F: Future<Output = Result<T, Error>>>(
+    outbox: &Outbox<P>,
+    ttl: Option<Duration>,
+    call: impl Fn(RoomPublisher<P>) -> F,
+) -> Result<T, Error> {
+    outbox.with_publisher(ttl, call).await
+}
+
+/// Waits up to `deadline` for the messages in the outboxes of `bus`, and releases their producers.
+pub async fn close_outboxes<P: Platform>(bus: &Unibus<P>, deadline: Duration) -> Result<(), Error> {
+    bus.close_outboxes(deadline).await
+}
+
+/// Makes a publisher send the protocol's headers, for a caller that sets them on purpose.
+pub fn keep_protocol_headers<P: Platform>(mut builder: PublisherBuilder<P>) -> PublisherBuilder<P> {
+    builder.keeps_protocol_headers = true;
+    builder
 }
 
 /// Like [`Unibus::request`], but sends nothing to a room for which `check` returns an error.

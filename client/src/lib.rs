@@ -22,7 +22,8 @@
 //!
 //! # Publishing
 //!
-//! A [`RoomPublisher`] keeps the order of its messages. A message with a [`MessageId`] is stored only once.
+//! A room's [`Outbox`] keeps the order of its messages, and goes on after errors. A [`RoomPublisher`] stops at its first
+//! error. A message with a [`MessageId`] is stored only once.
 //!
 //! ```no_run
 #![doc = include_str!("../tour/publish.rs")]
@@ -121,9 +122,11 @@ pub use files::{FileReader, FileWriter, StoredFile};
 pub use message::ack::{Ack, Receipt};
 pub use message::id::{Comparison, MessageId};
 pub use message::position::{MessageRef, Position};
+pub use message::publication::Publication;
 pub use message::received::{Item, Received, RosterChange};
 pub use message::{Message, headers};
 pub use publish::import::Importer;
+pub use publish::outbox::Outbox;
 pub use publish::publisher::{Publisher, PublisherBuilder};
 pub use publish::repeat::EarlierMessages;
 pub use publish::resume::ResumePoint;

@@ -113,10 +113,10 @@ async fn publish_while_members_change(node: &Node, room: &str, name: Option<&str
 }
 
 /// Longest wait for an answer; a healthy node needs milliseconds.
-const PATIENCE: Duration = Duration::from_secs(30);
+pub const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs a test with a bus of the node's admin.
-fn with_bus(test: impl AsyncFnOnce(&Node, Unibus)) {
+pub fn with_bus(test: impl AsyncFnOnce(&Node, Unibus)) {
     let node = Node::start();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(Box::pin(async { test(&node, connect(&node).await).await }));

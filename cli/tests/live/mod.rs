@@ -9,6 +9,7 @@ mod ids;
 mod interrupted;
 mod keyrings;
 mod lines;
+mod outbox;
 mod pages;
 pub mod positions;
 mod programs;

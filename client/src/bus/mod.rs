@@ -1,6 +1,7 @@
 //! The type `Unibus`, the entry point of the SDK: a client with the keys of its device. Each feature adds its own
 //! methods to this type, in its own folder. `health.rs` has the health check, the counters and the outage monitor.
 
+pub(crate) mod closing;
 pub(crate) mod health;
 
 use std::fmt::Display;

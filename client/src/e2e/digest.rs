@@ -2,11 +2,10 @@
 
 use ring::{digest, hmac};
 use unibus_proto::id::RoomId;
-use unibus_proto::message_signature;
 use unibus_proto::v1::ContentDigest;
 
 use super::keyrings::keyring::derive_secret;
-use crate::headers::{TRACEPARENT, TRACESTATE, UNVERIFIED};
+use crate::headers::{TRACEPARENT, TRACESTATE};
 use crate::message::outgoing::Outgoing;
 use crate::transport::platform::Platform;
 use crate::{Client, Message, MessageId};
@@ -15,8 +14,8 @@ use crate::{Client, Message, MessageId};
 /// room, this hash is never sent to the nodes.
 pub(crate) type ContentHash = [u8; 32];
 
-/// The headers that signing, reading and tracing add. They differ between repeats of the same content.
-const IGNORED_HEADERS: [&str; 4] = [message_signature::HEADER, UNVERIFIED, TRACEPARENT, TRACESTATE];
+/// The headers that tracing adds. They differ between repeats of the same content.
+const IGNORED_HEADERS: [&str; 2] = [TRACEPARENT, TRACESTATE];
 
 /// Hashes the headers and bodies of messages in the form in which they are sent, without the [`IGNORED_HEADERS`].
 pub(crate) fn hash_messages(messages: &[Message]) -> ContentHash {
@@ -26,7 +25,7 @@ pub(crate) fn hash_messages(messages: &[Message]) -> ContentHash {
         hash.update(part);
     };
     for message in messages {
-        let Message { headers, body } = &Outgoing::from(message.clone()).message;
+        let Message { headers, body } = &Outgoing::from(message.clone().without_protocol_headers()).message;
         for header in headers.iter().filter(|header| !IGNORED_HEADERS.contains(&&*header.name)) {
             add(header.name.as_bytes());
             add(header.value.as_bytes());

@@ -534,7 +534,7 @@ impl<P: Platform> FileWriter<'_, P> {
 /// Builds the message that names a file, with the headers that its sender has added.
 fn file_message(blob: &Blob, headers: Vec<Header>) -> Message {
     let mut message = Message::of_blob(blob);
-    message.headers.extend(headers);
+    message.headers.extend(Message { headers, ..Message::default() }.without_protocol_headers().headers);
     message
 }
 

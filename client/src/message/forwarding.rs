@@ -11,8 +11,8 @@ pub(crate) const BLOB_TYPE_HEADER: (&str, &str) = ("unibus-type", "blob");
 use crate::headers::{FAILED, UNVERIFIED};
 
 impl Message {
-    /// Removes the headers that the SDK has added to a received message, so that the others can be published with
-    /// another body. The headers of [conversations](crate::headers) stay.
+    /// Removes the headers that the SDK has added to a received message, as every publish does. The headers of
+    /// [conversations](crate::headers) stay.
     ///
     /// ```
     /// # let job = unibus_client::testing::job("order");

@@ -7,6 +7,7 @@ pub mod headers;
 pub(crate) mod id;
 pub(crate) mod outgoing;
 pub(crate) mod position;
+pub(crate) mod publication;
 pub(crate) mod received;
 
 use bytes::Bytes;

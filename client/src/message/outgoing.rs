@@ -1,6 +1,7 @@
 //! A message inside the publishing pipeline.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use unibus_proto::v1;
 
@@ -11,6 +12,8 @@ use crate::{Ack, Error, Message, MessageId};
 pub(crate) struct Outgoing {
     pub message: Message,
     pub id: Option<MessageId>,
+    /// The time to live, if the message expires.
+    pub ttl: Option<Duration>,
     /// The W3C trace context of the call that published the message.
     pub traceparent: Option<Arc<str>>,
     /// The position of the message to which this one replies. The nodes check that no restore has lost that message.
@@ -25,7 +28,7 @@ impl From<Message> for Outgoing {
     fn from(mut message: Message) -> Self {
         let reply_to = message.take_reply_position().map(|position| Box::new(position.wire()));
         message.drop_oversized_trace();
-        Self { message, id: None, traceparent: None, reply_to, upload: None, defers_ack: false }
+        Self { message, id: None, ttl: None, traceparent: None, reply_to, upload: None, defers_ack: false }
     }
 }
 
@@ -61,6 +64,7 @@ impl Outgoing {
         Self {
             message: Message { headers: self.message.headers.clone(), body: body.into() },
             id: self.id.clone(),
+            ttl: self.ttl,
             traceparent: self.traceparent.clone(),
             reply_to: self.reply_to.clone(),
             upload: self.upload,
@@ -68,10 +72,10 @@ impl Outgoing {
         }
     }
 
-    /// Returns whether `ack` says that the room already had a message with this message's id. The sequence in `ack` may
-    /// then be that of the earlier message.
-    pub fn is_duplicate_by_id(&self, ack: &Ack) -> bool {
-        ack.duplicate && self.id.is_some()
+    /// Returns whether later readers find this message at the sequence in `ack`, so that other messages may state that
+    /// place. They do not find an expired message, and a duplicate by id has the sequence of an earlier one.
+    pub fn is_findable_at(&self, ack: &Ack) -> bool {
+        self.ttl.is_none() && !(ack.duplicate && self.id.is_some())
     }
 
     pub fn into_wire(self) -> v1::OutgoingMessage {

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -47,8 +47,6 @@ pub(super) struct Producer {
     pub has_caller_chosen_id: bool,
     /// How long the nodes remember the producer after its last message; `None` means a day.
     pub remembered_for: Option<Duration>,
-    /// Time to live of the messages in milliseconds; 0 = no limit.
-    pub ttl_ms: u64,
     /// The producer sequence number that this publisher gives to its first message.
     pub first_number: u64,
     /// The point from which a later publisher can resume this one's work. The background task updates it, and the
@@ -61,6 +59,8 @@ pub(super) struct Producer {
     pub ids_reach_ms: Arc<AtomicU64>,
     /// Number of earlier producers that the nodes have lost. The task counts them, and the sealing stage reads it.
     pub losses: Arc<AtomicU64>,
+    /// The task sets this when it fails, before it answers any message with that error.
+    pub is_retired: Arc<AtomicBool>,
 }
 
 pub(super) struct PublishTask<P: Platform> {
@@ -285,7 +285,7 @@ impl<P: Platform> PublishTask<P> {
                 messages: batch.messages,
                 kept_ms: self.producer.remembered_for.map_or(0, |remembered_for| remembered_for.as_millis() as u64),
                 traceparents: batch.traceparents,
-                ttl_ms: self.producer.ttl_ms,
+                ttl_ms: batch.ttl_ms,
                 ..PublishRequest::default()
             };
             let Some(stream) = &self.stream else { return };
@@ -529,6 +529,7 @@ impl<P: Platform> PublishTask<P> {
     }
 
     fn fail_publisher(&mut self, error: Error) {
+        self.producer.is_retired.store(true, Ordering::Relaxed);
         self.has_unknown_outcome |= self.window.fail_all(&error);
         self.failure = Some(error);
     }

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use unibus_proto::limits::{BATCH_BYTES_MAX, PRODUCER_WINDOW};
 use unibus_proto::v1::OutgoingMessage;
 
-use super::inbox::{Command, Outbox, QueuedMessage};
+use super::inbox::{Command, CommandSender, QueuedMessage};
 use super::publisher::publisher_ended_error;
 use crate::e2e::SendWindow;
 use crate::message::outgoing::Outgoing;
@@ -22,9 +22,7 @@ const WINDOW_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
 /// Hands validated messages to a publisher's background task. The task ends after the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct WindowHandle {
-    /// The time to live of the messages.
-    pub ttl: Option<Duration>,
-    commands: Arc<Outbox>,
+    commands: Arc<CommandSender>,
     count_permits: Arc<Semaphore>,
     byte_permits: Arc<Semaphore>,
     /// Number of this publisher's producers that the nodes have lost. The task counts them.
@@ -41,9 +39,8 @@ pub(super) struct SealedFeed {
 }
 
 impl WindowHandle {
-    pub fn new(commands: Outbox, ttl: Option<Duration>, losses: Arc<AtomicU64>) -> Self {
+    pub fn new(commands: CommandSender, losses: Arc<AtomicU64>) -> Self {
         Self {
-            ttl,
             commands: Arc::new(commands),
             count_permits: Arc::new(Semaphore::new(PRODUCER_WINDOW as usize)),
             byte_permits: Arc::new(Semaphore::new(WINDOW_BYTES_MAX)),
@@ -57,22 +54,26 @@ impl WindowHandle {
         self.enqueue_knowing(message, None).await
     }
 
-    async fn enqueue_knowing(&self, mut message: Outgoing, known_losses: Option<u64>) -> Result<Receipt, Error> {
-        let size = message.size();
-        let traceparent = message.traceparent.take();
-        let defers_ack = message.defers_ack;
-        let permits = self.acquire_permits(size).await?;
-        self.queue_with_permits(message.into_wire(), size, traceparent, known_losses, defers_ack, permits)
+    async fn enqueue_knowing(&self, message: Outgoing, known_losses: Option<u64>) -> Result<Receipt, Error> {
+        let permits = self.acquire_permits(message.size()).await?;
+        self.queue_with_permits(message, known_losses, permits)
     }
 
+    /// Like [`enqueue`](Self::enqueue), for a part of a file.
     pub async fn push(
         &self,
         message: OutgoingMessage,
         size: usize,
+        ttl: Option<Duration>,
         traceparent: Option<Arc<str>>,
     ) -> Result<Receipt, Error> {
         let permits = self.acquire_permits(size).await?;
-        self.queue_with_permits(message, size, traceparent, None, false, permits)
+        let (done, receipt) = Receipt::pending();
+        let ttl_ms = ttl_ms(ttl);
+        let queued =
+            QueuedMessage { message, size, ttl_ms, traceparent, known_losses: None, defers_ack: false, done, permits };
+        self.commands.send(Command::Push(queued))?;
+        Ok(receipt)
     }
 
     async fn acquire_permits(&self, size: usize) -> Result<(OwnedSemaphorePermit, OwnedSemaphorePermit), Error> {
@@ -84,15 +85,21 @@ impl WindowHandle {
 
     fn queue_with_permits(
         &self,
-        message: OutgoingMessage,
-        size: usize,
-        traceparent: Option<Arc<str>>,
+        mut message: Outgoing,
         known_losses: Option<u64>,
-        defers_ack: bool,
         permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
     ) -> Result<Receipt, Error> {
         let (done, receipt) = Receipt::pending();
-        let queued = QueuedMessage { message, size, traceparent, known_losses, defers_ack, done, permits };
+        let queued = QueuedMessage {
+            size: message.size(),
+            ttl_ms: ttl_ms(message.ttl),
+            traceparent: message.traceparent.take(),
+            known_losses,
+            defers_ack: message.defers_ack,
+            message: message.into_wire(),
+            done,
+            permits,
+        };
         self.commands.send(Command::Push(queued))?;
         Ok(receipt)
     }
@@ -103,6 +110,11 @@ impl WindowHandle {
         self.commands.send(Command::Flush(done))?;
         flushed.await.map_err(|_| publisher_ended_error())?
     }
+}
+
+/// Converts a time to live into the milliseconds of a request, in which 0 means no limit.
+fn ttl_ms(ttl: Option<Duration>) -> u64 {
+    ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1))
 }
 
 impl SealedFeed {
@@ -128,17 +140,7 @@ impl SendWindow for SealedFeed {
         let known_losses = Some(self.known_losses.load(Ordering::Relaxed));
         let count = window.count_permits.clone().try_acquire_owned().ok();
         let permits = count.zip(window.byte_permits.clone().try_acquire_many_owned(size as u32).ok());
-        permits
-            .map(|permits| {
-                let traceparent = message.traceparent.clone();
-                let wire = message.clone().into_wire();
-                window.queue_with_permits(wire, size, traceparent, known_losses, message.defers_ack, permits)
-            })
-            .transpose()
-    }
-
-    fn has_ttl(&self) -> bool {
-        self.window.ttl.is_some()
+        permits.map(|permits| window.queue_with_permits(message.clone(), known_losses, permits)).transpose()
     }
 
     fn note_places_forgotten(&self) {

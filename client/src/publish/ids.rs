@@ -65,7 +65,7 @@ impl<P: Platform> RoomPublisher<P> {
             Outgoing::from((id, message))
         };
         let messages = messages.into_iter().map(outgoing).collect();
-        self.publisher.submit(messages, series).await
+        self.submit_outgoing(messages, series).await
     }
 
     /// Like [`send_with_id`](Self::send_with_id), for any number of messages under one id. The room stores each of them
@@ -135,7 +135,7 @@ impl<P: Platform> RoomPublisher<P> {
             (0..size).map(|index| id.derived_for_index(index)).collect()
         };
         let messages = ids.into_iter().zip(messages).map(Outgoing::from).collect();
-        let answers = self.publisher.submit(messages, &Series::default()).await;
+        let answers = self.submit_outgoing(messages, &Series::default()).await;
         await_all_stored(answers.map_err(into_batch_error)?).await
     }
 
@@ -238,6 +238,7 @@ impl<P: Platform> RoomPublisher<P> {
     #[doc(hidden)]
     pub async fn send_once(&self, key: &str, kept: Duration, messages: Vec<Message>) -> Result<Vec<Ack>, Error> {
         let _running = self.begin_call(messages.len()).await;
+        let messages: Vec<_> = messages.into_iter().map(|message| self.without_forwarded(message)).collect();
         if let [message] = &messages[..]
             && (1..=MESSAGE_ID_BYTES_MAX).contains(&key.len())
             && self.knows_ids().await?
@@ -314,7 +315,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// Prepares a publisher for this room that uses `producer`, which the nodes remember for the time `kept`.
     fn builder_for_producer(&self, producer: ProducerId, kept: Duration) -> PublisherBuilder<P> {
         let publisher = self.client.publisher(self.publisher.room_id()).producer_id(producer);
-        let publisher = if let Some(ttl) = self.publisher.ttl() { publisher.ttl(ttl) } else { publisher };
+        let publisher = if let Some(ttl) = self.ttl { publisher.ttl(ttl) } else { publisher };
         // A day is the default. Leaving it unset gives the producer a longer time to open than any explicit value.
         if kept < PRODUCER_LIFETIME { publisher.kept(kept) } else { publisher }
     }

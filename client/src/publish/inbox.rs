@@ -27,6 +27,8 @@ pub(super) enum Command {
 pub(super) struct QueuedMessage {
     pub message: OutgoingMessage,
     pub size: usize,
+    /// The time to live in milliseconds; 0 = no limit.
+    pub ttl_ms: u64,
     /// The W3C `traceparent` of the call that published the message.
     pub traceparent: Option<Arc<str>>,
     /// For a message from the sealing stage, the number of lost producers of which that stage knew.
@@ -55,7 +57,7 @@ impl FlushThreshold {
 }
 
 /// The publisher's end of the command queue. Dropping it tells the task that no more commands will come.
-pub(super) struct Outbox(Arc<Mutex<CommandQueue>>);
+pub(super) struct CommandSender(Arc<Mutex<CommandQueue>>);
 
 /// The background task's end of the command queue.
 pub(super) struct Inbox(Arc<Mutex<CommandQueue>>);
@@ -69,7 +71,7 @@ struct CommandQueue {
     flushes: usize,
     /// The waker of the sleeping task, with the threshold that the task waits for.
     sleeping_task: Option<(FlushThreshold, Waker)>,
-    /// True once the `Outbox` or the `Inbox` was dropped.
+    /// True once the `CommandSender` or the `Inbox` was dropped.
     closed: bool,
 }
 
@@ -94,12 +96,12 @@ fn wake_if_threshold_reached(mut queue: MutexGuard<'_, CommandQueue>) {
 }
 
 /// Creates a queue and returns its two ends.
-pub(super) fn inbox() -> (Outbox, Inbox) {
+pub(super) fn inbox() -> (CommandSender, Inbox) {
     let queue = Arc::<Mutex<CommandQueue>>::default();
-    (Outbox(queue.clone()), Inbox(queue))
+    (CommandSender(queue.clone()), Inbox(queue))
 }
 
-impl Outbox {
+impl CommandSender {
     /// Queues a command, unless the task has ended.
     pub fn send(&self, command: Command) -> Result<(), Error> {
         let mut queue = lock(&self.0);
@@ -119,13 +121,13 @@ impl Outbox {
     }
 }
 
-impl fmt::Debug for Outbox {
+impl fmt::Debug for CommandSender {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Outbox")
+        f.write_str("CommandSender")
     }
 }
 
-impl Drop for Outbox {
+impl Drop for CommandSender {
     fn drop(&mut self) {
         let mut queue = lock(&self.0);
         queue.closed = true;
@@ -203,6 +205,7 @@ mod tests {
         Command::Push(QueuedMessage {
             message: OutgoingMessage::default(),
             size,
+            ttl_ms: 0,
             traceparent: None,
             known_losses: None,
             defers_ack: false,
@@ -218,11 +221,11 @@ mod tests {
             (FlushThreshold { messages: 3, bytes: 100 }, vec![1, 1, 1]),
             (FlushThreshold { messages: 3, bytes: 100 }, vec![10, 90]),
         ] {
-            let (outbox, inbox) = inbox();
+            let (sender, inbox) = inbox();
             let mut waiting = Box::pin(inbox.wait(threshold));
             for size in &sizes {
                 assert_eq!(waiting.as_mut().now_or_never(), None, "{threshold:?} {sizes:?}");
-                assert!(outbox.send(push(*size)).is_ok());
+                assert!(sender.send(push(*size)).is_ok());
             }
             assert_eq!(waiting.now_or_never(), Some(true), "{threshold:?} {sizes:?}");
             assert_eq!(std::iter::from_fn(|| inbox.try_next()).count(), sizes.len());
@@ -231,25 +234,25 @@ mod tests {
 
     #[test]
     fn a_flush_and_the_end_are_worth_it() {
-        let (outbox, inbox) = inbox();
-        assert!(outbox.send(push(1)).is_ok());
+        let (sender, inbox) = inbox();
+        assert!(sender.send(push(1)).is_ok());
         assert_eq!(inbox.wait(FlushThreshold::NONE).now_or_never(), None);
-        assert!(outbox.send(Command::Flush(oneshot::channel().0)).is_ok());
+        assert!(sender.send(Command::Flush(oneshot::channel().0)).is_ok());
         assert_eq!(inbox.wait(FlushThreshold::NONE).now_or_never(), Some(true));
         assert!(matches!((inbox.try_next(), inbox.try_next()), (Some(Command::Push(_)), Some(Command::Flush(_)))));
         let waiting = inbox.wait(FlushThreshold::NONE);
-        drop(outbox);
+        drop(sender);
         assert_eq!(waiting.now_or_never(), Some(false));
         assert!(inbox.next().now_or_never().is_some_and(|command| command.is_none()));
     }
 
     #[test]
     fn a_task_that_ended_takes_nothing_and_says_so() {
-        let (outbox, inbox) = inbox();
+        let (sender, inbox) = inbox();
         let (done, answer) = oneshot::channel();
-        assert!(outbox.send(Command::Flush(done)).is_ok());
+        assert!(sender.send(Command::Flush(done)).is_ok());
         drop(inbox);
         assert!(answer.now_or_never().is_some_and(|answer| answer.is_err()));
-        assert!(outbox.send(push(1)).is_err());
+        assert!(sender.send(push(1)).is_err());
     }
 }

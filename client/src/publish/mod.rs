@@ -14,7 +14,8 @@
 //! that has no answer. The room stores each number once. In an ephemeral room, `ephemeral.rs` replaces the last stage:
 //! it sends a message once to the current subscribers, and fails it if its answer is lost.
 //!
-//! `room_publisher.rs` is what applications use, and `publisher.rs` opens the pipeline behind it. `ids.rs` and
+//! Applications use `outbox.rs`, which replaces a publisher that has failed, or `room_publisher.rs`, which stops.
+//! `publisher.rs` opens the pipeline behind them. `ids.rs` and
 //! `compare.rs` handle message ids, `resume.rs` and `earlier.rs` continue an earlier run, and `repeat.rs` compares
 //! with it. `verdict.rs` warns of skipped messages, and `signer.rs` signs.
 
@@ -28,6 +29,7 @@ mod ids;
 pub(crate) mod import;
 mod inbox;
 mod lookup;
+pub(crate) mod outbox;
 pub(crate) mod pending;
 pub(crate) mod publisher;
 pub(crate) mod queue;

@@ -1,6 +1,7 @@
 //! Tracks the publishes that are still in flight, so that a program can wait for them before it ends.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::{Shared, join_all};
@@ -32,6 +33,31 @@ struct LastAnswers {
     prune_at: usize,
     /// The first publish error that no caller had awaited. It is kept so that `Unibus::close` can report it.
     unseen_failure: Option<Error>,
+    /// The errors of an outbox's messages whose futures the program still holds, oldest first.
+    unread_failures: BTreeMap<u64, Error>,
+    failure_count: u64,
+}
+
+/// The error of a message, which `Unibus::close` reports unless the program [reads](Self::read) it.
+pub(super) struct UnreadFailure {
+    pending: Arc<PendingPublishes>,
+    number: u64,
+}
+
+impl UnreadFailure {
+    pub fn read(self) -> Error {
+        let error = self.pending.answers.lock().unread_failures.remove(&self.number);
+        error.expect("only this value removes its error")
+    }
+}
+
+impl Drop for UnreadFailure {
+    fn drop(&mut self) {
+        let mut known = self.pending.answers.lock();
+        if let Some(error) = known.unread_failures.remove(&self.number) {
+            known.unseen_failure.get_or_insert(error);
+        }
+    }
 }
 
 impl PendingPublishes {
@@ -53,6 +79,16 @@ impl PendingPublishes {
         answers
     }
 
+    /// Records the error of a message whose caller has not seen it yet.
+    pub(super) fn note_failure(self: Arc<Self>, error: Error) -> UnreadFailure {
+        let mut known = self.answers.lock();
+        known.failure_count += 1;
+        let number = known.failure_count;
+        known.unread_failures.insert(number, error);
+        drop(known);
+        UnreadFailure { pending: self, number }
+    }
+
     /// Waits for the running calls and then for all answers. Fails with the first error that no caller has seen.
     pub async fn settle(&self) -> Result<(), Error> {
         let _turn = self.closing.lock().await;
@@ -67,7 +103,8 @@ impl PendingPublishes {
             }
         };
         join_all(unseen.into_iter().map(|answer| answer.map(record))).await;
-        self.answers.lock().unseen_failure.clone().map_or(Ok(()), Err)
+        let known = self.answers.lock();
+        known.unseen_failure.as_ref().or(known.unread_failures.values().next()).cloned().map_or(Ok(()), Err)
     }
 }
 
@@ -113,6 +150,19 @@ mod tests {
         answer.send(()).expect("the answer is remembered");
         assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::outcome_unknown(1))));
         assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::outcome_unknown(1))));
+    }
+
+    #[test]
+    fn close_reports_the_failure_of_a_queued_message_until_the_program_reads_it() {
+        let publishes = Arc::new(PendingPublishes::default());
+        let failure = publishes.clone().note_failure(Error::outcome_unknown(1));
+        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::outcome_unknown(1))));
+
+        assert_eq!(failure.read(), Error::outcome_unknown(1));
+        assert_eq!(publishes.settle().now_or_never(), Some(Ok(())));
+
+        drop(publishes.clone().note_failure(Error::outcome_unknown(2)));
+        assert_eq!(publishes.settle().now_or_never(), Some(Err(Error::outcome_unknown(2))));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Opens a publisher, and hands its messages to the first stage of the [pipeline](super).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,6 +45,9 @@ pub struct PublisherBuilder<P: Platform> {
     opened_within: Option<Duration>,
     timeout: Duration,
     ttl: Option<Duration>,
+    series: Series,
+    /// True if the [`RoomPublisher`](crate::RoomPublisher) sends the protocol's headers instead of leaving them out.
+    pub(crate) keeps_protocol_headers: bool,
 }
 
 impl<P: Platform> Client<P> {
@@ -64,6 +67,8 @@ impl<P: Platform> Client<P> {
             opened_within: None,
             timeout,
             ttl: None,
+            series: Series::default(),
+            keeps_protocol_headers: false,
         }
     }
 }
@@ -134,12 +139,17 @@ impl<P: Platform> PublisherBuilder<P> {
         self
     }
 
-    /// Sets the time to live of this publisher's messages, by the cluster's clock. No reader or consumer gets an
-    /// expired message. Its space is freed once all earlier entries of the room are gone as well.
+    /// Sets the [time to live](crate::Publication::with_ttl) of the messages and files that have none of their own.
     ///
     /// Opening the publisher fails if the room is ephemeral, or if a node is too old to support a time to live.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
+        self
+    }
+
+    /// Lets submitted messages go on after the nodes have refused an earlier one, also in an encrypted room.
+    pub(super) fn with_independent_messages(mut self) -> Self {
+        self.series = Series::INDEPENDENT;
         self
     }
 
@@ -157,15 +167,7 @@ impl<P: Platform> PublisherBuilder<P> {
             None => self.look_up_room().await?,
         };
         if self.ttl.is_some() {
-            let step = format!("publish to {}", room.subject);
-            if room.policy.is_some_and(|policy| !policy.persist) {
-                let message = format!(
-                    "{step}: a time to live is set, but the room is ephemeral and stores no messages that could \
-                     expire; omit the time to live"
-                );
-                return Err(Error::new(ErrorCode::Invalid, message));
-            }
-            self.client.check_level(&step, TTL_LEVEL, "delete messages after their time to live").await?;
+            require_ttl_support(&self.client, &room, room.feature_level).await?;
         }
         let core = self.client.core.clone();
         let invalid = |error| Error::new(ErrorCode::VersionSkew, format!("get room: {error}"));
@@ -182,6 +184,7 @@ impl<P: Platform> PublisherBuilder<P> {
         let no_space_error = Arc::new(Mutex::new(None));
         let ids_reach_ms = Arc::new(AtomicU64::new(room.ids_reach_ms));
         let losses = Arc::new(AtomicU64::new(0));
+        let is_retired = Arc::new(AtomicBool::new(false));
         if room.policy.is_some_and(|policy| !policy.persist) {
             if has_caller_chosen_id {
                 return Err(not_resumable_error(&room));
@@ -203,17 +206,16 @@ impl<P: Platform> PublisherBuilder<P> {
             // A message is sent again only within the time limit of the publisher.
             let own = || 2 * self.timeout.min(PRODUCER_LIFETIME / 4) + PRODUCER_OPENING;
             let remembered_for = self.remembered_for.or_else(|| (!has_caller_chosen_id).then(own));
-            let ttl_ms = self.ttl.map_or(0, |ttl| (ttl.as_millis() as u64).max(1));
             let producer = Producer {
                 id: producer_id,
                 has_caller_chosen_id,
                 remembered_for,
-                ttl_ms,
                 first_number,
                 point: shared.clone(),
                 no_space_error: no_space_error.clone(),
                 ids_reach_ms: ids_reach_ms.clone(),
                 losses: losses.clone(),
+                is_retired: is_retired.clone(),
             };
             let actor = PublishTask::new(core, room_id, GroupId(room.shard), producer, self.timeout, inbox);
             platform.spawn_io(Box::pin(actor.run()));
@@ -231,10 +233,12 @@ impl<P: Platform> PublisherBuilder<P> {
             no_space_error,
             ids_reach_ms,
             timeout: self.timeout,
-            window: WindowHandle::new(commands, self.ttl, losses),
+            ttl: self.ttl,
+            is_retired,
+            window: WindowHandle::new(commands, losses),
             queue: SealingQueue::default(),
             sealing: None,
-            series: Series::default(),
+            series: self.series,
             compat_state: Singletons::default(),
         })
     }
@@ -272,6 +276,9 @@ pub struct Publisher {
     /// True if the publisher continues a run from its [`ResumePoint`].
     pub(super) is_resumed: bool,
     pub(super) timeout: Duration,
+    /// The time to live of the messages that have none of their own.
+    pub(super) ttl: Option<Duration>,
+    is_retired: Arc<AtomicBool>,
     pub(super) window: WindowHandle,
     queue: SealingQueue,
     /// The handle to the background task that encrypts the messages; `None` if they are sent unencrypted.
@@ -321,9 +328,14 @@ impl Publisher {
         self.ids_reach_ms.load(Ordering::Relaxed)
     }
 
-    /// The time to live of the messages.
-    pub(crate) fn ttl(&self) -> Option<Duration> {
-        self.window.ttl
+    /// Returns whether the publisher has failed for good, or its outbox has [given it up](Self::retire).
+    pub(super) fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed)
+    }
+
+    /// Makes the publisher's outbox use another publisher for further messages.
+    pub(super) fn retire(&self) {
+        self.is_retired.store(true, Ordering::Relaxed);
     }
 
     /// Publishes a message and waits until it is stored or, in an ephemeral room, sent.
@@ -337,7 +349,8 @@ impl Publisher {
         self.enqueue_outgoing(Outgoing::from(message.into())).await
     }
 
-    pub(super) async fn enqueue_outgoing(&self, message: Outgoing) -> Result<Receipt, Error> {
+    pub(super) async fn enqueue_outgoing(&self, mut message: Outgoing) -> Result<Receipt, Error> {
+        message.ttl = message.ttl.or(self.ttl);
         match &self.sealing {
             Some(stage) => Ok(self.queue.push(stage, vec![message], &Series::default()).await?.swap_remove(0)),
             None => self.enqueue_unencrypted(message).await,
@@ -354,9 +367,10 @@ impl Publisher {
     pub(crate) async fn submit_with_sealing_stage(
         &self,
         sealing: Option<&SealingStage>,
-        messages: Vec<Outgoing>,
+        mut messages: Vec<Outgoing>,
         series: &Series,
     ) -> Result<Vec<AckFuture>, Error> {
+        messages.iter_mut().for_each(|message| message.ttl = message.ttl.or(self.ttl));
         if let Some(stage) = sealing {
             let receipts = self.queue.push(stage, messages, series).await?;
             return Ok(receipts.into_iter().map(FutureExt::boxed).collect());
@@ -428,6 +442,11 @@ impl Publisher {
         Ok(())
     }
 
+    /// Fails unless the room and the cluster support a time to live.
+    pub(super) async fn require_ttl_support<P: Platform>(&self, client: &Client<P>) -> Result<(), Error> {
+        require_ttl_support(client, &self.room, self.level()).await
+    }
+
     /// Like [`enqueue`](Self::enqueue), for a part of a file, which is already encrypted. Readers find the part only
     /// through a message that names its sequence.
     pub async fn enqueue_part(&self, body: Bytes) -> Result<Receipt, Error> {
@@ -438,7 +457,12 @@ impl Publisher {
     pub(crate) async fn enqueue_part_of(&self, upload: Option<v1::Upload>, body: Bytes) -> Result<Receipt, Error> {
         let size = Message::new(body.clone()).size() + upload.as_ref().map_or(0, prost::Message::encoded_len);
         self.window
-            .push(v1::OutgoingMessage { body, part: true, upload, ..Default::default() }, size, trace::current())
+            .push(
+                v1::OutgoingMessage { body, part: true, upload, ..Default::default() },
+                size,
+                self.ttl,
+                trace::current(),
+            )
             .await
     }
 
@@ -474,6 +498,22 @@ pub(super) fn into_batch_error(error: Error) -> Error {
     }
     Error { message: format!("{}; other messages of the call may be stored", error.message), ..error }
         .after_partial_effect()
+}
+
+async fn require_ttl_support<P: Platform>(client: &Client<P>, room: &v1::Room, level: u32) -> Result<(), Error> {
+    let step = || format!("publish to {}", room.subject);
+    if room.policy.is_some_and(|policy| !policy.persist) {
+        let message = format!(
+            "{}: a time to live is set, but the room is ephemeral and stores no messages that could expire; omit the \
+             time to live",
+            step()
+        );
+        return Err(Error::new(ErrorCode::Invalid, message));
+    }
+    if level < TTL_LEVEL {
+        Box::pin(client.check_level(&step(), TTL_LEVEL, "delete messages after their time to live")).await?;
+    }
+    Ok(())
 }
 
 fn not_resumable_error(room: &v1::Room) -> Error {

@@ -23,13 +23,22 @@ const CHUNK_BYTES_MAX: usize = BATCH_BYTES_MAX;
 
 /// The first error among a series of messages. The messages share it, so that none is sent after an earlier one has
 /// failed.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Series(Arc<OnceLock<Error>>);
+#[derive(Clone, Debug)]
+pub(crate) struct Series(Option<Arc<OnceLock<Error>>>);
+
+impl Default for Series {
+    fn default() -> Self {
+        Self(Some(Arc::default()))
+    }
+}
 
 impl Series {
+    /// Messages that do not stop each other.
+    pub(super) const INDEPENDENT: Self = Self(None);
+
     /// The error of the first message that has failed.
     pub(super) fn error(&self) -> Option<Error> {
-        self.0.get().cloned()
+        self.0.as_ref()?.get().cloned()
     }
 }
 
@@ -50,8 +59,8 @@ impl PendingMessage {
     /// Passes the acknowledgement or error to the caller that awaits this message. An error also stops the later
     /// messages of the same [`Series`].
     pub fn finish(self, answer: Result<Ack, Error>) {
-        if let Err(error) = &answer {
-            self.series.0.get_or_init(|| error.clone());
+        if let (Err(error), Some(first_error)) = (&answer, &self.series.0) {
+            first_error.get_or_init(|| error.clone());
         }
         drop(self.done.send(answer));
     }

@@ -1,20 +1,25 @@
-//! The publisher that applications use. Encrypted and plaintext rooms take the same calls.
+//! A publisher that an application opens for itself. Encrypted and plaintext rooms take the same calls.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::sync::{RwLockReadGuard, mpsc};
 use unibus_proto::v1;
 
 use super::checking::Unchecked;
 use super::pending::PendingPublishes;
+use super::queue::Series;
 use crate::bus::{Unibus, parse_subject};
 use crate::e2e::RoomSealer;
 use crate::e2e::digest::Digester;
 use crate::message::ack::AckFuture;
 use crate::message::outgoing::Outgoing;
-use crate::{Ack, Client, Error, Message, Platform, Publisher, PublisherBuilder, ResumePoint, TokioPlatform};
+use crate::{
+    Ack, Client, Error, Message, MessageId, Platform, Publication, Publisher, PublisherBuilder, ResumePoint,
+    TokioPlatform,
+};
 
-/// Publishes to one room.
+/// Publishes to one room as a producer of its own, and stops at its first error. An [`Outbox`](crate::Outbox) goes on.
 ///
 /// ```no_run
 /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
@@ -32,6 +37,9 @@ pub struct RoomPublisher<P: Platform = TokioPlatform> {
     /// Encrypts the messages for the room's members; `None` in a plaintext room.
     pub(super) sealer: Option<RoomSealer<P>>,
     pub(super) pending: Arc<PendingPublishes>,
+    /// The time to live of the messages that are sent through this handle.
+    pub(super) ttl: Option<Duration>,
+    pub(super) keeps_protocol_headers: bool,
     /// The queue of the checking stage, whose task starts with the first pipelined message that has an id.
     pub(super) checking: OnceLock<mpsc::Sender<Unchecked>>,
 }
@@ -80,22 +88,64 @@ impl<P: Platform> Unibus<P> {
         // number.
         let goes_on = sealer.is_some() && builder.has_caller_chosen_id();
         let builder = if goes_on { builder.go_on() } else { builder };
+        let keeps_protocol_headers = builder.keeps_protocol_headers;
         let publisher = Arc::new(builder.open_with_sealer(sealer.clone()).await?);
         let pending = self.client.core.shared();
-        Ok(RoomPublisher { client: self.client.clone(), publisher, sealer, pending, checking: OnceLock::new() })
+        Ok(RoomPublisher {
+            client: self.client.clone(),
+            ttl: publisher.ttl,
+            publisher,
+            sealer,
+            pending,
+            keeps_protocol_headers,
+            checking: OnceLock::new(),
+        })
     }
 }
 
 impl<P: Platform> RoomPublisher<P> {
-    /// Returns a handle to this publisher for the task of its checking stage, which must not keep its own queue open.
+    /// Returns another handle to this publisher, which does not keep the queue of its checking stage open.
     pub(super) fn without_checking_stage(&self) -> Self {
         Self {
             client: self.client.clone(),
             publisher: self.publisher.clone(),
             sealer: self.sealer.clone(),
             pending: self.pending.clone(),
+            ttl: self.ttl,
+            keeps_protocol_headers: self.keeps_protocol_headers,
             checking: OnceLock::new(),
         }
+    }
+
+    /// Sets the time to live of the next messages of this handle. `None` stands for the publisher's default.
+    pub(super) async fn set_ttl(&mut self, ttl: Option<Duration>) -> Result<(), Error> {
+        if ttl.is_some() {
+            self.publisher.require_ttl_support(&self.client).await?;
+        }
+        self.ttl = ttl.or(self.publisher.ttl);
+        Ok(())
+    }
+
+    /// Removes the protocol's headers, which an application's message has if it forwards those of a received one.
+    pub(super) fn without_forwarded(&self, message: Message) -> Message {
+        if self.keeps_protocol_headers { message } else { message.without_protocol_headers() }
+    }
+
+    /// Completes an application's message for the pipeline.
+    fn complete(&self, message: impl Into<Outgoing>) -> Outgoing {
+        let mut outgoing = message.into();
+        outgoing.message = self.without_forwarded(outgoing.message);
+        outgoing.ttl = self.ttl;
+        outgoing
+    }
+
+    /// Sends an application's messages, and returns the futures of their answers.
+    pub(super) async fn submit_outgoing(
+        &self,
+        messages: Vec<Outgoing>,
+        series: &Series,
+    ) -> Result<Vec<AckFuture>, Error> {
+        self.publisher.submit(messages.into_iter().map(|message| self.complete(message)).collect(), series).await
     }
 
     /// Returns the hasher that adds a digest of the content to this publisher's message ids, by which the nodes detect
@@ -114,7 +164,8 @@ impl<P: Platform> RoomPublisher<P> {
         self.pending.begin_call().await
     }
 
-    /// Like [`send`](Self::send), but does not count the message as published. It is used for the messages of requests.
+    /// Like [`send`](Self::send), for the messages of requests. They keep the protocol's headers, and do not count as
+    /// published.
     ///
     /// With `defers_ack`, an ephemeral room's acknowledgement may come late, and later messages do not wait for it.
     pub(crate) async fn send_uncounted(&self, message: Message, defers_ack: bool) -> Result<Ack, Error> {
@@ -135,9 +186,22 @@ impl<P: Platform> RoomPublisher<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn send(&self, message: impl Into<Message>) -> Result<Ack, Error> {
+    pub async fn send(&self, message: impl Into<Publication>) -> Result<Ack, Error> {
+        let Publication { message, id, ttl } = message.into();
+        if ttl.is_none() {
+            return self.send_message(id, message).await;
+        }
+        let mut expiring = self.without_checking_stage();
+        expiring.set_ttl(ttl).await?;
+        expiring.send_message(id, message).await
+    }
+
+    async fn send_message(&self, id: Option<MessageId>, message: Message) -> Result<Ack, Error> {
+        if let Some(id) = id {
+            return Box::pin(self.send_with_id(id, message)).await;
+        }
         let _running = self.begin_call(1).await;
-        self.publisher.send(message.into()).await
+        self.publisher.enqueue_outgoing(self.complete(message)).await?.await
     }
 
     /// Sends messages in order and returns the futures of their answers. Waits while too many messages are in flight.
@@ -156,6 +220,7 @@ impl<P: Platform> RoomPublisher<P> {
     #[doc(hidden)]
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.begin_call(messages.len()).await;
+        let messages: Vec<_> = messages.into_iter().map(|message| self.complete(message)).collect();
         let answers = self.publisher.enqueue_in_order(self.publisher.sealing.as_ref(), messages).await?;
         Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
@@ -176,7 +241,7 @@ impl<P: Platform> RoomPublisher<P> {
     pub async fn submit(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.begin_call(messages.len()).await;
         let messages = messages.into_iter().map(Outgoing::from).collect();
-        let answers = self.publisher.submit(messages, &self.publisher.series).await?;
+        let answers = self.submit_outgoing(messages, &self.publisher.series).await?;
         Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 

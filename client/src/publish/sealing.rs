@@ -220,7 +220,7 @@ impl<P: Platform> SealingTask<P> {
                     self.note_stored(
                         place,
                         sealed_at,
-                        answer.as_ref().ok().filter(|ack| !message.plaintext.is_duplicate_by_id(ack)),
+                        answer.as_ref().ok().filter(|ack| message.plaintext.is_findable_at(ack)),
                     );
                     message.finish(answer);
                 }
@@ -238,11 +238,9 @@ impl<P: Platform> SealingTask<P> {
         refused.into_iter().rev().for_each(|message| self.waiting.push_front(message));
     }
 
-    /// Records the sequence of a stored message in the session, so that later messages can refer to it. Messages with a
-    /// time to live are not recorded, because later readers would not find them.
+    /// Records the sequence of a stored message in the session, so that later messages can refer to it.
     fn note_stored(&mut self, place: SessionPlace, sealed_at: Duration, ack: Option<&Ack>) {
-        let session = self.session.as_mut().filter(|_| !self.window.has_ttl());
-        if let Some((session, ack)) = session.zip(ack) {
+        if let Some((session, ack)) = self.session.as_mut().zip(ack) {
             session.note_stored(place, ack.sequence);
             self.stored_sealed_at = sealed_at;
         }

@@ -83,6 +83,8 @@ struct SentRequest {
 pub(super) struct Batch {
     pub first: u64,
     pub messages: Vec<OutgoingMessage>,
+    /// The time to live of all these messages in milliseconds; 0 = no limit.
+    pub ttl_ms: u64,
     /// How many of the messages were sent before.
     pub resent: usize,
     /// The `traceparent` values of the calls that published the messages.
@@ -194,6 +196,9 @@ impl Window {
         let start = (self.next_to_send..self.end_number()).find(waiting).unwrap_or(self.end_number());
         let (mut end, mut bytes) = (start, 0);
         while end < self.end_number() && waiting(&end) {
+            if end > start && self.ttl_changes_at(end) {
+                break;
+            }
             let size = self.slots[(end - self.first) as usize].push.size;
             let full = (end - start) as usize == BATCH_MESSAGES_MAX;
             if full || (end > start && (bytes >= REQUEST_BYTES_TARGET || bytes + size > BATCH_BYTES_MAX)) {
@@ -203,6 +208,13 @@ impl Window {
             end += 1;
         }
         (start, end, bytes)
+    }
+
+    /// Returns whether the message `number` has another time to live than the one before it. A request has one time to
+    /// live, so it ends there.
+    fn ttl_changes_at(&self, number: u64) -> bool {
+        let index = (number - self.first) as usize;
+        self.slots.get(index).is_some_and(|slot| slot.push.ttl_ms != self.slots[index - 1].push.ttl_ms)
     }
 
     /// Decides, after the answer to `sent`, whether the next request waits briefly for more messages. It waits only if
@@ -256,7 +268,9 @@ impl Window {
         }
         let (start, end, bytes) = self.next_batch_extent();
         let messages = (end - start) as usize;
-        if messages == 0 || messages < min_content.messages && bytes < min_content.bytes {
+        let is_small = messages < min_content.messages && bytes < min_content.bytes;
+        // No later message can join a request that ends at another time to live.
+        if messages == 0 || (is_small && !self.ttl_changes_at(end)) {
             return Err(FlushThreshold {
                 messages: min_content.messages - messages,
                 bytes: min_content.bytes.saturating_sub(bytes),
@@ -268,6 +282,7 @@ impl Window {
         let range = (start - self.first) as usize..(end - self.first) as usize;
         let traceparents =
             trace::distinct_traceparents(self.slots.range(range.clone()).map(|slot| &slot.push.traceparent));
+        let ttl_ms = self.slots[range.start].push.ttl_ms;
         let (mut messages, mut resent) = (Vec::with_capacity(range.len()), 0);
         for slot in self.slots.range_mut(range) {
             resent += usize::from(slot.attempts > 0);
@@ -276,7 +291,7 @@ impl Window {
         }
         self.next_to_send = end;
         self.linger = None;
-        Ok(Batch { first: start, messages, resent, traceparents })
+        Ok(Batch { first: start, messages, ttl_ms, resent, traceparents })
     }
 
     /// Records that a batch was sent under `tag` at the time `at`.

@@ -27,7 +27,16 @@ fn push_one(window: &mut Window, known_losses: Option<u64>) -> oneshot::Receiver
     let permits = (permit(), permit());
     let (done, answer) = oneshot::channel();
     let message = OutgoingMessage::default();
-    window.push(QueuedMessage { message, size: 1, traceparent: None, known_losses, defers_ack: false, done, permits });
+    window.push(QueuedMessage {
+        message,
+        size: 1,
+        ttl_ms: 0,
+        traceparent: None,
+        known_losses,
+        defers_ack: false,
+        done,
+        permits,
+    });
     answer
 }
 
@@ -247,4 +256,21 @@ fn on_a_long_path_a_message_waits_for_no_answer() {
     let until = window.paced_until().expect("the path is long");
     assert!(until < now + round_trip / 10);
     assert_eq!(window.take_next_batch(until).ok().map(|batch| batch.messages.len()), Some(5));
+}
+
+#[test]
+fn a_request_ends_where_the_time_to_live_changes_and_leaves_at_once() {
+    let mut window = window(5);
+    for (slot, ttl_ms) in window.slots.iter_mut().zip([0, 0, 7, 9, 0]) {
+        slot.push.ttl_ms = ttl_ms;
+    }
+
+    let mut requests = Vec::new();
+    while let Ok(batch) = window.take_next_batch(NOW) {
+        window.note_sent(batch.first, batch.first, batch.messages.len(), NOW);
+        requests.push((batch.messages.len(), batch.ttl_ms));
+    }
+
+    // Later messages can still join the last one.
+    assert_eq!(requests, [(2, 0), (1, 7), (1, 9)]);
 }

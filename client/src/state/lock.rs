@@ -17,6 +17,8 @@ use unibus_proto::warning::WarningCode;
 use super::watch::WATCH_WAIT;
 use super::write::unexpected_outcome_error;
 use super::{RoomState, StateError, Write};
+use crate::bus::closing::{Closing, Participant};
+use crate::bus::invalid_error;
 use crate::transport::platform::timeout;
 use crate::transport::retries;
 use crate::{Error, Platform, TokioPlatform};
@@ -68,12 +70,28 @@ impl<P: Platform> Acquire<P> {
     /// Waits for the lock, or returns `None` once `stop` resolves. Unlike a cancellation, this awaits the answer to a
     /// request that is in flight, so a program that is about to end can release a lock that it was just granted.
     pub async fn until(self, stop: impl Future<Output = ()>) -> Result<Option<Lock<P>>, StateError> {
+        let participant = self.state.core().shared::<Closing>().locks.join();
+        tokio::select! {
+            biased;
+            // The task of a request that is in flight releases the lock if it is granted.
+            () = participant.closing() => {
+                Err(invalid_error(&format!("lock {:?}", self.name), "the bus was closed during the wait").into())
+            }
+            acquired = self.acquire(stop, &participant) => acquired,
+        }
+    }
+
+    async fn acquire(
+        &self,
+        stop: impl Future<Output = ()>,
+        participant: &Participant,
+    ) -> Result<Option<Lock<P>>, StateError> {
         let platform = &self.state.core().platform;
         let ends = self.wait.and_then(|wait| platform.now().checked_add(wait)).unwrap_or(Duration::MAX);
         let retries_end = retries::deadline_for_wait(platform, self.wait.unwrap_or_default());
         let mut stop = pin!(stop);
         while stop.as_mut().now_or_never().is_none() {
-            let refusal = match self.request_lock_once(retries_end).await {
+            let refusal = match self.request_lock_once(retries_end, participant.clone()).await {
                 Ok(Ok(lock)) => return Ok(Some(lock)),
                 Ok(Err(answer)) => Ok(answer),
                 Err(error) => Err(error),
@@ -136,6 +154,7 @@ impl<P: Platform> Acquire<P> {
     async fn request_lock_once(
         &self,
         retries_end: Duration,
+        participant: Participant,
     ) -> Result<Result<Lock<P>, WriteStateResponse>, StateError> {
         let state = self.state.clone();
         let name = self.name.clone();
@@ -148,7 +167,8 @@ impl<P: Platform> Acquire<P> {
                 return Ok(Err(answer));
             }
             let fence = Fence { lock: name, token: answer.revision };
-            Lock::start_renewing(LockRenewer { state, fence, ttl, held_until: Mutex::default() }, sent).await.map(Ok)
+            let renewer = LockRenewer { state, fence, ttl, held_until: Mutex::default() };
+            Lock::start_renewing(renewer, sent, participant).await.map(Ok)
         };
 
         let (answer, answered) = oneshot::channel();
@@ -183,7 +203,8 @@ impl<P: Platform> IntoFuture for Acquire<P> {
     }
 }
 
-/// A held lock, which a background task renews. Dropping it releases it in the background.
+/// A held lock, which a background task renews. Dropping it releases it in the background, and so does
+/// [`Unibus::close`](crate::Unibus::close), which waits for that.
 ///
 /// A holder that is paused can outlive its lock without noticing. Only a write that checks the [fence](Self::fence) is
 /// safe against that.
@@ -244,7 +265,11 @@ impl<P: Platform> LockRenewer<P> {
 
 impl<P: Platform> Lock<P> {
     /// Starts the task that renews a granted lock. `sent` is the time at which the request for the lock was sent.
-    async fn start_renewing(renewer: LockRenewer<P>, mut sent: Duration) -> Result<Self, StateError> {
+    async fn start_renewing(
+        renewer: LockRenewer<P>,
+        mut sent: Duration,
+        participant: Participant,
+    ) -> Result<Self, StateError> {
         // The answer may have taken most of the time to live, for example during an election.
         while renewer.now() >= sent + renewer.ttl / 2 {
             sent = renewer.renew().await?.ok_or_else(|| StateError::LockLost { name: renewer.fence.lock.clone() })?;
@@ -258,6 +283,10 @@ impl<P: Platform> Lock<P> {
             let is_released_by_owner = tokio::select! {
                 biased;
                 stopped = stopped => stopped.is_ok(),
+                () = participant.closing() => {
+                    *task.held_until.lock() = Duration::ZERO;
+                    false
+                }
                 () = task.keep_renewing(sent) => {
                     // The holder may still be stopping its work, so the lock is left to expire.
                     *task.held_until.lock() = Duration::ZERO;
@@ -265,8 +294,9 @@ impl<P: Platform> Lock<P> {
                 }
             };
             if !is_released_by_owner && let Err(error) = task.release().await {
-                tracing::debug!(%error, "a dropped lock was not released, and will expire");
+                tracing::debug!(%error, "a lock was not released, and will expire");
             }
+            drop(participant);
         }));
         Ok(Self { renewer, stop })
     }
@@ -286,7 +316,8 @@ impl<P: Platform> Lock<P> {
         self.renewer.held_until.lock().saturating_sub(self.renewer.now())
     }
 
-    /// Resolves when the lock counts as lost: it was broken, or it could not be renewed and will expire in two seconds.
+    /// Resolves when the lock counts as lost: it was broken, its bus was closed, or it could not be renewed and will
+    /// expire in two seconds.
     ///
     /// Cancel safe.
     pub async fn lost(&self) {

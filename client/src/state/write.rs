@@ -141,7 +141,7 @@ impl<P: Platform> Write<P> {
         let mut message = Message { headers: std::mem::take(&mut self.headers), body: Bytes::new() };
         Box::pin(self.state.inner.client.check_reply(self.state.room_id(), &message)).await?;
         message.take_reply_position();
-        self.terms.headers.extend(message.headers);
+        self.terms.headers.extend(message.without_protocol_headers().headers);
         Ok(())
     }
 

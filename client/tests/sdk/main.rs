@@ -5,6 +5,7 @@ mod calls;
 mod credentials;
 mod fake;
 mod layers;
+mod outbox;
 mod publish;
 mod request;
 mod subscribe;

@@ -164,7 +164,7 @@ async fn refused_for_good(run: &Run) -> Checked {
     room.serve(SLOW, true).await?;
     let bus = connect(run).await;
     let replier = Box::pin(bus.request(room.subject, "first", TIMEOUT)).await?.message.producer;
-    let publisher = Box::pin(bus.publisher(room.subject)).await?;
+    let publisher = Box::pin(bus.publisher_with(room.subject, unibus_client::internal::keep_protocol_headers)).await?;
     let mut subscriber = bus.subscribe(room.subject).await?;
     let direct = |number: u8, body: &'static str| {
         let id = RequestId([number; 16]).to_string();

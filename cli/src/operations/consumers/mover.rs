@@ -1,10 +1,10 @@
 //! Moves dead letters by publishing them to another room and then acknowledging them in their original room.
 
-use unibus_client::{Client, DeadLetter, ErrorCode, FileReader, Message, RoomPublisher, Unibus};
+use unibus_client::{Client, DeadLetter, ErrorCode, FileReader, RoomPublisher, Unibus};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::PRODUCER_LIFETIME;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Blob, DeadMessage, Header, RoomPolicy};
+use unibus_proto::v1::{DeadMessage, Header, RoomPolicy};
 
 use super::dead::{consumer_arguments, letters, missing_content_error, reason, select_dead_letters};
 use crate::base::exit::{Failure, Result};
@@ -120,7 +120,7 @@ impl<'a> DeadLetterMover<'a> {
     }
 
     /// Copies a file to the destination room, unless that room has already stored one under the idempotency `key`.
-    async fn copy_file(&self, mut reader: FileReader, mut headers: Vec<Header>, key: Option<&str>) -> Result<()> {
+    async fn copy_file(&self, mut reader: FileReader, headers: Vec<Header>, key: Option<&str>) -> Result<()> {
         let Self { bus, publisher, .. } = self;
         let writer = match key {
             Some(key) => {
@@ -132,9 +132,6 @@ impl<'a> DeadLetterMover<'a> {
             return Ok(());
         }
 
-        // The writer adds the header that marks a file.
-        let marks = Message::of_blob(&Blob::default()).headers;
-        headers.retain(|header| !marks.contains(header));
         let mut writer = headers.into_iter().fold(writer, |writer, header| writer.header(header.name, header.value));
         writer.expect_size(reader.size())?;
         while let Some(part) = reader.next().await? {

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use unibus_client::internal::RepeatKey;
 use unibus_client::{Ack, Comparison, ErrorCode, FileWriter, Message, MessageId, RoomPublisher};
-use unibus_proto::code::Outcome;
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::v1::{self, Header, delivery};
 
@@ -131,7 +130,7 @@ impl Room {
             );
             return Err(Failure::of_code(ErrorCode::Invalid, message).remedy("omit the idempotency key"));
         }
-        let publisher = self.writer(ttl).await?.0;
+        let publisher = self.with_publisher(ttl, futures::future::ok).await?;
         // The hash of a short secret would betray it.
         let digest = if publisher.is_encrypted() { 0 } else { digest_messages(&messages) };
         let compare = |published: Published| published.with_comparison(&publisher, key, &messages).boxed();
@@ -202,34 +201,16 @@ impl Room {
         messages: Vec<Message>,
         ttl: Option<Duration>,
     ) -> Result<Published> {
-        let begun = Instant::now();
-        loop {
-            let (writer, is_new) = self.writer(ttl).await?;
-            let sent = match writer.knows_ids().await {
-                Ok(true) => {
-                    let sent = Box::pin(writer.send_checked(key.id(&writer), messages.clone())).await;
-                    sent.map(|sent| (sent.acks, sent.content))
-                }
-                Ok(false) => {
-                    Box::pin(writer.send_once(&key.name, kept, messages.clone())).await.map(|acks| (acks, None))
-                }
-                Err(error) => Err(error),
-            };
-            let error = match sent {
-                Ok((acks, content)) => {
-                    return Ok(Published { content, ..Published::of(&acks).expect("there is a message") });
-                }
-                Err(error) => error,
-            };
-            // A publisher that has failed sends nothing more, also if it failed with another request's message.
-            let is_usable = matches!(error.code, ErrorCode::IdReused | ErrorCode::QuotaExceeded);
-            if !is_usable {
-                self.writers.lock().forget(&writer);
+        let messages = &messages;
+        let send = |publisher: RoomPublisher| async move {
+            if !publisher.knows_ids().await? {
+                return Ok((publisher.send_once(&key.name, kept, messages.clone()).await?, None));
             }
-            if is_usable || is_new || error.outcome != Outcome::None || begun.elapsed() >= self.patience / 2 {
-                return Err(error).during(format!("publish to {}", self.subject));
-            }
-        }
+            let sent = publisher.send_checked(key.id(&publisher), messages.clone()).await?;
+            Ok((sent.acks, sent.content))
+        };
+        let (acks, content) = self.with_publisher(ttl, |publisher| send(publisher).boxed()).await?;
+        Ok(Published { content, ..Published::of(&acks).expect("there is a message") })
     }
 
     /// Looks up an idempotency key in the gate's database. Returns the id under which it is stored, and its record if

@@ -1,42 +1,15 @@
-//! Publishing to a room: requests with the same time to live share a publisher.
+//! Publishing to a room: all requests share its outbox.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
-use unibus_client::internal::RepeatKey;
-use unibus_client::{Ack, Comparison, Error, Message, PublisherBuilder, RoomPublisher};
-use unibus_proto::code::Outcome;
+use unibus_client::internal::{self, RepeatKey};
+use unibus_client::{Ack, Comparison, Error, Message, RoomPublisher};
 
 use super::room::Room;
 use crate::base::exit::{Failure, Result};
 use crate::base::warning;
-use crate::session::publisher_on;
-
-/// Maximum number of publishers that a room keeps open. Beyond that, the least recently used one is closed.
-const CACHED_PUBLISHERS_MAX: usize = 8;
-
-/// The open publishers of a room, each with the time to live that it gives its messages. The most recently used one is
-/// last.
-#[derive(Default)]
-pub(super) struct PublisherCache(Vec<(Option<Duration>, Arc<RoomPublisher>)>);
-
-impl PublisherCache {
-    /// Returns the cached publisher for `ttl`. If there is none, `new` is cached and returned.
-    fn get(&mut self, ttl: Option<Duration>, new: Option<Arc<RoomPublisher>>) -> Option<Arc<RoomPublisher>> {
-        let known = self.0.iter().position(|(known, _)| *known == ttl).map(|at| self.0.remove(at).1);
-        let writer = known.or(new)?;
-        if self.0.len() >= CACHED_PUBLISHERS_MAX {
-            self.0.remove(0);
-        }
-        self.0.push((ttl, writer.clone()));
-        Some(writer)
-    }
-
-    pub(super) fn forget(&mut self, writer: &Arc<RoomPublisher>) {
-        self.0.retain(|(_, known)| !Arc::ptr_eq(known, writer));
-    }
-}
+use crate::session::During;
 
 /// The acknowledgements of the first and the last message of a published batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,75 +43,58 @@ impl Published {
     }
 }
 
-/// The acknowledgements that a batch of messages received, and the first error if any message failed.
+/// The acknowledgements that a batch of messages received, and the first error if some of its messages failed.
 struct BatchOutcome {
     acks: Vec<Ack>,
     error: Option<Error>,
 }
 
-/// Publishes messages in order, and waits for all answers.
-async fn publish_batch(publisher: &RoomPublisher, messages: Vec<Message>) -> BatchOutcome {
-    let failed = |error| BatchOutcome { acks: Vec::new(), error: Some(error) };
-    // Concurrent calls of `send` share the work of encrypting.
-    let messages = match <[Message; 1]>::try_from(messages) {
-        Ok([message]) => {
-            return publisher
-                .send(message)
-                .await
-                .map_or_else(failed, |ack| BatchOutcome { acks: vec![ack], error: None });
-        }
-        Err(messages) => messages,
-    };
-    let answers = match publisher.enqueue(messages).await {
-        Ok(answers) => answers,
-        Err(error) => return failed(error),
-    };
-    let mut sent = BatchOutcome { acks: Vec::with_capacity(answers.len()), error: None };
-    for answer in answers {
+/// Publishes messages in order, and waits for all answers. Fails if no message is acknowledged.
+async fn publish_batch(publisher: RoomPublisher, messages: Vec<Message>) -> std::result::Result<BatchOutcome, Error> {
+    let mut sent = BatchOutcome { acks: Vec::with_capacity(messages.len()), error: None };
+    for answer in publisher.enqueue(messages).await? {
         match answer.await {
             Ok(ack) => sent.acks.push(ack),
             Err(error) => drop(sent.error.get_or_insert(error)),
         }
     }
-    sent
+    match sent.error {
+        Some(error) if sent.acks.is_empty() => Err(error),
+        _ => Ok(sent),
+    }
 }
 
 impl Room {
     /// Publishes one or more messages in order. With `ttl`, they are not delivered once that time has passed.
     pub async fn publish(&self, messages: Vec<Message>, ttl: Option<Duration>) -> Result<Published> {
-        let begun = Instant::now();
-        loop {
-            let (writer, is_new) = self.writer(ttl).await?;
-            let BatchOutcome { acks, error } = publish_batch(&writer, messages.clone()).await;
-            let Some(error) = error else { return Ok(Published::of(&acks).expect("there is a message")) };
-            self.writers.lock().forget(&writer);
-            // A publisher that failed with another request's message sends nothing more, so a new one is used.
-            let is_unsent = acks.is_empty() && error.outcome == Outcome::None;
-            if !(is_unsent && !is_new && begun.elapsed() < self.patience / 2) {
-                return Err(partial_publish_error(error, acks.len(), messages.len())
-                    .during(format!("publish to {}", self.subject)));
+        let step = format!("publish to {}", self.subject);
+        let count = messages.len();
+        let BatchOutcome { acks, error } = match <[Message; 1]>::try_from(messages) {
+            Ok([message]) => {
+                let ack = self.outbox.send(message.with_ttl(ttl)).await.during(&step)?;
+                BatchOutcome { acks: vec![ack], error: None }
             }
+            // In the queue, the rest of the batch would go on after an outage, and leave a gap.
+            Err(messages) => self.with_publisher(ttl, |publisher| publish_batch(publisher, messages.clone())).await?,
+        };
+        match error {
+            None => Ok(Published::of(&acks).expect("there is a message")),
+            Some(error) => Err(partial_publish_error(error, acks.len(), count).during(step)),
         }
     }
 
-    /// Returns the room's shared publisher for messages with this `ttl`, and whether this call had to open it.
-    pub async fn writer(&self, ttl: Option<Duration>) -> Result<(Arc<RoomPublisher>, bool)> {
-        if let Some(writer) = self.writers.lock().get(ttl, None) {
-            return Ok((writer, false));
-        }
-        let set = |publisher: PublisherBuilder<_>| if let Some(ttl) = ttl { publisher.ttl(ttl) } else { publisher };
-        let new = Arc::new(publisher_on(&self.bus, &self.subject, set).await?);
-        Ok((self.writers.lock().get(ttl, Some(new.clone())).unwrap_or(new), true))
+    /// Runs `call` with the publisher of the room's outbox, and once more if that publisher was outdated.
+    pub(super) async fn with_publisher<T, F: Future<Output = std::result::Result<T, Error>>>(
+        &self,
+        ttl: Option<Duration>,
+        call: impl Fn(RoomPublisher) -> F,
+    ) -> Result<T> {
+        Box::pin(internal::with_publisher(&self.outbox, ttl, call)).await.during(format!("publish to {}", self.subject))
     }
 }
 
 fn partial_publish_error(error: Error, stored: usize, all: usize) -> Failure {
-    match stored {
-        0 => error.into(),
-        _ => {
-            let message = format!("{stored} of {all} messages are stored; then publishing failed: {}", error.message);
-            Failure { message, ..Failure::from(error).partly() }
-                .remedy("with an Idempotency-Key header, the whole request can be repeated safely")
-        }
-    }
+    let message = format!("{stored} of {all} messages are stored; then publishing failed: {}", error.message);
+    Failure { message, ..Failure::from(error).partly() }
+        .remedy("with an Idempotency-Key header, the whole request can be repeated safely")
 }

@@ -137,6 +137,8 @@ fn configure_producer(
     publisher: PublisherBuilder<TokioPlatform>,
     input: &PublishOptions,
 ) -> PublisherBuilder<TokioPlatform> {
+    // The user has typed each header, so none is forwarded by accident.
+    let publisher = internal::keep_protocol_headers(publisher);
     let publisher = if let Some(ttl) = input.ttl { publisher.ttl(ttl) } else { publisher };
     match (input.resume, &input.producer) {
         (Some(Resume::Producer(point)), _) => publisher.resume(point),

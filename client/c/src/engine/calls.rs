@@ -50,8 +50,16 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
             // Running handlers may still make calls.
             let finished = handlers::finish_tasks(&shared, timeout).await;
             shared.is_closed.store(true, Ordering::Relaxed);
+
+            let timeout = internal::time_after_handlers(timeout, begun.elapsed());
+            let begun = Instant::now();
             let flushed = shared.publish_flush.get_or_init(|| {
-                shared.publish_queues.clone().close(timeout.saturating_sub(begun.elapsed())).boxed().shared()
+                let bus = shared.bus.get().cloned();
+                let flush = async move {
+                    let Some(bus) = bus else { return Ok(()) };
+                    internal::close_outboxes(&bus, timeout).await
+                };
+                flush.boxed().shared()
             });
             let flushed = flushed.clone().await;
             // The next holder of a lock is to find the messages of this one.

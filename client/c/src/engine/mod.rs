@@ -39,7 +39,6 @@ use batches::FetchState;
 use handlers::OpenTasks;
 use locks::CloseSignal;
 pub use outbox::{Outbox, TakeResult};
-use publishing::PublishQueues;
 use reply::{Frame, Replies};
 use request::{Call, Input, Request};
 use state::RoomStateCache;
@@ -69,7 +68,6 @@ struct Shared {
     /// Becomes true when `close` begins. Workers and services then take no more tasks.
     is_draining: watch::Sender<bool>,
     running_calls: Mutex<BTreeMap<u64, RunningCall>>,
-    publish_queues: PublishQueues,
     /// The shared future that waits for pending publishes when the engine closes. The first `close` call creates it,
     /// and later ones get the same result.
     publish_flush: OnceLock<future::Shared<BoxFuture<'static, Result<(), Error>>>>,
@@ -126,7 +124,6 @@ impl Engine {
             is_closed: AtomicBool::new(false),
             is_draining: watch::Sender::new(false),
             running_calls: Mutex::default(),
-            publish_queues: PublishQueues::default(),
             publish_flush: OnceLock::new(),
             open_tasks: OpenTasks::default(),
             batches: FetchState::default(),
@@ -148,7 +145,7 @@ impl Engine {
         let replies = Replies::new(self.shared.outbox.clone(), id);
         match Request::parse(json) {
             Ok(Request::Publish(publish)) => match self.shared.bus() {
-                Ok(bus) => self.shared.publish_queues.publish(bus, publish, body, replies),
+                Ok(bus) => publishing::publish(bus, publish, body, replies),
                 Err(error) => replies.push_final_result(Err(error)),
             },
             Ok(Request::Call(call)) => {

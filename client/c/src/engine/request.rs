@@ -60,8 +60,7 @@ pub struct Publish {
     pub headers: Headers,
     pub id: Option<String>,
     /// True if other content under `id` is acknowledged as a duplicate, and is no error.
-    #[serde(default)]
-    pub keep_first: bool,
+    pub keep_first: Option<bool>,
     pub ttl_ms: Option<u64>,
     /// The position of the message to which this one replies.
     pub reply_to: Option<String>,

@@ -55,8 +55,6 @@ pub(crate) trait SendWindow: Sync {
     fn enqueue(&self, message: Outgoing) -> BoxFuture<'_, Result<Receipt, Error>>;
     /// Like [`enqueue`](Self::enqueue), but returns `None` instead of waiting.
     fn try_enqueue(&self, message: &Outgoing) -> Result<Option<Receipt>, Error>;
-    /// Returns whether the messages have a time to live.
-    fn has_ttl(&self) -> bool;
     /// Records that no later message states the sequence of one that is stored so far. No message may be in flight.
     fn note_places_forgotten(&self);
 }
@@ -189,10 +187,8 @@ impl<P: Platform> Sealer<P> {
             result?;
 
             if is_all_stored {
-                // Later readers do not see a message whose time to live is over, so no other message may refer to it.
                 if let (Some((session, index)), Some(Some(ack))) = (state.last_sealed.remove(&room), acks.last())
-                    && !window.has_ttl()
-                    && !messages.last().is_some_and(|last| last.is_duplicate_by_id(ack))
+                    && messages.last().is_some_and(|last| last.is_findable_at(ack))
                 {
                     state.last_stored.insert(room, (session, index, ack.sequence.0, publish_started_at));
                 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use unibus_client::ErrorCode;
 use unibus_client::proto::id::RoomId;
+use unibus_client::proto::limits::PRODUCER_QUESTION;
 use unibus_client::proto::v1::publish_outcome::Outcome;
 use unibus_client::proto::v1::{
     Accepted, Delivery, Failure, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse, Reject, Room,
@@ -111,6 +112,8 @@ pub struct State {
     pub sign_ins: u32,
     /// Number of reads of a room.
     pub room_reads: u32,
+    /// Number of requests that have released a producer.
+    pub releases: u32,
     /// Requests that wait for a consumer's next message.
     pub waiting: usize,
     /// The traces that calls and publish requests named, in order.
@@ -243,6 +246,7 @@ impl State {
     /// Applies a publish request by the rules for producers: each number is stored once, in order.
     pub fn apply(&mut self, request: &PublishRequest) -> PublishResponse {
         let id = RoomId::from_bytes(&request.room_id).unwrap();
+        self.releases += u32::from(request.first_number == PRODUCER_QUESTION && request.kept_ms > 0);
         self.traceparents.extend(request.traceparents.iter().cloned());
         let (leader, refuse, time_ms) = (self.leader, self.refuse_body.clone(), self.log_ms.unwrap_or(5));
         let is_late = self.log_ms.is_some_and(|log_ms| log_ms.abs_diff(request.opened_ms) >= 60_000);
