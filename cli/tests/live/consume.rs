@@ -120,6 +120,8 @@ fn workers_get_what_a_file_holds() {
     assert_eq!((said.code, &*said.out), (Some(0), "10\nf.txt\n"), "{}", said.err);
     node.ok("consumer put jobs.file w --from 1");
     assert_eq!(node.shell("u consume jobs.file w --until-empty --raw | cat").out, "hello file");
+    node.ok("consumer put jobs.file w --from 1");
+    assert!(node.ok("consume jobs.file w --until-empty").ends_with("\thello file\n"));
 }
 
 #[test]
@@ -197,6 +199,24 @@ fn each_body_can_be_printed_as_a_line() {
     fs::write(node.path().join("f.txt"), "file").unwrap();
     node.ok("blob put jobs.lines f.txt");
     assert_eq!(node.ok("consume jobs.lines w --until-empty --lines | cat"), format!("{lines}file\n"));
+}
+
+#[test]
+fn a_job_that_the_output_cannot_represent_fails_and_stays() {
+    let node = Node::start();
+    let cases: [(&str, &[u8], &str); 2] = [("binary", b"\xff\0", ""), ("lines", b"one\ntwo\n", "--lines")];
+    for (room, content, form) in cases {
+        fs::write(node.path().join("job"), content).unwrap();
+        node.ok(&format!("room create {room} --retain work && u consumer put {room} w --deliveries-max 1"));
+        node.ok(&format!("pub {room} - <job && u blob put {room} job"));
+
+        let said = node.shell(&format!("u consume {room} w --until-empty {form}"));
+
+        assert_eq!((said.code, &*said.out), (Some(3), ""), "{said:?}");
+        assert_eq!(said.err.matches("with --json").count(), 2, "{said:?}");
+        node.ok(&format!("consumer dead retry {room} w && u consume {room} w --until-empty --raw >saved"));
+        assert_eq!(fs::read(node.path().join("saved")).unwrap(), content.repeat(2));
+    }
 }
 
 #[test]
@@ -281,7 +301,7 @@ fn a_command_chooses_the_delay_of_its_retry() {
     let said = node.shell(&format!("mkdir scratch; TMPDIR=scratch u consume jobs.later w --count 2 -- sh -c '{job}'"));
 
     assert!(said.err.contains("1st of 20: comes again in 2h"), "{said:?}");
-    assert!(said.err.contains("found \"soon\", expected a whole number of seconds"), "{said:?}");
+    assert!(said.err.contains("UNIBUS_RETRY_FILE: expected a whole number of seconds"), "{said:?}");
     assert_eq!(node.shell("ls scratch").out, "");
     node.ok("consumer retry jobs.later w 2 --waiting");
     let said = node.shell("u consume jobs.later w --until-empty --raw");

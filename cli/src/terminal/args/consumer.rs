@@ -349,7 +349,8 @@ pub struct ConsumerPutArgs {
 ///
 /// If you give no COMMAND to run, the worker prints each message to standard output, as `unibusctl sub` does, and then
 /// acknowledges the message. If standard output is a pipe, the worker acknowledges a message only after the program at
-/// the other end has read it.
+/// the other end has read it. A file is printed with its content. A job that the output cannot represent fails, such as
+/// binary data without --json or --raw.
 ///
 /// If you give a COMMAND, the worker runs it once for each message. The command gets the body on
 /// standard input, and the environment variables UNIBUS_SUBJECT, UNIBUS_SEQUENCE, UNIBUS_USER and UNIBUS_DELIVERIES.
@@ -442,7 +443,7 @@ pub struct ConsumeArgs {
 
     /// Print one body per line: like --raw, but add a newline to each body that does not end with one
     ///
-    /// Bodies are not escaped, so a body that contains newlines takes several lines. Use --json for such bodies.
+    /// Bodies are not escaped, so a job whose body has several lines fails. Use --json for such bodies.
     #[arg(long, conflicts_with = "command")]
     pub lines: bool,
 }

@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::sync::SetOnce;
 use unibus_client::e2e::Refusal;
 use unibus_client::{
-    Error, FailedJob, FileReader, Item, Job, JobError, Notice, Received, Unibus, Worker, WorkerEnd, WorkerEvent,
+    Error, FailedJob, FileReader, Job, JobError, Notice, Received, Unibus, Worker, WorkerEnd, WorkerEvent,
 };
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, RoomId};
@@ -107,6 +107,8 @@ fn build_worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<ConsumeRun>) -> Wor
     let observer = work.clone();
     let worker = bus
         .worker(args.rooms.as_str(), args.name.as_str())
+        .require_consumer()
+        .content_max(0)
         .prefetch(if args.command.is_empty() { PREFETCH_MESSAGES } else { 0 })
         .count(args.count.unwrap_or(u64::MAX))
         .parallel(args.parallel.into())
@@ -239,33 +241,26 @@ impl ConsumeRun {
 
     async fn write_job_output(&self, Job { message, position, .. }: Job) -> JobResult {
         let mut sink = self.sink.lock().await;
-        let file = if sink.is_raw() { self.open_referenced_file(&message)? } else { None };
+        let file = if sink.can_stream() { self.open_referenced_file(&message)? } else { None };
         let Some(mut file) = file else {
             sink.set_position(Some(position));
-            let content = self.load_queued_file(&message).await.map_err(|error| JobError::retry(error.message))?;
-            sink.warn_of_first_summary(&message, content.as_ref().unwrap_or(&message.body));
-            let bytes = match content {
-                Some(content) => sink.render_file(&message, &content),
-                None => sink.render(&Item::Message(message)).map_err(|error| self.abort_on_output_error(error))?,
-            };
+            let content = self.load_content(&message).await.map_err(|error| JobError::retry(error.message))?;
+            let bytes = sink.render_job(&message, &content).map_err(JobError::retry)?;
             return self.write_and_wait(&mut sink, &bytes).await;
         };
 
         let name = file.name().to_owned();
-        let mut last_byte = None;
+        let mut has_written = false;
         loop {
             match file.next().await {
                 Ok(Some(part)) => {
                     self.write_and_wait(&mut sink, &part).await?;
-                    last_byte = part.last().copied().or(last_byte);
+                    has_written |= !part.is_empty();
                 }
-                Ok(None) => {
-                    let ending = sink.terminator_after(last_byte);
-                    return if ending.is_empty() { Ok(()) } else { self.write_and_wait(&mut sink, ending).await };
-                }
+                Ok(None) => return Ok(()),
                 Err(error) => {
                     // The reader could not tell where the incomplete file ends, so nothing may follow it.
-                    if last_byte.is_some() {
+                    if has_written {
                         let step = format!("sequence {}: only a part of {name:?} was written", message.sequence);
                         self.abort(AbortReason::Failed(Failure::from(error.clone()).during(step)));
                     }
@@ -275,11 +270,10 @@ impl ConsumeRun {
         }
     }
 
-    /// Loads the file that `message` names, if its room is a work queue. The queue deletes the file once the job is
-    /// acknowledged, so the reader of the output could not fetch it later.
-    async fn load_queued_file(&self, message: &Received) -> std::result::Result<Option<Bytes>, Error> {
-        if message.blob().is_none() || !self.bus.client().room(message.room_id).await?.until_acked {
-            return Ok(None);
+    /// Returns the body of `message`, or loads the file that it names.
+    async fn load_content(&self, message: &Received) -> std::result::Result<Bytes, Error> {
+        if message.blob().is_none() {
+            return Ok(message.body.clone());
         }
         match Box::pin(self.bus.content(message, CONTENT_BYTES_DEFAULT)).await {
             // The SDK's remedy, a download in pieces, is meant for programs.
@@ -293,7 +287,7 @@ impl ConsumeRun {
                 );
                 Err(Error::new(error.code, why))
             }
-            content => content.map(Some),
+            content => content,
         }
     }
 
@@ -363,16 +357,10 @@ impl ConsumeRun {
         if self.reader.as_ref().is_some_and(Reader::is_gone) {
             return Err(self.abort_on_closed_output());
         }
-        let delay = retry_file.delay().unwrap_or_else(|why| {
-            self.out.warn(
-                WarningCode::RetryDelayIgnored
-                    .with(format!("UNIBUS_RETRY_FILE: {why}; the consumer's own retry delay applies")),
-            );
-            None
-        });
-        Err(match delay {
-            Some(delay) => JobError::retry_in(delay, reason),
-            None => JobError::retry(reason),
+        Err(match retry_file.delay() {
+            Ok(Some(delay)) => JobError::retry_in(delay, reason),
+            Ok(None) => JobError::retry(reason),
+            Err(why) => JobError::retry(format!("{reason}; UNIBUS_RETRY_FILE: {why}")),
         })
     }
 

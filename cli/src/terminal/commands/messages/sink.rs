@@ -80,8 +80,6 @@ pub struct Sink {
     position: Option<Position>,
     undecryptable: SkippedMessages,
     unreadable_files: SkippedMessages,
-    /// Whether the warning about binary jobs was printed.
-    has_summarised: bool,
 }
 
 /// Counts the messages whose content was left out of the output.
@@ -121,7 +119,6 @@ impl Sink {
             position: None,
             undecryptable: SkippedMessages::default(),
             unreadable_files: SkippedMessages::default(),
-            has_summarised: false,
         })
     }
 
@@ -130,10 +127,9 @@ impl Sink {
         matches!(self.style, OutputStyle::Raw | OutputStyle::Lines)
     }
 
-    /// Returns the terminator to write after a file that ends with `last_byte`: a newline if `--lines` needs one, or
-    /// else nothing.
-    pub fn terminator_after(&self, last_byte: Option<u8>) -> &'static [u8] {
-        self.style.terminator_after(last_byte)
+    /// Returns whether any bytes may be written as they come, which holds only for `--raw`.
+    pub fn can_stream(&self) -> bool {
+        self.style == OutputStyle::Raw
     }
 
     /// Sets the position that JSON output shows for the next message. Unlike a sequence, a position is not reused after
@@ -177,27 +173,31 @@ impl Sink {
             self.bytes += piece.len() as u64;
             last_byte = piece.last().copied().or(last_byte);
         }
-        Ok(self.writer.write_all(self.terminator_after(last_byte))?)
+        Ok(self.writer.write_all(self.style.terminator_after(last_byte))?)
     }
 
-    /// Returns the bytes that [`write`](Self::write) would write for `item`, without writing them.
-    pub fn render(&self, item: &Item) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        write_item(&mut bytes, item, self.position, self.style)?;
-        Ok(bytes)
-    }
-
-    /// Like [`render`](Self::render), for the message of a file with the file's `content` as its body.
-    pub fn render_file(&self, message: &Received, content: &[u8]) -> Vec<u8> {
-        let line = match self.style {
-            OutputStyle::Text { width } => text_line(message, &preview(content, width)),
-            _ => {
-                let mut value = message_json(message, self.position);
-                value["body"] = BASE64.encode(content).into();
-                with_schema("message", value).to_string()
+    /// Returns the output for a job with this `content`, which is its body or its file. Nothing is shortened, because
+    /// the job is acknowledged afterwards. The error is the reason why the output cannot represent the content.
+    pub fn render_job(&self, message: &Received, content: &[u8]) -> std::result::Result<Vec<u8>, &'static str> {
+        match self.style {
+            OutputStyle::Lines if content.strip_suffix(b"\n").unwrap_or(content).contains(&b'\n') => {
+                Err("the job has several lines, which --lines would print as several jobs; run `consume` with --json")
             }
-        };
-        (line + "\n").into_bytes()
+            OutputStyle::Raw | OutputStyle::Lines => {
+                Ok([content, self.style.terminator_after(content.last().copied())].concat())
+            }
+            OutputStyle::Text { .. } if str::from_utf8(content).is_err() => {
+                Err("the job is binary, which plain text cannot show; run `consume` with --json, --raw or a command")
+            }
+            OutputStyle::Text { .. } => Ok((text_line(message, &preview(content, None)) + "\n").into_bytes()),
+            OutputStyle::Json => {
+                let mut value = message_json(message, self.position);
+                if value["body"].is_null() {
+                    value["body"] = BASE64.encode(content).into();
+                }
+                Ok(format!("{}\n", with_schema("message", value)).into_bytes())
+            }
+        }
     }
 
     /// Writes `bytes` to standard output. If that is a pipe, waits until its `reader` has read them, and returns false
@@ -267,19 +267,6 @@ impl Sink {
                 refusal.as_str()
             )));
         }
-    }
-
-    /// Warns about the first job whose `content` is binary, because plain text only summarises it.
-    pub fn warn_of_first_summary(&mut self, job: &Received, content: &[u8]) {
-        if self.has_summarised || !matches!(self.style, OutputStyle::Text { .. }) || str::from_utf8(content).is_ok() {
-            return;
-        }
-        self.has_summarised = true;
-        self.out.warn(WarningCode::LeftOut.with(format!(
-            "job {}/{} is binary, so it is acknowledged although the output only summarises it, as are further such \
-             jobs; to get their content, run `consume` with --raw, --json or a command",
-            job.subject, job.sequence
-        )));
     }
 
     /// Returns the failure to report if `--raw` or `--lines` has skipped messages or files that could not be read.

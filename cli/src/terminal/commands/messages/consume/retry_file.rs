@@ -5,8 +5,6 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use unibus_proto::limits::DELAY_MS_MAX;
-
 use crate::base::output::hex;
 use crate::base::random::fill;
 
@@ -29,17 +27,17 @@ impl RetryFile {
         &self.0
     }
 
-    /// The delay that the command has written; `None` if the file is missing or blank.
+    /// The delay that the command has written; `None` if the file is missing or blank. The error does not quote the
+    /// file, because the nodes can read the reason of a failure.
     pub fn delay(&self) -> Result<Option<Duration>, String> {
         let text = match File::open(&self.0).and_then(|file| io::read_to_string(file.take(BYTES_MAX))) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(|error| error.to_string())?,
         };
-        let seconds_max = DELAY_MS_MAX / 1_000;
         match text.trim().parse() {
-            Ok(seconds) if seconds <= seconds_max => Ok(Some(Duration::from_secs(seconds))),
-            _ if text.trim().is_empty() => Ok(None),
-            _ => Err(format!("found {:?}, expected a whole number of seconds up to {seconds_max}", text.trim())),
+            Ok(seconds) => Ok(Some(Duration::from_secs(seconds))),
+            Err(_) if text.trim().is_empty() => Ok(None),
+            Err(_) => Err("expected a whole number of seconds".into()),
         }
     }
 }
