@@ -137,6 +137,13 @@ def nginx(lab: Lab) -> None:
         is_deceived = False
     expect("a cut download does not look complete", is_deceived, False)
 
+    try:
+        status = get("", {"Accept": "text/event-stream"}).status
+    except ConnectionError:
+        status = 0
+    expect("an EventSource gets no status while the gate is down, and so reconnects", status, 0)
+    expect("other requests get 502", get("", {}).status, 502)
+
 
 def alertmanager(lab: Lab) -> None:
     lab.unibusctl("room", "create", "ops.alerts")

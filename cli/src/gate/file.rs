@@ -14,6 +14,7 @@ use unibus_proto::code::ErrorCode;
 
 use super::Gate;
 use super::config::Action;
+use super::handle::without_lease;
 use super::problem::Problem;
 use super::publish;
 use super::request::{QueryOptions, parse_subject};
@@ -21,7 +22,6 @@ use super::routes::{HandlerResult, json_response_with_schema};
 use crate::base::parse::MessagePlace;
 use crate::http::attachment;
 use crate::operations::files;
-use crate::operations::open_rooms::once::IdempotencyKey;
 use crate::session::{During, publisher_on};
 
 /// Timeout for the next bytes of an upload to arrive.
@@ -35,9 +35,9 @@ pub async fn upload_file(
 ) -> HandlerResult {
     let room = parse_subject(&room)?;
     let token = gate.authorize(request.headers(), Action::Publish, &room)?;
-    QueryOptions::of(request.uri())?.finish("none")?;
-    let key = publish::parse_idempotency_key(request.headers())?
-        .map(|key| IdempotencyKey::from(publish::scope_key_to_token(&token.name, key)));
+    let mut options = QueryOptions::of(request.uri())?;
+    let key = publish::parse_key(&token.name, request.headers(), &mut options)?;
+    options.finish("keep_first")?;
     let headers = publish::build_message_headers(request.headers(), &token.name)?;
     files::check_name(&name).map_err(Problem::invalid)?;
     let found = gate.rooms.get_fresh(&room).await?;
@@ -54,7 +54,7 @@ pub async fn upload_file(
             Problem::new(StatusCode::REQUEST_TIMEOUT, ErrorCode::Invalid, message)
         };
         let Some(frame) = tokio::time::timeout(BODY_IDLE_TIMEOUT, body.frame()).await.map_err(late)? else { break };
-        let frame = frame.map_err(|error| Problem::invalid(format!("{step}: the body was interrupted: {error}")))?;
+        let frame = frame.map_err(|error| Problem::invalid(format!("{step}: the body cannot be read: {error}")))?;
         if let Ok(data) = frame.into_data() {
             size += data.len() as u64;
             writer.write(&data).await.during(&step)?;
@@ -81,8 +81,9 @@ pub async fn download_file(
 ) -> HandlerResult {
     let subject = parse_subject(&room)?;
     gate.authorize(request.headers(), Action::Subscribe, &subject)?;
-    let sequence =
-        place.parse().map_err(|_| Problem::invalid(format!("found {place:?}, expected a sequence or a position")))?;
+    let sequence = without_lease(&place)
+        .parse()
+        .map_err(|_| Problem::invalid(format!("found {place:?}, expected a sequence or a position")))?;
     let room = gate.rooms.get(&subject).await?;
     let place = MessagePlace { subject, sequence };
     let step = format!("get the file {place}");

@@ -22,6 +22,7 @@ use unibus_proto::v1::{Header, RoomRetention};
 
 use super::Gate;
 use super::config;
+use super::encoding::{Encoding, gunzip};
 use super::problem::Problem;
 use super::publish::{VIA_HEADER, scope_key_to_token};
 use super::request::{
@@ -157,19 +158,31 @@ impl DeliveryVerifier<'_> {
         }
     }
 
-    /// Verifies a webhook request and returns its content, or `None` if it is not authentic. If GitHub or Gitea has
-    /// sent the JSON inside an HTML form, the JSON is extracted. The signature may cover the form (GitHub) or the JSON
-    /// (Gitea).
-    fn open(&self, headers: &HeaderMap, body: &Bytes, now_ms: u64) -> Option<Payload> {
+    /// Returns whether a delivery is authentic. `sent` is its body as it was sent. The signature of a form may cover the
+    /// form (GitHub) or the JSON in it (Gitea).
+    fn verify(&self, headers: &HeaderMap, sent: &[u8], now_ms: u64) -> bool {
+        self.is_genuine(headers, sent, now_ms)
+            || self.json_in_form(headers, sent).is_some_and(|json| self.is_genuine(headers, &json, now_ms))
+    }
+
+    /// Returns what is stored of a delivery whose decompressed body is `content`. Any form other than a forge's is
+    /// stored whole, and its content type tells readers how to parse it.
+    fn payload(&self, headers: &HeaderMap, content: &Bytes) -> Payload {
+        match self.json_in_form(headers, content) {
+            Some(json) => Payload { body: json.into(), content_type: Some(JSON.into()) },
+            None => {
+                let content_type = first_header(headers, &["content-type"]).map(truncate_header);
+                Payload { body: content.clone(), content_type }
+            }
+        }
+    }
+
+    /// Returns the JSON that GitHub or Gitea has sent inside an HTML form, or `None` for any other body.
+    fn json_in_form(&self, headers: &HeaderMap, body: &[u8]) -> Option<Vec<u8>> {
         let content_type = first_header(headers, &["content-type"]);
         let is_form = content_type.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded"));
         let is_forge = matches!(self.kind, Kind::Github | Kind::Forgejo);
-        let is_genuine = self.is_genuine(headers, body, now_ms);
-        match body.strip_prefix(b"payload=").filter(|_| is_form && is_forge).map(decode_first_form_value) {
-            Some(json) => (is_genuine || self.is_genuine(headers, &json, now_ms))
-                .then(|| Payload { body: json.into(), content_type: Some(JSON.into()) }),
-            None => is_genuine.then(|| Payload { body: body.clone(), content_type: content_type.map(truncate_header) }),
-        }
+        body.strip_prefix(b"payload=").filter(|_| is_form && is_forge).map(decode_first_form_value)
     }
 
     fn has_valid_standard_signature(&self, headers: &HeaderMap, proof: &str, body: &[u8], now_ms: u64) -> bool {
@@ -327,9 +340,19 @@ async fn read_verified_delivery(gate: &Gate, name: &str, request: Request) -> Re
     let sender = DeliveryVerifier { kind: hook.kind, secret };
     sender.signature_header(headers).ok_or_else(unsigned)?;
 
-    let held = gate.memory.read(headers, body, DELIVERY_BYTES_MAX).await?;
-    let payload = sender.open(headers, &held.bytes, now_ms());
-    let payload = payload.ok_or_else(|| refused("the signature does not match, or is too old"))?;
+    let sent = gate.memory.read(headers, body, DELIVERY_BYTES_MAX).await?;
+    if !sender.verify(headers, &sent.bytes, now_ms()) {
+        return Err(refused("the signature does not match, or is too old"));
+    }
+    let held = match Encoding::of(headers)? {
+        Encoding::Identity => sent,
+        Encoding::Gzip => {
+            let content = gunzip(sent.bytes.clone().into());
+            gate.memory.read(&HeaderMap::new(), content, DELIVERY_BYTES_MAX).await?
+        }
+    };
+    let payload = sender.payload(headers, &held.bytes);
+
     let via = hook.via();
     let key_under = |secret| {
         let key = DeliveryVerifier { kind: hook.kind, secret }.key(hook.deduplicate, headers, &payload.body);
@@ -440,7 +463,8 @@ mod tests {
                 ("content-type", "application/x-www-form-urlencoded".into()),
                 ("x-gitea-signature", hex::encode(secret.sign(signed))),
             ]);
-            DeliveryVerifier { kind: Kind::Forgejo, secret: &secret }.open(&headers, &form, NOW_MS)
+            let sender = DeliveryVerifier { kind: Kind::Forgejo, secret: &secret };
+            sender.verify(&headers, &form, NOW_MS).then(|| sender.payload(&headers, &form))
         };
         let expected = Some(Payload { body: json.into(), content_type: Some(JSON.into()) });
         assert_eq!(open(&form), expected);

@@ -2,12 +2,14 @@
 //! can read and write encrypted rooms although the nodes cannot.
 //!
 //! - [`config`] parses the configuration, [`reload`] applies changes, and [`contents`] covers transient read errors.
-//! - [`request`] checks requests, and [`problem`] renders errors.
+//! - [`request`] checks requests, [`encoding`] decodes their bodies, and [`problem`] renders errors.
+//! - [`publish`] stores messages, and [`read`] returns them as pages or as [`events`].
 //! - [`server`] sets up TLS and the connection limit, [`routes`] lists the paths, and [`browser`] adds CORS.
 //! - [`crate::operations::open_rooms`] has the state of each room that all requests share.
 //! - [`hook`] receives webhooks. [`forward`] renders outgoing ones in a [`mod@format`] and posts them to a
 //!   [`receiver`].
-//! - [`work`] serves consumers and requests, [`mod@file`] serves files, and [`metrics`] serves monitoring.
+//! - [`work`] serves requests and consumers, whose jobs each have a [`handle`].
+//! - [`mod@file`] serves files, and [`metrics`] serves monitoring.
 //! - [`state`] serves keys, locks and schedules, [`watch`] lists and watches them, and [`condition`] handles entity
 //!   tags.
 
@@ -15,9 +17,12 @@ mod browser;
 mod condition;
 pub mod config;
 mod contents;
+mod encoding;
+mod events;
 mod file;
 mod format;
 mod forward;
+mod handle;
 mod hook;
 mod metrics;
 mod problem;

@@ -11,6 +11,7 @@ use unibus_client::{Error, Reason};
 use unibus_proto::code::{ErrorCode, Retry};
 
 use super::condition::{ABSENT_REVISION, etag};
+use super::publish::REUSE_REMEDY;
 use crate::base::exit::{Exit, Failure};
 use crate::base::output::with_schema;
 use crate::base::warning::is_refusal;
@@ -25,13 +26,20 @@ pub struct Problem {
     status: StatusCode,
     failure: Box<Failure>,
     retry_after: Option<Duration>,
+    /// The handles of the jobs whose results came too late.
+    lost: Vec<String>,
 }
 
 impl Problem {
     /// Creates an error that the gate raises itself, with an explicit HTTP status.
     pub fn new(status: StatusCode, code: ErrorCode, message: impl Into<String>) -> Self {
         let failure = Failure { remedy: None, ..Failure::of_code(code, message) };
-        Self { status, failure: failure.into(), retry_after: (code.retry() == Retry::Safe).then_some(RETRY_AFTER) }
+        Self {
+            status,
+            failure: failure.into(),
+            retry_after: (code.retry() == Retry::Safe).then_some(RETRY_AFTER),
+            lost: Vec::new(),
+        }
     }
 
     /// Creates a 400 error for a malformed request.
@@ -41,13 +49,18 @@ impl Problem {
 
     /// Creates an error whose `code` is not an [`ErrorCode`], such as `KEY_NOT_FOUND`.
     pub fn named(status: StatusCode, code: &str, message: String) -> Self {
-        Self { status, failure: Failure::named(code, message).into(), retry_after: None }
+        Self { status, failure: Failure::named(code, message).into(), retry_after: None, lost: Vec::new() }
     }
 
     /// Adds the current revision of the key, lock or schedule to the error. It is also sent in the `ETag` header.
     pub fn with_revision(mut self, revision: u64) -> Self {
         self.failure.revision = Some(revision);
         self
+    }
+
+    /// Adds the handles of the jobs whose results came too late.
+    pub fn with_lost(self, lost: Vec<String>) -> Self {
+        Self { lost, ..self }
     }
 
     /// Sets the remedy, the advice on what the caller should do next.
@@ -75,6 +88,9 @@ impl Problem {
     pub fn to_json(&self) -> Value {
         let mut value = with_schema("error", self.failure.to_json());
         value["schema"] = "unibus.gate.v1.error".into();
+        if !self.lost.is_empty() {
+            value["lost"] = self.lost.clone().into();
+        }
         if let Some(object) = value.as_object_mut() {
             object.remove("exit_code");
         }
@@ -120,6 +136,7 @@ impl From<Error> for Problem {
 
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
+        let failure = failure.with_reuse_remedy(REUSE_REMEDY);
         let code = failure.code.parse().unwrap_or(ErrorCode::Internal);
         let is_safe = failure.retry == "safe";
         let status = match http_status_for(code) {
@@ -130,7 +147,7 @@ impl From<Failure> for Problem {
             _ if Reason::FileTooLarge.is_in(&failure.message) => StatusCode::PAYLOAD_TOO_LARGE,
             status => status,
         };
-        Self { status, failure: failure.into(), retry_after: is_safe.then_some(RETRY_AFTER) }
+        Self { status, failure: failure.into(), retry_after: is_safe.then_some(RETRY_AFTER), lost: Vec::new() }
     }
 }
 
@@ -149,7 +166,7 @@ impl From<StateError> for Problem {
         // A lock has no entity tag.
         let mut failure = failure(error);
         failure.revision.take_if(|_| status == StatusCode::CONFLICT);
-        Self { status, failure: failure.into(), retry_after }
+        Self { status, failure: failure.into(), retry_after, lost: Vec::new() }
     }
 }
 

@@ -15,6 +15,7 @@ use unibus_proto::v1::Header;
 
 use super::Gate;
 use super::config::Action;
+use super::handle::without_lease;
 use super::problem::Problem;
 use super::request::{QueryOptions, parse_subject, strip_quotes};
 use super::routes::{HandlerResult, json_response_with_schema};
@@ -88,7 +89,7 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
 fn publish_failure_to_problem(failure: Failure, count: usize, has_key: bool) -> Problem {
     let is_partly_stored = count > 1 && failure.happened != Happened::No && !Reason::AnswerLost.is_in(&failure.message);
     if !is_partly_stored || failure.code != ErrorCode::DiskFull.as_str() {
-        return failure.with_reuse_remedy(REUSE_REMEDY).into();
+        return failure.into();
     }
     let (retry, remedy) = match has_key {
         true => ("same_id", "once there is space, repeat the request with the same Idempotency-Key to store the rest"),
@@ -140,7 +141,9 @@ pub fn build_message_headers(request: &HeaderMap, token: &str) -> Result<Vec<Hea
                 "header {MESSAGE_PREFIX}{name}: names that begin with {RESERVED_HEADER_PREFIX} are reserved"
             )));
         }
-        headers.push(Header { name: name.into(), value: header_value_to_text(name, value)? });
+        let value = header_value_to_text(name, value)?;
+        let value = if CONVERSATION_HEADERS.contains(&name) { without_lease(&value).to_owned() } else { value };
+        headers.push(Header { name: name.into(), value });
     }
     let bytes: usize = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     let is_long =

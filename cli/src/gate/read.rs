@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
-use axum::http::{HeaderMap, header};
+use axum::http::HeaderMap;
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -18,6 +18,8 @@ use unibus_proto::position::Sequence;
 
 use super::Gate;
 use super::config::{Action, Token};
+use super::events::{EVENT_STREAM_HEADERS, HEARTBEAT_INTERVAL, LAST_EVENT_ID_HEADER, accepts_events, error_event};
+use super::handle::without_lease;
 use super::problem::Problem;
 use super::request::{QueryOptions, parse_subject};
 use super::routes::{HandlerResult, raw_json_response};
@@ -35,49 +37,6 @@ const LIMIT_MAX: u64 = 1_000;
 const FIRST_SEQUENCE: u64 = 1;
 /// Maximum time that a request may wait for a message.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// Interval between heartbeats in an idle event stream. Proxies close connections that are silent for longer.
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
-/// The content type of server-sent events.
-pub const EVENT_STREAM_TYPE: &str = "text/event-stream";
-/// The response headers of an event stream. Without `x-accel-buffering`, nginx holds events back until its buffer is
-/// full.
-pub const EVENT_STREAM_HEADERS: [(&str, &str); 3] =
-    [("content-type", EVENT_STREAM_TYPE), ("cache-control", "no-store"), ("x-accel-buffering", "no")];
-/// The header that names the last event that a reader has seen.
-pub const LAST_EVENT_ID_HEADER: &str = "last-event-id";
-
-/// Whether server-sent events have sequence numbers or positions as their ids.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum EventIdFormat {
-    Sequence,
-    Position,
-}
-
-impl EventIdFormat {
-    fn parse(text: &str) -> Result<Self, String> {
-        match text {
-            "sequence" => Ok(Self::Sequence),
-            "position" => Ok(Self::Position),
-            _ => Err(format!("found {text:?}, expected position or sequence")),
-        }
-    }
-
-    /// Returns the `Last-Event-ID` with which a reconnecting reader resumes at `next`. It names the entry just before
-    /// `next`.
-    fn id_to_resume_at(self, next: Position) -> MessageRef {
-        match self {
-            Self::Sequence => MessageRef::Sequence(next.previous().sequence),
-            Self::Position => next.previous().into(),
-        }
-    }
-
-    fn event(self, entry: &Entry) -> Bytes {
-        match self {
-            Self::Sequence => entry.event.clone(),
-            Self::Position => entry.event_with_position(),
-        }
-    }
-}
 
 /// The error for a request that cannot start reading a room at the position that it asks for.
 struct RefusedStart {
@@ -93,33 +52,28 @@ pub async fn read_messages(State(gate): State<Arc<Gate>>, Path(room): Path<Strin
     let room = parse_subject(&room)?;
     let token = gate.authorize(&parts.headers, Action::Subscribe, &room)?;
     let mut options = QueryOptions::of(&parts.uri)?;
-    let from = options.take("from", parse::start_at)?;
+    let from = options.take("from", |text| parse::start_at(without_lease(text)))?;
     let last = options.number("last", 1..=LIMIT_MAX)?;
     let limit = options.number("limit", 1..=LIMIT_MAX)?;
     let wait = options.take("wait", parse::duration)?;
     let history = options.number("history", 0..=u64::MAX)?;
     let room_id = options.take("room_id", |text| text.parse::<RoomId>().map_err(|error| error.to_string()))?;
-    let ids = options.take("ids", EventIdFormat::parse)?;
-    options.finish("from, history, ids, last, limit, room_id, wait")?;
+    options.take("ids", |text| match text {
+        "position" => Ok(()),
+        _ => Err(format!("found {text:?}, but event ids are always positions")),
+    })?;
+    options.finish("from, history, last, limit, room_id, wait")?;
     if from.is_some() && last.is_some() {
         return Err(Problem::invalid("found both `from` and `last`, expected one of them"));
     }
-    let accepts = parts.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
-    let wants_events = accepts.contains(EVENT_STREAM_TYPE);
+    let wants_events = accepts_events(&parts.headers);
     let resumed = if wants_events { parse_last_event_id(&parts.headers)? } else { None };
-    let ids = ids.unwrap_or(if matches!(resumed, Some(MessageRef::Position(_))) {
-        EventIdFormat::Position
-    } else {
-        EventIdFormat::Sequence
-    });
-    let room = match ids {
-        EventIdFormat::Position => gate.rooms.get_fresh(&room).await?,
-        EventIdFormat::Sequence => gate.rooms.get(&room).await?,
-    };
+    let room = if wants_events { gate.rooms.get_fresh(&room).await? } else { gate.rooms.get(&room).await? };
 
     let start = match (resumed, last, from) {
         _ if !room.is_stored => PageStart::From(Start::Latest),
-        (Some(id), ..) => start_after_event(&room, id),
+        (Some(MessageRef::Position(last)), ..) => page_start_at(last.next().into()),
+        (Some(last), ..) => page_start_at(last.sequence().0.saturating_add(1).into()),
         (_, Some(count), _) => {
             let first = room.bus.client().first_of_last(room.id, count).await;
             PageStart::FromKept(first.during(format!("read {}", room.subject))?.unwrap_or_default())
@@ -135,11 +89,9 @@ pub async fn read_messages(State(gate): State<Arc<Gate>>, Path(room): Path<Strin
         (.., Some(StartAt::Earliest) | None) => page_start_at(0.into()),
     };
     if wants_events {
-        let from = match validate_stream_start(&gate, &room, start, ids).await {
+        let from = match validate_stream_start(&gate, &room, start).await {
             Err(RefusedStart { problem, restart: Some(restart) }) if resumed.is_some() => {
-                return Ok(
-                    (EVENT_STREAM_HEADERS, error_event(&problem, Some(ids.id_to_resume_at(restart)))).into_response()
-                );
+                return Ok((EVENT_STREAM_HEADERS, error_event(&problem, Some(restart.previous()))).into_response());
             }
             from => from.map_err(|refused| refused.problem)?,
         };
@@ -149,7 +101,6 @@ pub async fn read_messages(State(gate): State<Arc<Gate>>, Path(room): Path<Strin
             token,
             room,
             follower,
-            ids,
             ready: VecDeque::new(),
             has_ended: false,
         }));
@@ -173,21 +124,6 @@ fn page_start_at(first: MessageRef) -> PageStart {
     }
 }
 
-/// Returns where to start reading for a client that reconnects with the last event id `id`.
-///
-/// A restore or a recreated room reuses sequence numbers. If `id` is a plain sequence number that could be from before
-/// such an event, it is treated as such, and the client may get some messages twice.
-fn start_after_event(room: &Room, id: MessageRef) -> PageStart {
-    if let MessageRef::Position(position) = id {
-        return page_start_at(position.next().into());
-    }
-    let next = id.sequence().0.saturating_add(1);
-    page_start_at(match room.earlier_timeline_at(next) {
-        Some(earlier) => Position::new(earlier.room, earlier.history, Sequence(next)).into(),
-        None => next.into(),
-    })
-}
-
 /// Parses the `Last-Event-ID` header, which names the last event that the reader has received.
 fn parse_last_event_id(headers: &HeaderMap) -> Result<Option<MessageRef>, Problem> {
     let Some(id) = headers.get(LAST_EVENT_ID_HEADER) else { return Ok(None) };
@@ -199,19 +135,13 @@ fn parse_last_event_id(headers: &HeaderMap) -> Result<Option<MessageRef>, Proble
     })
 }
 
-/// Validates `start` with the nodes, and returns the position at which the event stream begins. `None` means new
-/// messages only.
-async fn validate_stream_start(
-    gate: &Gate,
-    room: &Room,
-    start: PageStart,
-    ids: EventIdFormat,
-) -> Result<Option<Position>, RefusedStart> {
-    // The stream's first id reveals a rollback only if the position comes from the nodes.
-    let needs_position = room.is_stored && ids == EventIdFormat::Position;
-    if start == PageStart::From(Start::Latest) && !needs_position {
+/// Validates `start` with the nodes, and returns the position at which the event stream begins. It is `None` in an
+/// ephemeral room.
+async fn validate_stream_start(gate: &Gate, room: &Room, start: PageStart) -> Result<Option<Position>, RefusedStart> {
+    if !room.is_stored {
         return Ok(None);
     }
+    // The stream's first id reveals a rollback only if the position comes from the nodes.
     match (room.page(start, 0).await, start.unchecked()) {
         (Ok(page), _) => Ok(Some(page.next)),
         // The gate may still hold the deleted messages. Otherwise the stream reports the gap in an event.
@@ -309,7 +239,6 @@ struct MessageStream {
     token: Token,
     room: Arc<Room>,
     follower: Follower,
-    ids: EventIdFormat,
     /// The messages that are waiting to be sent. They are shared with all other readers, so a slow reader holds no
     /// copies.
     ready: VecDeque<Arc<Entry>>,
@@ -323,7 +252,7 @@ impl MessageStream {
             return None;
         }
         if let Some(entry) = self.ready.pop_front() {
-            return Some(self.ids.event(&entry));
+            return Some(entry.event.clone());
         }
         let found = tokio::select! {
             found = self.follower.next() => found,
@@ -334,12 +263,12 @@ impl MessageStream {
         match found {
             Ok(entries) => {
                 self.ready.extend(entries);
-                let next = self.ready.pop_front().map(|entry| self.ids.event(&entry));
+                let next = self.ready.pop_front().map(|entry| entry.event.clone());
                 Some(next.unwrap_or_else(|| Bytes::from_static(b":\n\n")))
             }
             Err(problem) => {
                 self.has_ended = true;
-                Some(error_event(&problem, self.follower.cut().map(|cut| self.ids.id_to_resume_at(cut))))
+                Some(error_event(&problem, self.follower.cut().map(Position::previous)))
             }
         }
     }
@@ -358,17 +287,9 @@ impl MessageStream {
     }
 }
 
-/// Renders `problem` as the last server-sent event of a stream. A browser reconnects after the event's `id`, so `id`
-/// can send it back to the first sequence number that was lost in a restore.
-pub fn error_event(problem: &Problem, id: Option<MessageRef>) -> Bytes {
-    let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
-    format!("{id}event: error\ndata: {}\n\n", problem.to_json()).into()
-}
-
 fn event_stream_response(reader: MessageStream) -> axum::response::Response {
     // A reader that is disconnected before its first message resumes from this id.
-    let start =
-        reader.room.is_stored.then(|| format!("id: {}\n\n", reader.ids.id_to_resume_at(reader.follower.position())));
+    let start = reader.room.is_stored.then(|| format!("id: {}\n\n", reader.follower.position().previous()));
     let start = stream::iter(start.map(|start| Ok(Bytes::from(start))));
     let events = stream::unfold(reader, |mut reader| async {
         let event = reader.next().await?;

@@ -237,7 +237,7 @@ impl BodyMemory {
             let Some(frame) = tokio::time::timeout_at(begun + allowed, body.frame()).await.map_err(late)? else {
                 break;
             };
-            let frame = frame.map_err(|error| Problem::invalid(format!("the body was interrupted: {error}")))?;
+            let frame = frame.map_err(|error| Problem::invalid(format!("the body cannot be read: {error}")))?;
             let Ok(data) = frame.into_data() else { continue };
             if bytes.len() + data.len() > bytes_max {
                 return Err(too_large("more".into()));

@@ -14,7 +14,7 @@ use unibus_client::state::StateKind;
 use unibus_proto::code::ErrorCode;
 
 use super::problem::Problem;
-use super::{Gate, browser, file, hook, metrics, publish, read, request, state, watch, work};
+use super::{Gate, browser, encoding, events, file, hook, metrics, publish, read, request, state, watch, work};
 use crate::base::output::with_schema;
 
 /// The result of a request handler: a response, or an error that is rendered as one.
@@ -23,8 +23,11 @@ pub type HandlerResult = Result<Response, Problem>;
 /// The OpenAPI document of the gate. A test checks that it matches the routes.
 const OPENAPI: &str = include_str!("openapi.json");
 
-/// Returns each URL path of the gate with the handlers for its HTTP methods.
-fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 18] {
+/// The path of incoming webhooks.
+const HOOK_PATH: &str = "/hooks/{name}";
+
+/// Returns each URL path of the gate, other than [`HOOK_PATH`], with the handlers for its HTTP methods.
+fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 17] {
     [
         ("/livez", get(serve_liveness)),
         ("/readyz", get(metrics::serve_readiness)),
@@ -49,7 +52,6 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 18] {
             "/rooms/{subject}/schedules/{*name}",
             get(state::get_schedule).put(state::put_schedule).delete(state::delete_schedule),
         ),
-        ("/hooks/{name}", post(hook::handle_delivery)),
     ]
 }
 
@@ -57,6 +59,9 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 18] {
 pub fn router(gate: Arc<Gate>) -> Router {
     let router = routes().into_iter().fold(Router::new(), |router, (path, does)| router.route(path, does));
     router
+        .route_layer(from_fn(encoding::decode_body))
+        // A hook decodes its body itself, after it has verified the signature of the bytes as they were sent.
+        .route(HOOK_PATH, post(hook::handle_delivery))
         .fallback(unknown_path_problem)
         .method_not_allowed_fallback(wrong_method_problem)
         .layer(from_fn(refuse_partial_put))
@@ -64,6 +69,7 @@ pub fn router(gate: Arc<Gate>) -> Router {
         .layer(from_fn(propagate_trace_context))
         .layer(from_fn_with_state(gate.clone(), browser::handle_cors))
         .layer(from_fn_with_state(gate.clone(), metrics::count_response))
+        .layer(from_fn(events::keep_event_source_open))
         .with_state(gate)
 }
 
@@ -73,7 +79,9 @@ pub fn router_when_full(gate: Arc<Gate>) -> Router {
     Router::new()
         .route("/livez", get(serve_liveness))
         .fallback(too_many_connections_problem)
+        .layer(from_fn_with_state(gate.clone(), browser::handle_cors))
         .layer(from_fn_with_state(gate.clone(), metrics::count_response))
+        .layer(from_fn(events::keep_event_source_open))
         .with_state(gate)
 }
 
@@ -135,6 +143,7 @@ mod tests {
     fn the_description_names_every_path_and_no_other() {
         let description: Value = serde_json::from_str(OPENAPI).unwrap();
         let described: BTreeSet<_> = description["paths"].as_object().unwrap().keys().cloned().collect();
-        assert_eq!(described, routes().iter().map(|(path, _)| path.replace("{*", "{")).collect());
+        let served = routes().map(|(path, _)| path).into_iter().chain([HOOK_PATH]);
+        assert_eq!(described, served.map(|path| path.replace("{*", "{")).collect());
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts, Path, Request};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use unibus_client::state::{Entry, Fence, StateError, StateKind};
@@ -21,7 +21,8 @@ use super::routes::{HandlerResult, json_response_with_schema};
 use super::{Gate, publish, watch};
 use crate::base::parse;
 use crate::base::time::rfc3339;
-use crate::base::warning::{self, Warning, WarningCode};
+use crate::base::warning;
+use crate::operations::open_rooms::once::IdempotencyKey;
 use crate::operations::state::rights::Right;
 use crate::operations::state::times::{FieldNames, Timing, parse_timestamp};
 use crate::operations::state::{self, StateFailure, StateSource, keys, locks, parse_fence, schedules};
@@ -96,28 +97,8 @@ impl EntryRequest {
         Ok(())
     }
 
-    /// Returns a warning if the request has a `Content-Encoding`, because readers get the encoded bytes without that
-    /// header.
-    fn encoding_warning(&self) -> Option<Warning> {
-        let is_plain = |coding: &HeaderValue| coding.is_empty() || coding.as_bytes().eq_ignore_ascii_case(b"identity");
-        let is_encoded = !self.headers.get_all(header::CONTENT_ENCODING).iter().all(is_plain);
-        let message = "Content-Encoding is ignored: readers get the encoded bytes, without that header";
-        is_encoded.then(|| WarningCode::SettingIgnored.with(message))
-    }
-
-    /// Adds the warning about the request's body, if there is one, to `answer`.
-    fn with_encoding_warning(&self, mut answer: Value) -> Value {
-        if let Some(found) = self.encoding_warning() {
-            warning::attach(&mut answer, "warnings", &[found]);
-        }
-        answer
-    }
-
-    /// Reads the request's body. Under `--strict`, it refuses one that would cause a warning.
     async fn read_body(&self, body: Body) -> Result<BufferedBody, Problem> {
-        let body = self.gate.memory.read(&self.headers, body, STATE_VALUE_BYTES_MAX).await?;
-        warning::refuse_if_strict(self.gate.out.strict, self.encoding_warning().as_slice())?;
-        Ok(body)
+        self.gate.memory.read(&self.headers, body, STATE_VALUE_BYTES_MAX).await
     }
 
     /// Runs `write` under the request's `If-Match` and `If-None-Match` conditions, and returns the HTTP status with the
@@ -161,8 +142,7 @@ impl EntryRequest {
     /// Returns the response to a successful put, with the new revision in its body and in its `ETag`.
     fn put_response(&self, thing: &str, status: StatusCode, revision: u64, mut value: Value) -> Response {
         value["revision"] = revision.into();
-        (status, [(header::ETAG, etag(revision))], self.json_response(thing, self.with_encoding_warning(value)))
-            .into_response()
+        (status, [(header::ETAG, etag(revision))], self.json_response(thing, value)).into_response()
     }
 
     fn delete_response(&self, has_existed: bool) -> Response {
@@ -266,7 +246,7 @@ pub async fn get_schedule(EntryRequestParts(call, options, _): EntryRequestParts
 /// Creates or replaces a schedule, which makes the cluster publish the request's body later, once or repeatedly.
 pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryRequestParts) -> HandlerResult {
     let token = call.authorize(Right::Schedules)?;
-    let key = publish::parse_idempotency_key(&call.headers)?.map(|key| publish::scope_key_to_token(&token.name, key));
+    let key = publish::parse_key(&token.name, &call.headers, &mut options)?;
     call.gate.authorize(&call.headers, Action::Publish, &call.room)?;
     let text = |text: &str| Ok(text.to_owned());
     let timing = Timing {
@@ -277,14 +257,14 @@ pub async fn put_schedule(EntryRequestParts(call, mut options, body): EntryReque
         zone: options.take("zone", text)?,
     };
     let fence = options.take("fence", parse_fence_option)?;
-    options.finish("at, cron, every, fence, in, zone")?;
+    options.finish("at, cron, every, fence, in, keep_first, zone")?;
     let rule = timing.compile(&TIMING_FIELD_NAMES).map_err(|failure| Problem::invalid(failure.message))?;
     let headers = publish::build_message_headers(&call.headers, &token.name)?;
     let body = call.read_body(body).await?;
 
     let input = schedules::PutSchedule {
         headers: headers.into_iter().map(|header| (header.name, header.value)).collect(),
-        id: key.map(Into::into),
+        id: key.map(IdempotencyKey::into_id),
         accepts_past: true,
         ..schedules::PutSchedule::new(&call.name, rule, body.bytes.clone())
     };
@@ -334,7 +314,7 @@ pub async fn acquire_lock(EntryRequestParts(call, mut options, body): EntryReque
     };
     // The token may have been withdrawn during the wait. The lock is then dropped, which releases it.
     call.authorize(Right::Locks)?;
-    Ok(call.json_response("lock", call.with_encoding_warning(json!({ FENCING_TOKEN_OPTION: lock.detach().token }))))
+    Ok(call.json_response("lock", json!({ FENCING_TOKEN_OPTION: lock.detach().token })))
 }
 
 /// Renews a held lock, which restarts its time to live.

@@ -25,8 +25,8 @@ use unibus_proto::subject::Subject;
 
 use super::Gate;
 use super::config::Action;
+use super::events::{EVENT_STREAM_HEADERS, HEARTBEAT_INTERVAL, LAST_EVENT_ID_HEADER, accepts_events, error_event};
 use super::problem::Problem;
-use super::read::{EVENT_STREAM_HEADERS, EVENT_STREAM_TYPE, HEARTBEAT_INTERVAL, LAST_EVENT_ID_HEADER, error_event};
 use super::request::{QueryOptions, parse_subject};
 use super::routes::{HandlerResult, raw_json_response};
 use crate::operations::state::rights::Right;
@@ -89,8 +89,7 @@ async fn list_or_watch_entries(gate: Arc<Gate>, room: String, kind: StateKind, r
     });
     let prefix = &prefix?.unwrap_or_default();
     options.finish("prefix")?;
-    let accepts = reader.headers.get(header::ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
-    if accepts.contains(EVENT_STREAM_TYPE) {
+    if accepts_events(&reader.headers) {
         return reader.follow(prefix).await;
     }
 
@@ -127,6 +126,11 @@ pub fn render_entry(entry: &Entry) -> Value {
         }
     }
     shown
+}
+
+/// Renders the id with which an event ends.
+fn event_id(revision: u64, room: RoomId) -> String {
+    format!("id: {revision}@{room}\n\n")
 }
 
 fn single_chunk(text: impl Into<Bytes>) -> BodyChunks {
@@ -172,7 +176,7 @@ impl ListRequest {
     /// value cannot inject another event.
     async fn event(&self, room: RoomId, change: Change) -> Result<BodyChunks, Problem> {
         // A reader that is cut off within an event has not seen its id yet.
-        let id = format!("id: {}@{room}\n\n", change.revision());
+        let id = event_id(change.revision(), room);
         let (name, data) = match change {
             Change::Snapshot(snapshot) => ("snapshot", self.render(snapshot).await?),
             Change::Put(entry) => ("put", single_chunk(format!("{}\n", render_entry(&entry)))),
@@ -184,8 +188,7 @@ impl ListRequest {
         Ok(Box::new(single_chunk(format!("event: {name}\ndata: ")).chain(data).chain(single_chunk(id))))
     }
 
-    /// Responds with a stream of server-sent events for the entries under `prefix`. An error before the first event
-    /// becomes an HTTP error status.
+    /// Responds with a stream of server-sent events for the entries under `prefix`.
     async fn follow(self, prefix: &str) -> HandlerResult {
         let last = parse_last_event_id(&self.headers)?;
         let kind = self.kind;
@@ -202,7 +205,8 @@ impl ListRequest {
         let (room, snapshot, watch) = self.gate.rooms.with_state(&self.room, begin).await??;
         let first = match snapshot {
             Some(snapshot) => self.event(room, snapshot).await?,
-            None => single_chunk(":\n\n"),
+            // Each stream begins without an id, so a heartbeat would make the reader forget its place.
+            None => single_chunk(last.map(|(_, revision)| event_id(revision, room)).unwrap_or_default()),
         };
 
         let rest = stream::unfold(Some((self, watch_to_stream(watch))), move |open| async move {

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, StatusCode};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, LeasedJob, Message, MessageRef, Position};
+use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, LeasedJob, Message, Position};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, DELAY_MS_MAX, UNACKED_MAX};
 use unibus_proto::subject::Subject;
@@ -19,12 +19,14 @@ use unibus_proto::v1::ConsumerSettings;
 
 use super::Gate;
 use super::config::Action;
+use super::handle::{JobHandle, without_lease};
 use super::problem::Problem;
 use super::publish;
 use super::request::{QueryOptions, parse_subject};
 use super::routes::{HandlerResult, json_response_with_schema};
+use crate::base::exit::{Failure, Happened};
 use crate::base::parse::{self, StartAt};
-use crate::operations::open_rooms::entry::{describe, describe_deferred, describe_notice, describe_with_position};
+use crate::operations::open_rooms::entry::{describe, describe_deferred, describe_notice};
 use crate::operations::open_rooms::room::Room;
 use crate::session::During;
 
@@ -32,8 +34,9 @@ use crate::session::During;
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Default time for which `POST /rooms/SUBJECT/ask` waits for a reply.
 const ASK_WAIT_DEFAULT: Duration = Duration::from_secs(10);
-/// Maximum body size, in bytes, of a request that reports the outcomes of fetched jobs.
-const SETTLE_BODY_BYTES_MAX: usize = 64 << 10;
+/// Maximum body size, in bytes, of a request that reports the outcomes of fetched jobs. It holds the handles of
+/// [`UNACKED_MAX`] jobs.
+const SETTLE_BODY_BYTES_MAX: usize = 128 << 10;
 /// Maximum number of positions of one settle request that the nodes are asked about at a time.
 const POSITION_CHECKS_AT_ONCE: usize = 16;
 
@@ -44,7 +47,13 @@ fn cached_consumer_handle(room: &Room, name: ConsumerName) -> crate::base::exit:
     if let Some(jobs) = workers.get(&name) {
         return Ok(jobs.clone());
     }
-    let jobs = room.bus.worker(room.subject.as_str(), name.as_str()).in_room(room.id).jobs()?;
+    let jobs = room
+        .bus
+        .worker(room.subject.as_str(), name.as_str())
+        .in_room(room.id)
+        .require_consumer()
+        .content_max(0)
+        .jobs()?;
     // A user cannot have more consumers than this, so some cached names are misspelt or belong to removed consumers.
     if workers.len() >= CONSUMERS_PER_USER_MAX {
         workers.pop_first();
@@ -78,7 +87,7 @@ pub async fn create_consumer(
 ) -> HandlerResult {
     let (room, name) = authorize_consumer(&gate, request.headers(), &room, &name)?;
     let mut options = QueryOptions::of(request.uri())?;
-    let from = options.take("from", parse::start_at)?;
+    let from = options.take("from", |text| parse::start_at(without_lease(text)))?;
     options.finish("from")?;
     let room = gate.rooms.get_fresh(&room).await?;
     let moves = matches!(from, Some(StartAt::Message(_)));
@@ -113,8 +122,7 @@ pub async fn fetch_jobs(
     let key = publish::parse_idempotency_key(&request.headers)?.map(|key| format!("{}\n{key}", token.name));
     let step = format!("fetch from {name} of {room}");
     let mut room = gate.rooms.get(&room).await?;
-    let (jobs, timeline, fetched) = loop {
-        let timeline = timeline_id(&room);
+    let (jobs, fetched) = loop {
         let jobs = cached_consumer_handle(&room, name.clone())?;
         let fetched = tokio::select! {
             fetched = fetch_without_renewal(&jobs, key.as_deref(), count, wait) => fetched,
@@ -124,14 +132,14 @@ pub async fn fetch_jobs(
         let successor = if is_closed { gate.rooms.get_fresh(&room.subject).await.ok() } else { None };
         match successor.filter(|successor| successor.id != room.id) {
             Some(successor) => room = successor,
-            None => break (jobs, timeline, fetched.during(&step)?),
+            None => break (jobs, fetched.during(&step)?),
         }
     };
     // The token may have been withdrawn during the wait.
     if let Err(problem) = authorize_consumer(&gate, &request.headers, room.subject.as_str(), name.as_str()) {
-        let sequences = fetched.iter().map(|job| job.message.sequence).collect();
+        let deliveries: Vec<_> = fetched.iter().map(|job| JobHandle::of(job).delivery()).collect();
         // After a failure, the jobs are delivered again when their leases end.
-        drop(jobs.settle_sequences(sequences, JobOutcome::Release).await);
+        drop(jobs.settle_detached(&deliveries, JobOutcome::Release).await);
         return Err(problem);
     }
 
@@ -142,10 +150,10 @@ pub async fn fetch_jobs(
     }
     notices.extend(jobs.take_deferred().iter().map(|(message, refusal)| describe_deferred(message, *refusal)));
     let messages: Vec<_> = fetched.iter().map(describe_job).collect();
-    Ok(json_response_with_schema("fetched", json!({ "messages": messages, "timeline": timeline, "notices": notices })))
+    Ok(json_response_with_schema("fetched", json!({ "messages": messages, "notices": notices })))
 }
 
-/// Fetches jobs for an HTTP caller. Their leases are not extended, because the gate cannot tell whether the caller is
+/// Fetches jobs for an HTTP caller. The caller renews their leases itself, because the gate cannot tell whether it is
 /// still working on them.
 async fn fetch_without_renewal(
     jobs: &Jobs,
@@ -159,40 +167,12 @@ async fn fetch_without_renewal(
     }
 }
 
-/// Returns a string that identifies the room's current sequence numbering. It changes when the room is created again or
-/// the cluster is restored.
-fn timeline_id(room: &Room) -> String {
-    format!("{}-{}", room.id, room.known_history())
-}
-
-/// Renders a job as JSON: its message, and how many times it has been delivered.
+/// Renders a job as JSON: its message, its handle as the `position`, and how many times it has been delivered.
 fn describe_job(job: &Job) -> Value {
-    let mut value = describe_with_position(&job.message, Some(job.position), None);
+    let mut value = describe(&job.message, None);
+    value["position"] = JobHandle::of(job).to_string().into();
     value["deliveries"] = job.deliveries.into();
     value
-}
-
-/// A job as a settle request names it: by position, or by sequence number. A number such as `12.0` is accepted too.
-#[derive(Clone, Copy, Deserialize)]
-#[serde(try_from = "Value")]
-struct JobRef(MessageRef);
-
-impl TryFrom<Value> for JobRef {
-    type Error = String;
-
-    fn try_from(value: Value) -> Result<Self, String> {
-        let whole = value.as_f64().filter(|float| float.fract() == 0.0 && (0.0..u64::MAX as f64).contains(float));
-        let sequence = value.as_u64().or(whole.map(|whole| whole as u64)).map(MessageRef::from);
-        let position = value.as_str().and_then(|text| text.parse().ok()).map(MessageRef::Position);
-        sequence.or(position).map(Self).ok_or_else(|| format!("found {value}, expected a sequence or a position"))
-    }
-}
-
-impl JobRef {
-    /// Returns the job's position, or `None` if the job is named by a plain sequence number.
-    fn position(&self) -> Option<Position> {
-        if let MessageRef::Position(position) = self.0 { Some(position) } else { None }
-    }
 }
 
 /// Returns whether a rollback of all disks has lost the job at any of `positions`, which are of the room's current
@@ -215,18 +195,13 @@ async fn has_lost_job(room: &Room, positions: &[Position]) -> Result<bool, unibu
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Settled {
-    done: Vec<JobRef>,
-    retry: Vec<JobRef>,
+    done: Vec<JobHandle>,
+    retry: Vec<JobHandle>,
     /// The delay before the jobs in `retry` are delivered again. It overrides the consumer's retry delay.
     retry_in_seconds: Option<f64>,
-    dead: Vec<JobRef>,
-    /// The deprecated name of `retry`.
-    later: Vec<JobRef>,
-    /// The deprecated name of `dead`.
-    failed: Vec<JobRef>,
-    /// The `timeline` value from the response that delivered these jobs. The request fails if the value has changed
-    /// since, because the cluster was restored or the room recreated.
-    timeline: Option<String>,
+    dead: Vec<JobHandle>,
+    /// The jobs that are still being worked on, whose ack wait begins again.
+    renew: Vec<JobHandle>,
 }
 
 fn retry_outcome_after(seconds: f64) -> Result<JobOutcome, Problem> {
@@ -237,7 +212,7 @@ fn retry_outcome_after(seconds: f64) -> Result<JobOutcome, Problem> {
     delay.map(JobOutcome::RetryIn).ok_or_else(invalid)
 }
 
-/// Settles fetched jobs: acknowledges them, asks for a retry, or makes them dead letters.
+/// Settles fetched jobs: acknowledges them, asks for a retry, makes them dead letters, or renews their leases.
 pub async fn settle_jobs(
     State(gate): State<Arc<Gate>>,
     Path((room, name)): Path<(String, String)>,
@@ -248,33 +223,54 @@ pub async fn settle_jobs(
     let held = gate.memory.read(&parts.headers, body, SETTLE_BODY_BYTES_MAX).await?;
     let wrong = |error| {
         Problem::invalid(format!(
-            "the request body is invalid: {error}; expected a JSON object with lists of sequence numbers, such as \
-             {{\"done\": [12], \"retry\": [], \"dead\": []}}"
+            "the request body is invalid: {error}; expected a JSON object such as {{\"done\": [POSITION]}}, with the \
+             unchanged `position` of each fetched job"
         ))
     };
-    let settled: Settled = serde_json::from_slice(&held.bytes).map_err(wrong)?;
-    let Settled { done, retry, retry_in_seconds, dead, later, failed, timeline: fetched_in } = settled;
+    let Settled { done, retry, retry_in_seconds, dead, renew } = serde_json::from_slice(&held.bytes).map_err(wrong)?;
     let retried = retry_in_seconds.map_or(Ok(JobOutcome::Retry), retry_outcome_after)?;
-    let retry = [retry, later].concat();
-    let dead = [dead, failed].concat();
-    let count = done.len() + retry.len() + dead.len();
+    let positions: Vec<_> = [&done, &retry, &dead, &renew].into_iter().flatten().map(|job| job.position).collect();
+    let count = positions.len();
     if count == 0 || count > UNACKED_MAX as usize {
-        return Err(Problem::invalid(format!("found {count} sequences, expected 1 to {UNACKED_MAX}")));
+        return Err(Problem::invalid(format!("found {count} jobs, expected 1 to {UNACKED_MAX}")));
     }
-    let mut room = gate.rooms.get(&room).await?;
-    let step = format!("settle messages of {name} of {}", room.subject);
-    let named = done.iter().chain(&retry).chain(&dead);
-    let positions: Vec<Position> = named.filter_map(JobRef::position).collect();
+    let step = format!("settle messages of {name} of {room}");
+    let room = room_of_positions(&gate, &room, &positions, &step).await?;
+
+    let jobs = cached_consumer_handle(&room, name)?;
+    let mut lost = Vec::new();
+    let lists =
+        [(renew, None), (done, Some(JobOutcome::Done)), (dead, Some(JobOutcome::DeadLetter)), (retry, Some(retried))];
+    for (handles, outcome) in lists {
+        let deliveries: Vec<_> = handles.iter().map(JobHandle::delivery).collect();
+        let over = match outcome {
+            Some(outcome) => jobs.settle_detached(&deliveries, outcome).await.during(&step)?,
+            None => jobs.renew_detached(&deliveries).await.during(&step)?,
+        };
+        lost.extend(handles.iter().filter(|job| over.contains(&job.position.sequence)).map(JobHandle::to_string));
+    }
+    if !lost.is_empty() {
+        return Err(lost_jobs_problem(&step, lost, count));
+    }
+    Ok(json_response_with_schema("settled", json!({ "count": count })))
+}
+
+/// Returns the room with this subject. Fails with 410 unless all `positions` still name their messages in it.
+async fn room_of_positions(
+    gate: &Gate,
+    subject: &Subject,
+    positions: &[Position],
+    step: &str,
+) -> Result<Arc<Room>, Problem> {
     let is_stale = |room: &Room| {
-        let is_current =
-            |position: &Position| position.room_id == room.id && position.is_in_history(room.known_history());
-        !positions.iter().all(is_current) || fetched_in.as_ref().is_some_and(|timeline| *timeline != timeline_id(room))
+        !positions.iter().all(|position| position.room_id == room.id && position.is_in_history(room.known_history()))
     };
+    let mut room = gate.rooms.get(subject).await?;
     if is_stale(&room) {
         // Another gate may have seen the change first.
-        room = gate.rooms.get_fresh(&room.subject).await?;
+        room = gate.rooms.get_fresh(subject).await?;
     }
-    if is_stale(&room) || has_lost_job(&room, &positions).await.during(&step)? {
+    if is_stale(&room) || has_lost_job(&room, positions).await.during(step)? {
         let message = format!(
             "{step}: the room was created again, or the cluster was restored, since these messages were fetched, so \
              their sequences may name other messages; nothing was changed"
@@ -282,14 +278,24 @@ pub async fn settle_jobs(
         let problem = Problem::new(StatusCode::GONE, ErrorCode::RoomClosed, message);
         return Err(problem.remedy("drop these results, and fetch again"));
     }
-    let jobs = cached_consumer_handle(&room, name)?;
-    for (list, outcome) in [(done, JobOutcome::Done), (dead, JobOutcome::DeadLetter), (retry, retried)] {
-        jobs.settle_sequences(list.into_iter().map(|job| job.0.sequence()).collect(), outcome).await.during(&step)?;
-    }
-    Ok(json_response_with_schema("settled", json!({ "count": count })))
+    Ok(room)
 }
 
-/// Sends the body as a request to one of a room's repliers, and returns the reply.
+/// Returns the 409 error for a request with `count` jobs, of which the deliveries with the handles `lost` are over.
+fn lost_jobs_problem(step: &str, lost: Vec<String>, count: usize) -> Problem {
+    let message = format!(
+        "{step}: the delivery of {} of the {count} jobs is over, and another worker may have them, so nothing was \
+         changed for the jobs in `lost`",
+        lost.len()
+    );
+    let happened = if lost.len() < count { Happened::Partly } else { Happened::No };
+    let failure = Failure { happened, ..Failure::named("JOB_LOST", message) };
+    let remedy =
+        "stop working on these jobs; to keep a slow job, list it in `renew` before the consumer's ack wait ends";
+    Problem::from(failure).with_status(StatusCode::CONFLICT).with_lost(lost).remedy(remedy)
+}
+
+/// Sends the body as a request to one of a room's repliers, and returns the reply. A failed service gives 502.
 pub async fn ask_replier(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
     let room = parse_subject(&room)?;
     gate.authorize(request.headers(), Action::Publish, &room)?;
@@ -299,10 +305,10 @@ pub async fn ask_replier(State(gate): State<Arc<Gate>>, Path(room): Path<String>
     let wait = options.take("wait", parse::positive_duration)?.unwrap_or(ASK_WAIT_DEFAULT).min(WAIT_MAX);
     options.finish("wait")?;
     let held = gate.memory.read(&parts.headers, body, BODY_BYTES_MAX).await?;
+
     let found = gate.rooms.get(&room).await?;
-    let step = format!("ask {room}");
-    let reply = found.bus.request(room.as_str(), Message::new(held.bytes.clone()), wait).await.during(&step)?;
-    let mut value: Value = describe(&reply.message, None);
-    value["failed"] = reply.failed.into();
+    let reply = found.bus.request(room.as_str(), Message::new(held.bytes.clone()), wait).await;
+    let mut value = describe(&reply.during(format!("ask {room}"))?.message, None);
+    value["failed"] = false.into();
     Ok(json_response_with_schema("reply", value))
 }

@@ -4,7 +4,7 @@ use unibus_client::{Reason, Received};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::subject::Subject;
 
-use crate::base::exit::{Failure, Happened, Result};
+use crate::base::exit::{Failure, Result};
 use crate::base::input::SizeLimit;
 use crate::base::stop::interrupted;
 use crate::operations::Context;
@@ -22,9 +22,8 @@ pub async fn request(cx: &Context, room: &Subject, question: Vec<u8>, show: impl
         () = interrupted() => return Err(Failure::interrupted()),
     };
     match reply {
-        Err(error) if error.code == ErrorCode::ServiceFailed => {
-            Err(Failure { code: "REFUSED".into(), happened: Happened::Partly, ..Failure::local(error.message) })
-        }
+        // Its message names the step already.
+        Err(error) if error.code == ErrorCode::ServiceFailed => Err(error.into()),
         reply => Ok(reply.during(&step).map_err(|failure| with_request_remedy(failure, room))?.message),
     }
 }

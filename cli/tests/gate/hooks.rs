@@ -97,6 +97,24 @@ fn equal_bodies_with_other_ids_are_other_events() {
 }
 
 #[test]
+fn a_repeat_by_the_rule_of_its_hook_is_accepted_whatever_its_content() {
+    let node = Node::start();
+    node.ok("room create ci.sealed && u room create ci.plain --plaintext");
+    secret(&node);
+    let hooks = ["sealed", "plain"].map(|name| hook(name, "token", &format!("ci.{name}")) + "deduplicate = 'id'\n");
+    let gate = Gate::start(&node, &hooks.concat());
+    let bearer = format!("Bearer {SECRET}");
+    let headers = [("authorization", &*bearer), ("idempotency-key", "1")];
+
+    for name in ["sealed", "plain"] {
+        let send = |body: &str| request(&gate.address, "POST", &format!("/hooks/{name}"), &headers, body.as_bytes());
+        let answers = ["attempt 1", "attempt 2"].map(|body| send(body).unwrap().json(200)["duplicate"].clone());
+        assert_eq!(answers, [false, true]);
+        assert_eq!(node.ok(&format!("sub ci.{name} --from earliest --until-end --raw")), "attempt 1");
+    }
+}
+
+#[test]
 fn a_large_delivery_is_stored_once_as_a_file() {
     let node = Node::start();
     node.ok("room create ci.sealed");

@@ -2,6 +2,7 @@
 
 mod agent_state;
 pub mod agents;
+mod encodings;
 mod forwards;
 #[cfg(target_os = "linux")]
 mod full_disk;

@@ -56,16 +56,18 @@ fn a_gate_without_its_cluster_is_alive_but_not_ready() {
     assert_eq!(["/healthz", "/livez", "/metrics"].map(status), [503, 200, 200]);
 }
 
-/// Opens event streams, and returns them with the number of those that were accepted. The others must get 503.
+/// Opens event streams, and returns them with the number of those that were accepted. The others must get an
+/// error event.
 fn follow(gate: &Gate, count: usize) -> (Vec<BufReader<TcpStream>>, usize) {
     let mut streams = Vec::new();
     let mut accepted = 0;
     for _ in 0..count {
         let mut stream = gate.events("/rooms/ops.log", "");
-        let mut status = String::new();
-        stream.read_line(&mut status).unwrap();
-        assert!(status.starts_with("HTTP/1.1 200") || status.starts_with("HTTP/1.1 503"), "{status}");
-        accepted += usize::from(status.starts_with("HTTP/1.1 200"));
+        let start = (&mut stream)
+            .lines()
+            .map(Result::unwrap)
+            .find(|line| line.starts_with("id: ") || line.contains("OVERLOADED"));
+        accepted += usize::from(start.unwrap().starts_with("id: "));
         streams.push(stream);
     }
     (streams, accepted)

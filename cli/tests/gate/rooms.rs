@@ -49,6 +49,31 @@ fn messages_go_in_and_come_out() {
 }
 
 #[test]
+fn other_content_under_a_used_key_is_refused_unless_the_first_is_kept() {
+    let node = Node::start();
+    node.ok("room create plain --plaintext && u room create sealed");
+    let gate = Gate::start(&node, "");
+
+    for room in ["plain", "sealed"] {
+        for (method, path) in [("POST", "?"), ("POST", "?lines&"), ("PUT", "/files/f?")] {
+            let send = |options: &str, body: &[u8]| {
+                gate.send(method, &format!("/rooms/{room}{path}{options}"), &[("idempotency-key", path)], body)
+            };
+            let first = send("", b"paid").json(200);
+
+            let refused = send("", b"refunded");
+            assert_eq!(refused.code(422), "ID_REUSED");
+            assert!(refused.body.contains("keep_first=true"), "{refused:?}");
+            let kept = send("keep_first=true", b"refunded").json(200);
+            assert_eq!((&kept["duplicate"], &kept["sequence"]), (&true.into(), &first["sequence"]), "{room}{path}");
+            assert!(kept.get("warnings").is_none(), "{kept}");
+        }
+        assert_eq!(node.ok(&format!("sub {room} --from earliest --until-end --lines")), "paid\npaid\npaid\n");
+    }
+    assert_eq!(gate.post("/rooms/plain?keep_first=true", "no key").code(400), "INVALID");
+}
+
+#[test]
 fn lines_under_one_key_are_stored_once_in_an_encrypted_room() {
     let node = Node::start();
     node.ok("room create chat");
@@ -118,7 +143,7 @@ fn readers_wait_follow_and_go_on_after_a_break() {
 
     // A stream names its start before its first message.
     let start = read_until(&mut gate.events("/rooms/ops.log", ""), "id: ");
-    assert!(start.contains("x-accel-buffering: no") && start.ends_with("id: 3\n"), "{start}");
+    assert!(start.contains("x-accel-buffering: no") && start.ends_with("-3\n"), "{start}");
 
     let mut live = gate.events("/rooms/live.cpu", "");
     read_until(&mut live, "text/event-stream");
@@ -199,6 +224,32 @@ fn post_without_a_cluster() -> Duration {
     let lost = gate.post("/rooms/ops.log", "x").json(503);
     assert_eq!((&lost["retry"], &lost["happened"]), (&"safe".into(), &"no".into()), "{lost}");
     begun.elapsed()
+}
+
+#[test]
+fn an_event_source_outlives_an_outage() {
+    let mut node = Node::start();
+    node.ok("room create ops.log --plaintext && u pub ops.log one");
+    let mut gate = Gate::start(&node, "patience = '1s'");
+    gate.token = node.ok("gate token page --subscribe '>' --read-keys '>'").trim().to_owned();
+    until("the gate knows the token", || (gate.get("/rooms/ops.log").status == 200).then_some(()));
+    let paths = ["/rooms/ops.log?ids=position", "/rooms/ops.log/keys"];
+    let ids = paths.map(|path| read_until(&mut gate.events(path, ""), "id: ").lines().last().unwrap().to_owned());
+    let resume = |at: usize| gate.events(paths[at], &format!("last-event-{}\r\n", ids[at]));
+
+    node.stop();
+    for at in 0..2 {
+        let seen = read_until(&mut resume(at), "id: ");
+        assert!(seen.starts_with("HTTP/1.1 200") && seen.contains("content-type: text/event-stream"), "{seen}");
+        assert_eq!(seen.lines().last().unwrap(), ids[at], "the reader keeps its place");
+    }
+    assert!(read_until(&mut resume(0), "\"retry\":\"safe\"").contains("event: error"));
+    assert_eq!(gate.get("/rooms/ops.log").status, 503);
+
+    node.resume();
+    node.ok("pub ops.log two");
+    until("the reader goes on", || read_until(&mut resume(0), "{").contains("\"two\"").then_some(()));
+    assert_eq!(gate.send("GET", "/rooms/no.room", &[("accept", "text/event-stream")], b"").status, 404);
 }
 
 #[test]
@@ -410,10 +461,7 @@ fn a_gate_without_the_file_of_keys_recognises_deleted_lines_and_files() {
             std::fs::remove_dir_all(node.path().join("data/unibus/gate")).unwrap();
             gate.restart(&node);
 
-            match room {
-                "plain" => assert_eq!(send(&gate, b"a\nc\n").code(422), "ID_REUSED"),
-                _ => assert_eq!(send(&gate, b"a\nc\n").json(200)["content"], "different"),
-            }
+            assert_eq!(send(&gate, b"a\nc\n").code(422), "ID_REUSED");
             let again = send(&gate, b"a\nb\n").json(200);
             assert_eq!((&again["duplicate"], &again["content"]), (&true.into(), &"same".into()), "{path}");
             assert_eq!([&again["sequence"], &again["last_sequence"]], [&first["sequence"], &first["last_sequence"]]);
@@ -467,7 +515,7 @@ fn events_from_the_earliest_message_begin_with_what_retention_has_kept() {
 
     for (query, header) in [("from=earliest", ""), ("last=50", ""), ("from=earliest", "last-event-id: 2\r\n")] {
         let seen = read_until(&mut gate.events(&format!("/rooms/ops.log?{query}"), header), "data: ");
-        assert!(seen.contains("id: 2\n") && seen.contains("\"three\""), "{query}: {seen}");
+        assert!(seen.contains("-2\n") && seen.contains("\"three\""), "{query}: {seen}");
     }
     let missed = read_until(&mut gate.events("/rooms/ops.log?last=1", "last-event-id: 1\r\n"), "data: ");
     assert!(missed.contains("OUT_OF_RANGE"), "{missed}");
@@ -513,13 +561,15 @@ fn readers_of_a_room_that_was_created_again_resume_at_its_beginning() {
     let page = gate.get("/rooms/log?from=latest&wait=100ms").json(200);
     let next_page = format!("/rooms/log?from=3&room_id={}", page["room_id"].as_str().unwrap());
     gate.get(&next_page).json(200);
+    let seen = read_until(&mut gate.events("/rooms/log?last=1", ""), "data: ");
+    let id = seen.lines().rev().find_map(|line| line.strip_prefix("id: ")).unwrap();
     node.ok("room remove log --yes");
     fill();
     // The gate trusts a lookup for one second.
     std::thread::sleep(Duration::from_millis(1_100));
 
-    let answer = gate.send("GET", "/rooms/log", &[("accept", "text/event-stream"), ("last-event-id", "2")], b"");
-    assert!(answer.body.starts_with("id: 0\nevent: error\n"), "{}", answer.body);
+    let answer = gate.send("GET", "/rooms/log", &[("accept", "text/event-stream"), ("last-event-id", id)], b"");
+    assert!(answer.body.contains("-0\nevent: error\n"), "{}", answer.body);
     let answer = gate.get(&next_page);
     assert!(answer.body.contains("OUT_OF_RANGE") && answer.body.contains("from=1"), "{}", answer.body);
 }
@@ -533,9 +583,7 @@ fn positions_protect_readers_of_a_gate_that_never_saw_the_earlier_room() {
     node.ok("room remove log --yes");
     node.room("log", "new1 new2 new3");
     let gate = Gate::start(&node, "");
-    let resume = |id: &str| {
-        read_until(&mut gate.events("/rooms/log?ids=position", &format!("last-event-id: {id}\r\n")), "data: ")
-    };
+    let resume = |id: &str| read_until(&mut gate.events("/rooms/log", &format!("last-event-id: {id}\r\n")), "data: ");
     let last_id = |seen: &str| seen.lines().rev().find_map(|line| line.strip_prefix("id: ")).unwrap().to_owned();
 
     let refused = resume(stale);
@@ -550,7 +598,7 @@ fn positions_protect_readers_of_a_gate_that_never_saw_the_earlier_room() {
     assert_eq!(next["messages"][0]["sequence"], 2);
 
     let job = gate.post("/rooms/log/consumers/w/fetch", "").json(200)["messages"][0]["position"].clone();
-    gate.post("/rooms/log/consumers/w/settle", &format!(r#"{{"done": ["{stale}"]}}"#)).json(410);
+    gate.post("/rooms/log/consumers/w/settle", &format!(r#"{{"done": ["{stale}.1"]}}"#)).json(410);
     gate.post("/rooms/log/consumers/w/settle", &format!(r#"{{"done": [{job}]}}"#)).json(200);
 }
 
@@ -571,16 +619,15 @@ fn other_content_under_its_key_does_not_finish_an_interrupted_batch() {
         bus.publisher("sealed").await.unwrap().send_batch("gate/all/k", lines).await.unwrap_err();
     });
     let gate = Gate::start(&node, "");
-    let post = |body: &[u8]| gate.send("POST", "/rooms/sealed?lines", &[("idempotency-key", "k")], body).json(200);
+    let post = |body: &[u8]| gate.send("POST", "/rooms/sealed?lines", &[("idempotency-key", "k")], body);
 
-    assert_eq!(post(b"x")["content"], "different");
-    assert_eq!(post(b"x\ny")["content"], "different");
-    assert_eq!(post(b"x\ny\nz")["content"], "different");
-    let file = gate.send("PUT", "/rooms/sealed/files/f", &[("idempotency-key", "k")], b"x").json(200);
-    assert!(file["content"] == "different" && file["name"].is_null() && file["size"].is_null(), "{file}");
+    for other in ["x", "x\ny", "x\ny\nz"] {
+        assert_eq!(post(other.as_bytes()).code(422), "ID_REUSED");
+    }
+    assert_eq!(gate.send("PUT", "/rooms/sealed/files/f", &[("idempotency-key", "k")], b"x").code(422), "ID_REUSED");
 
     for is_duplicate in [false, true] {
-        let retry = post(b"a\nb\nc");
+        let retry = post(b"a\nb\nc").json(200);
         assert_eq!((&retry["duplicate"], &retry["content"]), (&is_duplicate.into(), &"same".into()));
         assert_eq!([&retry["sequence"], &retry["last_sequence"]], [1, 3]);
     }

@@ -15,7 +15,7 @@ pub const ALL_RIGHTS: &str =
     "--read-keys '>' --write-keys '>' --locks '>' --schedules '>' --publish '>' --subscribe '>'";
 
 /// A gate whose token has all rights, and the encrypted room `ops`.
-fn start() -> (Node, Gate) {
+pub fn start() -> (Node, Gate) {
     let node = Node::start();
     node.ok("room create ops");
     let mut gate = Gate::start(&node, "origins = ['https://board.example.org']");
@@ -351,26 +351,21 @@ fn other_times_under_a_used_key_are_other_content() {
     ];
     for first in times {
         let put = |when: &str| {
-            gate.send("PUT", &format!("/rooms/ops/schedules/s?{when}"), &[("idempotency-key", first)], b"x").json(200)
+            gate.send("PUT", &format!("/rooms/ops/schedules/s?{when}"), &[("idempotency-key", first)], b"x")
         };
-        put(first);
+        put(first).json(200);
         for second in times {
-            assert_eq!(put(second)["content"], if second == first { "same" } else { "different" }, "{first} {second}");
+            assert_eq!(put(second).status, if second == first { 200 } else { 422 }, "{first} {second}");
+            let kept = put(&format!("{second}&keep_first=true")).json(200);
+            assert_eq!(kept["content"], if second == first { "same" } else { "different" }, "{first} {second}");
         }
     }
 }
 
 #[test]
-fn a_past_time_and_an_encoded_body_are_accepted_with_warnings() {
+fn a_past_time_is_accepted_with_a_warning() {
     let (node, gate) = start();
     let late = put(&gate, "/rooms/ops/schedules/late?at=2020-01-01T00:00:00Z", "late").json(200);
     assert!(late["warnings"][0].as_str().unwrap().contains("published at once"), "{late}");
     assert_eq!(node.ok("sub ops --from earliest --count 1 --raw"), "late");
-
-    for (method, path) in [("PUT", "keys/a"), ("PUT", "schedules/a?in=9h"), ("POST", "locks/a")] {
-        let answer =
-            gate.send(method, &format!("/rooms/ops/{path}"), &[("content-encoding", "gzip")], b"raw").json(200);
-        assert!(answer["warnings"][0].as_str().unwrap().contains("Content-Encoding"), "{answer}");
-    }
-    assert_eq!(gate.get("/rooms/ops/keys/a").body, "raw");
 }

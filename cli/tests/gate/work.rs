@@ -3,6 +3,8 @@
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 
+use serde_json::{Value, json};
+
 use crate::gate::http::Gate;
 use crate::node::{Node, read_until, until};
 
@@ -20,15 +22,17 @@ fn workers_questions_and_files() {
     while places.len() < 3 {
         let fetched = gate.post(&format!("{workers}/fetch?count=3&wait=30s"), "").json(200);
         assert_eq!(fetched["messages"][0]["deliveries"], 1, "{fetched}");
-        places.extend(fetched["messages"].as_array().unwrap().iter().map(|message| message["sequence"].clone()));
+        places.extend(fetched["messages"].as_array().unwrap().iter().map(|message| message["position"].clone()));
     }
-    let settled = format!("{{\"done\":[{}],\"later\":[{}],\"failed\":[{}]}}", places[0], places[1], places[2]);
+    let settled = format!("{{\"done\":[{}],\"retry\":[{}],\"dead\":[{}]}}", places[0], places[1], places[2]);
     gate.post(&format!("{workers}/settle"), &settled).json(200);
     let again = gate.post(&format!("{workers}/fetch?count=3&wait=30s"), "").json(200);
     assert_eq!((&again["messages"][0]["text"], again["messages"].as_array().map(Vec::len)), (&"two".into(), Some(1)));
-    gate.post(&format!("{workers}/settle"), &format!("{{\"retry\":[{}]}}", places[1])).json(200);
-    assert_eq!(gate.post(&format!("{workers}/fetch?wait=30s"), "").json(200)["messages"][0]["deliveries"], 3);
-    gate.post(&format!("{workers}/settle"), &format!("{{\"dead\":[{}.0]}}", places[1])).json(200);
+    gate.post(&format!("{workers}/settle"), &json!({ "retry": [again["messages"][0]["position"]] }).to_string())
+        .json(200);
+    let third = &gate.post(&format!("{workers}/fetch?wait=30s"), "").json(200)["messages"][0];
+    assert_eq!(third["deliveries"], 3);
+    gate.post(&format!("{workers}/settle"), &json!({ "dead": [third["position"]] }).to_string()).json(200);
     assert!(node.ok("consumer list ops.jobs --json").contains("\"dead\":2"));
     assert_eq!(gate.post(&format!("{workers}/settle"), "{\"dnoe\":[1]}").code(400), "INVALID");
     assert_eq!(gate.post("/rooms/ops.jobs/consumers/nobody/fetch", "").code(404), "CONSUMER_NOT_FOUND");
@@ -68,16 +72,18 @@ fn a_job_that_the_gate_cannot_decrypt_is_not_settled() {
     let gate = Gate::start(&node, "");
     let consumer = "/rooms/ops.jobs/consumers/w";
     let fetched = gate.post(&format!("{consumer}/fetch"), "").json(200);
-    assert_eq!(fetched["messages"], serde_json::json!([]));
+    assert_eq!(fetched["messages"], json!([]));
     assert_eq!(fetched["notices"][0]["kind"], "deferred");
 
-    for outcome in ["done", "failed"] {
-        let refused = gate.post(&format!("{consumer}/settle"), &format!("{{\"{outcome}\":[1]}}"));
+    let position = gate.get("/rooms/ops.jobs").json(200)["messages"][0]["position"].clone();
+    let without_lease = format!("{}.0", position.as_str().unwrap());
+    for outcome in ["done", "dead"] {
+        let refused = gate.post(&format!("{consumer}/settle"), &json!({ outcome: [without_lease] }).to_string());
         assert_eq!(refused.code(403), "FORBIDDEN");
         assert!(refused.body.contains("sequence number 1 in room ops.jobs"), "{refused:?}");
     }
 
-    let list: serde_json::Value = serde_json::from_str(&node.ok("consumer list ops.jobs --json")).unwrap();
+    let list: Value = serde_json::from_str(&node.ok("consumer list ops.jobs --json")).unwrap();
     let state = &list["consumers"][0];
     assert_eq!((&state["waiting"], &state["dead"]), (&1.into(), &0.into()), "{state}");
 }
@@ -107,11 +113,13 @@ fn a_worker_hears_of_lost_jobs_and_chooses_the_delay_of_a_retry() {
     let gate = Gate::start(&node, "");
     let consumer = "/rooms/ops.jobs/consumers/w";
 
-    let notice = &gate.post(&format!("{consumer}/fetch"), "").json(200)["notices"][0];
+    let fetched = gate.post(&format!("{consumer}/fetch"), "").json(200);
+    let notice = &fetched["notices"][0];
     assert_eq!((&notice["kind"], &notice["total"]), (&"missed".into(), &2.into()));
 
     let retry_in = |seconds: i32| {
-        gate.post(&format!("{consumer}/settle"), &format!("{{\"retry\":[3],\"retry_in_seconds\":{seconds}}}"))
+        let results = json!({ "retry": [fetched["messages"][0]["position"]], "retry_in_seconds": seconds });
+        gate.post(&format!("{consumer}/settle"), &results.to_string())
     };
     assert_eq!([retry_in(-1).code(400), retry_in(604_801).code(400)], ["INVALID", "INVALID"]);
     retry_in(7_000).json(200);
@@ -130,7 +138,7 @@ fn a_late_result_does_not_settle_the_job_of_a_new_room() {
         node.ok("consumer put ops.jobs w");
         let fetched = gate.post(&format!("{consumer}/fetch?wait=30s"), "").json(200);
         assert_eq!(fetched["messages"][0]["text"], job, "the first consumer of a work queue gets the waiting job");
-        format!("{{\"done\":[1],\"timeline\":{}}}", fetched["timeline"])
+        json!({ "done": [fetched["messages"][0]["position"]] }).to_string()
     };
     let late = fetch_from_new_room("old");
     node.ok("room remove ops.jobs --yes");
@@ -139,6 +147,82 @@ fn a_late_result_does_not_settle_the_job_of_a_new_room() {
     assert_eq!(gate.post(&format!("{consumer}/settle"), &late).code(410), "ROOM_CLOSED");
     assert!(node.ok("explain ops.jobs 1 --consumer w").starts_with("held"));
     gate.post(&format!("{consumer}/settle"), &current).json(200);
+}
+
+#[test]
+fn a_late_result_does_not_settle_the_delivery_of_another_worker() {
+    let node = Node::start();
+    node.ok("room create ops.jobs && u consumer put ops.jobs w --ack-wait 1s && u pub ops.jobs pay");
+    let gate = Gate::start(&node, "");
+    let fetch =
+        || gate.post("/rooms/ops.jobs/consumers/w/fetch?wait=30s", "").json(200)["messages"][0]["position"].clone();
+    let settle = |results: Value| gate.post("/rooms/ops.jobs/consumers/w/settle", &results.to_string());
+    let late = fetch();
+    node.ok("consumer put ops.jobs w --ack-wait 1h");
+    let current = fetch();
+
+    for outcome in ["done", "retry", "dead", "renew"] {
+        let refused = settle(json!({ outcome: [late] })).json(409);
+        assert_eq!(
+            [&refused["code"], &refused["happened"], &refused["lost"][0]],
+            [&json!("JOB_LOST"), &json!("no"), &late]
+        );
+    }
+    let bare = gate.get("/rooms/ops.jobs").json(200)["messages"][0].clone();
+    for job in [&bare["position"], &bare["sequence"]] {
+        assert_eq!(settle(json!({ "retry": [job] })).code(400), "INVALID");
+    }
+    assert!(node.ok("explain ops.jobs 1 --consumer w").starts_with("held"));
+
+    node.ok("pub ops.jobs next");
+    assert_eq!(settle(json!({ "done": [late, fetch()] })).json(409)["happened"], "partly");
+    for _ in 0..2 {
+        settle(json!({ "done": [current] })).json(200);
+    }
+    assert!(node.ok("consumer list ops.jobs --json").contains("\"unacked\":0"));
+}
+
+#[test]
+fn a_renewed_job_stays_with_its_worker() {
+    let node = Node::start();
+    node.ok("room create ops.jobs && u consumer put ops.jobs w --ack-wait 1s && u pub ops.jobs slow");
+    let gate = Gate::start(&node, "");
+    let consumer = "/rooms/ops.jobs/consumers/w";
+    let job = gate.post(&format!("{consumer}/fetch"), "").json(200)["messages"][0]["position"].clone();
+    node.ok("consumer put ops.jobs w --ack-wait 1h");
+
+    gate.post(&format!("{consumer}/settle"), &json!({ "renew": [job] }).to_string()).json(200);
+
+    assert_eq!(gate.post(&format!("{consumer}/fetch?wait=3s"), "").json(200)["messages"], json!([]));
+    gate.post(&format!("{consumer}/settle"), &json!({ "done": [job] }).to_string()).json(200);
+}
+
+#[test]
+fn the_handle_of_a_job_also_names_its_message() {
+    let node = Node::start();
+    node.ok("room create ops.jobs && u consumer put ops.jobs w");
+    let gate = Gate::start(&node, "");
+    gate.send("PUT", "/rooms/ops.jobs/files/report", &[], b"content").json(200);
+    let job = gate.post("/rooms/ops.jobs/consumers/w/fetch?wait=30s", "").json(200)["messages"][0].clone();
+    let handle = job["position"].as_str().unwrap();
+
+    assert_eq!(gate.get(&format!("/rooms/ops.jobs/files/{handle}")).body, "content");
+    gate.send("POST", "/rooms/ops.jobs", &[("message-unibus-reply-to", handle)], b"done").json(200);
+    let page = gate.get(&format!("/rooms/ops.jobs?from={handle}")).json(200);
+    assert_eq!([&page["messages"][0]["file"]["name"], &page["messages"][1]["text"]], ["report", "done"]);
+}
+
+#[test]
+fn a_failed_service_is_a_bad_gateway() {
+    let node = Node::start();
+    node.ok("room create rpc.broken --ephemeral");
+    let gate = Gate::start(&node, "");
+    let mut replier = node.spawn(&["reply", "rpc.broken", "--count", "1", "--", "false"]);
+
+    let failed = gate.post("/rooms/rpc.broken/ask?wait=30s", "hello");
+
+    assert_eq!(failed.code(502), "SERVICE_FAILED");
+    replier.wait().unwrap();
 }
 
 #[test]

@@ -19,8 +19,8 @@ pub struct Entry {
     pub place: u64,
     /// The message's position. `None` in an ephemeral room.
     pub position: Option<Position>,
-    /// The message as a server-sent event. The data is one line of JSON, so a message's content cannot inject another
-    /// event.
+    /// The message as a server-sent event, with its position as the id. The data is one line of JSON, so a message's
+    /// content cannot inject another event.
     pub event: Bytes,
     json: Range<usize>,
 }
@@ -29,22 +29,15 @@ impl Entry {
     /// Renders `message`, whose sequence number or counter is `place`. `refusal` is the reason if its body cannot be
     /// read.
     pub fn new(place: u64, position: Option<Position>, message: &Received, refusal: Option<Refusal>) -> Self {
-        let mut event = match message.ephemeral {
-            true => "data: ".to_owned(),
-            false => format!("id: {place}\ndata: "),
+        let mut event = match position.filter(|_| !message.ephemeral) {
+            Some(position) => format!("id: {position}\ndata: "),
+            None => "data: ".to_owned(),
         };
         let begin = event.len();
         event.push_str(&describe_with_position(message, position, refusal).to_string());
         let json = begin..event.len();
         event.push_str("\n\n");
         Self { place, position, event: event.into(), json }
-    }
-
-    /// Returns the message as a [server-sent event](Self::event) whose id is its position instead of its sequence
-    /// number.
-    pub fn event_with_position(&self) -> Bytes {
-        let Some(position) = self.position else { return self.event.clone() };
-        [format!("id: {position}\ndata: ").as_bytes(), &self.event[self.json.start..]].concat().into()
     }
 
     /// The message as JSON.
@@ -82,12 +75,17 @@ pub fn describe(message: &Received, refusal: Option<Refusal>) -> Value {
     } else if let Some(file) = message.blob() {
         value["file"] = json!({ "name": file.name, "size": file.size });
     } else {
-        match std::str::from_utf8(&message.body) {
-            Ok(text) => value["text"] = text.into(),
-            Err(_) => value["base64"] = BASE64.encode(&message.body).into(),
-        }
+        add_content(&mut value, &message.body);
     }
     value
+}
+
+/// Adds `content` to a rendered message: in the field `text`, or in `base64` if it is not UTF-8.
+pub fn add_content(message: &mut Value, content: &[u8]) {
+    match std::str::from_utf8(content) {
+        Ok(text) => message["text"] = text.into(),
+        Err(_) => message["base64"] = BASE64.encode(content).into(),
+    }
 }
 
 /// Renders a worker's notice as JSON. A notice reports, for example, that jobs were unreadable or deleted.
@@ -151,10 +149,15 @@ mod tests {
 
     #[test]
     fn what_users_send_ends_no_event() {
-        let entry = Entry::new(7, None, &message(b"a\n\nid: 9\ndata: x\r\r"), None);
+        let position = Position::new(RoomId([7; 16]), 0, Sequence(7));
+        let entry = Entry::new(7, Some(position), &message(b"a\n\nid: 9\ndata: x\r\r"), None);
         let event = std::str::from_utf8(&entry.event).unwrap();
         assert_eq!(event.lines().count(), 3, "{event:?}");
-        assert!(event.starts_with("id: 7\ndata: {") && event.ends_with("}\n\n") && !event.contains('\r'));
+        assert!(
+            event.starts_with(&format!("id: {position}\ndata: {{"))
+                && event.ends_with("}\n\n")
+                && !event.contains('\r')
+        );
         let value: Value = serde_json::from_slice(entry.json()).unwrap();
         assert_eq!(value["text"], "a\n\nid: 9\ndata: x\r\r");
     }

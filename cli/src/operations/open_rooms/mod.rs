@@ -6,7 +6,6 @@
 //! - [`state`] has the keys, locks and schedules.
 
 pub mod entry;
-pub mod followed;
 mod key_file;
 pub mod keys;
 pub mod once;

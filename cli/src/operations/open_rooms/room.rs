@@ -14,7 +14,6 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
 use super::entry::Entry;
-use super::followed::FollowedTimelines;
 use super::keys::{IdempotencyKeys, TokenBucket};
 use super::once::IdempotencyKey;
 use super::state::OpenState;
@@ -68,9 +67,6 @@ pub struct Room {
     pub(super) recorded_id_budget: TokenBucket,
     /// The id of the cluster's latest restore, as seen when the room was last looked up.
     pub(super) history: AtomicU64,
-    /// How far streaming readers have read under this subject. It is shared with earlier rooms of the same subject, to
-    /// recognise a reader that reconnects with one of their sequence numbers.
-    pub(super) followed: Arc<Mutex<FollowedTimelines>>,
     pub(super) tail: tokio::sync::Mutex<Weak<SharedSubscription>>,
     /// True if any lookup has found the room to be encrypted.
     pub(super) is_encrypted: AtomicBool,
@@ -149,7 +145,6 @@ impl Rooms {
             RoomId::from_bytes(&found.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()));
         let id = id.during(&step)?;
         let mut open = self.open.lock();
-        let followed = open.values().find(|open| open.room.subject == *subject).map(|open| open.room.followed.clone());
         let room = Arc::new(Room {
             subject: subject.clone(),
             is_stored: found.policy.is_some_and(|policy| policy.persist),
@@ -163,7 +158,6 @@ impl Rooms {
             producer_name_budget: TokenBucket::for_producer_names(),
             recorded_id_budget: TokenBucket::for_recorded_ids(),
             history: AtomicU64::new(found.history),
-            followed: followed.unwrap_or_default(),
             tail: tokio::sync::Mutex::default(),
             is_encrypted: AtomicBool::default(),
             state: Mutex::default(),

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -12,7 +12,6 @@ use unibus_client::{ErrorCode, Item, Messages, PageStart, Position};
 use unibus_proto::position::Sequence;
 
 use super::entry::Entry;
-use super::followed::Timeline;
 use super::room::{Page, Room};
 use crate::base::exit::{Failure, Result};
 use crate::session::During;
@@ -104,7 +103,6 @@ impl Room {
         let step = format!("follow {}", self.subject);
         let messages = self.bus.subscribe(self.subject.as_str()).await.during(&step)?;
         let next = messages.position(self.id).map_or(1, |next| next.0);
-        self.record_follower_progress(&messages, next);
         let ring = Arc::new(Mutex::new(RecentMessages { from: next, next, ..RecentMessages::default() }));
         let (change, changed) = watch::channel(());
         let (room, kept) = (self.clone(), ring.clone());
@@ -157,24 +155,10 @@ impl Room {
                 // Other entries take a sequence as well.
                 let mut ring = lock_message_buffer(ring);
                 ring.next = ring.next.max(next.0);
-                self.record_follower_progress(&messages, ring.next);
             }
             unnotified = 0;
             notify_followers();
         }
-    }
-
-    fn record_follower_progress(&self, messages: &Messages, next: u64) {
-        if let Some(history) = messages.history().filter(|_| self.is_stored) {
-            self.followed.lock().record_progress(Timeline { room: self.id, history }, next, Instant::now());
-        }
-    }
-
-    /// Finds out whether a reader's sequence number `next` could be from before a restore or a recreated room. If so,
-    /// returns the [`Timeline`] (the room id and restore) to which the number may belong.
-    pub fn earlier_timeline_at(&self, next: u64) -> Option<Timeline> {
-        let current = Timeline { room: self.id, history: self.known_history() };
-        self.followed.lock().find_earlier_timeline(current, next, Instant::now())
     }
 
     /// Returns a streaming reader of the room that starts at the position `from`, or at the next new message if that is
