@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use unibus_client::Received;
 
 use crate::base::output;
-use crate::operations::open_rooms::entry::describe;
+use crate::operations::open_rooms::entry::{add_content, describe};
 
 /// Maximum number of chat posts into which one long message is split. The rest is omitted, so as not to flood the chat.
 const POSTS_MAX: usize = 5;
@@ -36,38 +36,55 @@ pub enum Format {
     Ntfy,
 }
 
-/// The body of one HTTP request that an outgoing webhook sends.
+/// One HTTP request that an outgoing webhook sends.
 pub struct Post {
     /// The value of the `Content-Type` header.
     pub content_type: HeaderValue,
-    /// The bytes of the request body.
-    pub body: Bytes,
+    /// The body of the request.
+    pub body: PostBody,
+}
+
+/// The body of a [`Post`].
+pub enum PostBody {
+    /// These bytes.
+    Bytes(Bytes),
+    /// The content of the file that the message names, which is streamed.
+    File,
 }
 
 impl Post {
     fn json(value: &Value) -> Self {
-        Self { content_type: JSON, body: value.to_string().into() }
+        Self { content_type: JSON, body: PostBody::Bytes(value.to_string().into()) }
     }
 }
 
-impl Format {
-    /// Returns whether this format is for a chat service, whose size limits the gate respects.
-    pub fn is_for_chat(self) -> bool {
-        !matches!(self, Self::Message | Self::Body)
-    }
+/// A message in the format of a forward.
+pub struct Rendered {
+    /// The requests to send, in order.
+    pub posts: Vec<Post>,
+    /// False if the posts only describe the message's content, or leave out a part of it.
+    pub is_complete: bool,
+}
 
-    /// Renders a message as one or more posts. For a file, only its name and size are posted, because the message's
-    /// body contains the file's key.
-    pub fn render(self, message: &Received) -> Vec<Post> {
-        let chat = |limit: usize, escape: fn(&str) -> String, wrap: fn(String) -> Value| -> Vec<Post> {
-            let parts =
-                split_into_escaped_parts(&chat_text(message), limit, escape, |text| text.encode_utf16().count());
-            parts.into_iter().map(|text| Post::json(&wrap(text))).collect()
+impl Format {
+    /// Renders a message as one or more posts. `file_content` is the content of the file that the message names, if the
+    /// caller has loaded it for [`Self::Message`]. The body of such a message is never posted, because it has the
+    /// file's key.
+    pub fn render(self, message: &Received, file_content: Option<&[u8]>) -> Rendered {
+        let chat = |limit: usize, escape: fn(&str) -> String, wrap: fn(String) -> Value| {
+            render_for_chat(message, limit, escape, |text| text.encode_utf16().count(), |text| Post::json(&wrap(text)))
         };
         // The limits are those that each service documents for one message.
         match self {
-            Self::Message => vec![Post::json(&describe(message, None))],
-            Self::Body => vec![post_with_raw_body(message)],
+            Self::Message => {
+                let mut value = describe(message, None);
+                if let Some(content) = file_content {
+                    add_content(&mut value, content);
+                }
+                let is_complete = file_content.is_some() || message.blob().is_none();
+                Rendered { posts: vec![Post::json(&value)], is_complete }
+            }
+            Self::Body => Rendered { posts: vec![post_with_raw_body(message)], is_complete: true },
             Self::Chat => chat(4_000, escape_for_any_chat, |text| json!({ "text": text })),
             Self::Slack => {
                 chat(4_000, escape_entities, |text| json!({ "text": text, "mrkdwn": false, "parse": "none" }))
@@ -76,36 +93,42 @@ impl Format {
             Self::Discord => {
                 chat(2_000, escape_for_discord, |text| json!({ "content": text, "allowed_mentions": { "parse": [] } }))
             }
-            Self::Ntfy => {
-                let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
-                let parts = split_into_escaped_parts(&chat_text(message), 4_095, str::to_owned, str::len);
-                parts.into_iter().map(|text| Post { content_type: content_type.clone(), body: text.into() }).collect()
-            }
+            Self::Ntfy => render_for_chat(message, 4_095, str::to_owned, str::len, |text| Post {
+                content_type: HeaderValue::from_static("text/plain; charset=utf-8"),
+                body: PostBody::Bytes(text.into()),
+            }),
         }
     }
 }
 
 fn post_with_raw_body(message: &Received) -> Post {
-    if let Some(file) = message.blob() {
-        return Post::json(&json!({ "file": { "name": file.name, "size": file.size } }));
-    }
     let stored = message.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-type"));
     let content_type = stored.and_then(|header| header.value.parse().ok());
     Post {
         content_type: content_type.unwrap_or(HeaderValue::from_static("application/octet-stream")),
-        body: message.body.clone(),
+        body: if message.blob().is_some() { PostBody::File } else { PostBody::Bytes(message.body.clone()) },
     }
 }
 
-/// Returns the text that a chat shows for a message. It is never empty, because chats reject an empty text.
-fn chat_text(message: &Received) -> String {
-    let text = match (message.blob(), std::str::from_utf8(&message.body)) {
-        (Some(file), _) => format!("File {} ({})", file.name, output::bytes(file.size)),
-        (None, Ok(text)) => render_alerts(text).unwrap_or_else(|| text.to_owned()),
-        (None, Err(_)) => format!("(binary data, {})", output::bytes(message.body.len() as u64)),
+/// Renders a message as the texts that a chat shows, each wrapped by `post`. A file or binary data is only described.
+fn render_for_chat(
+    message: &Received,
+    limit: usize,
+    escape: fn(&str) -> String,
+    length: fn(&str) -> usize,
+    post: impl Fn(String) -> Post,
+) -> Rendered {
+    let (text, is_content) = match (message.blob(), std::str::from_utf8(&message.body)) {
+        (Some(file), _) => (format!("File {} ({})", file.name, output::bytes(file.size)), false),
+        (None, Ok(text)) => (render_alerts(text).unwrap_or_else(|| text.to_owned()), true),
+        (None, Err(_)) => (format!("(binary data, {})", output::bytes(message.body.len() as u64)), false),
     };
     let text = text.replace(|c: char| c.is_control() && !matches!(c, '\n' | '\t'), "");
-    if text.trim().is_empty() { "(empty message)".into() } else { text }
+    // Chats reject an empty text.
+    let text = if text.trim().is_empty() { "(empty message)" } else { &text };
+
+    let (parts, is_cut) = split_into_escaped_parts(text, limit, escape, length);
+    Rendered { posts: parts.into_iter().map(post).collect(), is_complete: is_content && !is_cut }
 }
 
 /// A notification of Alertmanager or Grafana.
@@ -155,13 +178,13 @@ impl Alert {
 }
 
 /// Splits a text into parts, at line ends where possible, and escapes each part. The function `length` measures an
-/// escaped part, which may be at most `limit` long.
+/// escaped part, which may be at most `limit` long. Also returns whether the end of the text is left out.
 fn split_into_escaped_parts(
     text: &str,
     limit: usize,
     escape: fn(&str) -> String,
     length: fn(&str) -> usize,
-) -> Vec<String> {
+) -> (Vec<String>, bool) {
     let mut parts = Vec::new();
     let mut rest = text;
     while !rest.trim().is_empty() {
@@ -182,9 +205,12 @@ fn split_into_escaped_parts(
         if is_last || !rest[..end].trim().is_empty() {
             parts.push(render(end));
         }
-        rest = if is_last { "" } else { rest[end..].strip_prefix('\n').unwrap_or(&rest[end..]) };
+        rest = rest[end..].strip_prefix('\n').unwrap_or(&rest[end..]);
+        if is_last {
+            break;
+        }
     }
-    parts
+    (parts, !rest.trim().is_empty())
 }
 
 /// Escapes `&`, `<` and `>` as HTML entities. Slack uses these characters for mentions and links, and Mattermost
@@ -272,14 +298,26 @@ mod tests {
 
     /// The texts that a chat gets.
     fn texts(format: Format, body: impl Into<Bytes>) -> Vec<String> {
-        let text = |post: Post| match format {
-            Format::Ntfy => String::from_utf8(post.body.into()).unwrap(),
-            _ => {
-                let value: Value = serde_json::from_slice(&post.body).unwrap();
-                value[if format == Format::Discord { "content" } else { "text" }].as_str().unwrap().to_owned()
+        let text = |post: Post| {
+            let PostBody::Bytes(body) = post.body else { panic!("expected bytes") };
+            if format == Format::Ntfy {
+                return String::from_utf8(body.into()).unwrap();
             }
+            let value: Value = serde_json::from_slice(&body).unwrap();
+            value[if format == Format::Discord { "content" } else { "text" }].as_str().unwrap().to_owned()
         };
-        format.render(&received(Message::new(body.into()))).into_iter().map(text).collect()
+        format.render(&received(Message::new(body.into())), None).posts.into_iter().map(text).collect()
+    }
+
+    #[test]
+    fn a_chat_gets_the_whole_content_only_of_a_text_that_fits() {
+        let is_complete =
+            |format: Format, body: &[u8]| format.render(&received(Message::new(body.to_vec())), None).is_complete;
+        assert!(is_complete(Format::Discord, b"") && is_complete(Format::Discord, &[b'x'; 4_000]));
+        for body in [&b"\xff"[..], &[b'x'; 10_001]] {
+            assert!(!is_complete(Format::Discord, body));
+            assert!(is_complete(Format::Message, body) && is_complete(Format::Body, body));
+        }
     }
 
     #[test]
@@ -342,7 +380,8 @@ mod tests {
 
     #[test]
     fn a_body_keeps_its_content_type() {
-        let content_type = |message: Message| Format::Body.render(&received(message)).remove(0).content_type;
+        let content_type =
+            |message: Message| Format::Body.render(&received(message), None).posts.remove(0).content_type;
         assert_eq!(content_type(Message::new("{}").header("Content-Type", "application/json")), "application/json");
         assert_eq!(content_type(Message::new("{}").header("content-type", "a\r\nb: c")), "application/octet-stream");
     }

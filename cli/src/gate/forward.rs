@@ -4,6 +4,7 @@
 
 mod forge;
 mod position;
+mod rejections;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,27 +12,32 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use parking_lot::Mutex;
 use reqwest::Url;
+use ring::hmac;
 use rustls_pki_types::CertificateDer;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use unibus_client::{ConsumerUpdate, ErrorCode, Job, JobError, PageStart, Received, Start, WorkerEvent};
+use unibus_client::{
+    ConsumerUpdate, Error, ErrorCode, FileReader, Job, JobError, PageStart, Received, Start, WorkerEvent,
+};
 use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::limits::CONTENT_BYTES_DEFAULT;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::ConsumerSettings;
 
 use self::position::Position;
+use self::rejections::{REPEAT_TIME, Rejections, Verdict};
 use super::Gate;
 use super::config;
 use super::contents::FileCache;
-use super::format::{Format, Post};
+use super::format::{Format, Post, PostBody, Rendered};
 use super::hook::Hook;
 use super::receiver::{Receiver, Refusal};
 use super::secret::{Secret, standard_webhooks_signed_bytes};
@@ -55,16 +61,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Time after which a message that cannot be posted is handed back to its consumer and fetched again. This ends the
 /// retries if somebody has skipped or erased the message in the meantime.
 const REFETCH_AFTER: Duration = Duration::from_secs(5);
-/// Number of consecutive rejected messages after which a chat service is treated as being down. Mattermost and ntfy
-/// also answer 400 for their own faults.
-const REJECTIONS_MAX: u32 = 2;
-/// Maximum time for which one message is retried while a chat service rejects everything. The message then becomes a
-/// dead letter, because it may be the cause.
-const REJECTION_RETRY_TIME_MAX: Duration = Duration::from_secs(10 * 60);
-/// Number of messages that become dead letters at once if a chat service still rejects everything after
-/// [`REJECTION_RETRY_TIME_MAX`]. Without this allowance, each of several bad messages in a row would be retried for
-/// that long.
-const REJECTIONS_WITHOUT_PAUSE: u32 = 10;
 /// Interval at which an outgoing webhook saves to disk how far it has posted. If the gate crashes and the webhook's
 /// consumer is lost too, the posts since the last save are repeated.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -209,23 +205,54 @@ impl Forward {
         Receiver::new(&url, &secret_headers, &self.authorities).map_err(Failure::local)
     }
 
-    fn headers(&self, id: &str, message: &Received, post: &Post) -> HeaderMap {
-        let text = |text: &str| HeaderValue::from_str(text).expect("ids, numbers and base64 are visible ASCII");
+    /// Begins the signatures of the post with this `id`.
+    fn signer<'a>(&self, id: &'a str) -> Signer<'a> {
         let seconds = (now_ms() / 1_000).to_string();
+        let mut standard = self.secret.as_ref().map(|secret| secret.standard_webhooks_key().begin_signature());
+        if let Some(standard) = &mut standard {
+            standard.update(&standard_webhooks_signed_bytes(id, &seconds, &[]));
+        }
+        let forge = self.origin.as_ref().and_then(|hook| hook.secret.as_ref()).map(Secret::begin_signature);
+        Signer { id, seconds, standard, forge }
+    }
+
+    /// Returns the headers of a post, once `signer` has seen its whole body.
+    fn headers(&self, message: &Received, post: &Post, signer: Signer) -> HeaderMap {
+        let Signer { id, seconds, standard, forge } = signer;
+        let text = |text: &str| HeaderValue::from_str(text).expect("ids, numbers and base64 are visible ASCII");
         let mut headers = self.headers.clone();
-        if let Some(hook) = &self.origin {
-            headers.extend(forge::build_delivery_headers(hook, message, id));
+        if let Some((hook, signature)) = self.origin.as_ref().zip(forge) {
+            headers.extend(forge::build_delivery_headers(hook, message, id, signature.sign().as_ref()));
         }
         headers.entry(header::CONTENT_TYPE).or_insert_with(|| post.content_type.clone());
         headers.insert("webhook-id", text(id));
         headers.insert("webhook-timestamp", text(&seconds));
         headers.insert("idempotency-key", text(id));
-        if let Some(secret) = &self.secret {
-            let signature =
-                secret.standard_webhooks_key().sign(&standard_webhooks_signed_bytes(id, &seconds, &post.body));
-            headers.insert("webhook-signature", text(&format!("v1,{}", BASE64.encode(signature))));
+        if let Some(signature) = standard {
+            headers.insert("webhook-signature", text(&format!("v1,{}", BASE64.encode(signature.sign()))));
         }
         headers
+    }
+}
+
+/// Computes the signatures of one post from the parts of its body.
+struct Signer<'a> {
+    id: &'a str,
+    /// The time of the post, in seconds since the Unix epoch.
+    seconds: String,
+    /// The signature that Standard Webhooks defines, if the forward has a secret.
+    standard: Option<hmac::Context>,
+    /// The signature of a forge, if the forward relays a hook.
+    forge: Option<hmac::Context>,
+}
+
+impl Signer<'_> {
+    fn has_signatures(&self) -> bool {
+        self.standard.is_some() || self.forge.is_some()
+    }
+
+    fn update(&mut self, part: &[u8]) {
+        self.standard.iter_mut().chain(&mut self.forge).for_each(|signature| signature.update(part));
     }
 }
 
@@ -294,16 +321,7 @@ struct Progress {
     accepted_posts: usize,
     /// Number of posts in a row that have failed.
     consecutive_failures: u32,
-    /// Number of messages that the receiver has rejected since it last accepted a post.
-    consecutive_rejections: u32,
-    /// Number of further rejected messages that become dead letters at once, before the chat service is again treated
-    /// as being down.
-    rejections_before_pause: u32,
-    /// The timestamp (in milliseconds) and sequence number of the newest message that the receiver has rejected. A
-    /// message that arrives afterwards and is not newer must be a dead letter that is being retried.
-    newest_rejected: Option<(u64, Sequence)>,
-    /// The time at which a chat service first rejected the current message, while that message is being retried.
-    rejected_since: Option<Instant>,
+    rejections: Rejections,
     /// True if the receiver has answered 410 Gone, which stops the forward.
     is_gone: bool,
     /// The highest sequence number that has been logged as impossible to decrypt.
@@ -319,45 +337,8 @@ struct Progress {
 
 /// The result of one post: accepted by the receiver, or refused with a reason.
 type PostResult = std::result::Result<(), Refusal>;
-
-impl Progress {
-    /// Updates the counts of rejected messages with the result of a post, and returns the result to act on. That is
-    /// normally `answer`. While a chat service rejects every message, it is [`Refusal::Unavailable`] instead, so that
-    /// the message is retried and does not become a dead letter.
-    fn track_rejections(
-        &mut self,
-        answer: PostResult,
-        format: Format,
-        place: (u64, Sequence),
-        now: Instant,
-    ) -> PostResult {
-        match &answer {
-            Ok(()) => {
-                self.consecutive_rejections = 0;
-                self.rejections_before_pause = 0;
-            }
-            Err(_) if Some(place) <= self.newest_rejected => return answer,
-            Err(Refusal::Rejected { status, why })
-                if format.is_for_chat() && *status != StatusCode::PAYLOAD_TOO_LARGE =>
-            {
-                let waited = now - *self.rejected_since.get_or_insert(now);
-                if waited >= REJECTION_RETRY_TIME_MAX {
-                    self.rejections_before_pause = REJECTIONS_WITHOUT_PAUSE;
-                } else if self.rejections_before_pause > 0 {
-                    self.rejections_before_pause -= 1;
-                } else if self.consecutive_rejections >= REJECTIONS_MAX {
-                    let why = format!("the chat rejects every message, this one with {why}");
-                    return Err(Refusal::Unavailable { why, pause: Duration::ZERO });
-                }
-                self.consecutive_rejections += 1;
-                self.newest_rejected = Some(place);
-            }
-            Err(_) => return answer,
-        }
-        self.rejected_since = None;
-        answer
-    }
-}
+/// The result of handling a job, or a step of that. An error ends the delivery without an acknowledgement.
+type JobResult = std::result::Result<(), JobError>;
 
 impl Forwarder {
     async fn wait_for_stop(&self) {
@@ -460,6 +441,7 @@ impl Forwarder {
             let stopper = self.clone();
             let observer = self.clone();
             let worker = self.gate.bus.worker(subject.as_str(), name.as_str()).in_room(room).in_order();
+            let worker = worker.require_consumer().content_max(0);
             let worker = worker.prefetch(PREFETCH_MESSAGE_COUNT).job_timeout(Duration::MAX).fail_on_outage();
             let worker = worker.shutdown_on(async move { stopper.wait_for_stop().await });
             let worker = worker.on_event(move |event| observer.log_worker_event(&event));
@@ -574,7 +556,7 @@ impl Forwarder {
                 let place = format!("{}/{}", message.subject, message.sequence);
                 self.warn(
                     WarningCode::MessageUnreadable,
-                    format!("{place} cannot be decrypted ({refusal}); it is posted when the gate can read it"),
+                    format!("{place} cannot be decrypted ({refusal}); it and later messages are posted when the gate can read it"),
                 );
             }
             WorkerEvent::Notice(notice) if notice.to_string() != progress.last_logged_notice => {
@@ -587,13 +569,12 @@ impl Forwarder {
 
     /// Posts the message of `job` to the webhook's URL. If the receiver stays unavailable, the job is handed back to
     /// the consumer, which delivers it again before any later message.
-    async fn post(self: Arc<Self>, receiver: Arc<Receiver>, job: Job) -> std::result::Result<(), JobError> {
-        let Forward { name, room, format, .. } = &self.forward;
+    async fn post(self: Arc<Self>, receiver: Arc<Receiver>, job: Job) -> JobResult {
+        let room = &self.forward.room;
         let message = job.message;
         let sequence = message.sequence;
         // Sequences repeat in a room that is created again, and after a restore. Standard Webhooks forbids dots.
         let id = format!("{}_{sequence}_{}", message.room_id, message.time_ms);
-        let posts = format.render(&message);
         let begun = Instant::now();
         let mut part = self.begin_or_resume_message(&id);
         self.record_position(sequence, message.time_ms);
@@ -604,63 +585,149 @@ impl Forwarder {
             return Err(JobError::dead_letter(why));
         }
 
+        let Rendered { posts, is_complete } = loop {
+            match self.render(&message).await {
+                Ok(rendered) => break rendered,
+                Err(error) => self.handle_unreadable_file(sequence, error, begun).await?,
+            }
+        };
         while let Some(post) = posts.get(part) {
             let part_id = if part == 0 { id.clone() } else { format!("{id}_{part}") };
-            let answer = receiver.post(self.forward.headers(&part_id, &message, post), post.body.clone()).await;
-            let answer =
-                self.progress.lock().track_rejections(answer, *format, (message.time_ms, sequence), Instant::now());
-            match answer {
-                Ok(()) => {
+            match self.send(&receiver, &part_id, &message, post).await {
+                Ok(Ok(())) => {
                     part += 1;
+                    self.progress.lock().rejections.record_acceptance();
                     self.record_receiver_answer("accepted", part);
                     if part < posts.len() && *self.is_stopping.borrow() {
                         return Err(JobError::shutdown());
                     }
                 }
-                Err(Refusal::Rejected { status, why }) => {
-                    self.record_receiver_answer("rejected", part);
-                    self.warn(
-                        WarningCode::HandlerFailed,
-                        format!(
-                            "the receiver rejects {room}/{sequence} with {why}, so it is a dead letter; to post it \
-                             again, run: unibusctl consumer dead retry {room} gate-{name}"
-                        ),
-                    );
-                    // Nodes read this reason, so it has nothing of the answer's text.
-                    return Err(JobError::dead_letter(format!("the receiver answered {status}")));
-                }
-                Err(Refusal::Gone { why }) => {
-                    self.record_failed_post();
-                    self.progress.lock().is_gone = true;
-                    self.warn(
-                        WarningCode::HandlerFailed,
-                        format!(
-                            "the receiver answers {why}, so the forward has stopped at {room}/{sequence}; change its \
-                             `url`, or restart the gate"
-                        ),
-                    );
-                    return Err(JobError::shutdown());
-                }
-                Err(Refusal::Unavailable { why, pause }) => {
-                    let pause = pause.max(backoff_delay(self.record_failed_post()));
-                    self.warn(
-                        WarningCode::HandlerFailed,
-                        format!(
-                            "{room}/{sequence} was not delivered: {why}; next attempt in {}",
-                            format_duration(pause)
-                        ),
-                    );
-                    let is_stopping = tokio::time::timeout(pause, self.wait_for_stop()).await.is_ok();
-                    if is_stopping || begun.elapsed() >= REFETCH_AFTER {
-                        return Err(JobError::shutdown());
-                    }
-                }
+                Ok(Err(refusal)) => self.handle_refusal(&message, part, refusal, begun).await?,
+                Err(error) => self.handle_unreadable_file(sequence, error, begun).await?,
             }
         }
+
         // A consumer that is reset delivers the same message again.
         self.progress.lock().accepted_posts = 0;
         self.record_position(Sequence(sequence.0 + 1), message.time_ms + 1);
+        if !is_complete {
+            let why = "the forward's format cannot carry its whole content";
+            let remedy = "the format \"body\" carries any content";
+            self.warn(
+                WarningCode::HandlerFailed,
+                format!("{room}/{sequence} is a dead letter, because {why}; {remedy}"),
+            );
+            return Err(JobError::dead_letter(why));
+        }
         Ok(())
+    }
+
+    /// Renders `message` in the forward's format. Fails if that takes the content of a file that cannot be read.
+    async fn render(&self, message: &Received) -> std::result::Result<Rendered, Error> {
+        let format = self.forward.format;
+        let fits = message.blob().is_some_and(|file| file.size <= CONTENT_BYTES_DEFAULT);
+        let content = match format {
+            Format::Message if fits => Some(Box::pin(self.gate.bus.content(message, CONTENT_BYTES_DEFAULT)).await?),
+            _ => None,
+        };
+        Ok(format.render(message, content.as_deref()))
+    }
+
+    /// Signs and sends one post, and returns the receiver's answer. Fails if the message's file cannot be read.
+    async fn send(
+        &self,
+        receiver: &Receiver,
+        id: &str,
+        message: &Received,
+        post: &Post,
+    ) -> std::result::Result<PostResult, Error> {
+        let mut signer = self.forward.signer(id);
+        if let PostBody::Bytes(body) = &post.body {
+            signer.update(body);
+            return Ok(receiver.post(self.forward.headers(message, post, signer), body.clone()).await);
+        }
+
+        // A signature precedes the body, so a signed file is read twice.
+        if signer.has_signatures() {
+            let mut file = self.open_file(message)?;
+            while let Some(part) = file.next().await? {
+                signer.update(&part);
+            }
+        }
+        receiver.post_file(self.forward.headers(message, post, signer), self.open_file(message)?).await
+    }
+
+    fn open_file(&self, message: &Received) -> std::result::Result<FileReader, Error> {
+        Ok(self.gate.bus.file_of(message)?.expect("the message names a file"))
+    }
+
+    /// Acts on a post that the receiver has not accepted. Returns `Ok` when it is time to repeat the post. `accepted` is
+    /// the number of the message's earlier posts, and `begun` the time at which this delivery began.
+    async fn handle_refusal(&self, message: &Received, accepted: usize, refusal: Refusal, begun: Instant) -> JobResult {
+        let Forward { name, room, .. } = &self.forward;
+        let sequence = message.sequence;
+        let (status, why) = match refusal {
+            Refusal::Rejected { status, why } => (status, why),
+            Refusal::Unavailable { why, pause } => return self.back_off(sequence, &why, pause, begun).await,
+            Refusal::Gone { why } => {
+                self.record_failed_post();
+                self.progress.lock().is_gone = true;
+                self.warn(
+                    WarningCode::HandlerFailed,
+                    format!(
+                        "the receiver answers {why}, so the forward has stopped at {room}/{sequence}; change its \
+                         `url`, or restart the gate"
+                    ),
+                );
+                return Err(JobError::shutdown());
+            }
+        };
+
+        let verdict = self.progress.lock().rejections.judge((message.time_ms, sequence), status, Instant::now());
+        let why = match verdict {
+            Verdict::Repeat => {
+                format!("the receiver rejects it with {why}, so it is repeated for {}", format_duration(REPEAT_TIME))
+            }
+            Verdict::Pause => format!(
+                "the receiver rejects every message, this one with {why}; to give it up, run: unibusctl consumer skip \
+                 {room} gate-{name} --before {}",
+                sequence.0 + 1
+            ),
+            Verdict::DeadLetter => {
+                self.record_receiver_answer("rejected", accepted);
+                self.warn(
+                    WarningCode::HandlerFailed,
+                    format!(
+                        "the receiver rejects {room}/{sequence} with {why}, so it is a dead letter; to post it again, \
+                         run: unibusctl consumer dead retry {room} gate-{name}"
+                    ),
+                );
+                // Nodes read this reason, so it has nothing of the answer's text.
+                return Err(JobError::dead_letter(format!("the receiver answered {status}")));
+            }
+        };
+        self.back_off(sequence, &why, Duration::ZERO, begun).await
+    }
+
+    /// Acts on a file that cannot be read. Returns `Ok` when it is time to try again.
+    async fn handle_unreadable_file(&self, sequence: Sequence, error: Error, begun: Instant) -> JobResult {
+        if error.is_transient() {
+            return self.back_off(sequence, &error.message, CLUSTER_RETRY_PAUSE, begun).await;
+        }
+        let room = &self.forward.room;
+        self.warn(WarningCode::HandlerFailed, format!("{room}/{sequence} is a dead letter: {}", error.message));
+        Err(JobError::dead_letter(format!("its file cannot be read [{}]", error.code)))
+    }
+
+    /// Logs a failed post, and waits for at least `pause`. Hands the job back if the forward stops, or if it is time to
+    /// [fetch it again](REFETCH_AFTER).
+    async fn back_off(&self, sequence: Sequence, why: &str, pause: Duration, begun: Instant) -> JobResult {
+        let room = &self.forward.room;
+        let pause = pause.max(backoff_delay(self.record_failed_post()));
+        let text = format!("{room}/{sequence} was not delivered, next attempt in {}: {why}", format_duration(pause));
+        self.warn(WarningCode::HandlerFailed, text);
+        let is_stopping = tokio::time::timeout(pause, self.wait_for_stop()).await.is_ok();
+        if is_stopping || begun.elapsed() >= REFETCH_AFTER { Err(JobError::shutdown()) } else { Ok(()) }
     }
 
     /// Starts or resumes posting the message `id`. A long message is split into several posts, and the result is the
@@ -677,7 +744,6 @@ impl Forwarder {
             }
             id.clone_into(&mut progress.id);
             progress.accepted_posts = 0;
-            progress.rejected_since = None;
         }
         progress.accepted_posts
     }
@@ -723,28 +789,6 @@ mod tests {
             assert!(!parse(wrong).unwrap_err().contains("hunter2"), "{wrong}");
         }
         assert!(parse("url = 'http://a'\nheaders = { Webhook-Id = '1' }").unwrap_err().contains("sets this header"));
-    }
-
-    #[test]
-    fn only_a_chat_is_waited_for_and_not_for_ever() {
-        let start = Instant::now();
-        let mut progress = Progress::default();
-        let mut is_dead = |format, sequence, minutes: u64| {
-            let answer = Err(Refusal::Rejected { status: StatusCode::BAD_REQUEST, why: String::new() });
-            let now = start + Duration::from_secs(60 * minutes);
-            matches!(
-                progress.track_rejections(answer, format, (0, Sequence(sequence)), now),
-                Err(Refusal::Rejected { .. })
-            )
-        };
-        let chat = Format::Mattermost;
-        let first =
-            [(1, 0), (2, 0), (3, 0), (3, 9), (3, 10)].map(|(sequence, minutes)| is_dead(chat, sequence, minutes));
-        assert_eq!(first, [true, true, false, false, true]);
-        assert!((4..=13).all(|sequence| is_dead(chat, sequence, 10)));
-        assert!(!is_dead(chat, 14, 10));
-        assert!((1..=13).all(|sequence| is_dead(chat, sequence, 10)), "retried dead letters");
-        assert!((14..20).all(|sequence| is_dead(Format::Body, sequence, 10)));
     }
 
     #[test]

@@ -3,25 +3,34 @@
 
 use std::cmp::Reverse;
 use std::error::Error;
+use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
+use futures::channel::mpsc;
+use futures::{SinkExt, TryStreamExt};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use percent_encoding::percent_decode_str;
 use reqwest::header::{self, HeaderMap};
-use reqwest::{Client, Response, StatusCode, Url, redirect};
+use reqwest::{Body, Client, Response, StatusCode, Url, redirect};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio::time::timeout;
+use unibus_client::FileReader;
 
 use crate::base::output::preview;
 use crate::base::time::now_ms;
+use crate::http::attachment::verified_parts;
 
-/// Timeout for the response to a post of an outgoing webhook.
+/// Timeout for the response to a post of an outgoing webhook, and for the receiver to take each part of a file.
 const POST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for reading a response's body. The body is read for its error text, and so that the connection can be
 /// reused.
@@ -52,7 +61,7 @@ pub struct Receiver {
 pub enum Refusal {
     /// The receiver is unavailable. The next attempt must wait at least `pause`.
     Unavailable { why: String, pause: Duration },
-    /// The receiver rejects this message's content. `why` has the status and the receiver's error text, which may quote
+    /// The receiver blames the request's body. `why` has the status and the receiver's error text, which may quote
     /// the message.
     Rejected { status: StatusCode, why: String },
     /// The receiver has answered 410 Gone, and wants no more posts.
@@ -68,8 +77,7 @@ impl Receiver {
         drop(rustls::crypto::ring::default_provider().install_default());
         let builder = Client::builder()
             .user_agent(concat!("unibus/", env!("CARGO_PKG_VERSION")))
-            .redirect(redirect::Policy::none())
-            .timeout(POST_TIMEOUT);
+            .redirect(redirect::Policy::none());
         let builder = match authorities {
             // A container without any authorities must still reach a receiver without TLS.
             [] if url.scheme() == "http" => builder.tls_certs_only([]),
@@ -87,11 +95,49 @@ impl Receiver {
 
     /// Posts `body` to the receiver. If the future is dropped, the receiver may or may not have got the post.
     pub async fn post(&self, headers: HeaderMap, body: Bytes) -> Result<(), Refusal> {
+        timeout(POST_TIMEOUT, self.send(headers, body.into())).await.unwrap_or_else(|_| Err(no_answer()))
+    }
+
+    /// Streams the content of `file` to the receiver. The outer error says that the file cannot be read; the receiver
+    /// has then got fewer bytes than `Content-Length` announces.
+    pub async fn post_file(
+        &self,
+        mut headers: HeaderMap,
+        file: FileReader,
+    ) -> Result<Result<(), Refusal>, unibus_client::Error> {
+        headers.insert(header::CONTENT_LENGTH, file.size().into());
+        let (mut sender, frames) = mpsc::channel::<io::Result<Frame<Bytes>>>(0);
+        let mut upload = pin!(async move {
+            let mut parts = pin!(verified_parts(file));
+            while let Some(part) = parts.try_next().await? {
+                match timeout(POST_TIMEOUT, sender.send(Ok(Frame::data(part)))).await {
+                    Ok(Ok(())) => {}
+                    // The request has ended, and its answer says why.
+                    Ok(Err(_)) => break,
+                    Err(_) => return Ok(Err(no_answer())),
+                }
+            }
+            Ok(Ok(()))
+        });
+        let mut answer = pin!(self.send(headers, Body::wrap(StreamBody::new(frames))));
+
+        tokio::select! {
+            biased;
+            uploaded = &mut upload => match uploaded {
+                Ok(Ok(())) => Ok(timeout(POST_TIMEOUT, answer).await.unwrap_or_else(|_| Err(no_answer()))),
+                failed => failed,
+            },
+            // A receiver may accept a post before it has read the whole body.
+            answered = &mut answer => if answered.is_ok() { upload.await } else { Ok(answered) },
+        }
+    }
+
+    async fn send(&self, headers: HeaderMap, body: Body) -> Result<(), Refusal> {
         let sent = self.client.post(self.url.clone()).headers(headers).body(body).send().await;
         let mut answer =
             sent.map_err(|error| Refusal::Unavailable { why: describe_error(error), pause: Duration::ZERO })?;
         let mut text = Vec::new();
-        drop(tokio::time::timeout(BODY_TIMEOUT, read_body_prefix(&mut answer, &mut text)).await);
+        drop(timeout(BODY_TIMEOUT, read_body_prefix(&mut answer, &mut text)).await);
         let reason = if answer.status().is_success() { String::new() } else { self.redacted_body_excerpt(&text) };
         classify_response(answer.status(), answer.headers(), &reason, now_ms())
     }
@@ -159,10 +205,12 @@ fn parse_retry_after(headers: &HeaderMap, now_ms: u64) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds.clamp(0.0, RETRY_AFTER_MAX.as_secs_f64())).ok()
 }
 
+fn no_answer() -> Refusal {
+    let why = format!("the receiver gave no answer within {} s", POST_TIMEOUT.as_secs());
+    Refusal::Unavailable { why, pause: Duration::ZERO }
+}
+
 fn describe_error(error: reqwest::Error) -> String {
-    if error.is_timeout() {
-        return format!("the receiver gave no answer within {} s", POST_TIMEOUT.as_secs());
-    }
     let causes = describe_error_causes(error);
     if ["UnknownIssuer", "CaUsedAsEndEntity"].iter().any(|cause| causes.contains(cause)) {
         return "the receiver's certificate is self-signed or has an unknown issuer; set `ca` to a PEM file with that \

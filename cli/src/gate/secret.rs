@@ -66,6 +66,11 @@ impl Secret {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), bytes).as_ref().to_vec()
     }
 
+    /// Begins an HMAC-SHA-256 under this secret, for bytes that come in parts.
+    pub fn begin_signature(&self) -> hmac::Context {
+        hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &self.0))
+    }
+
     /// Returns whether `signature` is the HMAC of `bytes` under this secret. The comparison takes constant time.
     pub fn has_signed(&self, bytes: &[u8], signature: &[u8]) -> bool {
         hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), bytes, signature).is_ok()

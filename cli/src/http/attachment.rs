@@ -15,10 +15,16 @@ use unibus_client::{Error, ErrorCode, FileReader};
 pub async fn of_file(file: FileReader) -> Result<Response, Error> {
     let name = file.name().to_owned();
     let size = file.size();
-    let mut parts = Box::pin(hold_back_last_part(file.into_stream(), size));
+    let mut parts = Box::pin(verified_parts(file));
     let first = parts.try_next().await?;
     let parts = stream::iter(first.map(Ok)).chain(parts).map_err(|error| io::Error::other(error.message));
     Ok(build_download_response(&name, size, Body::from_stream(parts)))
+}
+
+/// Returns the parts of a file. They reach the file's stated size only if its hash is right.
+pub fn verified_parts(file: FileReader) -> impl Stream<Item = Result<Bytes, Error>> {
+    let size = file.size();
+    hold_back_last_part(file.into_stream(), size)
 }
 
 /// Returns a response that offers `content` as a download with the file name `name`.

@@ -161,9 +161,9 @@ fn the_successor_of_a_killed_gate_keeps_the_order() {
 }
 
 #[test]
-fn a_rejected_message_is_a_dead_letter_and_a_gone_receiver_gets_no_more() {
+fn a_message_that_is_too_large_is_a_dead_letter_and_a_gone_receiver_gets_no_more() {
     let node = node_with_room();
-    let receiver = Receiver::start(&["400 x", "410 x"]);
+    let receiver = Receiver::start(&["413 x", "410 x"]);
     let gate = forwarding(&node, &receiver.forward("body"));
     gate.post("/rooms/ops.alerts?lines", "bad\none\ntwo").json(200);
     assert_eq!(receiver.bodies(), ["bad", "one"]);
@@ -183,15 +183,54 @@ fn a_rejected_message_is_a_dead_letter_and_a_gone_receiver_gets_no_more() {
 }
 
 #[test]
-fn a_file_is_posted_by_name_and_size() {
+fn a_large_delivery_is_posted_with_its_content_and_signatures() {
+    let node = Node::start();
+    node.ok("room create ops.alerts --retain work");
+    secret(&node);
+    let receiver = Receiver::start(&["503 x"]);
+    let forward = format!("{}hook = 'forge'\nsecret_file = 'hook.secret'", receiver.forward("body"));
+    let gate = forwarding(&node, &(hook("forge", "github", "ops.alerts") + &forward));
+    let body = "0123456789".repeat(120_000);
+    let signature = format!("sha256={}", hex::encode(sign(body.as_bytes())));
+
+    let headers = [("x-hub-signature-256", &*signature), ("content-type", "application/json")];
+    gate.send("POST", "/hooks/forge", &headers, body.as_bytes()).json(200);
+
+    for post in [receiver.next(), receiver.next()] {
+        assert!(post.body == body, "{} bytes", post.body.len());
+        assert_eq!(headers.map(|(name, _)| (name, post.header(name))), headers);
+        let signed = format!("{}.{}.{body}", post.header("webhook-id"), post.header("webhook-timestamp"));
+        assert_eq!(post.header("webhook-signature"), format!("v1,{}", BASE64.encode(sign(signed.as_bytes()))));
+    }
+    until("it is done", || (consumer(&node)["unacked"] == 0).then_some(()));
+    assert_eq!(consumer(&node)["dead"], 0);
+}
+
+#[test]
+fn a_message_as_json_has_the_content_of_its_file() {
     let node = node_with_room();
     let receiver = Receiver::start(&[]);
-    let gate = forwarding(&node, &receiver.forward("body"));
+    let gate = forwarding(&node, &receiver.forward("message"));
 
     gate.send("PUT", "/rooms/ops.alerts/files/report.txt", &[], b"the report").json(200);
+
+    let message: Value = serde_json::from_str(&receiver.next().body).unwrap();
+    assert_eq!([&message["file"]["name"], &message["text"]], ["report.txt", "the report"]);
+}
+
+#[test]
+fn a_file_that_a_chat_only_names_stays_in_its_queue() {
+    let node = Node::start();
+    node.ok("room create ops.alerts --retain work");
+    let receiver = Receiver::start(&[]);
+    let gate = forwarding(&node, &receiver.forward("ntfy"));
+
+    let stored = gate.send("PUT", "/rooms/ops.alerts/files/report.txt", &[], b"the report").json(200);
     gate.post("/rooms/ops.alerts", "after").json(200);
 
-    assert_eq!(receiver.bodies(), [r#"{"file":{"name":"report.txt","size":10}}"#, "after"]);
+    assert_eq!(receiver.bodies(), ["File report.txt (10 B)", "after"]);
+    assert_eq!(consumer(&node)["dead"], 1);
+    assert_eq!(gate.get(&format!("/rooms/ops.alerts/files/{}", stored["sequence"])).body, "the report");
 }
 
 #[test]
@@ -290,19 +329,29 @@ fn a_new_forward_can_begin_with_the_oldest_message() {
 }
 
 #[test]
-fn messages_wait_while_a_chat_rejects_everything() {
+fn messages_wait_in_order_while_a_receiver_rejects_everything() {
     let node = node_with_room();
-    let receiver = Receiver::start(&["400 x\r\n\r\nunknown\nhook t0k3n-1"; 5]);
+    let receiver = Receiver::start(&["400 x", "422 x", "415 x", "400 x"]);
+    let gate = forwarding(&node, &receiver.forward("body"));
+
+    gate.post("/rooms/ops.alerts?lines", "a\nb\nc").json(200);
+
+    assert_eq!(receiver.bodies(), ["a", "a", "a", "a", "a", "b", "c"]);
+    assert_eq!(consumer(&node)["dead"], 0);
+}
+
+#[test]
+fn the_answer_of_a_chat_is_logged_without_secrets_and_kept_from_the_nodes() {
+    let node = node_with_room();
+    let receiver = Receiver::start(&["400 x\r\n\r\nunknown\nhook t0k3n-1", "413 x\r\n\r\nunknown size"]);
     let gate = forwarding(&node, &receiver.forward("discord").replace("/chat", "/chat/t0k3n-1"));
 
-    gate.post("/rooms/ops.alerts?lines", "a\nb\nc\nd").json(200);
+    gate.post("/rooms/ops.alerts", "a").json(200);
 
-    let posts = [(); 7].map(|()| receiver.next());
-    let texts = posts.each_ref().map(|post| serde_json::from_str::<Value>(&post.body).unwrap()["content"].clone());
-    assert_eq!(texts, ["a", "b", "c", "c", "c", "c", "d"]);
-    assert!(posts[0].head.starts_with("POST /chat/t0k3n-1?wait=true "), "{}", posts[0].head);
+    let post = receiver.next();
+    assert!(post.head.starts_with("POST /chat/t0k3n-1?wait=true "), "{}", post.head);
     gate.logs(r"400 Bad Request (unknown\nhook [hidden])");
-    until("two messages are dead letters", || (consumer(&node)["dead"] == 2).then_some(()));
+    until("it is a dead letter", || (consumer(&node)["dead"] == 1).then_some(()));
     assert!(!node.ok("consumer dead list ops.alerts gate-a").contains("unknown"), "nodes read that reason");
 }
 

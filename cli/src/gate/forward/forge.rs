@@ -1,8 +1,7 @@
 //! Forwards incoming webhooks from a Git forge (GitHub, Forgejo or GitLab) with the headers that the forge sent.
 //!
 //! A signature is not stored, because nodes can read headers. It depends only on the body and the hook's secret, so it
-//! is
-//! computed again, and only for a message that a gate has verified.
+//! is computed again, and only for a message that a gate has verified.
 
 use axum::http::{HeaderMap, HeaderValue};
 use unibus_client::Received;
@@ -16,22 +15,19 @@ pub fn is_forge(kind: Kind) -> bool {
     matches!(kind, Kind::Github | Kind::Forgejo | Kind::Gitlab)
 }
 
-/// Checks that the gate's own user `gate_user` stored `message` for the incoming webhook `hook`. Also fails if the
-/// webhook's request was stored as a file, because files are never forwarded.
+/// Checks that the gate's own user `gate_user` stored `message` for the incoming webhook `hook`.
 pub fn require_verified_delivery(hook: &Hook, message: &Received, gate_user: &str) -> Result<(), &'static str> {
     if *message.user != *gate_user || find_message_header(message, VIA_HEADER) != Some(hook.via().as_str()) {
         return Err("it is no delivery of the forward's hook");
     }
-    if message.blob().is_some() {
-        return Err("the delivery is stored as a file, whose content a forward never posts");
-    }
     Ok(())
 }
 
-/// Returns the signature or token headers that the Git hosting service behind `hook` would send with `body`.
-pub fn signature_headers(hook: &Hook, body: &[u8]) -> HeaderMap {
+/// Returns the signature or token headers that the Git hosting service behind `hook` would send with a body whose
+/// HMAC is `signature`.
+pub fn signature_headers(hook: &Hook, signature: &[u8]) -> HeaderMap {
     let Some(secret) = &hook.secret else { return HeaderMap::new() };
-    let signature = hex::encode(secret.sign(body));
+    let signature = hex::encode(signature);
     let mut headers = HeaderMap::new();
     match hook.kind {
         Kind::Gitlab => insert_under_each_name(&mut headers, &["x-gitlab-token"], secret.expose()),
@@ -44,8 +40,8 @@ pub fn signature_headers(hook: &Hook, body: &[u8]) -> HeaderMap {
 }
 
 /// Returns the HTTP headers for relaying a stored webhook request as its Git hosting service would send it: the
-/// signature, the event name and the delivery id `id`.
-pub fn build_delivery_headers(hook: &Hook, message: &Received, id: &str) -> HeaderMap {
+/// body's `signature`, the event name and the delivery id `id`.
+pub fn build_delivery_headers(hook: &Hook, message: &Received, id: &str, signature: &[u8]) -> HeaderMap {
     let (events, ids): (&[&'static str], &[&'static str]) = match hook.kind {
         Kind::Gitlab => (&["x-gitlab-event"], &["x-gitlab-event-uuid"]),
         Kind::Forgejo => (
@@ -54,7 +50,7 @@ pub fn build_delivery_headers(hook: &Hook, message: &Received, id: &str) -> Head
         ),
         _ => (&["x-github-event"], &["x-github-delivery"]),
     };
-    let mut headers = signature_headers(hook, &message.body);
+    let mut headers = signature_headers(hook, signature);
     insert_under_each_name(&mut headers, ids, id.as_bytes());
     if let Some(event) = find_message_header(message, EVENT_HEADER) {
         insert_under_each_name(&mut headers, events, event.as_bytes());
