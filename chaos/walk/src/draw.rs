@@ -63,7 +63,7 @@ impl Feature {
             }
             Action::Keep(Keeping::Entries(_) | Keeping::Seconds(_)) => Self::Retention,
             Action::Keep(Keeping::UntilDone) => Self::WorkQueues,
-            Action::Publish(Batch { expires: true, .. }) => Self::Expiry,
+            Action::Publish(Batch { expires: true, .. }) | Action::PublishWithTtls(_) => Self::Expiry,
             Action::Keep(Keeping::Always) | Action::Publish(_) | Action::Backup | Action::Wait(_) | Action::Lie(_) => {
                 return Vec::new();
             }
@@ -78,6 +78,12 @@ impl Feature {
             Action::Read(_) | Action::ReadBusy(_) => Self::Pages,
             Action::Bookmark | Action::Reply => Self::Positions,
             Action::Subscribe(_) => Self::Subscriptions,
+            Action::Rejoin { has_grants, .. } => {
+                return [Self::Subscriptions, Self::Members]
+                    .into_iter()
+                    .chain(has_grants.then_some(Self::Grants))
+                    .collect();
+            }
             Action::Request(_) => Self::Requests,
             Action::PutConsumer(..) | Action::RemoveConsumer(_) | Action::Steer(_) => Self::Consumers,
             Action::RestoreConsumer(_) | Action::SlowJobs(_) | Action::FrozenWorker => Self::Consumers,
@@ -140,6 +146,7 @@ pub fn route(seed: u64) -> Route {
     }
     let honest = draw.steps.len();
     let has_files = draw.has(Feature::Files);
+    let has_expiry = draw.has(Feature::Expiry);
     if draw.one_in(2) {
         draw.lies(places.len());
     }
@@ -163,6 +170,18 @@ pub fn route(seed: u64) -> Route {
     }
     if draw.one_in(3) {
         draw.insert_before(honest, Action::OldestClient { allows_runs: !allows_runs });
+    }
+
+    draw.random = Random::stream(seed, "walk.delivery", 0);
+    for _ in 0..if has_expiry { 3 } else { 0 } {
+        let count = draw.pick(&[2, 5, 12]);
+        draw.insert_before(honest, Action::PublishWithTtls(count));
+    }
+    if draw.one_in(3) {
+        let protection = draw.pick(&[Protection::Plaintext, Protection::Plaintext, Protection::Encrypted]);
+        let has_grants = !protection.encrypts() && !draw.one_in(3);
+        let at = draw.random.below(honest as u64) as usize;
+        draw.steps.insert(at, Step(User::Bob, Place::A, Action::Rejoin { protection, has_grants }));
     }
     Route { setting: Setting { seed, disks, small_limits, root, people, kept, allows_runs }, steps: draw.steps }
 }
@@ -201,7 +220,7 @@ impl Draw {
         self.pick(&[Scope::Room, Scope::Filter])
     }
 
-    /// Inserts a step that needs no room or brings its own, anywhere before the step at `end`.
+    /// Inserts a step for the first room, or one that brings its own, anywhere before the step at `end`.
     fn insert_before(&mut self, end: usize, action: Action) {
         let at = self.random.below(end as u64) as usize;
         let user = self.pick(&[User::Ada, User::Bob]);

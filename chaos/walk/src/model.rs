@@ -1,6 +1,7 @@
 //! The cluster as its users expect it to be. A backup is a clone of the model.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use unibus_client::{Message, Received};
@@ -10,7 +11,7 @@ use unibus_proto::limits::FILE_PART_BYTES;
 use crate::route::{Content, Health, Keeping, Place, Protection, Role, Scope, Terms, User};
 use crate::site::now;
 
-/// The time to live of messages that expire.
+/// The shortest time to live of messages.
 pub const TTL: Duration = Duration::from_secs(2);
 /// The time after its expiry for which a message may still be seen or counted.
 pub const EXPIRY_LAG: Duration = Duration::from_secs(3);
@@ -60,8 +61,8 @@ pub struct Sent {
     pub is_delayed: bool,
     /// The start of the call that sent it.
     pub began: Duration,
-    /// The time by which it has certainly expired, if it has a time to live.
-    pub expired_by: Option<Duration>,
+    /// The time from which it may have expired, up to that by which it certainly has, if it has a time to live.
+    pub expiry: Option<Range<Duration>>,
     /// Somebody who may delete it has asked for that.
     pub is_given_up: bool,
     /// The users who can decrypt it whenever they may read the room.
@@ -174,13 +175,18 @@ impl Sent {
         matches!(self.fate, Fate::Unknown | Fate::Due(_))
     }
 
+    /// Records the time to live of a message whose call has just ended.
+    pub fn with_ttl(self, ttl: Option<Duration>) -> Self {
+        Self { expiry: ttl.map(|ttl| self.began + ttl..now() + ttl + EXPIRY_LAG), ..self }
+    }
+
     pub fn may_have_expired(&self) -> bool {
         // Log time has whole milliseconds.
-        self.expired_by.is_some() && now() + Duration::from_millis(1) >= self.began + TTL
+        self.expiry.as_ref().is_some_and(|expiry| now() + Duration::from_millis(1) >= expiry.start)
     }
 
     pub fn was_gone_at(&self, time: Duration) -> bool {
-        self.fate == Fate::Deleted || self.expired_by.is_some_and(|expiry| expiry <= time)
+        self.fate == Fate::Deleted || self.expiry.as_ref().is_some_and(|expiry| expiry.end <= time)
     }
 
     pub fn message(&self) -> Message {

@@ -109,7 +109,9 @@ pub enum Action {
     Dismiss(User),
 
     Publish(Batch),
-    /// Publishes under the user's id for this kind of content.
+    /// Publishes this number of messages through the bus's outbox, each with a time to live of its own or none.
+    PublishWithTtls(u64),
+    /// Publishes under the user's id for this kind of content, and then other content, without and with keep-first.
     PublishWithId(Content),
     /// Stores a file of this number of KiB.
     PutFile(usize),
@@ -125,6 +127,11 @@ pub enum Action {
     /// Reads while the admin publishes.
     ReadBusy(Reading),
     Subscribe(Scope),
+    /// Lets the user gain and lose a room of the admin under subscriptions, one of which reconnects.
+    Rejoin {
+        protection: Protection,
+        has_grants: bool,
+    },
     /// Saves the position of the newest message.
     Bookmark,
     /// Reads and answers the message at the saved position.

@@ -80,6 +80,11 @@ pub struct Task {
     pub may_end: bool,
     /// The messages that a subscription must deliver, unless they are deleted.
     pub owed: BTreeSet<(Place, Number)>,
+    /// The messages that a subscription must not deliver: those from before it began, and those that one of its
+    /// `older_rooms` has stored while its user was no member.
+    pub barred: BTreeSet<Number>,
+    /// The rooms that existed when a subscription to the filter began.
+    pub older_rooms: BTreeSet<RoomId>,
     pub progress: Arc<Mutex<Progress>>,
 }
 
@@ -359,7 +364,16 @@ impl Program {
 
 impl Task {
     pub fn new(place: Place, scope: Scope, is_worker: bool) -> Self {
-        Self { place, scope, is_worker, may_end: false, owed: BTreeSet::new(), progress: Arc::default() }
+        Self {
+            place,
+            scope,
+            is_worker,
+            may_end: false,
+            owed: BTreeSet::new(),
+            barred: BTreeSet::new(),
+            older_rooms: BTreeSet::new(),
+            progress: Arc::default(),
+        }
     }
 
     pub fn covers(&self, place: Place) -> bool {

@@ -1,9 +1,10 @@
-//! Ids: whatever is sent under one is stored once, and other content under it does not pass for the same.
+//! Ids: whatever is sent under one is stored once, and other content under it is an error, unless the id keeps the
+//! first.
 
 use std::time::Duration;
 
 use unibus_client::state::When;
-use unibus_client::{Comparison, Error, ErrorCode};
+use unibus_client::{Comparison, Error, ErrorCode, MessageId};
 
 use super::publish::file_content;
 use crate::coverage::api;
@@ -24,34 +25,57 @@ struct Answer {
     sequences: Vec<u64>,
     is_skipped: bool,
     content: Option<Comparison>,
+    /// The call has not compared the content, and the verdict is that of a later comparison.
+    is_compared_later: bool,
 }
 
-async fn send(bus: &Bus, user: User, place: Place, content: Content, all: &[Sent]) -> Result<Answer, Error> {
-    let id = format!("{content:?}");
+fn id_of(content: Content) -> MessageId {
+    MessageId::new(format!("{content:?}"))
+}
+
+async fn send(
+    bus: &Bus,
+    user: User,
+    place: Place,
+    content: Content,
+    id: MessageId,
+    all: &[Sent],
+) -> Result<Answer, Error> {
     let number = all[0].number;
     let name = number.to_string();
     match content {
         Content::Message | Content::Batch => {
             let publisher = bus.publisher(place.name()).await?;
             let messages: Vec<_> = all.iter().map(Sent::message).collect();
-            let sent = publisher.send_checked(id.as_str(), messages.clone()).await?;
+            let sent = publisher.send_checked(id.clone(), messages.clone()).await?;
             // A fault can make the comparison fail, which this call reports, so that the step is repeated.
             let mut content = sent.content;
-            if content == Some(Comparison::Unknown) && sent.acks[0].duplicate {
-                content = publisher.compare(&[(id.into(), messages, sent.acks[0])]).await?.pop();
+            let is_compared_later = content == Some(Comparison::Unknown) && sent.acks[0].duplicate;
+            if is_compared_later {
+                content = publisher.compare(&[(id, messages, sent.acks[0])]).await?.pop();
             }
             let sequences = sent.acks.iter().map(|ack| ack.sequence.0).collect();
-            Ok(Answer { sequences, is_skipped: sent.acks.iter().all(|ack| ack.duplicate), content })
+            Ok(Answer { sequences, is_skipped: sent.acks.iter().all(|ack| ack.duplicate), content, is_compared_later })
         }
         Content::File => {
             let bytes = file_content(number, FILE_BYTES);
             let file = Box::pin(api!(bus.put_file_with_id(place.name(), &name, id, &bytes[..]))).await?;
-            Ok(Answer { sequences: vec![file.sequence.0], is_skipped: file.duplicate.is_some(), content: file.content })
+            Ok(Answer {
+                sequences: vec![file.sequence.0],
+                is_skipped: file.duplicate.is_some(),
+                content: file.content,
+                is_compared_later: false,
+            })
         }
         Content::Delayed => {
             let write = bus.state(place.name()).await?.schedule(user.name(), When::after(DELAY), body_of(number));
             let written = write.header(NUMBER_HEADER, name).id(id).await?;
-            Ok(Answer { sequences: Vec::new(), is_skipped: written.duplicate.is_some(), content: written.content })
+            Ok(Answer {
+                sequences: Vec::new(),
+                is_skipped: written.duplicate.is_some(),
+                content: written.content,
+                is_compared_later: false,
+            })
         }
     }
 }
@@ -80,7 +104,8 @@ impl World {
         let earlier: Option<Vec<_>> =
             room.ids.get(&(user, content)).map(|numbers| numbers.iter().map(|it| room.messages[it].clone()).collect());
         let all = earlier.clone().unwrap_or_else(|| self.compose_content(user, place, content));
-        let answer = match self.site.insist(async || send(&bus, user, place, content, &all).await).await {
+        let answer = match self.site.insist(async || send(&bus, user, place, content, id_of(content), &all).await).await
+        {
             Ok(answer) => answer,
             Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
         };
@@ -111,27 +136,36 @@ impl World {
                 }
             }
         }
-        self.send_other_content(user, place, content).await
+        self.send_other_content(user, place, content, id_of(content)).await?;
+        self.send_other_content(user, place, content, id_of(content).keep_first()).await
     }
 
     /// The other content stays out of the model, so no reader may find it.
-    async fn send_other_content(&mut self, user: User, place: Place, content: Content) -> Checked<bool> {
+    async fn send_other_content(&mut self, user: User, place: Place, content: Content, id: MessageId) -> Checked<bool> {
         let bus = self.bus(user);
         let other = self.compose_content(user, place, content);
-        let answer = self.site.insist(async || send(&bus, user, place, content, &other).await).await;
+        let answer = self.site.insist(async || send(&bus, user, place, content, id.clone(), &other).await).await;
         self.audit(place).await?;
 
         let room = &self.model.rooms[&place];
-        let mut first = room.ids[&(user, content)].iter().map(|number| &room.messages[number]);
+        let first: Vec<_> = room.ids[&(user, content)].iter().map(|number| &room.messages[number]).collect();
         let is_readable = self.model.may_read(user, place)
-            && first.all(|sent| sent.sequence().is_some() && !sent.is_delayed && room.promises(user, sent));
-        let is_noticed = match &answer {
-            Ok(Answer { is_skipped: false, .. }) => false,
-            Ok(Answer { content: Some(Comparison::Unknown), .. }) => !is_readable,
-            Ok(answer) => answer.content == Some(Comparison::Different),
-            Err(error) => error.code == ErrorCode::IdReused,
+            && first.iter().all(|sent| sent.sequence().is_some() && !sent.is_delayed && room.promises(user, sent));
+        let is_right = match &answer {
+            Ok(answer) => {
+                let mut places = first.iter().zip(&answer.sequences);
+                let has_right_verdict = match answer.content {
+                    Some(Comparison::Unknown) => !is_readable,
+                    Some(Comparison::Different) => id.keeps_first() || answer.is_compared_later,
+                    _ => false,
+                };
+                answer.is_skipped
+                    && has_right_verdict
+                    && places.all(|(sent, sequence)| sent.sequence().is_none_or(|first| first == *sequence))
+            }
+            Err(error) => error.code == ErrorCode::IdReused && !id.keeps_first(),
         };
-        ensure!(Kept, is_noticed, "other content under a used id got {answer:?}");
+        ensure!(Kept, is_right, "other content under the used {id:?} got {answer:?}");
         Ok(true)
     }
 }

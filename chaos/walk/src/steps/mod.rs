@@ -11,6 +11,7 @@ mod people;
 mod positions;
 mod publish;
 mod read;
+mod rejoin;
 mod requests;
 mod rollback;
 mod rooms;
@@ -84,6 +85,7 @@ impl World {
             Action::Theft(loot) => self.theft(loot).boxed_local(),
             Action::Squat(protection) => self.squat(user, place, protection).boxed_local(),
             Action::Orphan { is_private } => self.orphan(user, is_private).boxed_local(),
+            Action::Rejoin { protection, has_grants } => self.rejoin(user, protection, has_grants).boxed_local(),
             Action::Inspect => self.inspect().boxed_local(),
             Action::BoundedQueue(protection) => self.bounded_queue(user, protection).boxed_local(),
             Action::SlowJobs(mishap) => self.slow_jobs(user, mishap).boxed_local(),
@@ -125,6 +127,7 @@ impl World {
             Action::Dismiss(member) => self.dismiss(user, place, member).boxed_local(),
             Action::Invite { withdraws } => self.invite(place, withdraws).boxed_local(),
             Action::Publish(batch) => self.publish(user, place, batch).boxed_local(),
+            Action::PublishWithTtls(count) => self.publish_with_ttls(user, place, count).boxed_local(),
             Action::PublishWithId(content) => self.publish_with_id(user, place, content).boxed_local(),
             Action::Bookmark => self.bookmark(place).boxed_local(),
             Action::Reply => self.reply(user, place).boxed_local(),

@@ -10,7 +10,7 @@ use unibus_client::{Error, ErrorCode, Reason, RoomPublisher};
 use unibus_proto::code::Outcome;
 
 use crate::coverage::api;
-use crate::model::{EXPIRY_LAG, Fate, NUMBER_HEADER, Number, Sent, TTL, body_of, file_parts};
+use crate::model::{Fate, NUMBER_HEADER, Number, Sent, TTL, body_of, file_parts};
 use crate::route::{Batch, Health, Keeping, Place, Role, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
@@ -19,6 +19,8 @@ use crate::world::World;
 
 /// The time by which a delayed message may be late in a healthy cluster.
 const FIRING_LAG: Duration = Duration::from_secs(4);
+/// A time to live that outlasts a walk.
+const LONG_TTL: Duration = Duration::from_secs(86_400);
 
 pub fn file_content(number: Number, bytes: usize) -> Vec<u8> {
     vec![number as u8; bytes]
@@ -39,7 +41,7 @@ impl World {
             file_bytes: None,
             is_delayed: false,
             began: now(),
-            expired_by: None,
+            expiry: None,
             is_given_up: false,
             promised: self.model.readers(place),
             heirs: BTreeSet::new(),
@@ -61,7 +63,12 @@ impl World {
                 task.owed.insert((place, sent.number));
             }
         }
-        self.model.room(place).messages.insert(sent.number, sent);
+        let room = self.model.room(place);
+        let strangers = self.programs.iter_mut().filter(|(user, _)| answer.is_ok() && !room.members.contains_key(user));
+        for task in strangers.flat_map(|(_, program)| &mut program.tasks) {
+            task.barred.extend(task.older_rooms.contains(&room.id).then_some(sent.number));
+        }
+        room.messages.insert(sent.number, sent);
         Ok(())
     }
 
@@ -136,10 +143,40 @@ impl World {
             self.site.heal().await?;
         }
         for (sent, answer) in all.into_iter().zip(answers) {
-            let expired_by = batch.expires.then(|| now() + TTL + EXPIRY_LAG);
-            self.record(place, Sent { expired_by, ..sent }, &answer.map(|ack| ack.sequence.0))?;
+            self.record(place, sent.with_ttl(batch.expires.then_some(TTL)), &answer.map(|ack| ack.sequence.0))?;
         }
         Ok(failure)
+    }
+
+    /// Queues messages with different times to live, which must be stored in the order of the calls.
+    pub async fn publish_with_ttls(&mut self, user: User, place: Place, count: u64) -> Checked<bool> {
+        let bus = self.bus(user);
+        let outbox = api!(bus.outbox(place.name()))?;
+        let began = now();
+        let mut all = Vec::new();
+        let mut answers = Vec::new();
+        for _ in 0..count {
+            let sent = self.compose(user, place);
+            let base = [None, Some(TTL), Some(LONG_TTL)][self.random.below(3) as usize];
+            let ttl = base.map(|base| base + Duration::from_millis(self.random.below(1_000)));
+            answers.push(match ttl {
+                Some(ttl) => outbox.enqueue(sent.message().with_ttl(ttl)).await,
+                None => outbox.enqueue(sent.message()).await,
+            });
+            all.push((sent, ttl));
+        }
+        let answers: Vec<_> = join_all(answers).await.into_iter().map(|it| it.map(|ack| ack.sequence.0)).collect();
+        ensure!(Counts, answers.iter().flatten().is_sorted(), "the outbox has changed the order: {answers:?}");
+
+        let failure = answers.iter().find_map(|answer| answer.clone().err());
+        if failure.is_some() {
+            self.site.heal().await?;
+        }
+        for ((sent, ttl), answer) in all.into_iter().zip(&answers) {
+            self.record(place, sent.with_ttl(ttl), answer)?;
+        }
+        let Some(error) = failure else { return Ok(true) };
+        self.judge(place, self.model.may_publish(user, place), began, error).await
     }
 
     pub async fn put_file(&mut self, user: User, place: Place, bytes: usize) -> Checked<bool> {

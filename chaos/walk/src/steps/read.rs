@@ -18,7 +18,7 @@ use crate::world::{Bus, Task, World};
 /// The number of messages that are published during a busy read.
 const BUSY_MESSAGES: usize = 5;
 /// The time in which a subscription must catch up after the faults have ended.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 struct ReadResult {
@@ -186,8 +186,12 @@ impl World {
             return Ok(false);
         }
         let bus = self.bus(user);
-        let mut messages = self.site.insist(async || bus.subscribe(scope.rooms(place)).await).await?;
-        let task = Task::new(place, scope, false);
+        let mut messages = self.site.insist(async || bus.subscribe(scope.rooms(place)).content_max(0).await).await?;
+        let mut task = Task::new(place, scope, false);
+        for room in self.model.rooms.values() {
+            task.barred.extend(room.stored().values().map(|sent| sent.number));
+            task.older_rooms.extend((scope == Scope::Filter).then_some(room.id));
+        }
         let progress = task.progress.clone();
         let journal = self.journal.clone();
         self.program(user).spawn(task, async move {
@@ -226,6 +230,9 @@ impl World {
         let progress = task.progress.lock();
         let kind = if task.is_worker { "worker" } else { "subscription" };
         let name = format!("the {kind} of {user:?} for {}", task.scope.rooms(task.place));
+        // A restore takes positions and members back.
+        let barred = progress.delivered.iter().find(|number| task.barred.contains(number) && self.restores == 0);
+        ensure!(Access, barred.is_none(), "{name} has delivered the old message {barred:?}");
         if task.may_end {
             return Ok(());
         }
