@@ -16,7 +16,6 @@ from pathlib import Path
 from compare import Driver
 
 SDKS = ("old-go", "old-python", "new-go", "new-python")
-DIRECT_SDKS = {"new": SDKS[2:], "all": SDKS}[sys.argv[2]]
 # Consecutive requests of each caller.
 COUNT = 20
 TIMEOUT_SECONDS = 600
@@ -95,7 +94,7 @@ def check(drivers: dict[str, dict[str, Driver]], repliers: tuple[str, ...], *, e
                 driver.input.close()
             raise
 
-    direct = {(caller, replier) for caller in DIRECT_SDKS for replier in repliers if replier in DIRECT_SDKS}
+    direct = {(caller, replier) for caller in SDKS for replier in repliers}
     same("direct questions with a party that does not know them", pairs - direct, set())
     if len(repliers) == 1:
         same("the pairs that skipped a search", pairs, direct)
