@@ -304,7 +304,7 @@ fn the_dry_run_and_the_real_run_agree() {
 }
 
 #[test]
-fn a_field_without_effect_draws_a_warning() {
+fn a_field_without_effect_is_named_and_an_unmet_one_is_no_success() {
     let node = node_with_bob();
     let file =
         "rooms.ops.consumers.w.key = 'host'\nrooms.own.private = true\nconsumers.'jobs.>'.w.from_earliest = true";
@@ -326,10 +326,8 @@ fn a_field_without_effect_draws_a_warning() {
         (&format!("[users.bob]\n{key}revoked = true\nrole = 'admin'"), "user bob: `role`"),
     ] {
         let said = apply(&node, text, "");
-        assert!(
-            said.code == Some(0) && said.err.contains(&format!("[SETTING_IGNORED] {field} has no effect")),
-            "{said:?}"
-        );
+        let (code, label) = if field.starts_with("user") { (0, "[SETTING_IGNORED]") } else { (3, "cannot:") };
+        assert!(said.code == Some(code) && said.err.contains(&format!("{label} {field} has no effect")), "{said:?}");
     }
     assert_eq!(node.ok("export"), before);
 }

@@ -11,7 +11,7 @@ fn said(dev: &Dev, script: &str) -> String {
 }
 
 #[test]
-fn values_are_stored_exactly_and_mistakes_draw_warnings() {
+fn values_are_stored_exactly_and_dangerous_ones_are_refused() {
     let dev = Dev::single();
     dev.ok("unibusctl room create app; echo s3cret >line; : >empty");
     for (command, stored, warning) in [
@@ -19,8 +19,7 @@ fn values_are_stored_exactly_and_mistakes_draw_warnings() {
         ("echo s3cret | PUT --no-trim", "s3cret\n", ""),
         (r"printf '\357\273\277 s3cret \r\n' | PUT --trim", " s3cret ", ""),
         (r"printf 'a\nb\n' | PUT", "a\nb\n", ""),
-        ("false | PUT -", "", "is empty"),
-        ("PUT --file empty", "", "is empty"),
+        ("PUT ''", "", ""),
         ("PUT v <line", "v", "standard input is ignored"),
         ("seq 2 | while read -r n; do PUT $n; done", "2", ""),
         ("PUT '-----BEGIN s3cret' --ttl 1h", "-----BEGIN s3cret", ""),
@@ -32,10 +31,23 @@ fn values_are_stored_exactly_and_mistakes_draw_warnings() {
         assert_eq!(dev.ok("unibusctl kv get app K"), stored, "{command}");
     }
 
-    let pair = said(&dev, "unibusctl kv put app PW=s3cret other");
-    assert!(pair.contains("NAME=VALUE") && !pair.contains("s3cret"), "{pair}");
-    assert!(!dev.fails("unibusctl kv put app PW=s3cret", &[2]).contains("s3cret"));
-    assert!(said(&dev, "unibusctl schedule put app s --in 9d <line").contains("standard input is ignored"));
+    let before = dev.ok("unibusctl kv list app --values; unibusctl room info app");
+    for (command, cause) in [
+        ("false | unibusctl kv put app K -", "standard input is empty"),
+        ("unibusctl kv put app K --file empty", "empty is empty"),
+        ("false | unibusctl pub app -", "standard input is empty"),
+        ("false | unibusctl blob put app - --name dump.sql", "standard input is empty"),
+        ("false | unibusctl apply -", "is empty"),
+        ("unibusctl kv put app PW=s3cret USER=shop", "NAME=VALUE"),
+        ("unibusctl kv put app PW=s3cret -- value", "NAME=VALUE"),
+        ("unibusctl kv put app PW=s3cret", "NAME=VALUE"),
+        ("unibusctl schedule put app s --in 9d <line", "standard input is redirected"),
+    ] {
+        let said = dev.fails(command, &[2]);
+        assert!(said.contains(cause) && !said.contains("s3cret"), "{command}: {said}");
+    }
+    assert_eq!(dev.ok("unibusctl kv list app --values; unibusctl room info app; unibusctl schedule list app"), before);
+    assert_eq!(dev.ok("unibusctl kv put app -- a=b c >&2 && unibusctl kv get app a=b"), "c");
     dev.ok(r"printf '%065536d\r\n' 0 | unibusctl kv put app K --trim; echo one | unibusctl pub app --trim");
     assert_eq!(dev.read("app"), "one");
 
@@ -55,8 +67,8 @@ export HOST=db1 # another
 NAME = Zoë M
 EMPTY=
 HASH='a#b'
-CODE="$(touch ran) ${HOST}"
-DIR=C:\new\table
+CODE='$(touch ran) ${HOST}'
+DIR='C:\new\table'
 ESCAPED="a\nb"
 PEM="-----BEGIN
 x==
@@ -84,7 +96,7 @@ fn files_of_keys_are_imported_and_exported() {
     let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (name, bytes) in [("plain", SAMPLE.as_bytes()), ("windows", windows.as_bytes()), ("utf16", &utf16[..])] {
         std::fs::write(dev.path().join(name), bytes).unwrap();
-        assert!(said(&dev, &format!("unibusctl kv import app {name} --prefix {name}/")).contains("not expanded"));
+        dev.ok(&format!("unibusctl kv import app {name} --prefix {name}/"));
         assert_eq!(exported(&format!("app --prefix {name}/")), sample_values(), "{name}");
     }
 
@@ -105,13 +117,18 @@ fn files_of_keys_are_imported_and_exported() {
     refused(&dev, "unibusctl kv export app", 1, "--format json");
     dev.ok("unibusctl kv export app --json | unibusctl kv import copy");
     assert_eq!(exported("copy"), exported("app"));
+
+    let expiry = "unibusctl kv list copy --prefix ban --json | grep -o '\"expires\":\"[^\"]*'";
+    let before = dev.ok(&format!("unibusctl kv put copy ban a --ttl 1h >&2 && {expiry}"));
+    assert_eq!(dev.ok(&format!("echo ban=b | unibusctl kv import copy >&2 && {expiry}")), before);
 }
 
 fn bad_files_change_nothing(dev: &Dev) {
     let long = format!("B={}", "s3cret".repeat(11_000));
     let lines = ["s3cret", "B: s3cret", "B=s3cret#1", "B='s3cret", "B='s3cret'x", r#"B="s3cret\t""#, "Ä=s3cret", &long];
+    let expanded = [r#"B="s3cret\$tea""#, "B=s3cret/$HOST", r#"B="${HOST}/s3cret""#, r"B=s3cret\nline"];
     let members = [r#""B": ["s3cret"]"#, r#""B": {"s3cret": 1}"#, r#""B": 1.10"#, r#""A": "s3cret""#, r#""": 1"#];
-    let env_files = lines.map(|line| format!("A=1\n{line}\nC=3\n"));
+    let env_files: Vec<_> = lines.iter().chain(&expanded).map(|line| format!("A=1\n{line}\nC=3\n")).collect();
     let json_files = members.map(|member| format!("{{\"A\": 1,\n{member},\n\"C\": 3}}"));
     for text in env_files.iter().chain(&json_files) {
         dev.file("bad", text);
@@ -154,8 +171,8 @@ fn a_restart_follows_values_and_signals(dev: &Dev) {
         r#"
         unibusctl kv run app --restart --grace 5m -- sh service >log 2>errors &
         await 'started 1' log; unibusctl kv put app A 2 >&2; await 'term 1 of 1' log
-        unibusctl kv put app A 3 >&2; unibusctl kv put app NODE_OPTIONS x >&2
-        await NODE_OPTIONS errors; touch drained; await 'started 3' log
+        unibusctl kv put app A 3 >&2; echo x | unibusctl kv put app LINE >&2
+        await LINE errors; touch drained; await 'started 3' log
 
         unibusctl kv put app A 4 >&2; await 'term 1 of 3' log
         kill $!; await 'term 2 of 3' log; touch drained; wait $! || true
@@ -163,8 +180,17 @@ fn a_restart_follows_values_and_signals(dev: &Dev) {
         "#,
     );
     assert_eq!(starts, "started 1\nstarted 3\n");
-    let only = "NODE_OPTIONS=own unibusctl kv run app --only A -- printenv A NODE_OPTIONS 2>&1";
-    assert_eq!(dev.ok(only), "4\nown\n");
+
+    for name in ["NODE_OPTIONS", "LD_LIBRARY_PATH", "UNIBUS_LIBRARY", "INHERITED"] {
+        dev.ok(&format!("unibusctl kv put app {name} x"));
+        refused(dev, "INHERITED=own unibusctl kv run app -- touch ran", 1, &format!("the key {name} of app would"));
+        assert_eq!(dev.ok("INHERITED=own unibusctl kv run app --only A -- printenv A INHERITED"), "4\nown\n");
+        assert_eq!(dev.ok(&format!("INHERITED=own unibusctl kv run app --only {name} -- printenv {name}")), "x\n");
+        dev.ok(&format!("unibusctl kv delete app {name}"));
+    }
+    refused(dev, "ABSENT=live unibusctl kv run app --only A,ABSENT -- touch ran", 1, "has no key \"ABSENT\"");
+    refused(dev, "unibusctl kv run app --prefix misspelt/ -- touch ran", 1, "has no keys");
+    dev.ok("test ! -e ran && unibusctl kv delete app LINE");
 }
 
 fn a_command_that_could_not_start_again_keeps_running(dev: &Dev) {

@@ -25,9 +25,6 @@ fn json_of(node: &Node, line: &str) -> Value {
 #[test]
 fn only_expressions_that_may_surprise_draw_a_warning() {
     for (expression, zone, words) in [
-        ("0 9 */1 * MON", "UTC", Some("\"+MON\"")),
-        ("0 9 1-7 * */7", "UTC", Some("\"+*/7\"")),
-        ("*/90 * * * *", "UTC", Some("step 90 exceeds the 60 values")),
         ("*/15 0-6 * * *", "Europe/Berlin", Some("this schedule fires a repeated time once")),
         ("30 0-23 * * *", "Europe/Berlin", Some("this schedule fires a repeated time twice")),
         ("0 9 */1 * +MON", "UTC", None),
@@ -56,6 +53,9 @@ fn refusals_of_expressions_are_short_and_printable() {
         ("@daily", long.as_str(), "is unknown"),
         ("\u{1b}[2J * * * *", "UTC", r"\u{1b}"),
         ("/15 * * * *", "UTC", "*/15"),
+        ("0 9 */1 * MON", "UTC", "\"+MON\""),
+        ("0 9 1-7 * */7", "UTC", "\"+*/7\""),
+        ("*/90 * * * *", "UTC", "step 90 exceeds the 60 values"),
         ("0 9 * * MON/2", "UTC", "MON-FRI/2"),
     ] {
         let message = When::cron(expression, zone, NOW_MS).unwrap_err().message;
@@ -102,16 +102,17 @@ fn zones_come_from_the_machine_or_else_the_program_and_apply_follows_them() {
 #[test]
 fn apply_says_what_it_makes_of_a_schedule() {
     let node = Node::start();
-    node.ok("room create jobs && u schedule put jobs s x --cron '0 9 */1 * MON' --zone Europe/Berlin");
+    node.ok("room create jobs && u schedule put jobs s x --cron '*/15 0-6 * * *' --zone UTC");
     let apply = |name: &str, more: &str| {
-        format!("echo '[rooms.jobs.schedules.{name}]\ncron = \"0 9 */1 * MON\"\n{more}' | u apply - --dry-run")
+        format!("echo '[rooms.jobs.schedules.{name}]\ncron = \"*/15 0-6 * * *\"\n{more}' | u apply - --dry-run")
     };
 
-    let said = remarks(&node, &apply("s", ""));
-    assert!(said.contains("in UTC instead of 0 9 */1 * MON in Europe/Berlin") && said.contains("Debian"), "{said}");
-    assert!(remarks(&node, &apply("s", "suspended = true")).contains("\"s\" of room jobs: it keeps firing"));
-    let notes = &json_of(&node, &apply("new", "suspended = true"))["notes"];
-    assert!(notes[0].as_str().unwrap().contains("it is not created"), "{notes}");
+    let said = remarks(&node, &apply("s", r#"zone = "Europe/Berlin""#));
+    assert!(said.contains("in Europe/Berlin instead of */15 0-6 * * * in UTC") && said.contains("Debian"), "{said}");
+    for (name, obstacle) in [("s", "it keeps firing"), ("new", "it is not created")] {
+        let said = node.shell(&apply(name, "suspended = true"));
+        assert!(said.code == Some(3) && said.err.contains(obstacle), "{said:?}");
+    }
     let refused = node.shell(&apply("s", r#"headers = [["a", "b", "c", "d"]]"#));
     assert!(refused.code == Some(2) && refused.err.contains("header of length 4"), "{refused:?}");
 }

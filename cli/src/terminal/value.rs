@@ -27,7 +27,7 @@ pub struct ValueInput<'a> {
     source: Source<'a>,
     reading: InputArgs,
     limit: SizeLimit,
-    /// The name of the key that gets the value, for `kv put`.
+    /// The name of the key that gets the value, for `kv put`, unless it was given after `--`.
     key: Option<&'a str>,
 }
 
@@ -37,8 +37,7 @@ enum Source<'a> {
     File(&'a Path),
     /// Standard input, because the argument is `-`.
     Stdin,
-    /// Standard input, because the command line gives no value. Standard input must then be neither a terminal nor
-    /// empty.
+    /// Standard input, because the command line gives no value. Standard input must then be no terminal.
     Pipe,
     /// There is no argument, and the value is empty by default.
     Empty,
@@ -72,7 +71,10 @@ impl<'a> From<&'a RequestArgs> for ValueInput<'a> {
 impl<'a> From<&'a KvPutArgs> for ValueInput<'a> {
     fn from(args: &'a KvPutArgs) -> Self {
         let fallback = args.file.as_deref().map_or(Source::Pipe, Source::File);
-        Self { key: Some(&args.key), ..Self::new(args.value.as_deref(), fallback, args.reading, SizeLimit::VALUE) }
+        Self {
+            key: Some(&*args.key).filter(|_| !args.is_key_literal),
+            ..Self::new(args.value.as_deref(), fallback, args.reading, SizeLimit::VALUE)
+        }
     }
 }
 
@@ -89,11 +91,13 @@ impl<'a> From<&'a str> for ValueInput<'a> {
     }
 }
 
-/// Reads a value, and warns of probable mistakes. Fails if the value is missing or exceeds its limit, and under
-/// `--strict` instead of a warning.
+/// Reads a value, and warns of probable mistakes. Fails if the value is missing or exceeds its limit, if its key
+/// may hold a secret, and under `--strict` instead of a warning.
 pub async fn read<'a>(given: impl Into<ValueInput<'a>>, out: Output) -> Result<Vec<u8>> {
     let given: ValueInput<'a> = given.into();
     let noun = given.limit.noun;
+    given.key.map_or(Ok(()), refuse_assignment)?;
+
     let value = match given.source {
         Source::Argument(text) => given.read_from(text.as_bytes()).await?,
         Source::File(path) => {
@@ -103,20 +107,24 @@ pub async fn read<'a>(given: impl Into<ValueInput<'a>>, out: Output) -> Result<V
         }
         Source::Pipe if !is_stdin_redirected() => Vec::new(),
         Source::Stdin | Source::Pipe => given.read_from(tokio::io::stdin()).await?,
+        Source::Empty if is_stdin_own() => {
+            return Err(Failure::usage(format!("found no {noun}, but standard input is redirected"))
+                .remedy(format!("give `-` as the {noun} to read it from there, or '' for an empty one")));
+        }
         Source::Empty => Vec::new(),
     };
 
     // A command that has failed earlier in a pipe must not replace a value with nothing.
-    if value.is_empty() && matches!(given.source, Source::Pipe) {
-        let cause = match given.key.and_then(assigned_name) {
-            Some(_) => ": the key looks like NAME=VALUE, expected two arguments",
-            None if is_stdin_redirected() => ": standard input is empty",
-            None => "",
+    if value.is_empty() && !matches!(given.source, Source::Argument(_) | Source::Empty) {
+        let cause = match given.source {
+            Source::File(path) => format!(": {} is empty", path.display()),
+            Source::Pipe if !is_stdin_redirected() => String::new(),
+            _ => ": standard input is empty".into(),
         };
         let remedy = format!("give the {noun} as the last argument or on standard input; for an empty one, write ''");
         return Err(Failure::usage(format!("found no {noun}{cause}")).remedy(remedy));
     }
-    let warnings = [given.source_warning(&value), given.content_warning(&value), given.key_warning()];
+    let warnings = [given.source_warning(), given.content_warning(&value)];
     out.warn_or_refuse(warnings.into_iter().flatten())?;
     Ok(value)
 }
@@ -134,24 +142,17 @@ impl ValueInput<'_> {
         Ok(value)
     }
 
-    fn source_warning(&self, value: &[u8]) -> Option<Warning> {
-        let noun = self.limit.noun;
-        Some(match self.source {
-            Source::Stdin if value.is_empty() => {
-                WarningCode::EmptyValue.with(format!("the {noun} is empty, because standard input was empty"))
+    fn source_warning(&self) -> Option<Warning> {
+        match self.source {
+            Source::Argument(_) if has_unread_input() => {
+                Some(WarningCode::StdinIgnored.with(format!(
+                    "standard input is ignored, because the {} is given as an argument",
+                    self.limit.noun
+                )))
             }
-            Source::File(path) if value.is_empty() => {
-                WarningCode::EmptyValue.with(format!("the {noun} from {} is empty", path.display()))
-            }
-            Source::Empty if is_stdin_redirected() => WarningCode::StdinIgnored.with(format!(
-                "standard input is ignored, and the {noun} is empty; give `-` as the {noun} to read it, or '' for an \
-                 empty one"
-            )),
-            Source::Argument(_) if has_unread_input() => WarningCode::StdinIgnored
-                .with(format!("standard input is ignored, because the {noun} is given as an argument")),
-            Source::File(path) => return ignored_stdin_warning(path),
-            _ => return None,
-        })
+            Source::File(path) => ignored_stdin_warning(path),
+            _ => None,
+        }
     }
 
     fn content_warning(&self, value: &[u8]) -> Option<Warning> {
@@ -170,14 +171,13 @@ impl ValueInput<'_> {
         let message = format!("the {noun} {found}; --trim removes it, and --no-trim keeps it without a warning");
         Some(WarningCode::UntrimmedValue.with(message))
     }
+}
 
-    fn key_warning(&self) -> Option<Warning> {
-        let name = assigned_name(self.key?)?;
-        Some(WarningCode::AssignmentAsKey.with(format!(
-            "the key that begins with {name:?} looks like NAME=VALUE, and keys are never encrypted; give the key and \
-             the value as two arguments, or use `unibusctl kv import`"
-        )))
-    }
+/// Fails if `key` looks like `NAME=VALUE`, because the nodes can read the names of keys.
+fn refuse_assignment(key: &str) -> Result<()> {
+    let Some(name) = assigned_name(key) else { return Ok(()) };
+    Err(Failure::usage(format!("the key that begins with {name:?} looks like NAME=VALUE, and keys are never encrypted"))
+        .remedy("give the key and the value as two arguments, or use `unibusctl kv import`; if the key is meant, put -- before it"))
 }
 
 fn read_error_to_failure(error: io::Error) -> Failure {
@@ -194,12 +194,16 @@ pub fn ignored_stdin_warning(path: &Path) -> Option<Warning> {
     })
 }
 
-/// Returns whether standard input has unread data for this command. Input that the command seems to share with an
-/// enclosing shell loop, such as `while read`, does not count.
+/// Returns whether standard input has unread data for this command.
 fn has_unread_input() -> bool {
+    is_stdin_own() && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0)
+}
+
+/// Returns whether standard input is redirected for this command. Input that the command seems to share with an
+/// enclosing shell loop, such as `while read`, does not count.
+fn is_stdin_own() -> bool {
     let Ok(mut stdin) = stdin_file() else { return false };
-    let is_own = stdin.stream_position().map_or_else(|_| os::has_own_stdin(), |position| position == 0);
-    is_stdin_redirected() && is_own && rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0)
+    is_stdin_redirected() && stdin.stream_position().map_or_else(|_| os::has_own_stdin(), |position| position == 0)
 }
 
 /// Returns whether standard input is a pipe, a socket, a file or a device, and neither a terminal nor /dev/null.

@@ -164,7 +164,7 @@ fn mistakes_in_forms_are_named_at_once() {
     assert!(html.contains("[ASSIGNMENT_AS_KEY]") && html.contains("[UNTRIMMED_VALUE]"), "{html}");
 
     let schedules = "rooms/shop/schedules";
-    let monday = [("name", "monday"), ("cron", "0 9 */1 * MON")];
+    let monday = [("name", "monday"), ("cron", "*/15 0-6 * * *"), ("zone", "Europe/Berlin")];
     let strict = Console::start(&node, &["--strict"]);
     let html = strict.submit(&strict.form(KEYS, "key-create"), &[("key", "C=D"), ("value", "x")]).expect(422);
     assert!(html.contains("ASSIGNMENT_AS_KEY") && !node.ok("kv list shop").contains("C=D"), "{html}");

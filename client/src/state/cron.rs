@@ -1,4 +1,4 @@
-//! Parses cron expressions, and finds those that may not mean what their authors expect.
+//! Parses cron expressions, and refuses those that other crons read differently.
 
 use croner::parser::CronParser;
 use unibus_proto::v1::timetable::Times;
@@ -51,7 +51,7 @@ pub(super) fn parse(expression: &str) -> Result<Calendar, Error> {
     }
     let bits = |values: Vec<u16>| values.into_iter().fold(0_u64, |bits, value| bits | 1 << value);
     let weekdays = bits(pattern.days_of_week.values()) as u32;
-    Ok(Calendar {
+    let calendar = Calendar {
         expression: expression.into(),
         minutes: bits(pattern.minutes.values()),
         hours: bits(pattern.hours.values()) as u32,
@@ -61,7 +61,11 @@ pub(super) fn parse(expression: &str) -> Result<Calendar, Error> {
         weekdays: (weekdays | weekdays >> 7) & 0x7f,
         either_day: !(pattern.is_dom_wildcard() || pattern.is_dow_wildcard() || pattern.matches_dom_and_dow()),
         ..Calendar::default()
-    })
+    };
+    match find_ambiguity(&calendar) {
+        Some(why) => Err(Error::new(ErrorCode::Invalid, format!("cron expression {expression:?}: {why}"))),
+        None => Ok(calendar),
+    }
 }
 
 /// Returns the range and the step of each item in a cron field that has a step, such as `*` and `15` for `*/15`.
@@ -69,46 +73,47 @@ fn ranges_with_steps(field: &str) -> impl Iterator<Item = (&str, &str)> {
     field.split(',').filter_map(|item| item.split_once('/'))
 }
 
-/// Returns the warnings about a cron expression that [`When::warnings`](super::When::warnings) describes.
-pub(super) fn warnings(calendar: &Calendar) -> Vec<String> {
+/// Returns the reason why an expression would fire on other days or more often than its author may expect, with a remedy.
+fn find_ambiguity(calendar: &Calendar) -> Option<String> {
     let fields: Vec<_> = calendar.expression.split_whitespace().collect();
-    let [minute, hour, day, _, weekday] = fields[..] else { return Vec::new() };
-    let mut warnings = Vec::new();
+    let [_, _, day, _, weekday] = fields[..] else { return None };
 
     for (field, (name, values)) in fields.iter().zip(CRON_FIELDS) {
-        if let Some(step) =
-            ranges_with_steps(field).filter_map(|(_, step)| step.parse::<u32>().ok()).find(|step| *step > values)
-        {
-            warnings.push(format!(
-                "the step {step} exceeds the {values} values of the {name} field, so it selects only the first one; for \
-                 even intervals, give a period instead of a cron expression"
+        let mut steps = ranges_with_steps(field).filter_map(|(_, step)| step.parse::<u32>().ok());
+        if let Some(step) = steps.find(|step| *step > values) {
+            return Some(format!(
+                "the step {step} exceeds the {values} values of the {name} field, so it would select only the first one; \
+                 for even intervals, give a period instead of a cron expression"
             ));
         }
     }
 
     // Debian's cron takes every field that begins with a star for a wildcard.
     let selects_all_days = calendar.days.count_ones() == 31 && calendar.weekdays.count_ones() == 7;
-    if calendar.either_day && (day.starts_with('*') || weekday.starts_with('*')) && !selects_all_days {
-        warnings.push(format!(
-            "a date fires if it matches either the day {day:?} or the weekday {weekday:?}, while Debian's cron requires \
-             both; for that, write the weekday as {:?}",
-            format!("+{weekday}")
-        ));
-    }
+    (calendar.either_day && (day.starts_with('*') || weekday.starts_with('*')) && !selects_all_days).then(|| {
+        format!(
+            "crons disagree on whether a date must match both the day {day:?} and the weekday {weekday:?}; for both, \
+             write the weekday as \"+{weekday}\", and for either, put two schedules"
+        )
+    })
+}
+
+/// Returns the warning about a cron expression that [`When::warnings`](super::When::warnings) describes.
+pub(super) fn clock_change_warning(calendar: &Calendar) -> Option<String> {
+    let [minute, hour, _, _, _] = calendar.expression.split_whitespace().collect::<Vec<_>>()[..] else { return None };
     let follows_clocks = calendar.hours.count_ones() == 24;
     let follows_clocks_in_debian = minute.starts_with('*') || hour.starts_with('*');
-    if follows_clocks != follows_clocks_in_debian && fires_during_clock_change(calendar) {
-        let rule = |follows: bool| match follows {
-            true => "fires a repeated time twice and a skipped time never",
-            false => "fires a repeated time once and a skipped time after the gap",
-        };
-        warnings.push(format!(
+    let rule = |follows: bool| match follows {
+        true => "fires a repeated time twice and a skipped time never",
+        false => "fires a repeated time once and a skipped time after the gap",
+    };
+    (follows_clocks != follows_clocks_in_debian && fires_during_clock_change(calendar)).then(|| {
+        format!(
             "when the clocks change, this schedule {}, while Debian's cron {}; the zone UTC has no such changes",
             rule(follows_clocks),
             rule(follows_clocks_in_debian)
-        ));
-    }
-    warnings
+        )
+    })
 }
 
 /// Returns whether a calendar selects a local time that the clocks skip or repeat.

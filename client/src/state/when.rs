@@ -52,11 +52,10 @@ impl When {
         Ok(when)
     }
 
-    /// Returns warnings about a cron expression that may not mean what its author expects, because Debian's cron would
-    /// fire at other times or a step exceeds its field. Each warning ends with a remedy.
+    /// Returns a warning if Debian's cron would fire at other times when the clocks change. It ends with a remedy.
     pub fn warnings(&self) -> Vec<String> {
         let Some(Times::Calendar(calendar)) = &self.0.times else { return Vec::new() };
-        cron::warnings(calendar)
+        cron::clock_change_warning(calendar).into_iter().collect()
     }
 
     /// Returns whether this machine's rules for the schedule's time zone differ from the stored ones within two years

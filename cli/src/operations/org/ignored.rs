@@ -1,5 +1,4 @@
-//! Finds the fields of a valid organisation file that have no effect. Released versions accept such fields, so they
-//! cause a warning and not an error.
+//! Finds the fields of a valid organisation file that have no effect.
 
 use toml::{Table, Value};
 use unibus_proto::files::Root;
@@ -8,12 +7,16 @@ use unibus_proto::signed::sha256;
 use super::file::{Consumer, Org, entries, get};
 use super::filters;
 
-/// Returns a warning for each field that has no effect, except in schedules. `written` is the file as raw TOML, and
-/// `wanted` is the same file after parsing.
-pub fn list_ignored_fields(written: &Table, wanted: &Org, present: &Org, root: Option<Root>) -> Vec<String> {
-    let root = entries(&present.users).find(|(_, user)| root.is_some_and(|root| root.0 == sha256(&user.key)));
-    let root = root.map(|(name, _)| name.as_str());
-    let mut found = ignored_user_fields(wanted, present, root);
+fn root_user(present: &Org, root: Option<Root>) -> Option<&str> {
+    let found = entries(&present.users).find(|(_, user)| root.is_some_and(|root| root.0 == sha256(&user.key)));
+    found.map(|(name, _)| name.as_str())
+}
+
+/// Describes each field of a consumer or a room that asks for something that `apply` cannot do. `written` is the file as
+/// raw TOML.
+pub fn list_unmet_fields(written: &Table, present: &Org, root: Option<Root>) -> Vec<String> {
+    let root = root_user(present, root);
+    let mut found = Vec::new();
 
     for (filter, named) in table_entries(written.get("consumers")) {
         for (name, table) in table_entries(Some(named)) {
@@ -21,7 +24,7 @@ pub fn list_ignored_fields(written: &Table, wanted: &Org, present: &Org, root: O
             let known = filters::find_filter_consumer(present, filter, name);
             found.extend(ignored_consumer_fields(&place, table, known));
             if known.is_some_and(|known| sets_opposite_value(table, "from_earliest", known.from_earliest)) {
-                found.push(immutable_field_warning(&place, "from_earliest"));
+                found.push(describe_immutable_field(&place, "from_earliest"));
             }
         }
     }
@@ -34,7 +37,7 @@ pub fn list_ignored_fields(written: &Table, wanted: &Org, present: &Org, root: O
             known.private || (lacks_root && subject.parse().is_ok_and(|it| known.settings().takes_spare_admin(&it)))
         });
         if comparable.is_some_and(|known| sets_opposite_value(room, "private", known.private)) {
-            found.push(immutable_field_warning(&format!("room {subject}"), "private"));
+            found.push(describe_immutable_field(&format!("room {subject}"), "private"));
         }
         for (name, table) in table_entries(room.get("consumers")) {
             let known = known.and_then(|room| get(&room.consumers, name));
@@ -44,7 +47,9 @@ pub fn list_ignored_fields(written: &Table, wanted: &Org, present: &Org, root: O
     found
 }
 
-fn ignored_user_fields(wanted: &Org, present: &Org, root: Option<&str>) -> Vec<String> {
+/// Describes each field of a user that does not matter, as in the export of another cluster.
+pub fn list_needless_fields(wanted: &Org, present: &Org, root: Option<Root>) -> Vec<String> {
+    let root = root_user(present, root);
     let warnings = entries(&wanted.users).filter_map(|(name, user)| {
         let what = match get(&present.users, name) {
             None if user.revoked => "the table has no effect, because a revoked user is not added",
@@ -72,7 +77,7 @@ fn ignored_consumer_fields(place: &str, table: &Value, known: Option<&Consumer>)
         }
     }
     if table.get("key").and_then(Value::as_str) == Some("") && known.is_some_and(|known| !known.key.is_empty()) {
-        found.push(immutable_field_warning(place, "key"));
+        found.push(describe_immutable_field(place, "key"));
     }
     found
 }
@@ -86,6 +91,6 @@ fn sets_opposite_value(table: &Value, field: &str, present: bool) -> bool {
     table.get(field).and_then(Value::as_bool) == Some(!present)
 }
 
-fn immutable_field_warning(place: &str, field: &str) -> String {
+fn describe_immutable_field(place: &str, field: &str) -> String {
     format!("{place}: `{field}` has no effect, because it was set otherwise at creation and cannot be changed; omit it")
 }

@@ -84,14 +84,18 @@ pub struct OrgFile {
     /// The file as raw TOML, which distinguishes a field that is turned off from one that is omitted.
     written: toml::Table,
     reinstate: Vec<Handle>,
-    /// True if the file has nothing but white space, as after an `export` that has failed.
-    is_blank: bool,
 }
 
 impl OrgFile {
     /// Parses and validates `content`, without contacting the cluster. `name` is the file's name for error messages.
     pub fn parse(name: &str, content: &[u8], reinstate: Vec<Handle>) -> Result<Self> {
         let text = text::decode(content).map_err(|error| unreadable(name, error.into()))?;
+        if text.trim().is_empty() {
+            return Err(Failure::usage(format!(
+                "{name}: the input is empty, expected a file in TOML; nothing was changed"
+            ))
+            .remedy("check the command that wrote it; `unibusctl export` prints an example"));
+        }
         let invalid = |why: String| {
             Failure::usage(format!("{name}: {why}; nothing was changed"))
                 .remedy("`unibusctl export` prints an example of the file format")
@@ -104,7 +108,7 @@ impl OrgFile {
             let why = format!("--reinstate {user}: {name} does not list {user} as an active user; nothing was changed");
             return Err(Failure::usage(why).remedy("list the user in [users], without `revoked = true`"));
         }
-        Ok(Self { name: name.into(), org, written, reinstate, is_blank: text.trim().is_empty() })
+        Ok(Self { name: name.into(), org, written, reinstate })
     }
 }
 
@@ -130,7 +134,7 @@ pub struct ApplyInput {
 /// made, so the caller learns of it even if a later change fails.
 pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&str) -> Result<()>) -> Result<Applied> {
     let client = &cx.client;
-    let OrgFile { name, org: mut wanted, written, reinstate, is_blank } = input.wanted;
+    let OrgFile { name, org: mut wanted, written, reinstate } = input.wanted;
     let (present, origins) = read::read_present_state(cx, Some(&wanted)).await?;
     read::refuse_unknown_users(&present, &wanted).map_err(|why| {
         Failure::local(format!("{name}: {why}; nothing was changed")).remedy("add them to [users], with their keys")
@@ -141,16 +145,13 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
             cx.warn(warning);
         }
     }
-    let ignored = ignored::list_ignored_fields(&written, &wanted, &present, client.root());
+    let needless = ignored::list_needless_fields(&wanted, &present, client.root());
+    let unmet = ignored::list_unmet_fields(&written, &present, client.root());
     let me = client.identity().handle.as_str();
     let contradictions = root::keep_root_user(client, &present, &mut wanted).await?;
     let mut plan = Plan::of(&present, &wanted, &input.remove, &reinstate, me);
-    plan.notes.extend(ignored.into_iter().map(|text| Remark::Warning(WarningCode::SettingIgnored.with(text))));
-    if is_blank {
-        let message = format!("{name}: the input is empty, so nothing is applied; an earlier command may have failed");
-        plan.notes.push(Remark::Warning(WarningCode::EmptyValue.with(message)));
-    }
-    plan.unresolved.extend(contradictions);
+    plan.notes.extend(needless.into_iter().map(|text| Remark::Warning(WarningCode::SettingIgnored.with(text))));
+    plan.unresolved.extend(unmet.into_iter().chain(contradictions));
     root::block_root_removals(client, &mut plan).await?;
     let id = origins.id_of(&plan.changes, &present, client.cluster_id());
     if let Some(expected) = input.plan.as_ref().filter(|expected| **expected != id) {

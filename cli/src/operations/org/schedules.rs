@@ -137,8 +137,7 @@ impl Schedule {
     pub fn notes(&self, known: Option<&Self>, what: &str) -> Vec<Remark> {
         let warning = |code: WarningCode, text: &str| Remark::Warning(code.with(format!("{what}: {text}")));
         if self.suspended {
-            let why = self.explain_skip_if_suspended(known);
-            return Vec::from_iter(why.map(|why| warning(WarningCode::SettingIgnored, why)));
+            return Vec::new();
         }
         if let Some(known) = known.filter(|known| self.has_same_times_as(known)) {
             let replaced = || warning(WarningCode::ZoneRulesDiffer, ZONE_RULES_REPLACED);
@@ -156,7 +155,7 @@ impl Schedule {
         notes
     }
 
-    /// Returns a warning if `apply` skips this schedule because the file says `suspended = true`, and the schedule in
+    /// Returns the reason if `apply` skips this schedule because the file says `suspended = true`, and the schedule in
     /// the cluster (`known`) is missing or different. `None` if the two agree.
     fn explain_skip_if_suspended(&self, known: Option<&Self>) -> Option<&'static str> {
         Some(match known {
@@ -177,7 +176,10 @@ impl Schedule {
     /// if the change is impossible.
     pub fn change_from(&self, known: Option<&Self>) -> std::result::Result<Option<Self>, &'static str> {
         let is_same = |known: &Self| self.has_same_fields_as(known) && !known.suspended && !known.has_other_zone_rules;
-        if self.suspended || known.is_some_and(is_same) {
+        if self.suspended {
+            return self.explain_skip_if_suspended(known).map_or(Ok(None), Err);
+        }
+        if known.is_some_and(is_same) {
             return Ok(None);
         }
         if self.decode_body().is_some() {

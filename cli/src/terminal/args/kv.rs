@@ -100,11 +100,11 @@ pub enum KvCommand {
     /// Sets keys from a .env file or a JSON object
     ///
     /// A .env file may contain quotes, multi-line values, `export` and comments. Variables are not expanded, and
-    /// nothing is executed. A line is an error if python-dotenv and Node's dotenv would read it differently. If the
-    /// file has an error, no key is written.
+    /// nothing is executed. A line is an error if the common readers of such files disagree on it, as they do on `$`
+    /// and `\` outside single quotes. If the file has an error, no key is written.
     ///
-    /// The command prints `+` for each new key and `~` for each changed one. All other keys stay unchanged, and keep
-    /// their expiry. The keys are written one by one, not atomically, so run the command again if it is interrupted.
+    /// The command prints `+` for each new key and `~` for each changed one. All other keys stay unchanged. Every key keeps
+    /// its expiry. The keys are written one by one, not atomically, so run the command again if it is interrupted.
     #[command(
         before_help = "Examples:
   unibusctl kv import shop.config .env --dry-run
@@ -127,10 +127,11 @@ pub enum KvCommand {
     Export(KvExportArgs),
     /// Runs a command with the keys of a room as environment variables
     ///
-    /// COMMAND is not started if a value cannot be decrypted or contains a NUL byte, or if a key is not a valid
-    /// variable name (letters, digits and `_`, not starting with a digit). If such a key or value appears later, the
-    /// running COMMAND is left alone. Anybody who may write to the room can set variables such as PATH, and can thereby
-    /// control COMMAND. To prevent that, list the allowed variables with --only.
+    /// COMMAND is not started if there are no keys or one that --only names is missing, if a value cannot be decrypted
+    /// or contains a NUL byte, or if a key is not a valid variable name (letters, digits and `_`, not starting with a
+    /// digit). Only a key that --only names may replace a variable that is already set, or set one that chooses which
+    /// code runs, such as LD_PRELOAD or any UNIBUS_ variable. If such a key or value appears later, the running COMMAND
+    /// is left alone.
     ///
     /// Signals are forwarded to COMMAND, and `kv run` exits with the exit code of COMMAND. When `kv run` ends, even
     /// through `kill -9`, COMMAND and its child processes are killed.
@@ -205,9 +206,12 @@ pub struct KvGetArgs {
 pub struct KvPutArgs {
     /// Name of the room
     pub subject: Subject,
-    /// Name of the key: 1 to 255 bytes without control characters
+    /// Name of the key: 1 to 255 bytes without control characters. A name like NAME=VALUE needs `--` before it
     #[arg(value_parser = parse::state_name(StateKind::Key))]
     pub key: String,
+    /// True if the key was given after `--`.
+    #[arg(skip)]
+    pub is_key_literal: bool,
     /// The value, of at most 64 KiB; if it is `-` or omitted, it is read from standard input
     ///
     /// Other users of this machine can see arguments, so pass a secret on standard input or with --file. To store a value

@@ -38,11 +38,15 @@ fn value_argument(command: &mut Command) -> Option<(&mut String, &mut InputArgs)
     Some((value.as_mut()?, reading))
 }
 
-/// Sets [`InputArgs::is_literal`] if the body or value was given after `--`. The value is the last positional argument,
-/// so it is after `--` whenever any argument is.
+/// Records whether the body or value, and the key of `kv put`, were given after `--`. They are the last positional
+/// arguments, so the number of arguments after `--` tells.
 pub(super) fn mark_literal_value(command: &mut Command, args: &[OsString]) {
+    let literal_count = args.iter().skip_while(|arg| *arg != END_OF_OPTIONS).skip(1).count();
     if let Some((_, reading)) = value_argument(command) {
-        reading.is_literal = args.iter().rev().skip(1).any(|arg| arg == END_OF_OPTIONS);
+        reading.is_literal = literal_count > 0;
+    }
+    if let Command::Kv(KvCommand::Put(put)) = command {
+        put.is_key_literal = literal_count > usize::from(put.value.is_some());
     }
 }
 

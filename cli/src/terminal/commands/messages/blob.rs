@@ -18,7 +18,6 @@ use crate::base::parse::MessagePlace;
 use crate::base::parse::is_plain_file_name;
 use crate::base::random::random_hex_id;
 use crate::base::stop::interrupted;
-use crate::base::warning::WarningCode;
 use crate::operations::files::{self, FileUpload, StoredFile};
 use crate::operations::stored;
 use crate::session::{During, Session, bus, publisher};
@@ -79,13 +78,13 @@ async fn upload_file(
     };
     let publisher = publisher(bus.client(), subject, |publisher| publisher).await?;
     let mut file = BufReader::new(file);
-    let warning = if is_stdin {
-        let is_empty = file.fill_buf().await.map_err(|error| Failure::local(format!("{step}: {error}")))?.is_empty();
-        is_empty.then(|| WarningCode::EmptyValue.with("the file is empty, because standard input was empty"))
-    } else {
-        ignored_stdin_warning(path)
-    };
-    out.warn_or_refuse(warning).map_err(|failure| failure.during(&step))?;
+    if !is_stdin {
+        out.warn_or_refuse(ignored_stdin_warning(path)).map_err(|failure| failure.during(&step))?;
+    } else if file.fill_buf().await.map_err(|error| Failure::local(format!("{step}: {error}")))?.is_empty() {
+        // A command that has failed earlier in a pipe must not pass for an empty dump.
+        return Err(Failure::usage(format!("{step}: standard input is empty"))
+            .remedy("check the command before the pipe; to store an empty file, name one instead of -"));
+    }
 
     let mut bar = TransferProgress::new(size, out);
     let input = FileUpload { subject, name: &name, id, size, step: &step };

@@ -38,8 +38,9 @@ const UNSAFE_VARIABLES: &str = "BASH_ENV BASHOPTS CDPATH CLASSPATH DOTNET_STARTU
     GLIBC_TUNABLES HOME IFS JAVA_TOOL_OPTIONS JDK_JAVA_OPTIONS NODE_OPTIONS NODE_PATH OPENSSL_CONF PATH PERL5LIB PERL5OPT \
     PERLLIB PHPRC PROMPT_COMMAND PS4 PYTHONHOME PYTHONPATH PYTHONSTARTUP RUBYLIB RUBYOPT SHELL SHELLOPTS ZDOTDIR \
     _JAVA_OPTIONS";
-/// Prefixes of the variables of the dynamic loaders of Linux and macOS.
-const LOADER_PREFIXES: [&str; 2] = ["LD_", "DYLD_"];
+/// Prefixes of the variables of the dynamic loaders of Linux and macOS, and of those with which an SDK finds its library
+/// and its credentials.
+const UNSAFE_PREFIXES: [&str; 3] = ["LD_", "DYLD_", "UNIBUS_"];
 const UNCHANGED_VALUES_NOTE: &str = "the command keeps its earlier values";
 
 /// Runs `kv run`, and returns the exit code of the user's command.
@@ -48,7 +49,8 @@ pub async fn run(client: &Client, args: &KvRunArgs, out: Output) -> Result<u8> {
     let mut values = VariableWatch::new(client, state_of(client, &args.subject).await?, args);
     values.apply_next_change().await?;
     let wanted = values.variables()?;
-    out.warn_or_refuse(variable_warnings(&wanted, args))?;
+    check_variables(&wanted, args)?;
+    newline_warnings(&wanted, args).into_iter().for_each(|warning| out.warn(warning));
 
     let signals = ForwardedSignals::listen();
     if let Some(reload) = args.signal {
@@ -123,7 +125,7 @@ impl SupervisedCommand<'_> {
     }
 
     /// Applies changed variables: sends the command the reload signal, or begins to stop it for a restart. Fails if the
-    /// command could not be started with the new variables, or if `--strict` refuses them.
+    /// command could not be started with the new variables.
     fn apply_variables(&mut self, changed: Variables) -> Result<()> {
         let args = self.args;
         if changed == self.wanted {
@@ -135,14 +137,10 @@ impl SupervisedCommand<'_> {
             return Ok(());
         }
 
-        if let Some(name) =
-            args.only.iter().find(|name| self.wanted.contains_key(*name) && !changed.contains_key(*name))
-        {
-            return Err(Failure::named("KEY_NOT_FOUND", format!("--only names {name}, but its key is gone"))
-                .remedy("put the key again, or start `kv run` again to do without it"));
-        }
+        check_variables(&changed, args)?;
         preflight::check_command_can_start(&args.command, &changed)?;
-        self.out.warn_or_refuse(&variable_warnings(&changed, args) - &variable_warnings(&self.wanted, args))?;
+        let warnings = &newline_warnings(&changed, args) - &newline_warnings(&self.wanted, args);
+        warnings.into_iter().for_each(|warning| self.out.warn(warning));
         let earlier = std::mem::replace(&mut self.wanted, changed);
         if self.outdated_variables.is_none() {
             self.outdated_variables = Some(earlier);
@@ -187,37 +185,52 @@ impl SupervisedCommand<'_> {
     }
 }
 
-/// The warnings about variables that are missing, dangerous or probably wrong.
-fn variable_warnings(variables: &Variables, args: &KvRunArgs) -> BTreeSet<Warning> {
+/// Fails if the command would lack a value, and so might inherit another, or if the room's writers would control it.
+fn check_variables(variables: &Variables, args: &KvRunArgs) -> Result<()> {
     let subject = &args.subject;
-    let key = |name: &str| format!("{}{name}", args.prefix.as_deref().unwrap_or_default());
-    let mut warnings = BTreeSet::new();
-    if variables.is_empty() && args.only.is_empty() {
-        warnings.insert(WarningCode::VariableMissing.with(format!("room {subject} has no keys for the command")));
+    if let Some(name) = args.only.iter().find(|name| !variables.contains_key(*name)) {
+        let message = format!("--only names {name}, but room {subject} has no key {:?}", key_of(name, args));
+        return Err(Failure::named("KEY_NOT_FOUND", message).remedy("put the key, or leave it out of --only"));
     }
-    for name in args.only.iter().filter(|name| !variables.contains_key(*name)) {
-        let message = format!("--only names {name}, but room {subject} has no key {:?}", key(name));
-        warnings.insert(WarningCode::VariableMissing.with(message));
+    if variables.is_empty() {
+        return Err(Failure::named("KEY_NOT_FOUND", format!("room {subject} has no keys for the command"))
+            .remedy(format!("put them first, and compare --prefix with: unibusctl kv list {subject}")));
     }
-    for (name, value) in variables {
-        if args.only.is_empty() && is_unsafe_variable(name) {
-            warnings.insert(WarningCode::VariableUnsafe.with(format!(
-                "the variable {name} lets the writers of room {subject} run code on this machine; name the variables \
-                 that the command needs with --only"
-            )));
-        }
-        if has_stray_newline(value) {
-            warnings.insert(WarningCode::StoredNewline.with(format!(
-                "the value of key {:?} ends with a newline; `kv put --trim` stores a value without one",
-                key(name)
-            )));
-        }
+
+    // Whoever names the variables has chosen them.
+    for name in variables.keys().filter(|_| args.only.is_empty()) {
+        let effect = if is_unsafe_variable(name) {
+            "would let the room's writers run code on this machine"
+        } else if std::env::var_os(name).is_some() {
+            "would replace a variable that is already set"
+        } else {
+            continue;
+        };
+        return Err(Failure::of_code(
+            ErrorCode::Invalid,
+            format!("the key {} of {subject} {effect}", key_of(name, args)),
+        )
+        .remedy("name the variables that the command needs with --only, or delete the key"));
     }
-    warnings
+    Ok(())
+}
+
+fn newline_warnings(variables: &Variables, args: &KvRunArgs) -> BTreeSet<Warning> {
+    let warn = |name: &str| {
+        WarningCode::StoredNewline.with(format!(
+            "the value of key {:?} ends with a newline; `kv put --trim` stores a value without one",
+            key_of(name, args)
+        ))
+    };
+    variables.iter().filter(|(_, value)| has_stray_newline(value)).map(|(name, _)| warn(name)).collect()
+}
+
+fn key_of(variable: &str, args: &KvRunArgs) -> String {
+    format!("{}{variable}", args.prefix.as_deref().unwrap_or_default())
 }
 
 fn is_unsafe_variable(name: &str) -> bool {
-    UNSAFE_VARIABLES.split(' ').any(|known| known == name) || LOADER_PREFIXES.iter().any(|it| name.starts_with(it))
+    UNSAFE_VARIABLES.split(' ').any(|known| known == name) || UNSAFE_PREFIXES.iter().any(|it| name.starts_with(it))
 }
 
 impl From<ReloadSignal> for Signal {

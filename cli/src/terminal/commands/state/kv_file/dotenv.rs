@@ -1,5 +1,6 @@
 //! Parses and writes `.env` files. The format has no standard, so each file is parsed by the rules of both
-//! python-dotenv and Node's dotenv, and is accepted only if the two agree.
+//! python-dotenv and Node's dotenv, and is accepted only if the two agree, and if it has nothing that a shell or
+//! godotenv would expand or unescape.
 
 use adotenv::{DiagnosticCode, Dialect, Entry, Quote, Severity, parse_with};
 
@@ -12,6 +13,8 @@ const WRAPPED_BASE64_ERROR: &str = "this looks like the end of a base64 value th
 const BASE64_WRAP_COLUMN: usize = 64;
 /// A `.env` line `NAME=` whose name has at least this many characters may really be the last line of a base64 secret.
 const BASE64_TAIL_CHARS_MIN: usize = 19;
+const EXPANSION_ERROR: &str = "found `$` or a backslash outside single quotes, which some readers of .env files replace; \
+    write the exact value in single quotes, or import it as JSON";
 const INVALID_NAME_ERROR: &str = "expected a name of ASCII letters, digits, `_`, `.` and `-`";
 
 /// Parses a `.env` file, and prepends `prefix` to each name. The last assignment to a name wins. An error names the
@@ -57,7 +60,9 @@ fn require_same_value_in_both_dialects<'a>(python: Entry<'a>, node: Option<Entry
         return Err(INVALID_NAME_ERROR.into());
     }
     if node.is_some_and(|node| node.key() == python.key() && node.value() == Some(value)) {
-        return Ok(value);
+        // The escapes \n and \r are gone by now.
+        let is_literal = matches!(python.quote(), Quote::Single) || !value.contains(['$', '\\']);
+        return if is_literal { Ok(value) } else { Err(EXPANSION_ERROR.into()) };
     }
 
     let advice = match python.quote() {

@@ -56,26 +56,15 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
     let snapshot = state.list(prefix).await.during(&step)?;
     let stored: BTreeMap<_, _> = snapshot.entries.iter().map(|entry| (&entry.name, entry)).collect();
     values.retain(|key, value| !stored.get(key).is_some_and(|entry| has_value(entry, value)));
-    let reference = keys_with_variable_references(&values, subject).map(|keys| {
-        WarningCode::VariableNotExpanded.with(format!("${{...}} is not expanded, and stays as text in {keys}"))
-    });
     let assignment = values.keys().find_map(|key| assigned_name(key)).map(|name| {
         let message = format!("the key that begins with {name:?} looks like NAME=VALUE, and keys are never encrypted");
         WarningCode::AssignmentAsKey.with(message)
     });
-    let warnings = [path.and_then(ignored_stdin_warning), reference, assignment];
+    let warnings = [path.and_then(ignored_stdin_warning), assignment];
     out.warn_or_refuse(warnings.into_iter().flatten()).map_err(|failure| failure.during(&step))?;
-    if args.dry_run {
-        // In a real import, the SDK warns of each put that removes an expiry.
-        let expiring = values.keys().filter(|key| stored.get(*key).is_some_and(|entry| entry.due_ms.is_some()));
-        let keys = abbreviated_names(expiring, &format!("unibusctl kv list {subject}"));
-        if !keys.is_empty() {
-            out.warn(WarningCode::ExpiryRemoved.with(format!(
-                "the import would remove the expiry of {keys}; to change only a value, use `kv put` with --ttl keep"
-            )));
-        }
-    } else {
-        write_values_in_batches(&state, &values).await.map_err(|failure| failure.during(&step))?;
+    if !args.dry_run {
+        let has_expiry = |key: &String| stored.get(key).is_some_and(|entry| entry.due_ms.is_some());
+        write_values_in_batches(&state, &values, has_expiry).await.map_err(|failure| failure.during(&step))?;
     }
 
     let (changed, added): (Vec<&String>, Vec<&String>) = values.keys().partition(|key| stored.contains_key(*key));
@@ -143,13 +132,19 @@ fn keys_with_variable_references(values: &Values, subject: &Subject) -> Option<S
     (!keys.is_empty()).then_some(keys)
 }
 
-/// Writes the values to the room in batches, and stops after the first batch with a failure.
-async fn write_values_in_batches(state: &RoomState, values: &Values) -> Result<()> {
+/// Writes the values to the room in batches, and stops after the first batch with a failure. A key keeps its expiry.
+async fn write_values_in_batches(
+    state: &RoomState,
+    values: &Values,
+    has_expiry: impl Fn(&String) -> bool,
+) -> Result<()> {
     let mut written = 0;
     for batch in values.iter().collect::<Vec<_>>().chunks(BATCH_SIZE) {
         let mut puts = Vec::new();
         for &(key, value) in batch {
-            puts.push(async move { state.put(key, value.clone()).await.during(format!("put {key:?}")) });
+            let put = state.put(key, value.clone());
+            let put = if has_expiry(key) { put.keep_expiry() } else { put };
+            puts.push(async move { put.await.during(format!("put {key:?}")) });
         }
         let results = join_all(puts).await;
         written += results.iter().flatten().count();
