@@ -59,6 +59,7 @@ fn main() -> ExitCode {
     // A read of standard input may block for ever, so it is not waited for.
     runtime.shutdown_background();
     match ended {
+        Ok(0) if out.has_left_work() => ExitCode::from(Exit::Partly.number()),
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             out.failure(&failure);

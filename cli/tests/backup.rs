@@ -308,8 +308,10 @@ fn only_damaged_files_that_a_backup_needs_are_reported() {
     assert!(!said.contains("warning"), "{said}");
 
     dev.ok("unibusctl room create later && for file in backups/files/*; do echo damaged >>$file; done");
-    let said = dev.fails("unibusctl backup create backups", &[0]);
+    let said = dev.fails("unibusctl backup create backups", &[3]);
     assert!(said.contains("older backups need this damaged file"), "{said}");
+    let verdicts = dev.ok("unibusctl backup verify backups; [ $? = 1 ]");
+    assert!(verdicts.contains("failed verification") && verdicts.contains(": whole"), "{verdicts}");
 }
 
 #[test]

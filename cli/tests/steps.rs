@@ -12,6 +12,37 @@ fn printed(said: &str) -> Vec<String> {
 }
 
 #[test]
+fn a_command_that_does_not_do_what_it_is_asked_fails() {
+    let dev = Dev::single();
+    dev.ok("unibusctl service new web --new-room config && unibusctl identity new bob");
+    dev.ok("unibusctl user add bob --key bob.pub && unibusctl user revoke bob --yes");
+
+    let said = dev.fails("unibusctl service new web --room config:reader", &[1]);
+    assert!(said.contains("room member role config web reader"), "{said}");
+    assert!(dev.fails("unibusctl user add bob --key bob.pub", &[1]).contains("user reinstate bob"));
+}
+
+#[test]
+fn lists_are_whole() {
+    let dev = Dev::single();
+    assert_eq!(dev.ok("unibusctl grant list"), "@admin\tcreate\t>\n@member\tcreate\t>\n");
+
+    dev.ok("seq -f 'rooms.r%g.encrypted = false' 101 | unibusctl apply -");
+    assert_eq!(dev.ok("unibusctl room list").lines().count(), 101);
+}
+
+#[test]
+fn status_fails_without_a_quorum() {
+    let dev = Dev::start();
+    dev.ok("unibusctl status --wait");
+    dev.signal_two("STOP");
+
+    let said = dev.fails("unibusctl status", &[5]);
+    dev.signal_two("CONT");
+    assert!(said.contains("NOT OK"), "{said}");
+}
+
+#[test]
 fn creating_an_agent_restores_no_grant_that_was_removed() {
     let dev = Dev::single();
     dev.ok("unibusctl agent new scout && unibusctl service new erin");

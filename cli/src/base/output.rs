@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
 use serde_json::{Map, Value, json};
@@ -11,6 +12,8 @@ use crate::base::exit::{Failure, Result};
 use crate::base::redact::without_own_credentials;
 use crate::base::summary::{Remark, Summary};
 use crate::base::warning::{self, Warning, WarningCode};
+
+static HAS_LEFT_WORK: AtomicBool = AtomicBool::new(false);
 
 /// Widths in characters at which cells are wrapped when a table is too wide. The first is tried before any column is
 /// dropped, and the second is the last resort.
@@ -133,6 +136,17 @@ impl Output {
         // Released scripts know a cut by its schema.
         let thing = if warning.code == WarningCode::HistoryCut { "history_cut" } else { "warning" };
         self.warn_with_details(warning, with_schema(thing, json!({})));
+    }
+
+    /// Warns of a part of the command that was not done, and so turns its success into the exit code 3.
+    pub fn warn_of_undone(&self, warning: Warning) {
+        HAS_LEFT_WORK.store(true, Ordering::Relaxed);
+        self.warn(warning);
+    }
+
+    /// Returns whether [`warn_of_undone`](Self::warn_of_undone) was called in this process.
+    pub fn has_left_work(&self) -> bool {
+        HAS_LEFT_WORK.load(Ordering::Relaxed)
     }
 
     /// Like [`warn`](Self::warn), for a warning whose line of JSON has the schema and the further fields in `details`.

@@ -22,6 +22,11 @@ pub trait Dialog: Send + Sync {
     /// asked, as in a script, it fails only if `is_loss` says that data would be lost.
     fn confirm(&self, consequence: &str, name: &str, is_loss: bool) -> Result<()>;
 
+    /// Shows a warning about a part of the operation that was not done.
+    fn warn_of_undone(&self, warning: Warning) {
+        self.warn(warning);
+    }
+
     /// Returns the command line that would run this operation.
     fn again(&self) -> CommandLine;
 }
@@ -62,6 +67,11 @@ impl Context {
     /// Shows a warning. For one about the input, use [`warn_or_refuse`](Self::warn_or_refuse).
     pub fn warn(&self, warning: Warning) {
         self.dialog.warn(warning);
+    }
+
+    /// Warns of a part of the operation that was not done. In the terminal, the exit code is then not 0.
+    pub fn warn_of_undone(&self, warning: Warning) {
+        self.dialog.warn_of_undone(warning);
     }
 
     /// Shows warnings, or fails if `--strict` refuses one of them. Call it before anything changes.

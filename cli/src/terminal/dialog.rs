@@ -31,6 +31,10 @@ impl Dialog for TerminalDialog {
         self.out.warn(warning);
     }
 
+    fn warn_of_undone(&self, warning: Warning) {
+        self.out.warn_of_undone(warning);
+    }
+
     fn confirm(&self, consequence: &str, name: &str, is_loss: bool) -> Result<()> {
         let ask = if is_loss { confirm_loss } else { confirm };
         ask(&self.global, self.out, consequence, name)

@@ -1,5 +1,5 @@
 //! The steps that follow the end of a key, a device or a right, whichever command has caused it. They repair what the
-//! caller may, and name the rest. The command itself has succeeded by then, so they only warn, and keep its exit code.
+//! caller may, and name the rest. The command itself has succeeded by then, so a failed step makes it partly done.
 
 use unibus_client::{EndPlan, Ending, KeyUse, Unibus, Use};
 use unibus_proto::ended::KeyId;
@@ -90,7 +90,7 @@ impl<'a> Aftermath<'a> {
             ),
             None => format!("unibusctl trust show --user {user}"),
         };
-        self.cx.warn(WarningCode::KeyNotEnded.with(format!(
+        self.cx.warn_of_undone(WarningCode::KeyNotEnded.with(format!(
             "so far only the nodes enforce what {user} has lost: {}\nleft to do: {next}",
             failure.message
         )));
@@ -104,7 +104,7 @@ impl<'a> Aftermath<'a> {
             }
             for (room, error) in done.left {
                 let message = format!("{room} does not name the revoked devices: {}", error.message);
-                self.cx.warn(WarningCode::KeyNotEnded.with(message));
+                self.cx.warn_of_undone(WarningCode::KeyNotEnded.with(message));
             }
         }
         Ok(())
@@ -202,7 +202,7 @@ pub async fn warn_of_revived_keys(cx: &Context, bus: &Unibus, users: &[User]) ->
     }
     let warn = |what: String, remedy: String| {
         let message = format!("a restore has brought back {what}, which had ended\nleft to do: {remedy}");
-        cx.warn(WarningCode::KeyNotEnded.with(message));
+        cx.warn_of_undone(WarningCode::KeyNotEnded.with(message));
     };
 
     for about in users.iter().filter(|user| user.status() == UserStatus::Active) {

@@ -6,7 +6,7 @@ use unibus_client::Ending;
 use unibus_proto::id::Handle;
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{CheckAccessResponse, Grant, Right, Room};
+use unibus_proto::v1::{CheckAccessResponse, Grant, PrincipalGrants, Right, Room, UserRole};
 
 use super::ending::Aftermath;
 use super::{root, with_confirmation_status};
@@ -108,6 +108,21 @@ pub async fn remove(cx: &Context, change: GrantChange) -> Result<ChangedGrants> 
         Aftermath::new(cx, user, Ending::Reported)?.sign().await;
     }
     Ok(ChangedGrants { principal: change.principal, grants: answer.grants, missing: answer.missing })
+}
+
+/// Lists the grants of `principal`, or of all users and roles. That includes the default grants of a role, which the nodes
+/// list only if they are asked for that role.
+pub async fn list(client: &Client, principal: Option<&Principal>) -> Result<Vec<PrincipalGrants>> {
+    let mut found = client.list_grants(principal).await.during("list grants")?;
+    if principal.is_none() {
+        for role in [UserRole::Admin, UserRole::Member].map(Principal::Role) {
+            if found.iter().all(|holder| holder.principal != role.to_string()) {
+                found.extend(client.list_grants(Some(&role)).await.during("list grants")?);
+            }
+        }
+        found.sort_by(|left, right| left.principal.cmp(&right.principal));
+    }
+    Ok(found)
 }
 
 /// Returns a table row for each grant, with its holder `who`, its rights and its filter.

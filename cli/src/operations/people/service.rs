@@ -44,8 +44,6 @@ pub struct CreatedService<'a> {
     input: &'a NewService,
     /// The service's secret credentials.
     pub bundle: CredentialBundle,
-    /// The service's role in each of the requested rooms.
-    pub roles: Vec<RoomRole>,
     /// True if an earlier run had already added the service's user.
     pub user_existed: bool,
     forward_secret: Vec<&'a Subject>,
@@ -62,20 +60,9 @@ impl CreatedService<'_> {
             true => format!("the service {name} exists already, and keeps its keys"),
             false => format!("created the service {name}"),
         };
-        let roles =
-            rooms.iter().zip(&self.roles).map(|(room, role)| format!("{} of {}", role_name(*role), room.subject));
+        let roles = rooms.iter().map(|room| format!("{} of {}", role_name(room.role), room.subject));
         let roles = roles.collect::<Vec<_>>().join(", ");
         let outcome = if roles.is_empty() { outcome } else { format!("{outcome}: {roles}") };
-
-        let mut summary = Summary::line(line).hint(outcome);
-        for (Membership { subject, role: wanted }, role) in rooms.iter().zip(&self.roles) {
-            if role != wanted {
-                summary = summary.warn(WarningCode::KeptExisting.with(format!(
-                    "an existing role is not changed; run: unibusctl room member role {subject} {name} {}",
-                    role_name(*wanted)
-                )));
-            }
-        }
 
         let next = match &file {
             Some(file) => format!("give the program its secret with UNIBUS_CREDENTIALS_FILE={file}"),
@@ -84,7 +71,7 @@ impl CreatedService<'_> {
         let keeper = keeper.as_ref().map_or_else(String::new, |keeper| {
             format!("; keep the secret {} for `service rotate`, and never deploy it", keeper.display())
         });
-        summary.hint(format!("next: {next}{keeper}"))
+        Summary::line(line).hint(outcome).hint(format!("next: {next}{keeper}"))
     }
 
     /// Warns about anything that would keep the service from working with its bundle. This contacts the nodes, so print
@@ -138,6 +125,9 @@ async fn run_creation_steps<'a>(
             "if it was removed, bring it back with `unibusctl backup extract`; otherwise: unibusctl room create {subject}"
         )));
     }
+    if user_existed {
+        refuse_other_roles(client, input, &missing).await?;
+    }
     for subject in missing {
         let created = Box::pin(settings::create(cx, NewRoom::encrypted(subject.clone()))).await?;
         cx.notify(format!("created the encrypted room {}", created.room.subject));
@@ -168,7 +158,7 @@ async fn run_creation_steps<'a>(
 
     user::pin_key(cx, &bundle.identity.public_card()).await?;
     let joined = register_and_join_rooms(client, input, &mut bundle, file).await;
-    let roles = joined.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
+    joined.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
     if input.keeper.is_some() {
         let issued = match deployed {
             Some(deployed) => Box::pin(register_if_lost(client, &bundle, &deployed)).await.map(|()| deployed),
@@ -177,7 +167,7 @@ async fn run_creation_steps<'a>(
         bundle = issued.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
     }
 
-    Ok(CreatedService { input, bundle, roles, user_existed, forward_secret })
+    Ok(CreatedService { input, bundle, user_existed, forward_secret })
 }
 
 /// Loads the credentials that an interrupted earlier run wrote to `path` for this service. `None` if the file does not
@@ -315,6 +305,23 @@ async fn check_can_add_members<'a>(client: &Client, input: &'a NewService) -> Re
     Ok(checked)
 }
 
+/// Fails if the service is already a member of one of its rooms, with another role than the requested one.
+async fn refuse_other_roles(client: &Client, input: &NewService, missing: &[&Subject]) -> Result<()> {
+    let name = &input.name;
+    for Membership { subject, role } in input.rooms.iter().filter(|room| !missing.contains(&&room.subject)) {
+        let members =
+            bus(client.clone())?.members(subject.as_str()).await.during(format!("members of room {subject}"))?;
+        if let Some(member) = members.iter().find(|member| member.user == name.as_str() && member.role() != *role) {
+            let [found, wanted] = [member.role(), *role].map(role_name);
+            let message = format!("room {subject}: its role there is {found}, expected {wanted}; nothing was changed");
+            return Err(Failure::local(message).remedy(format!(
+                "write --room {subject}:{found}, or first run: unibusctl room member role {subject} {name} {wanted}"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Checks that no user has the service's name, unless an interrupted earlier run created that user. Returns whether the
 /// user exists.
 async fn check_user_is_new_or_resumed(
@@ -357,7 +364,7 @@ async fn register_and_join_rooms(
     input: &NewService,
     bundle: &mut CredentialBundle,
     file: Option<&Path>,
-) -> Result<Vec<RoomRole>> {
+) -> Result<()> {
     // The first sign-in publishes the device list.
     let service = bundle::client_of(client, &bundle.identity);
     service.who_am_i().await.during("sign in as the service")?;
@@ -366,12 +373,10 @@ async fn register_and_join_rooms(
         granted.during(format!("grant create on {}", filter.as_str()))?;
     }
 
-    let mut roles = Vec::new();
     for Membership { subject, role } in &input.rooms {
         let members =
             bus(client.clone())?.members(subject.as_str()).await.during(format!("members of room {subject}"))?;
-        let known = members.iter().find(|member| member.user == input.name.as_str());
-        if known.is_none() {
+        if members.iter().all(|member| member.user != input.name.as_str()) {
             // The key is the one that was made here, whatever a node says.
             let fingerprint = sha256(bundle.identity.user_key.as_bytes());
             let added = client.add_known_member(subject, &input.name, *role, fingerprint).await;
@@ -379,7 +384,6 @@ async fn register_and_join_rooms(
         }
         let shared = bus(client.clone())?.share_history(subject.as_str(), input.name.as_str()).await;
         shared.during(member::sharing_step(subject, &input.name))?;
-        roles.push(known.map_or(*role, |member| member.role()));
     }
 
     if bundle.trust.is_none() {
@@ -389,7 +393,7 @@ async fn register_and_join_rooms(
             bundle.replace(path).map_err(bundle::file_failure)?;
         }
     }
-    Ok(roles)
+    Ok(())
 }
 
 /// Adds advice to `failure` on how to finish creating the service. The credentials `bundle` are needed for that, so

@@ -103,7 +103,7 @@ pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
     sealer(client.clone())?.ended_keys().await.ok();
     let answer = client.reinstate_user(user).await.during(format!("reinstate user {user}"))?;
     let keys = sealer(client.clone())?.share_with_returned(user).await.unwrap_or_else(|error| {
-        cx.warn(WarningCode::KeysNotShared.with(format!(
+        cx.warn_of_undone(WarningCode::KeysNotShared.with(format!(
             "{user} was not given the missed keys; run the command again. The cause was: {}",
             error.message
         )));

@@ -37,7 +37,7 @@ pub enum BackupCommand {
     Verify {
         /// The backup folder, or an archive written by `backup create -`; `-` reads the archive from standard input
         dir: PathBuf,
-        /// Name of the backup, as shown by `backup list`; by default the newest
+        /// Name of the backup, as shown by `backup list`; by default all backups of a folder are verified
         name: Option<String>,
     },
 }

@@ -8,8 +8,8 @@ use crate::base::time::{self, Moment};
 
 /// Shows the health of the cluster and its nodes, and what needs attention
 ///
-/// Any problems are listed at the top of the output. Without --wait, the exit code is 0 as long as a node answers, even
-/// if the cluster has problems. To test whether the cluster works, use `unibusctl check`.
+/// Any problems are listed at the top of the output. The cluster is then NOT OK, and the exit code is 5.
+/// To test whether the cluster works, use `unibusctl check`.
 ///
 /// The output also has the list "Needs attention", which gives a remedy for each item: expiring certificates, an
 /// overdue backup, suspended schedules, jobs without a worker, and more. This list affects neither the exit code nor

@@ -29,9 +29,9 @@ pub enum UserCommand {
         after_help = "Next: unibusctl user info HANDLE"
     )]
     List {
-        /// Maximum number of users to list
-        #[arg(long, default_value_t = 1000, value_name = "USERS")]
-        limit: u32,
+        /// Maximum number of users to list; by default all are listed
+        #[arg(long, value_name = "USERS")]
+        limit: Option<usize>,
     },
     /// Shows a user: role, status, key fingerprint
     #[command(

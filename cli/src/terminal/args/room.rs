@@ -118,9 +118,9 @@ pub enum RoomCommand {
     List {
         /// List only the rooms whose names match this filter, such as `ops.>`; by default all rooms are listed
         filter: Option<SubjectFilter>,
-        /// Maximum number of rooms to list
-        #[arg(long, default_value_t = 100, value_name = "ROOMS")]
-        limit: u32,
+        /// Maximum number of rooms to list; by default all are listed
+        #[arg(long, value_name = "ROOMS")]
+        limit: Option<u32>,
         /// Also list the test rooms created by `unibusctl check` and `unibusctl bench`. For a cluster admin, this
         /// option also lists the rooms of all other users, each with its admins
         #[arg(long)]

@@ -56,7 +56,7 @@ pub async fn run(cli: &Cli, out: Output) -> Result<u8> {
         Command::Trust(command) => return Box::pin(trust::run(command, global, out)).await,
         Command::Whoami => user::whoami(global, out).await?,
         Command::Node(command) => node::run(command, global, out).await?,
-        Command::Status(args) => status::run(args, global, out).await?,
+        Command::Status(args) => return status::run(args, global, out).await.map(Exit::number),
         Command::Top(args) => top::run(args, global, out).await?,
         Command::Check(args) => return Ok(check::run(args, global, out).await),
         Command::Verify(_) => return verify::run(global, out).await,

@@ -89,7 +89,7 @@ pub async fn rights_page(page: Page) -> Result<View> {
     let me = signed_in_user(&page).await?;
     let may_manage = is_admin(&me);
     let found = match may_manage {
-        true => client.list_grants(None).await.during("list grants")?,
+        true => grant::list(client, None).await?,
         false => fetch_user_grants(client, &me, &client.identity().handle).await?,
     };
     let grants = html! {

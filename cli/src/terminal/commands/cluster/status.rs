@@ -29,12 +29,12 @@ const ROOM_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs `status`, which prints the cluster's health: once, repeatedly with `--watch`, or as soon as it is healthy with
 /// `--wait`.
-pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> {
+pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<Exit> {
     let client = Session::open(global, out)?.client;
     if args.wait {
         return tokio::select! {
             healthy = wait_until_healthy(&client, global.timeout, out) => {
-                print_status(&healthy?, &Attention::fetch(&client).await, args, out)
+                print_status(&healthy?, &Attention::fetch(&client).await, args, out).map(|()| Exit::Done)
             }
             () = interrupted() => Err(Failure::interrupted()),
         };
@@ -43,10 +43,10 @@ pub async fn run(args: &StatusArgs, global: &Global, out: Output) -> Result<()> 
         let status = fetch_status(&client).await?;
         print_status(&status, &Attention::fetch(&client).await, args, out)?;
         report_plaintext_rooms(&client, &status, out).await;
-        return Ok(());
+        return Ok(if is_healthy(&status) { Exit::Done } else { Exit::Unavailable });
     }
     tokio::select! {
-        ended = watch_status(&client, args, out) => ended,
+        ended = watch_status(&client, args, out) => ended.map(|()| Exit::Done),
         () = interrupted() => Err(Failure::interrupted()),
     }
 }

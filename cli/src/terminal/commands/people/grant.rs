@@ -6,7 +6,7 @@ use unibus_proto::v1::{Grant, PrincipalGrants};
 use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
 use crate::operations::people::grant::{self, GrantChange, check, name, names};
-use crate::session::{During, Session};
+use crate::session::Session;
 use crate::terminal::args::{AuthCommand, Global, GrantArgs, GrantCommand};
 use crate::terminal::context;
 
@@ -17,7 +17,7 @@ pub async fn run(command: &GrantCommand, global: &Global, out: Output) -> Result
         GrantCommand::Add(args) => grant::add(cx, grant_change_from_args(args)).await?,
         GrantCommand::Remove(args) => grant::remove(cx, grant_change_from_args(args)).await?,
         GrantCommand::List { principal } => {
-            let found = cx.client.list_grants(principal.as_ref()).await.during("list grants")?;
+            let found = grant::list(&cx.client, principal.as_ref()).await?;
             return print_grants(&found, out).map(|()| Exit::Done.number());
         }
     };

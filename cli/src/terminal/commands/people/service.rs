@@ -60,8 +60,8 @@ async fn create_service(cx: &Context, args: &ServiceNewArgs, out: Output) -> Res
 fn created_service_json(input: &NewService, created: &CreatedService<'_>) -> Value {
     let bundle = &created.bundle;
     let line = bundle.to_text();
-    let rooms = input.rooms.iter().zip(&created.roles);
-    let rooms = rooms.map(|(room, role)| json!({ "subject": room.subject.as_str(), "role": role_name(*role) }));
+    let rooms =
+        input.rooms.iter().map(|room| json!({ "subject": room.subject.as_str(), "role": role_name(room.role) }));
     json!({
         "name": input.name.as_str(),
         "created_now": !created.user_existed,

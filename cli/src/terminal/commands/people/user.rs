@@ -49,7 +49,7 @@ async fn add_list_or_show_user(command: &UserCommand, global: &Global, out: Outp
     }
     let client = Session::open(global, out)?.client;
     match command {
-        UserCommand::List { limit } => list_users(&client, *limit as usize, out).await,
+        UserCommand::List { limit } => list_users(&client, limit.unwrap_or(usize::MAX), out).await,
         UserCommand::Info { handle } => {
             let user = client.user(handle).await.during(format!("user {handle}"))?;
             print_user(&user, out)
@@ -117,6 +117,10 @@ async fn add_user(args: &UserAddArgs, global: &Global, out: Output) -> Result<()
             format!("add user {}: the user exists as {found}, expected {wanted}; nothing was changed", args.handle);
         return Err(Failure::local(message).remedy(format!("unibusctl user role {} {wanted}", args.handle)));
     }
+    if user.status() == UserStatus::Revoked {
+        let message = format!("add user {}: the user exists and is revoked; nothing was changed", args.handle);
+        return Err(Failure::local(message).remedy(format!("unibusctl user reinstate {}", args.handle)));
+    }
     pin_key(cx, &card).await?;
     root::warn_if_missing(cx).await;
     out.json_or_text(
@@ -129,13 +133,6 @@ async fn add_user(args: &UserAddArgs, global: &Global, out: Output) -> Result<()
         },
         || card.fingerprint(),
     )?;
-    if user.status() == UserStatus::Revoked {
-        out.warn(WarningCode::KeptExisting.with(format!(
-            "{0} exists already and stays revoked; to let the user back in, run: unibusctl user reinstate {0}",
-            args.handle
-        )));
-        return Ok(());
-    }
     if let Some(root) = client.root() {
         out.hint(format!("the key is certified; ask {} to run: unibusctl trust root {root}", args.handle));
     }

@@ -66,7 +66,7 @@ async fn share_all_history(client: &Client, subject: &Subject, user: &Handle, ou
     let value = || json!({ "subject": subject.as_str(), "user": user.as_str(), "complete": is_complete });
     out.json_or_text("history", value, || format!("{user}\t{}", if is_complete { "all" } else { "some" }))?;
     if !is_complete {
-        out.warn(WarningCode::KeysNotShared.with(
+        out.warn_of_undone(WarningCode::KeysNotShared.with(
             "this device could not pass on the keys of some messages. Unless the room is forward-secret, an admin \
              who reads them can repeat the command",
         ));

@@ -52,7 +52,9 @@ pub async fn run(command: &RoomCommand, global: &Global, out: Output) -> Result<
             let updated = settings::update(&open()?, subject, input).await?;
             out.report("room", || room_json(&updated.room), &updated.summary())
         }
-        RoomCommand::List { ref filter, limit, all } => list_rooms(&open()?, filter.as_ref(), limit, all, out).await,
+        RoomCommand::List { ref filter, limit, all } => {
+            list_rooms(&open()?, filter.as_ref(), limit.unwrap_or(u32::MAX), all, out).await
+        }
         RoomCommand::Info { ref subject } => print_room_info(&open()?.client, subject, out).await,
         RoomCommand::AcceptRestore { ref subject } => accept_restore(&open()?, subject, out).await,
         RoomCommand::AcceptPlaintext { ref subject } => accept_plaintext(&open()?, subject, out).await,

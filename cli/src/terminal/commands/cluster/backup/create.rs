@@ -63,13 +63,13 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
         BackupDestination::Folder(folder) => {
             out.json_or_text("backup", value, words)?;
             if let Err(error) = prune_backups(folder.backups(), &folder.lock, &name, args.keep) {
-                out.warn(
+                out.warn_of_undone(
                     WarningCode::StepFailed
                         .with(format!("the backup is complete, but older backups could not be cleaned up: {error}")),
                 );
             }
             folder.describe_unrepaired_files().iter().for_each(|what| {
-                out.warn(WarningCode::BackupDamaged.with(format!(
+                out.warn_of_undone(WarningCode::BackupDamaged.with(format!(
                     "{what}; older backups need this damaged file and cannot be restored in full. The file \
                      cannot be downloaded again, because the cluster no longer has it. The new backup is not affected"
                 )));

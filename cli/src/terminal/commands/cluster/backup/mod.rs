@@ -12,6 +12,7 @@ mod saved_files;
 mod saved_room;
 mod state;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, IsTerminal, Read};
 use std::path::Path;
@@ -92,7 +93,7 @@ pub async fn run(command: &BackupCommand, global: &Global, out: Output) -> Resul
         BackupCommand::Verify { dir, name } if is_standard_stream(dir) => return verify_stdin(name.as_deref(), out),
         BackupCommand::Verify { dir, name } if is_archive(dir) => return verify_file(dir, name.as_deref(), out),
         BackupCommand::Verify { dir, name } => {
-            return verify_folder_backup(&BackupDir::open(dir), name.as_deref(), out);
+            return verify_folder(&BackupDir::open(dir), name.as_deref(), out);
         }
     }
     Ok(Exit::Done.number())
@@ -131,13 +132,26 @@ fn list_backups(dir: &Path, out: Output) -> Result<()> {
     Ok(())
 }
 
-fn verify_folder_backup(backups: &BackupDir, name: Option<&str>, out: Output) -> Result<u8> {
-    let (name, record) = backups.load(name)?;
-    let files = files_of(&record).map_err(Failure::local)?;
-    let wrong = files.iter().filter_map(|file| backups.verify(*file).err());
-    let wrong: Vec<String> = wrong.map(|error| error.to_string()).collect();
+/// Verifies the backup `name` of a folder, or else all of them. Returns the exit code.
+fn verify_folder(backups: &BackupDir, name: Option<&str>, out: Output) -> Result<u8> {
+    // This also explains a folder without backups.
+    let (chosen, _) = backups.load(name)?;
+    let names = if name.is_some() { vec![chosen] } else { backups.names()? };
     let remedy = "run `unibusctl backup create` again; it replaces these files if the cluster still has them";
-    report_verification(&name, files.len(), &wrong, remedy, out)
+
+    // Backups share most of their files, so each is read once.
+    let mut faults = BTreeMap::new();
+    let mut exit = Exit::Done.number();
+    for name in names {
+        let files = files_of(&backups.load(Some(&name))?.1).map_err(Failure::local)?;
+        let mut wrong = Vec::new();
+        for file in &files {
+            let verify = || backups.verify(*file).err().map(|error| error.to_string());
+            wrong.extend(faults.entry((file.hash, file.length)).or_insert_with(verify).clone());
+        }
+        exit = exit.max(report_verification(&name, files.len(), &wrong, remedy, out)?);
+    }
+    Ok(exit)
 }
 
 /// Verifies a backup archive while reading it from standard input. Returns the exit code.

@@ -102,7 +102,7 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     });
     out.json_or_text("trust_init", || value, || root.to_string())?;
     if args.no_spare_admin && certificate.is_spare_admin {
-        out.warn(
+        out.warn_of_undone(
             WarningCode::KeptExisting
                 .with("this root stays a spare admin of new rooms; to end that, also give --replace"),
         );
