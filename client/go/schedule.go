@@ -18,8 +18,11 @@ func After(delay time.Duration) When {
 	return When{&v1.Timetable{Times: &v1.Timetable_AfterMs{AfterMs: millis(delay)}}}
 }
 
-// At fires once, at a time. A time in the past fires at once.
+// At fires once, at a time. A time in the past fires at once. The zero time is no time, and is refused.
 func At(at time.Time) When {
+	if at.IsZero() {
+		return When{}
+	}
 	return When{&v1.Timetable{Times: &v1.Timetable_AtMs{AtMs: uint64(max(at.UnixMilli(), 0))}}}
 }
 

@@ -3,7 +3,9 @@ package timetable
 import (
 	"errors"
 	"fmt"
+	"math/bits"
 	"regexp"
+	"strconv"
 	"strings"
 	"time"
 	_ "time/tzdata" // The fallback for a machine without zone files.
@@ -26,6 +28,9 @@ var (
 	fieldSyntax  = []*regexp.Regexp{numberField, numberField, numberField, monthField, weekdayField}
 )
 
+// fieldValues has the number of possible values of each field.
+var fieldValues = []int{60, 24, 31, 12, 7}
+
 const optionalStep = `(/\d{1,4})?`
 
 func fieldOf(value, afterValue string) *regexp.Regexp {
@@ -45,6 +50,9 @@ func Compile(expression, zone string, now time.Time) (*v1.Timetable, error) {
 	if err != nil {
 		const remedy = `give five fields (minute, hour, day, month, weekday), as in "30 2 * * MON-FRI"`
 		return nil, fault.Advise(fault.New(fault.Invalid, "cron expression %.80q: %v", expression, err), remedy)
+	}
+	if why := ambiguityOf(strings.Fields(expression), calendar); why != "" {
+		return nil, fault.New(fault.Invalid, "cron expression %q: %s", expression, why)
 	}
 	calendar.Expression = expression
 	calendar.Zone = zone
@@ -96,10 +104,36 @@ func parse(expression string) (*v1.Calendar, error) {
 		return nil, err
 	}
 	calendar := calendarOf(sets, sets.Second|sets.Second>>7)
-	// Only a plain star leaves the choice to the other field. With */2, a day of either field fires.
+	// Only a plain star leaves the choice to the other field. With 1-31/2, a day of either field fires.
 	isStar := func(field string) bool { return field == "*" || strings.HasPrefix(field, "*,") }
 	calendar.EitherDay = !(isStar(days) || isStar(weekdays) || needsBoth)
 	return calendar, nil
+}
+
+// ambiguityOf says why an expression would fire on other days or more often than its author may expect, with a remedy.
+// It is empty if all crons agree.
+func ambiguityOf(fields []string, calendar *v1.Calendar) string {
+	if len(fields) != len(fieldValues) {
+		return ""
+	}
+	for i, field := range fields {
+		for item := range strings.SplitSeq(field, ",") {
+			_, digits, _ := strings.Cut(item, "/")
+			if step, err := strconv.Atoi(digits); err == nil && step > fieldValues[i] {
+				return fmt.Sprintf("the step %d exceeds the %d values of field %d, so it would select only the first "+
+					"one; for even intervals, use Every", step, fieldValues[i], i+1)
+			}
+		}
+	}
+
+	// Debian's cron takes every field that begins with a star for a wildcard.
+	day, weekday := fields[2], fields[4]
+	selectsAllDays := bits.OnesCount32(calendar.Days) == 31 && bits.OnesCount32(calendar.Weekdays) == 7
+	if calendar.EitherDay && (day[0] == '*' || weekday[0] == '*') && !selectsAllDays {
+		return fmt.Sprintf("crons disagree on whether a date must match both the day %q and the weekday %q; for both, "+
+			"write the weekday as %q, and for either, put two schedules", day, weekday, "+"+weekday)
+	}
+	return ""
 }
 
 func setsOf(spec string) (*cron.SpecSchedule, error) {
