@@ -17,3 +17,7 @@ lint:
 breaking:
   use:
     - FILE
+  ignore_only:
+    # With the default name, which the last release has, protoc cannot generate Java at all.
+    FILE_SAME_JAVA_OUTER_CLASSNAME:
+      - proto/proto/unibus/v1/restore.proto
