@@ -170,7 +170,7 @@ pub struct Dev {
     /// started again with its data
     #[arg(long, default_value = "./unibus-dev")]
     pub dir: PathBuf,
-    /// Delete the cluster's directory (--dir), including all messages, users and keys, and start a new, empty cluster
+    /// Delete the cluster with all its messages, users and keys, and start an empty one. Other files in --dir are kept
     #[arg(long)]
     pub fresh: bool,
     /// Number of nodes

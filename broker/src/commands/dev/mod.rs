@@ -8,6 +8,7 @@
 mod admin;
 mod child;
 mod first_steps;
+mod fresh;
 pub mod loopback;
 mod script;
 
@@ -64,11 +65,11 @@ pub async fn demo(args: &Dev) -> Result<(), String> {
 async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) -> Result<(), String> {
     let dir = std::path::absolute(&args.dir).map_err(|error| format!("--dir {}: {error}", args.dir.display()))?;
     let root = options.root.then(|| Unibusctl::find("--root")).transpose()?;
-    if args.fresh {
-        delete_cluster_dir(&dir)?;
-    }
+    let create = |dir: &Path| create_cluster_dir(dir, args.nodes, options.shards.unwrap_or(SHARDS_DEFAULT));
     if !dir.exists() {
-        create_cluster_dir(&dir, args.nodes, options.shards.unwrap_or(SHARDS_DEFAULT))?;
+        create(&dir)?;
+    } else if args.fresh {
+        fresh::replace_cluster(&dir, create)?;
     }
     let _lock = lock_cluster_dir(&dir)?;
     let nodes = load_node_configs(&dir, args.nodes)?;
@@ -203,21 +204,6 @@ async fn poll_readiness(children: &mut [&mut Child]) -> Result<Readiness, String
         }
     }
     Ok((members, waiting))
-}
-
-/// Deletes a cluster directory that `dev` created, and refuses to delete any other directory.
-fn delete_cluster_dir(dir: &Path) -> Result<(), String> {
-    if !dir.exists() {
-        return Ok(());
-    }
-    if !dir.join("ca/peer-ca.crt").exists() || !dir.join("n1/node.toml").exists() {
-        return Err(format!(
-            "--fresh: {} was not made by `unibus-node dev`; the directory was not wiped",
-            dir.display()
-        ));
-    }
-    let _lock = lock_cluster_dir(dir)?;
-    fs::remove_dir_all(dir).map_err(|error| format!("wipe {}: {error}", dir.display()))
 }
 
 fn create_cluster_dir(dir: &Path, nodes: u8, shards: u32) -> Result<(), String> {
