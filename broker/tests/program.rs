@@ -427,15 +427,14 @@ fn errors_name_what_and_the_remedy() {
     assert!(failure(&check).contains("UNIBUS_NODE_LOG: found bytes that are not UTF-8"), "{check:?}");
     let check = program(&home).env("UNIBUS_NODE_LOG", "inof").arg("check-config").arg(&config).output().expect("run");
     assert!(failure(&check).contains("found \"inof\", which is not a log level"), "{check:?}");
+    let run = program(&home).env("UNIBUS_NODE_LOG", "warning").args(["run", "--config"]).arg(&config).output();
+    assert!(failure(&run.expect("run")).contains("found \"warning\", which is not a log level"));
 
     fs::remove_file(out.join("n1/sign.key")).expect("removed");
     let check = program(&home).arg("check-config").arg(&config).output().expect("run");
     assert!(failure(&check).contains("sign.key"), "{check:?}");
     let usage = program(&home).arg("rnu").output().expect("run");
     assert_eq!(usage.status.code(), Some(2));
-
-    let usage = program(&home).args(["dev", "—fresh"]).output().expect("run");
-    assert!(String::from_utf8_lossy(&usage.stderr).contains("expected --fresh"), "{usage:?}");
 
     let foreign = root.path().join("precious");
     fs::create_dir(&foreign).expect("made");

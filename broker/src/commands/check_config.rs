@@ -13,7 +13,7 @@ use unibus_raft_store::{Identity, StoreConfig};
 
 use super::owner;
 use crate::cluster::formation;
-use crate::env::{ProductionEnv, listen, telemetry};
+use crate::env::{ProductionEnv, listen};
 use crate::setup::resolve::{self, Resolved};
 use crate::setup::{config, tls};
 
@@ -21,7 +21,7 @@ use crate::setup::{config, tls};
 /// returns an error that lists all problems.
 pub async fn run(path: &Path, file: &config::NodeFile) -> Result<(), String> {
     let mut runs = false;
-    let mut problems: Vec<String> = file.log.as_deref().and_then(telemetry::misread_level).into_iter().collect();
+    let mut problems = Vec::new();
     match resolve::resolve(path, file) {
         Ok(resolved) => {
             runs = is_data_dir_locked(&resolved.data_dir);

@@ -8,7 +8,6 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use unibus_proto::files::holds_secret;
-use unibus_proto::input::text;
 use unibus_proto::version::VERSION;
 
 use super::args::{
@@ -43,16 +42,6 @@ pub fn main_with_version(version: &str) -> ExitCode {
             // A closed pipe is no failure.
             writeln!(std::io::stdout(), "unibus-node {version}").ok();
             std::process::exit(0);
-        }
-        let mut meant = std::env::args_os()
-            .filter_map(|found| found.into_string().ok())
-            .filter_map(|found| Some((text::option(&found)?, found)));
-        if let Some((meant, found)) = meant.next().filter(|_| refused.use_stderr()) {
-            let message = format!(
-                "the argument {found:?} begins with a typographic dash, expected {meant} with ordinary hyphens; this \
-                 can happen when a command is copied from a document, so retype the option"
-            );
-            Cli::command().error(ErrorKind::UnknownArgument, message).exit();
         }
         refused.exit()
     });
@@ -185,9 +174,6 @@ fn run_node(args: &Run, options: &RunOptions) -> Result<(), String> {
     owner::switch_user_for_writing(path, &file)?;
     let mut launch = sources.load_launch_config(&file)?;
     let _telemetry = telemetry::start(file.log.as_deref(), resolve::log_format(&file)?, &file.name)?;
-    if let Some(misread) = file.log.as_deref().and_then(telemetry::misread_level) {
-        eprintln!("unibus-node: warning: {misread}");
-    }
     telemetry::abort_on_panic();
     run::forbid_core_dumps()?;
 

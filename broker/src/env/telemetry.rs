@@ -29,10 +29,10 @@ pub enum LogFormat {
 const LOGGING_CRATES: &[&str] =
     &["axum", "h2", "hyper", "mio", "openraft", "quinn", "rustls", "sled", "tokio", "tonic", "tower"];
 
-/// Checks that a filter can be parsed.
+/// Checks a log filter.
 ///
 /// # Errors
-/// When it cannot be parsed; the error names what is expected.
+/// When it cannot be parsed or has a misspelt level; the error names what is expected.
 pub fn check_filter(filter: Option<&str>) -> Result<(), String> {
     parse_filter(filter).map(drop)
 }
@@ -40,24 +40,25 @@ pub fn check_filter(filter: Option<&str>) -> Result<(), String> {
 /// Parses a log filter. `unibus_broker::MODULE` selects that module in both `unibus_broker` and `unibus_broker_core`.
 fn parse_filter(filter: Option<&str>) -> Result<EnvFilter, String> {
     let text = filter.unwrap_or(DEFAULT_FILTER);
+    check_levels(text)?;
     let for_core = text.replace("unibus_broker::", "unibus_broker_core::");
     let directives = if for_core == text { for_core } else { format!("{text},{for_core}") };
     EnvFilter::try_new(directives)
         .map_err(|error| format!("log: found {text:?}, expected a filter such as \"info\": {error}"))
 }
 
-/// Returns a warning if a word in the log filter is probably a misspelt level. Such a word would be read as a module
-/// name, and nothing else would be logged.
-pub fn misread_level(filter: &str) -> Option<String> {
+/// Fails if a word in the log filter is probably a misspelt level. Such a word would be read as a module name, and
+/// nothing else would be logged.
+fn check_levels(filter: &str) -> Result<(), String> {
     let is_meant = |word: &str| {
         word.is_empty()
             || word.contains(['=', ':', '[', '_'])
             || LOGGING_CRATES.contains(&word)
             || word.parse::<tracing::level_filters::LevelFilter>().is_ok()
     };
-    let word = filter.split(',').map(str::trim).find(|word| !is_meant(word))?;
-    Some(format!(
-        "log: found {word:?}, which is not a log level, so almost nothing will be logged; expected off, error, warn, \
+    let Some(word) = filter.split(',').map(str::trim).find(|word| !is_meant(word)) else { return Ok(()) };
+    Err(format!(
+        "log: found {word:?}, which is not a log level; expected off, error, warn, \
          info, debug or trace, or a module with a level, such as unibus_broker=debug"
     ))
 }
@@ -119,14 +120,14 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_level_is_noticed() {
+    fn a_misspelt_level_is_refused() {
         for good in
             [DEFAULT_FILTER, "info", "WARN", "off", "unibus_broker=debug", "quinn", "unibus_broker", "info,a::b"]
         {
-            assert_eq!((check_filter(Some(good)), misread_level(good)), (Ok(()), None), "{good}");
+            assert_eq!(check_filter(Some(good)), Ok(()), "{good}");
         }
         for bad in ["inof", "info,debgu", "warning", "verbose"] {
-            assert!(misread_level(bad).is_some_and(|why| why.contains("expected off, error")), "{bad}");
+            assert!(check_filter(Some(bad)).is_err_and(|why| why.contains("expected off, error")), "{bad}");
         }
         assert!(check_filter(Some("unibus_broker=inof")).is_err());
     }
