@@ -239,8 +239,6 @@ fn authorities_and_addresses_are_read_as_people_save_and_type_them() {
     assert!(unset.status.success(), "{unset:?}");
     let empty = home.command("--profile= profile show").output().unwrap();
     assert_eq!(empty.status.code(), Some(2), "{empty:?}");
-    let dash = home.fails("whoami –node n1", 2);
-    assert!(dash.contains("begins with a typographic dash, expected --node"), "{dash}");
     let long = home.fails("device add --out x --expires 213503982334d", 2);
     assert!(long.contains("at most 365000d"), "{long}");
 }

@@ -350,12 +350,15 @@ fn endless_input_is_refused_at_a_stated_limit() {
 fn the_file_is_read_however_it_was_saved() {
     let node = Node::start();
     let text = "[rooms.\"ops.log\"]\nretain_age = \"7d\"\n";
-    let no_break = ("with no-break spaces", text.replace(' ', "\u{a0}").into());
-    for (form, bytes) in forms::of_quoted(text).into_iter().chain([no_break]) {
+    for (form, bytes) in forms::of_ascii(text) {
         let said = apply(&node, bytes, "--dry-run");
         assert_eq!(said.out, "+ room ops.log\n", "{form}: {}", said.err);
     }
 
+    for (pasted, character) in [("retain_age\u{a0}= \"7d\"", "U+00A0"), ("retain_age = “7d”", "U+201C")] {
+        let said = apply(&node, format!("[rooms.\"ops.log\"]\n{pasted}\n").into_bytes(), "--dry-run");
+        assert!(said.code == Some(1) && said.err.contains("line 2") && said.err.contains(character), "{said:?}");
+    }
     let said = apply(&node, [text.as_bytes(), b"# B\xfcro\n"].concat(), "--dry-run");
     assert!(said.code == Some(1) && said.err.contains("line 3 is not UTF-8"), "{said:?}");
 }

@@ -208,10 +208,6 @@ fn read_text_file(path: &Path, secret: bool) -> Result<Zeroizing<String>, FileEr
 }
 
 fn parse_json_file<T: DeserializeOwned>(path: &Path, text: &str, format: &str) -> Result<T, FileError> {
-    text::parse(text, |text| parse_json_unrepaired(path, text, format))
-}
-
-fn parse_json_unrepaired<T: DeserializeOwned>(path: &Path, text: &str, format: &str) -> Result<T, FileError> {
     #[derive(Deserialize)]
     struct Format {
         format: Option<String>,

@@ -1,8 +1,7 @@
 //! Parsers for input that people write: text files and lines (`text`), network addresses (`address`), and sizes and
 //! durations ([`units`]).
 //!
-//! The parsers accept files in the forms in which editors, mail programs and spreadsheets save them. If a value is
-//! ambiguous, the error quotes it and suggests unambiguous forms.
+//! The parsers repair nothing. If a value is ambiguous, the error quotes it and suggests unambiguous forms.
 
 #[cfg(feature = "files")]
 pub mod address;

@@ -1,4 +1,4 @@
-//! Tests of identities, cards, profiles and tokens as people save them: each form gives the same result, or an error
+//! Tests of identities, cards and profiles as people save them: each form gives the same result, or an error
 //! with its cause.
 #![cfg(feature = "files")]
 
@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use unibus_proto::files::{Identity, JoinToken, Profile, PublicCard};
+use unibus_proto::files::{Identity, Profile, PublicCard};
 use unibus_proto::v1::DeviceKind;
 use zeroize::Zeroizing;
 
@@ -35,7 +35,7 @@ impl Files {
     fn check<T: PartialEq + std::fmt::Debug>(&self, name: &str, read: impl Fn(&Path) -> T) {
         let text = fs::read_to_string(self.path(name)).unwrap();
         let expected = read(&self.path(name));
-        for (form, bytes) in forms::of_quoted(&text) {
+        for (form, bytes) in forms::of_ascii(&text) {
             assert_eq!(read(&self.save(&bytes)), expected, "{name} {form}");
         }
     }
@@ -65,29 +65,13 @@ fn each_form_of_a_file_is_read() {
 }
 
 #[test]
-fn a_token_survives_the_mail() {
-    let ca = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n";
-    let token = JoinToken::generate(ca.into(), vec!["n1:7400".into()], |bytes| bytes.fill(0xc5));
-    let line = token.to_line();
-    let mut forms = forms::of_quoted(&format!("{}\n", *line));
-    let broken: Vec<String> = line.as_bytes().chunks(76).map(|part| String::from_utf8_lossy(part).into()).collect();
-    forms.push(("in lines of 76 characters", broken.join("\r\n").into()));
-    forms.push(("quoted in lines of 76 characters", format!("> {}", broken.join("\n> ")).into()));
-    for (form, bytes) in forms {
-        let text = unibus_proto::input::text::decode(&bytes).unwrap();
-        let read = JoinToken::from_line(&text).unwrap_or_else(|error| panic!("{form}: {error}"));
-        assert_eq!((read.id, &read.ca), (token.id, &token.ca), "{form}");
-    }
-}
-
-#[test]
 fn what_cannot_be_read_names_its_cause() {
     let files = Files::new();
     let why = |bytes: &[u8]| PublicCard::load(&files.save(bytes)).unwrap_err().to_string();
     let card = r#"{"format": "unibus.public.v1", "handle": "bob"}"#;
     let utf16: Vec<u8> = card.encode_utf16().flat_map(u16::to_le_bytes).collect();
     assert!(why(&utf16).contains("UTF-16 without a byte-order mark"));
-    assert!(why(b"PK\x03\x04").contains("office document"));
+    assert!(why(card.replace('"', "”").as_bytes()).contains("line 1, column 2"));
     assert!(why(b"{\"handle\": \"b\xfcro\"}").contains("line 1 is not UTF-8"));
 }
 

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use jiff::{SignedDuration, Timestamp};
 use unibus_proto::files::{Exposure, holds_secret};
 use unibus_proto::id::{ClusterId, NodeId};
-use unibus_proto::input::text;
 use unibus_raft_store::Identity;
 use unibus_raft_store::identity::IdentityError;
 
@@ -68,7 +67,7 @@ pub(super) fn parse_form_until_ms(written: &str) -> Result<u64, String> {
         let example = now + SignedDuration::from_hours(1);
         format!("--form-until: found {written:?}, expected {expected}; in an hour it is {example:.0}")
     };
-    let until: Timestamp = text::word(written).parse().map_err(|_| refused("a date and time with Z or an offset"))?;
+    let until: Timestamp = written.trim().parse().map_err(|_| refused("a date and time with Z or an offset"))?;
     if until > now + FORM_UNTIL_AHEAD_MAX {
         return Err(refused(
             "a time at most a day ahead, because until then, nodes that have all lost their disks form an \

@@ -73,9 +73,8 @@ fn read_token(path: &Path) -> Result<JoinToken, String> {
     if path != Path::new("-") {
         return JoinToken::from_line(&tls::read_private_text(path).map_err(|error| error.to_string())?);
     }
-    // A mail program may have wrapped the line, which ends with a brace.
-    let token = text::read_lines(io::stdin().lock(), |text| text.trim_end().ends_with('}'));
-    JoinToken::from_line(&token.map_err(|error| format!("read the token from standard input: {error}"))?)
+    let line = text::read_lines(io::stdin().lock(), |text| !text.trim().is_empty());
+    JoinToken::from_line(&line.map_err(|error| format!("read the token from standard input: {error}"))?)
 }
 
 /// The new node's private keys, which never leave this host.
@@ -96,7 +95,7 @@ impl NodeKeys {
                 replace_file(&path, text.as_bytes()).map_err(|error| error.to_string())?;
             }
             let text = tls::read_private_text(&path).map_err(|error| error.to_string())?;
-            let key = KeyPair::from_pem(&text::pem(&text));
+            let key = KeyPair::from_pem(&text);
             key.map_err(|error| format!("{}: {error}; remove it and run this again", path.display()))
         };
         let sign = dir.join("sign.key");

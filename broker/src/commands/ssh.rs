@@ -2,10 +2,12 @@
 #![allow(clippy::disallowed_methods)] // A tool for operators: processes.
 
 use std::ffi::OsString;
-use std::io::Write;
+use std::io::{self, Write};
+use std::mem::ManuallyDrop;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use unibus_proto::input::text::shell_word;
 use zeroize::Zeroizing;
 
 /// The standard input of a command on a host.
@@ -16,16 +18,11 @@ pub(super) enum Input<'a> {
     Archive(&'a Path, Vec<OsString>),
 }
 
-/// Quotes a text as one word of a shell.
-pub(super) fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
 /// Runs a script of `sh` as root, through `sudo` if necessary. The script must be a single line, because some login
 /// shells end a quoted string at a line break.
 pub(super) fn run_as_root(host: &str, script: &str, input: Input<'_>) -> Result<Zeroizing<String>, String> {
     let elevate = r#"s=; [ "$(id -u)" = 0 ] || s="sudo -n"; exec $s sh -ec "$0""#;
-    run(host, &format!("sh -c {} {}", quote(elevate), quote(script)), input)
+    run(host, &format!("sh -c {} {}", shell_word(elevate), shell_word(script)), input)
 }
 
 /// Runs a command on a host, and returns its output. The error is the last line of the command's errors.
@@ -41,10 +38,7 @@ pub(super) fn run(host: &str, command: &str, input: Input<'_>) -> Result<Zeroizi
             Input::Nothing => Ok(()),
             Input::Bytes(bytes) => pipe.write_all(bytes).map_err(|error| format!("write to ssh: {error}")),
             Input::Archive(folder, entries) => {
-                let mut tar = Command::new("tar");
-                let status = tar.arg("-C").arg(folder).args(["-c", "--"]).args(entries).stdout(pipe).status();
-                let status = status.map_err(|error| format!("run tar: {error}"))?;
-                if status.success() { Ok(()) } else { Err(format!("tar: {status}")) }
+                write_archive(pipe, folder, &entries).map_err(|error| format!("archive {}: {error}", folder.display()))
             }
         });
         let output = ssh.wait_with_output();
@@ -57,4 +51,38 @@ pub(super) fn run(host: &str, command: &str, input: Input<'_>) -> Result<Zeroizi
         return Err(errors.trim().lines().last().map_or_else(|| output.status.to_string(), str::to_owned));
     }
     fed.map(|()| Zeroizing::new(String::from_utf8_lossy(&said).into_owned()))
+}
+
+/// Writes a tar archive of these entries of a folder, with everything below them.
+fn write_archive(mut to: impl Write, folder: &Path, entries: &[OsString]) -> io::Result<()> {
+    // A builder that is dropped writes the end of the archive, which would make an incomplete one look whole.
+    let mut archive = ManuallyDrop::new(tar::Builder::new(&mut to));
+    archive.follow_symlinks(false);
+    // `restore --fill` accepts only plain files.
+    archive.sparse(false);
+    let appended = entries.iter().try_for_each(|entry| match folder.join(entry) {
+        path if path.is_dir() => archive.append_dir_all(entry, path),
+        path => archive.append_path_with_name(path, entry),
+    });
+    appended.and_then(|()| archive.finish())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_archive_has_an_end() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("file"), "content").unwrap();
+        let has_end = |archive: &[u8]| archive.ends_with(&[0; 1024]);
+
+        let mut archive = Vec::new();
+        write_archive(&mut archive, dir.path(), &[".".into()]).unwrap();
+        assert!(has_end(&archive));
+
+        archive.clear();
+        write_archive(&mut archive, dir.path(), &["file".into(), "missing".into()]).unwrap_err();
+        assert!(!archive.is_empty() && !has_end(&archive));
+    }
 }

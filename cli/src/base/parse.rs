@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use unibus_client::{Client, MessageRef, Profiles, RoomKey, Start};
 use unibus_proto::id::GroupId;
-use unibus_proto::input::text::word;
 use unibus_proto::input::units;
 use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
 use unibus_proto::subject::Subject;
@@ -45,9 +44,9 @@ impl StartAt {
     }
 }
 
-/// Parses a duration such as `200ms`, `1m30s` or `30 days`, which may have been pasted with quotes.
+/// Parses a duration such as `200ms`, `1m30s` or `30 days`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    units::duration(&word(text))
+    units::duration(text.trim())
 }
 
 /// Parses a duration, and rejects zero.
@@ -60,7 +59,7 @@ pub fn positive_duration(text: &str) -> Result<Duration, String> {
 
 /// Parses the rate of a consumer, such as `10/s` or `none`.
 pub fn delivery_rate(text: &str) -> Result<unibus_proto::v1::Rate, String> {
-    let rate: unibus_proto::v1::Rate = word(text).parse()?;
+    let rate: unibus_proto::v1::Rate = text.trim().parse()?;
     rate.check().map(|()| rate)
 }
 
@@ -194,9 +193,9 @@ pub fn retain_messages(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses a size such as `1024`, `1.5GiB` or `500MB` into bytes. It may have been pasted with quotes.
+/// Parses a size such as `1024`, `1.5GiB` or `500MB` into bytes.
 pub fn size(text: &str) -> Result<usize, String> {
-    let bytes = units::size(&word(text))?;
+    let bytes = units::size(text.trim())?;
     usize::try_from(bytes).map_err(|_| format!("found {text:?}, expected at most {} bytes", usize::MAX))
 }
 
@@ -286,7 +285,7 @@ mod tests {
         assert!(positive_duration("0ms").is_err());
         assert!(duration("10").unwrap_err().contains("10s or 10m"));
         assert!(duration("213503982334d").unwrap_err().contains("at most 365000d"));
-        assert_eq!(duration("“30 days” "), Ok(Duration::from_secs(30 * 86_400)));
+        assert_eq!(duration("30 days "), Ok(Duration::from_secs(30 * 86_400)));
     }
 
     #[test]

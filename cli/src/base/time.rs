@@ -7,7 +7,6 @@ use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use unibus_client::state::time_zone;
-use unibus_proto::input::text::word;
 
 use crate::base::parse;
 
@@ -113,7 +112,7 @@ pub enum Disambiguation {
 /// Parses a point in time such as `15m` (ago), `2026-12-23T14:00:00Z`, `2026-12-23 14:00`, `14:00` or `yesterday
 /// 14:00`.
 pub fn moment(found: &str) -> Result<Moment, String> {
-    let text = &*word(found);
+    let text = found.trim();
     let days_ago = |days, rest: &str| match rest.trim() {
         "" => Some(Moment::DaysAgo(days, Time::midnight())),
         time => parse_time_of_day(time).map(|time| Moment::DaysAgo(days, time)),
@@ -259,7 +258,7 @@ mod tests {
             ("2026-12-23 14:00", "2026-12-23T13:00:00.000Z"),
             ("2026-07-01 14:00:30", "2026-07-01T12:00:30.000Z"),
             ("2026-12-22", "2026-12-21T23:00:00.000Z"),
-            ("“2026–12–22” ", "2026-12-21T23:00:00.000Z"),
+            ("2026-12-22 ", "2026-12-21T23:00:00.000Z"),
             ("08:00", "2026-12-23T07:00:00.000Z"),
             ("today 08:00", "2026-12-23T07:00:00.000Z"),
             ("yesterday 14:00", "2026-12-22T13:00:00.000Z"),

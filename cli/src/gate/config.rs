@@ -227,11 +227,12 @@ impl Config {
     /// need not exist yet.
     pub fn parse(path: &Path, written: &str) -> Result<Self> {
         let wrong = |problem: String| Failure::local(format!("{}: {problem}", path.display()));
-        let mut config: Self =
-            text::parse(written, |written| toml::from_str(written)).map_err(|error: toml::de::Error| {
-                let line = error.span().map(|span| written[..span.start.min(written.len())].lines().count().max(1));
-                wrong(format!("line {}: {}", line.unwrap_or(1), error.message()))
-            })?;
+        let mut config: Self = toml::from_str(written).map_err(|error: toml::de::Error| {
+            let line =
+                error.span().map(|span| 1 + written.bytes().take(span.start).filter(|&byte| byte == b'\n').count());
+            let message = text::explain_syntax_error(error.message(), written, error.span());
+            wrong(format!("line {}: {message}", line.unwrap_or(1)))
+        })?;
         if let Some(tls) = &mut config.tls {
             let dir = path.parent().unwrap_or(Path::new(""));
             (tls.certificate, tls.key) = (dir.join(&tls.certificate), dir.join(&tls.key));
@@ -266,14 +267,14 @@ pub fn read_certificates(path: &Path, contents: &mut FileCache) -> Result<Vec<Ce
     if found.is_empty() { Err(failed(&"found no certificate")) } else { Ok(found) }
 }
 
-/// Reads a PEM file, and normalises the text encoding and formatting that an editor may have changed.
+/// Reads the text of a PEM file.
 fn read_pem_file(path: &Path, contents: &mut FileCache) -> io::Result<Zeroizing<String>> {
-    Ok(text::pem(&text::decode(contents.read(path)?)?))
+    Ok(text::decode(contents.read(path)?)?)
 }
 
 fn address<'d, D: Deserializer<'d>>(deserializer: D) -> std::result::Result<SocketAddr, D::Error> {
     let written = String::deserialize(deserializer)?;
-    let address = text::word(&written).replace("localhost:", "127.0.0.1:");
+    let address = written.trim().replace("localhost:", "127.0.0.1:");
     address.parse().map_err(|_| {
         D::Error::custom(format!(
             "listen: found {written:?}, expected an address with a port, such as {LISTEN_DEFAULT}"
@@ -328,7 +329,9 @@ mod tests {
     #[test]
     fn a_gate_that_others_reach_needs_tls() {
         assert!(parse("").unwrap().listen.ip().is_loopback());
-        assert!(parse("listen = '[::1]:0'").is_ok() && parse("> listen = “localhost:0”").is_ok());
+        assert!(parse("listen = '[::1]:0'").is_ok() && parse("listen = 'localhost:0'").is_ok());
+        let pasted = parse("\nlisten = “localhost:0”").map(drop).unwrap_err().message;
+        assert!(pasted.contains("line 2") && pasted.contains("U+201C"), "{pasted}");
         let failure = parse("listen = '0.0.0.0:7480'").unwrap_err();
         assert!(failure.message.contains("without TLS") && failure.remedy.is_some(), "{failure:?}");
         let config = parse("listen = '0.0.0.0:7480'\n[tls]\ncertificate = 'a.pem'\nkey = '/b.pem'").unwrap();

@@ -10,7 +10,6 @@ use axum::http::{HeaderMap, StatusCode};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use percent_encoding::percent_decode;
 use ring::{digest, hmac};
 use serde::Deserialize;
 use serde_json::json;
@@ -182,7 +181,10 @@ impl DeliveryVerifier<'_> {
         let content_type = first_header(headers, &["content-type"]);
         let is_form = content_type.is_some_and(|kind| kind.starts_with("application/x-www-form-urlencoded"));
         let is_forge = matches!(self.kind, Kind::Github | Kind::Forgejo);
-        body.strip_prefix(b"payload=").filter(|_| is_form && is_forge).map(decode_first_form_value)
+        if !(is_form && is_forge && body.starts_with(b"payload=")) {
+            return None;
+        }
+        form_urlencoded::parse(body).next().map(|(_, json)| json.into_owned().into_bytes())
     }
 
     fn has_valid_standard_signature(&self, headers: &HeaderMap, proof: &str, body: &[u8], now_ms: u64) -> bool {
@@ -253,13 +255,6 @@ impl DeliveryVerifier<'_> {
             (_, None) => matches!(self.kind, Kind::Github | Kind::Forgejo).then(signature),
         }
     }
-}
-
-/// Decodes the first value of a form.
-fn decode_first_form_value(form: &[u8]) -> Vec<u8> {
-    let value = form.iter().take_while(|&&byte| byte != b'&');
-    let value: Vec<u8> = value.map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
-    percent_decode(&value).collect()
 }
 
 /// A verified webhook delivery that is ready to be stored in its room.

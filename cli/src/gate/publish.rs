@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde_json::json;
 use unibus_client::headers::{REACTION_TO, REPLY_TO, THREAD, TO};
 use unibus_client::{Ack, ErrorCode, Message, Reason};
+use unibus_proto::input::text;
 use unibus_proto::limits::{
     BODY_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX,
 };
@@ -164,13 +165,14 @@ fn header_value_to_text(name: &str, value: &HeaderValue) -> Result<String, Probl
     text.map_err(|_| Problem::invalid(format!("header {MESSAGE_PREFIX}{name}: found bytes that are not UTF-8")))
 }
 
-/// Splits a request body into lines, without their line endings. Fails if there are none, too many, or one is too long.
-fn split_into_lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
-    let text = body.strip_suffix(b"\n").unwrap_or(body);
-    if text.is_empty() {
+/// Decodes a request body as text, and splits it into lines without their line endings. Fails if there are none, too
+/// many, or one is too long.
+fn split_into_lines(body: &[u8]) -> Result<Vec<Bytes>, Problem> {
+    let text = text::decode(body).map_err(|error| Problem::invalid(format!("{error}; nothing was stored")))?;
+    if matches!(text.as_str(), "" | "\n" | "\r\n") {
         return Err(Problem::invalid("found no lines in the body, expected one line per message"));
     }
-    let lines: Vec<_> = text.split(|byte| *byte == b'\n').collect();
+    let lines: Vec<_> = text.lines().collect();
     if lines.len() > LINES_MAX {
         return Err(Problem::invalid(format!("found {} lines, but the limit is {LINES_MAX}", lines.len())));
     }
@@ -180,7 +182,7 @@ fn split_into_lines(body: &Bytes) -> Result<Vec<Bytes>, Problem> {
             "line {line} has {found} bytes, but the limit is {BODY_BYTES_MAX}; nothing was stored"
         )));
     }
-    Ok(lines.into_iter().map(|line| body.slice_ref(line.strip_suffix(b"\r").unwrap_or(line))).collect())
+    Ok(lines.into_iter().map(|line| Bytes::copy_from_slice(line.as_bytes())).collect())
 }
 
 /// Prefixes an idempotency key with the token's name, so that the keys of different tokens cannot collide.
@@ -194,10 +196,19 @@ mod tests {
 
     #[test]
     fn each_line_is_a_message() {
-        let split = |text: &'static str| split_into_lines(&Bytes::from(text)).map(|lines| lines.len());
-        assert_eq!(split_into_lines(&"a\r\n\nb".into()).unwrap(), ["a", "", "b"]);
+        let split = |text: &'static str| split_into_lines(text.as_bytes()).map(|lines| lines.len());
+        assert_eq!(split_into_lines(b"a\r\n\nb").unwrap(), ["a", "", "b"]);
         assert_eq!(split("a\n").unwrap(), 1);
         assert!(split("").is_err() && split("\n").is_err());
+    }
+
+    #[test]
+    fn lines_are_decoded_by_their_byte_order_mark() {
+        assert_eq!(split_into_lines(b"\xef\xbb\xbfa\r\nb\r\n").unwrap(), ["a", "b"]);
+        assert_eq!(split_into_lines(b"\xff\xfe\xfc\0\r\0\n\0b\0").unwrap(), ["ü", "b"]);
+        let why = |body: &[u8]| split_into_lines(body).unwrap_err().to_json().to_string();
+        assert!(why(b"a\0\n\0").contains("UTF-16 without a byte-order mark"));
+        assert!(why(b"a\nb\xfcro").contains("line 2 is not UTF-8"));
     }
 
     #[test]

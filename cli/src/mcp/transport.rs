@@ -13,6 +13,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, Stdout};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use unibus_proto::input::text;
 
 /// Maximum length of a request line in bytes. No model produces a longer request.
 const LINE_BYTES_MAX: usize = 4 << 20;
@@ -84,9 +85,12 @@ async fn validate_lines(mut accepted: DuplexStream, refused: mpsc::Sender<Server
         if std::mem::replace(&mut is_rest, !line.ends_with(b"\n")) || line.trim_ascii().is_empty() {
             continue;
         }
-        match error_response_for_line(line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line)) {
+        // A line that is not text is no JSON either, and gets that error.
+        let decoded = text::decode(&line);
+        let line = decoded.as_ref().map_or(&line[..], |text| text.as_bytes());
+        match error_response_for_line(line) {
             Some(refusal) => refused.send(refusal).await.map_err(|_| io::ErrorKind::BrokenPipe)?,
-            None => accepted.write_all(&line).await?,
+            None => accepted.write_all(line).await?,
         }
     }
 }

@@ -18,7 +18,7 @@ use unibus_client::{
 };
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::files::Identity;
-use unibus_proto::input::{address, text::word};
+use unibus_proto::input::address;
 use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Exit, Failure, Happened, Result};
@@ -90,7 +90,7 @@ impl Session {
             [node] if node.contains(':') => {
                 Some(address::host_port(node).map_err(|why| Failure::usage(format!("--node: {why}")))?)
             }
-            [node] => Some(word(node)),
+            [node] => Some(node.trim().to_owned()),
             more => return Err(Failure::usage(format!("--node: found {} values, expected one", more.len()))),
         };
         let LoadedCredentials { credentials, chosen } = LoadedCredentials::get_or_load(global)?;

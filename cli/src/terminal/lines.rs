@@ -1,4 +1,4 @@
-//! Splits a stream into lines that keep their terminators, in constant memory.
+//! Decodes a stream as text, and splits it into lines that end with LF, in constant memory.
 
 use std::fs::File;
 use std::io::{self, Seek};
@@ -13,24 +13,26 @@ use unibus_proto::input::text::Decoder;
 const OVERLONG_LINE_COUNTED_BYTES_MAX: u64 = 1 << 30;
 /// Number of bytes that are read at a time when a file is scanned for overlong lines.
 const SCAN_CHUNK_BYTES: usize = 1 << 20;
-/// Bytes of UTF-16 that are decoded at a time.
-const DECODE_CHUNK_BYTES: usize = 8 << 10;
+/// Maximum number of bytes of a stream that are decoded at a time. Each read of standard input costs a switch of threads.
+const DECODE_CHUNK_BYTES: usize = 256 << 10;
 
-/// A reader that yields its inner stream as UTF-8. It removes a byte-order mark, and converts UTF-16 that starts with
-/// one. All other bytes pass unchanged.
+/// A reader that yields its inner stream as UTF-8, as [`Decoder`] decodes it. It fails if the stream is not text, and
+/// must not be read after that.
 pub struct Utf8Reader<R> {
     inner: R,
     decoder: Decoder,
-    /// Decoded bytes. Those from index `taken` on have not been read yet.
-    ready: Vec<u8>,
+    undecoded: Vec<u8>,
+    /// Decoded text. Its bytes from index `taken` on have not been read yet.
+    ready: String,
     taken: usize,
     is_ended: bool,
 }
 
 impl<R> Utf8Reader<R> {
-    /// Wraps the stream `inner`, whose encoding is detected from its first bytes.
+    /// Wraps the stream `inner`.
     pub fn new(inner: R) -> Self {
-        Self { inner, decoder: Decoder::default(), ready: Vec::new(), taken: 0, is_ended: false }
+        let undecoded = vec![0; DECODE_CHUNK_BYTES];
+        Self { inner, decoder: Decoder::default(), undecoded, ready: String::new(), taken: 0, is_ended: false }
     }
 }
 
@@ -38,25 +40,20 @@ impl<R: AsyncRead + Unpin> AsyncRead for Utf8Reader<R> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         loop {
-            let rest = &this.ready[this.taken..];
+            let rest = &this.ready.as_bytes()[this.taken..];
             if !rest.is_empty() || this.is_ended {
                 let length = rest.len().min(buffer.remaining());
                 buffer.put_slice(&rest[..length]);
                 this.taken += length;
                 return Poll::Ready(Ok(()));
             }
-            if this.decoder.passes() {
-                return Pin::new(&mut this.inner).poll_read(cx, buffer);
-            }
-            let mut bytes = [0; DECODE_CHUNK_BYTES];
-            let mut piece = ReadBuf::new(&mut bytes);
+
+            let mut piece = ReadBuf::new(&mut this.undecoded);
             ready!(Pin::new(&mut this.inner).poll_read(cx, &mut piece))?;
-            (this.taken, this.is_ended) = (0, piece.filled().is_empty());
+            this.is_ended = piece.filled().is_empty();
+            this.taken = 0;
             this.ready.clear();
-            match this.is_ended {
-                true => this.decoder.finish(&mut this.ready)?,
-                false => this.decoder.decode(piece.filled(), &mut this.ready)?,
-            }
+            this.decoder.decode(piece.filled(), this.is_ended, &mut this.ready)?;
         }
     }
 }
@@ -97,8 +94,8 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         self.number
     }
 
-    /// Returns the next line with its terminator, if it has one, or `None` at the end of the stream. After an error for
-    /// an overlong line, the next call returns the line after it. Cancel safe.
+    /// Returns the next line with its terminator, if it has one, or `None` at the end of the stream. CRLF becomes LF.
+    /// After an error for an overlong line, the next call returns the line after it. Cancel safe.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, LineError> {
         while self.is_too_long {
             self.skip_buffered().await.map_err(LineError::Io)?;
@@ -122,7 +119,11 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             self.reader.consume(taken);
             if end.is_some() {
                 self.number += 1;
-                return Ok(Some(std::mem::take(&mut self.partial_line)));
+                let mut line = std::mem::take(&mut self.partial_line);
+                if line.ends_with(b"\r\n") {
+                    line.remove(line.len() - 2);
+                }
+                return Ok(Some(line));
             }
         }
     }
@@ -151,24 +152,16 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
 
 /// Finds the first line of `file` that is longer than `limit` bytes, and returns its line number and size. Line numbers
 /// count from the file's current read position, which stays unchanged. Lines before number `from` are ignored.
+/// Fails if the file is not text.
 pub fn find_overlong_line(mut file: &File, limit: usize, from: u64) -> io::Result<Option<(u64, u64)>> {
     let (mut at, mut line, mut size) = (file.stream_position()?, 1, 0);
-    let (mut chunk, mut decoder, mut decoded) = (vec![0; SCAN_CHUNK_BYTES], Decoder::default(), Vec::new());
+    let (mut chunk, mut decoder, mut decoded) = (vec![0; SCAN_CHUNK_BYTES], Decoder::default(), String::new());
     loop {
         let read = file.read_at(&mut chunk, at)?;
         decoded.clear();
-        let mut rest = match read {
-            _ if decoder.passes() => &chunk[..read],
-            0 => {
-                decoder.finish(&mut decoded)?;
-                &decoded[..]
-            }
-            _ => {
-                decoder.decode(&chunk[..read], &mut decoded)?;
-                &decoded[..]
-            }
-        };
-        while let Some(end) = rest.iter().position(|&byte| byte == b'\n') {
+        decoder.decode(&chunk[..read], read == 0, &mut decoded)?;
+        let mut rest = decoded.as_str();
+        while let Some(end) = rest.find('\n') {
             size += end as u64 + 1;
             if size > limit as u64 && line >= from {
                 return Ok(Some((line, size)));
@@ -215,7 +208,7 @@ mod tests {
 
     #[tokio::test]
     async fn bodies_joined_are_the_input_whatever_the_buffer() {
-        for input in [&b"a\nbb\n\n\r\nlast"[..], b"one\n", b"", b"\n", b"no end", b"\xff\x00\n\xfe"] {
+        for input in [&b"a\nbb\n\n\rlast"[..], b"one\n", b"", b"\n", b"no end", b"\xff\x00\n\xfe"] {
             for buffer in [1, 2, 3, 64] {
                 let (lines, error) = split(input, buffer, 16).await;
                 assert!(error.is_none());
@@ -249,14 +242,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_of_utf16_are_lines_of_text_and_bytes_without_a_mark_stay() {
+    async fn lines_are_the_same_in_each_encoding_and_with_each_line_ending() {
         let utf16 = |text: &str| -> Vec<u8> {
             [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect()
         };
         let text = "größer 😀\r\nĊ\nlast";
-        let marked = format!("\u{feff}{text}").into_bytes();
-        let bytes = b"\xff\x00\xfe\nb\r\n".to_vec();
-        for (input, expected) in [(utf16(text), text.as_bytes()), (marked, text.as_bytes()), (bytes.clone(), &bytes)] {
+        let expected = "größer 😀\nĊ\nlast".as_bytes();
+        for input in [utf16(text), format!("\u{feff}{text}").into(), text.into()] {
             for buffer in [1, 3, 64] {
                 let decoded = BufReader::with_capacity(buffer, Utf8Reader::new(&input[..]));
                 let (mut lines, mut all) = (Lines::new(decoded, 64), Vec::new());

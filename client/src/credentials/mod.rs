@@ -86,7 +86,10 @@ impl Credentials {
     pub fn from_bundle(text: &str) -> Result<Self, CredentialsError> {
         let source = "credential bundle";
         let remedy = environment::BUNDLE_REMEDY;
-        let bundle = CredentialBundle::parse(Path::new(source), text);
+        // A program that reads a file as UTF-8 keeps its byte-order mark.
+        let text = unibus_proto::input::text::decode(text.as_bytes());
+        let text = text.map_err(|error| CredentialsError::new(format!("{source}: {error}"), remedy))?;
+        let bundle = CredentialBundle::parse(Path::new(source), &text);
         let bundle = bundle.map_err(|error| CredentialsError::from_identity_error(&error, remedy))?;
         Ok(Self {
             source: source.into(),

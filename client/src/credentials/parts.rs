@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use unibus_proto::files::{Root, trust_path};
 use unibus_proto::input::{address, text};
 
@@ -22,8 +24,9 @@ const TRUST_REMEDY: &str = "correct the trust file, or restore it from a copy. O
 /// Parses a certificate authority into plain PEM.
 pub(super) fn parse_ca(source: &str, text: &str) -> Result<String, CredentialsError> {
     // An environment file has no line breaks in values, so people write them as `\n`.
-    let pem = text::pem(&text.trim().trim_matches(['"', '\'']).replace("\\n", "\n")).to_string();
-    if pem.contains("-----BEGIN CERTIFICATE-----\n") {
+    let pem = text.trim().trim_matches(['"', '\'']).replace("\\n", "\n");
+    let pem = format!("{}\n", pem.trim_end());
+    if CertificateDer::from_pem_slice(pem.as_bytes()).is_ok() {
         return Ok(pem);
     }
     Err(CredentialsError::new(format!("{source}: found no certificate, expected one in PEM format"), CA_REMEDY))

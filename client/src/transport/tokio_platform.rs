@@ -80,7 +80,7 @@ impl TokioPlatform {
             );
             Error::new(ErrorCode::Invalid, message)
         })?;
-        Ok(Self::new(&*text::pem(&pem)))
+        Ok(Self::new(&*pem))
     }
 
     /// A platform without TLS: for nodes in the same process, in tests.

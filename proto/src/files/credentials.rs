@@ -13,7 +13,6 @@ use zeroize::{Zeroize, Zeroizing};
 
 use super::{FileError, Identity, Root, identity, write_new_file};
 use crate::ended::EndedKeys;
-use crate::input::text;
 use crate::signed::sha256;
 
 /// The prefix that credential bundles of all format versions share.
@@ -77,7 +76,7 @@ impl CredentialBundle {
     /// The line may be in quotes or wrapped, and other lines may follow it, as in the entry of a password manager.
     pub fn parse(source: &Path, text: &str) -> Result<Self, FileError> {
         let malformed = |problem: &str| FileError::Malformed { path: source.into(), problem: problem.into() };
-        let text = text.trim_start_matches('\u{feff}').trim().trim_start_matches(['"', '\'']);
+        let text = text.trim().trim_start_matches(['"', '\'']);
         let Some(encoded) = text.strip_prefix(PREFIX) else {
             let found = match text {
                 "" => "nothing",
@@ -112,7 +111,7 @@ impl CredentialBundle {
     pub fn to_text(&self) -> Zeroizing<String> {
         let content = BundleJson {
             identity: self.identity.to_text().to_string(),
-            ca: text::pem(&self.ca).to_string(),
+            ca: self.ca.clone(),
             nodes: self.nodes.clone(),
             trust: self.trust.clone(),
             root: self.identity.root().map(|root| root.to_string()),

@@ -11,7 +11,6 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::{FileError, read_text_file};
-use crate::input::text;
 
 /// A JSON field whose name contains one of these words holds a signing key.
 const SIGNING_KEY_WORDS: [&str; 2] = ["sign", "ed25519"];
@@ -21,7 +20,7 @@ const PUBLIC_KEY_WORDS: [&str; 2] = ["pub", "verify"];
 /// Reads the Ed25519 signing key from another program's JSON key file. Fails if other users may read the file.
 pub fn predecessors_key(path: &Path) -> Result<SigningKey, FileError> {
     let text = read_text_file(path, true)?;
-    text::parse(&text, find_signing_key).map_err(|problem| FileError::Malformed { path: path.into(), problem })
+    find_signing_key(&text).map_err(|problem| FileError::Malformed { path: path.into(), problem })
 }
 
 /// Finds the secret signing key in a JSON text by the words in its field's name. Fails unless there is exactly one.

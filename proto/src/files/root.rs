@@ -74,7 +74,7 @@ impl FromStr for Root {
 
     /// Parses 64 hexadecimal digits, which white space or colons may separate. The error never quotes the text.
     fn from_str(text: &str) -> Result<Self, String> {
-        let digits: String = text.chars().filter(|c| !c.is_whitespace() && !matches!(c, ':' | '\u{feff}')).collect();
+        let digits: String = text.chars().filter(|c| !c.is_whitespace() && *c != ':').collect();
         let mut fingerprint = [0; 32];
         let found = match hex::decode_to_slice(&digits, &mut fingerprint) {
             Ok(()) => return Ok(Self(fingerprint)),

@@ -114,7 +114,7 @@ fn a_bundle_is_read_as_people_store_it() {
     let (head, tail) = line.split_at(76);
     for text in [
         line.clone(),
-        format!("\u{feff}{line}\r\n"),
+        format!("{line}\r\n"),
         format!("\"{line}\"\n"),
         format!("{head}\r\n  {tail}\n"),
         format!("{line}\nurl: https://example.org\n"),

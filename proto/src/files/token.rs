@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
 use super::{FileError, write_new_file};
-use crate::input::text;
 use crate::v1::{Letter, NodeAdmission, NodeApplication};
 
 const FORMAT: &str = "unibus.join.v1";
@@ -100,11 +99,7 @@ impl JoinToken {
         if line.len() > LINE_BYTES_MAX {
             return Err(malformed());
         }
-        // A mail program may have wrapped the line, even within a string.
-        let joined = || Zeroizing::new(text::mend(line).lines().collect::<String>());
-        let parsed: TokenLine = text::parse(line.trim(), |line| serde_json::from_str(line))
-            .or_else(|_| serde_json::from_str(&joined()))
-            .map_err(|_| malformed())?;
+        let parsed: TokenLine = serde_json::from_str(line).map_err(|_| malformed())?;
         let mut token =
             Self { id: [0; 16], ca: parsed.ca.clone(), nodes: parsed.nodes.clone(), secret: Zeroizing::new([0; 32]) };
         let decoded = hex::decode_to_slice(&parsed.id, &mut token.id)

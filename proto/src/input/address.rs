@@ -2,8 +2,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::text::word;
-
 /// Maximum length of a DNS name, in bytes (RFC 1035, section 2.3.4).
 const NAME_BYTES_MAX: usize = 253;
 /// Maximum length of one label of a DNS name, in bytes.
@@ -14,7 +12,7 @@ const LABEL_BYTES_MAX: usize = 63;
 /// # Errors
 /// Fails if `text` is not a single host. The message quotes the value, and says what is wrong and what was expected.
 pub fn host(text: &str) -> Result<String, String> {
-    let found = word(text);
+    let found = text.trim();
     let wrong = |what: &str| Err(format!("found {text:?}, {what}"));
     if found.is_empty() {
         return wrong("expected a DNS name or an IP address");
@@ -37,7 +35,7 @@ pub fn host(text: &str) -> Result<String, String> {
     if found.contains(['/', '*', '\\']) {
         return wrong("expected a DNS name or an IP address, without a path, a network or a pattern");
     }
-    let bare = found.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(&found);
+    let bare = found.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(found);
     if let Ok(address) = bare.parse::<IpAddr>() {
         return check_unicast(address).map_err(|why| format!("found {text:?}, {why}"));
     }
@@ -49,7 +47,7 @@ pub fn host(text: &str) -> Result<String, String> {
              use a global IPv6 address, without the % suffix"
         ));
     }
-    if let Some((host, port)) = split_port(&found) {
+    if let Some((host, port)) = split_port(found) {
         return wrong(&format!(
             "which has a port, expected only the host; write {host:?} here, and give the port {port} separately"
         ));
@@ -66,7 +64,7 @@ pub fn host(text: &str) -> Result<String, String> {
 /// Fails if `text` is not a single `host:port`. The message quotes the value, and says what is wrong and what was
 /// expected.
 pub fn host_port(text: &str) -> Result<String, String> {
-    let found = word(text);
+    let found = text.trim();
     let wrong = |what: &str| Err(format!("found {text:?}, {what}"));
     let example = "expected host:port, such as 10.0.0.1:7400";
     if let Some((scheme, rest)) = found.split_once("://") {
@@ -86,7 +84,7 @@ pub fn host_port(text: &str) -> Result<String, String> {
             _ => wrong(&format!("which has no port, expected [{address}]:PORT")),
         };
     }
-    let Some((bare, port)) = split_port(&found) else { return wrong(example) };
+    let Some((bare, port)) = split_port(found) else { return wrong(example) };
     match port.parse::<u16>() {
         Ok(port @ 1..) => host(bare).map(|host| join(&host, port)),
         _ => wrong(&format!("whose port is {port:?}, {example}")),
@@ -185,9 +183,7 @@ mod tests {
             ("[FD00::1]", "fd00::1"),
             ("fd00:0:0::1", "fd00::1"),
             ("::ffff:10.0.0.1", "10.0.0.1"),
-            ("“db–1”", "db-1"),
             ("my_service", "my_service"),
-            ("\u{feff}localhost", "localhost"),
         ] {
             assert_eq!(host(text).as_deref(), Ok(expected), "{text}");
         }
@@ -213,6 +209,7 @@ mod tests {
             ("fe80::1%eth0", "valid only on one host"),
             ("fd00::g", "not an IPv6 address"),
             ("büro.example.org", "non-ASCII character 'ü'"),
+            ("db–1", "non-ASCII character '–'"),
             ("-a.example.org", "labels separated by dots"),
             ("a..b", "labels separated by dots"),
         ] {

@@ -1,4 +1,4 @@
-//! Text as editors, Windows, mail programs and word processors save it.
+//! Text as editors and Windows save it.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
 /// A name and the bytes of a file.
@@ -19,32 +19,9 @@ pub fn encodings(text: &str) -> Vec<Form> {
     ]
 }
 
-/// Like [`encodings`], with further changes that happen to text whose own characters are all ASCII.
+/// Like [`encodings`], for a format in which spaces at the end of a line mean nothing.
 pub fn of_ascii(text: &str) -> Vec<Form> {
-    let lines =
-        |before: &str, after: &str| text.lines().map(|line| format!("{before}{line}{after}\n")).collect::<String>();
     let mut forms = encodings(text);
-    forms.extend([
-        ("with trailing spaces", lines("", "  ").into()),
-        ("quoted by a mail program", lines("> ", "").into()),
-        ("quoted twice, with a mark", format!("\u{feff}{}", lines("> > ", "\r")).into()),
-        ("indented", lines("    ", "").into()),
-        ("with the line ends of a Macintosh", text.replace('\n', "\r").into()),
-        ("copied from a chat", format!("```\n{text}```\n").into()),
-    ]);
-    forms
-}
-
-/// Like [`of_ascii`], with typographic quotes around strings.
-pub fn of_quoted(text: &str) -> Vec<Form> {
-    let curly = |open: &str| {
-        let parts = text.split('"').enumerate();
-        parts.fold(String::new(), |all, (at, part)| match at {
-            0 => part.into(),
-            _ => format!("{all}{}{part}", if at % 2 == 1 { open } else { "”" }),
-        })
-    };
-    let mut forms = of_ascii(text);
-    forms.extend([("with typographic quotes", curly("“").into()), ("with German quotes", curly("„").into())]);
+    forms.push(("with trailing spaces", text.replace('\n', "  \n").into()));
     forms
 }

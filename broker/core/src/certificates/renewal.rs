@@ -15,7 +15,6 @@ use parking_lot::{Mutex, RwLock};
 use rcgen::KeyPair;
 use unibus_proto::files::{PRIVATE_MODE, inherit_access, rewrite};
 use unibus_proto::id::{ClusterId, NodeId};
-use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{FolderFile, NodeCertificate, RenewCertificatesRequest};
 use zeroize::Zeroizing;
@@ -123,7 +122,7 @@ impl CertificateSource {
         let request = |file: &PathBuf| {
             let path = self.dir.join(file);
             let text = tls::read_private_text(&path).map_err(|error| error.to_string())?;
-            let key = KeyPair::from_pem(&text::pem(&text));
+            let key = KeyPair::from_pem(&text);
             let key = key.map_err(|error| format!("{}: {error}", path.display()))?;
             certs::request(&key).map_err(|error| error.to_string())
         };

@@ -108,7 +108,7 @@ pub fn load_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError>
     let bytes = bundle::read(path).map_err(|cause| TlsError::Read { path: path.into(), cause })?;
     let pem = |cause: String| TlsError::Pem { path: path.into(), expected: "a certificate", cause };
     let text = text::decode(&bytes).map_err(|error| pem(error.to_string()))?;
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text::pem(&text).as_bytes()).collect();
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let chain = chain.map_err(|error| pem(error.to_string()))?;
     if chain.is_empty() { Err(pem("none found".into())) } else { Ok(chain) }
 }
@@ -116,7 +116,7 @@ pub fn load_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError>
 /// Loads a private key from the PEM file at `path`.
 pub fn load_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let text = read_private_text(path)?;
-    PrivateKeyDer::from_pem_slice(text::pem(&text).as_bytes()).map_err(|error| TlsError::Pem {
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| TlsError::Pem {
         path: path.into(),
         expected: "a private key",
         cause: error.to_string(),

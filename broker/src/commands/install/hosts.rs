@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use unibus_proto::input::text::shell_word;
 use unibus_raft_store::identity::WAL_DIR;
 
 use super::{Editions, edition_of, first_admin, pack};
 use crate::commands::bundled::{INSTALLED_BUNDLE, INSTALLED_CONFIG};
-use crate::commands::ssh::{Input, quote, run_as_root};
+use crate::commands::ssh::{Input, run_as_root};
 use crate::setup::bundle::Bundle;
 use crate::setup::plan::{self, Host, HostList, Ledger, PackOptions};
 
@@ -145,7 +146,7 @@ fn refuse(problems: &[String]) -> Result<(), String> {
 
 impl Inspected {
     fn of(entry: &Host) -> Result<Self, String> {
-        let wal = quote(&entry.data_dir.join(WAL_DIR).to_string_lossy());
+        let wal = shell_word(&entry.data_dir.join(WAL_DIR).to_string_lossy());
         let tests = [
             ("package", format!("systemctl cat unibus-node 2>/dev/null | grep -q {FORM_FILE}")),
             ("folder", format!("[ -e {INSTALLED_CONFIG} ]")),
@@ -253,7 +254,7 @@ impl Inspected {
 
         let mut steps = vec!["umask 022; mkdir -p /etc/unibus".to_owned()];
         if !self.entry.data_dir.starts_with(PACKAGE_DATA_DIR) {
-            let dir = quote(&self.entry.data_dir.to_string_lossy());
+            let dir = shell_word(&self.entry.data_dir.to_string_lossy());
             steps.push(format!("mkdir -p {dir} {DROP_IN_DIR}; chown unibus:unibus {dir}; chmod 700 {dir}"));
             steps.push(format!("{{ echo [Service]; echo ReadWritePaths={dir}; }} >{DROP_IN_DIR}/data-dir.conf"));
             steps.push("systemctl daemon-reload".into());

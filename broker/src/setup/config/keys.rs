@@ -184,11 +184,11 @@ fn convert_units(table: &mut toml::Table) -> Result<(), String> {
 
 /// Parses TOML text into an untyped table. The error never quotes credentials.
 pub(super) fn parse_toml_table(text: &str, path: &Path) -> Result<toml::Table, ConfigError> {
-    let table = text::parse(text, str::parse::<toml::Table>);
+    let table = text.parse::<toml::Table>();
     // The parser quotes the wrong line.
     let cause = |error: toml::de::Error| match holds_secret(text) {
         true => "found credentials, expected a TOML file; a node bundle is passed with --bundle".into(),
-        false => error.to_string(),
+        false => text::explain_syntax_error(&error.to_string(), text, error.span()),
     };
     table.map_err(|error| ConfigError::Parse { path: path.into(), cause: cause(error) })
 }
@@ -233,24 +233,9 @@ fn apply_override(table: &mut toml::Table, key: &str, text: &str) {
 }
 
 fn suggest_similar_key<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let nearest = known.map(|known| (edit_distance(key, known), known)).min();
+    let nearest = known.map(|known| (strsim::levenshtein(key, known), known)).min();
     match nearest {
         Some((distance, known)) if distance <= key.len() / 3 + 1 => format!("; did you mean {known:?}?"),
         _ => String::new(),
     }
-}
-
-/// Returns the Levenshtein distance between two strings.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.bytes().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.bytes().enumerate() {
-            let substituted = diagonal + usize::from(x != y);
-            diagonal = row[j + 1];
-            row[j + 1] = substituted.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[b.len()]
 }

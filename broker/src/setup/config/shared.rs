@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use toml::{Table, Value};
-use unibus_proto::input::text;
 
 use super::{ConfigError, NODE_KEYS, NodeFile, parse, parse_user_connections};
 use crate::env::telemetry;
@@ -101,7 +100,7 @@ impl SharedSettings {
 /// Returns the TOML `text` with each key set to its value, or removed. If that changes anything, only the comments at
 /// the beginning are kept. Text that is not valid TOML is returned as it is.
 pub(crate) fn with_values<'a>(text: &str, values: impl IntoIterator<Item = (&'a str, Option<Value>)>) -> String {
-    let Ok(before) = text::parse(text, str::parse::<Table>) else { return text.into() };
+    let Ok(before) = text.parse::<Table>() else { return text.into() };
     let mut file = before.clone();
     for (key, value) in values {
         set_value(&mut file, key, value);

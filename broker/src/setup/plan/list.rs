@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde::Deserialize;
 use toml::de::{DeTable, DeValue};
-use unibus_proto::input::{address, text};
+use unibus_proto::input::address;
 
 use super::{ClusterFile, Host, PlanError, default_shards};
 use crate::setup::config::{self, CLUSTER_KEYS, ConfigError, SHARED_KEYS, SharedSettings};
@@ -50,7 +50,7 @@ impl HostList {
             parsed => parsed?,
         };
         // Only the text has positions, so the types are checked there and not in the table.
-        let typed = text::parse(&written, |text| toml::from_str::<TypedKeys>(text));
+        let typed = toml::from_str::<TypedKeys>(&written);
         let TypedKeys { also_known_as, shards, node } = typed.map_err(|error| wrong(None, error.to_string()))?;
 
         let aliases: Result<Vec<String>, String> = also_known_as.iter().map(|alias| address::host(alias)).collect();

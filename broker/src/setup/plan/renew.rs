@@ -12,7 +12,6 @@ use std::time::SystemTime;
 use clap::ValueEnum;
 use rcgen::KeyPair;
 use unibus_proto::id::{ClusterId, NodeId};
-use unibus_proto::input::text;
 
 use super::folder::{certify_host, create_dir, generate_host_keys_and_certificates, replace_file, write_file};
 use super::ledger::Ledger;
@@ -109,7 +108,7 @@ pub(crate) fn certify_names(hosts: &[Host], out: &Path) -> Result<(), PlanError>
         }
 
         let pem = tls::read_private_text(&key).map_err(|error| unreadable(&key, error.to_string()))?;
-        let pair = KeyPair::from_pem(&text::pem(&pem)).map_err(|error| unreadable(&key, error.to_string()))?;
+        let pair = KeyPair::from_pem(&pem).map_err(|error| unreadable(&key, error.to_string()))?;
         let authorities = load_authorities(cluster, &out.join("ca"), ledger.authority)?;
         #[allow(clippy::disallowed_methods)] // A tool for operators; simulations do not mint certificates.
         let now = SystemTime::now();
@@ -186,11 +185,12 @@ pub(super) fn load_authorities(cluster: ClusterId, ca: &Path, generation: u32) -
         let [cert, key] = ["crt", "key"].map(|ending| authority_file_path(ca, purpose, generation, ending));
         let unreadable = |path: &Path, cause: String| PlanError::Ledger { path: path.into(), cause };
         let read = |path: &Path| match config::read_text(path) {
-            Ok(text) => Ok(text::pem(&text).to_string()),
+            // The files are concatenated, so each must end its last line.
+            Ok(text) => Ok(format!("{}\n", text.trim_end())),
             Err(error) => Err(unreadable(path, error.to_string())),
         };
         let key_pem = tls::read_private_text(&key).map_err(|error| unreadable(&key, error.to_string()))?;
-        let authority = Authority::from_pem(cluster, purpose, read(&cert)?, &text::pem(&key_pem))?;
+        let authority = Authority::from_pem(cluster, purpose, read(&cert)?, &key_pem)?;
         let trusted = list_authority_generations(ca)
             .into_iter()
             .map(|generation| read(&authority_file_path(ca, purpose, generation, "crt")));

@@ -279,15 +279,14 @@ pub fn count_limit<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<u6
     }
 }
 
-/// Parses TOML, and tolerates the line endings and characters that editors may introduce. An error never quotes
-/// credentials.
+/// Parses TOML. An error never quotes credentials.
 pub fn from_toml<T: DeserializeOwned>(written: &str) -> Result<T, String> {
     // A body of several lines must not depend on the line ends with which the file was saved.
-    let parsed = text::parse(&Zeroizing::new(written.replace("\r\n", "\n")), |written| toml::from_str(written));
-    parsed.map_err(|error: toml::de::Error| match crate::base::redact::is_credential(written) {
+    let written = Zeroizing::new(written.replace("\r\n", "\n"));
+    toml::from_str(&written).map_err(|error: toml::de::Error| match crate::base::redact::is_credential(&written) {
         // The parser would quote the line.
         true => "found credentials, expected a TOML file such as `unibusctl export` writes".into(),
-        false => error.to_string().trim_end().to_owned(),
+        false => text::explain_syntax_error(&error.to_string(), &written, error.span()),
     })
 }
 

@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
 use unibus_client::{Client, ErrorCode, keeper_identity};
 use unibus_proto::files::{CredentialBundle, Identity};
 use unibus_proto::id::Handle;
-use unibus_proto::input::text;
 use unibus_proto::principal::Principal;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -256,10 +257,9 @@ async fn confirm_unentitled_rooms(cx: &Context, input: &NewService) -> Result<()
 /// Returns whether two PEM texts have a certificate in common. They can differ after a certificate authority is
 /// renewed.
 pub fn shares_certificate(ours: &str, theirs: &str) -> bool {
-    let theirs = text::pem(theirs);
-    let ours = text::pem(ours);
-    let certificates = ours.split("-----BEGIN CERTIFICATE-----").skip(1);
-    certificates.filter_map(|rest| rest.split_once("-----END")).any(|(digits, _)| theirs.contains(digits))
+    let certificates = |pem: &str| CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect::<Vec<_>>();
+    let theirs = certificates(theirs);
+    certificates(ours).iter().any(|certificate| theirs.contains(certificate))
 }
 
 /// The rooms of a new service that need a step or a warning.

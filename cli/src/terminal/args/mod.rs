@@ -46,7 +46,6 @@ use std::sync::LazyLock;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command as ClapCommand, CommandFactory, FromArgMatches, Parser, Subcommand};
-use unibus_proto::input::text;
 
 pub use agent::AgentCommand;
 pub use audit::AuditCommand;
@@ -521,15 +520,6 @@ impl Cli {
             Ok(cli) => return Ok(cli),
             Err(refused) => refused,
         };
-        let options = args.iter().take_while(|arg| *arg != END_OF_OPTIONS).filter_map(|arg| arg.to_str());
-        // Only the name is quoted, because a value may be a secret.
-        let options = options.filter_map(|arg| arg.split(['=', ' ', '\n']).next());
-        if let Some((found, meant)) = options.filter_map(|arg| Some((arg, text::option(arg)?))).next()
-            && refused.use_stderr()
-        {
-            let message = format!("found {found:?}, which begins with a typographic dash, expected {meant}");
-            return Err(command().error(ErrorKind::UnknownArgument, message));
-        }
         if is_room_rename(&args, &refused) {
             let message = "a room cannot be renamed, because its creator signs its name; create another room with \
                            `unibusctl room create NEW`, or copy the messages with `unibusctl backup create DIR` and \

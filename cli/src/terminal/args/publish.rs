@@ -59,8 +59,9 @@ pub struct PubArgs {
 
     /// Publish each line of standard input as a message
     ///
-    /// With --lines, each message includes the line ending that the line had in the input, and no line ending is added.
-    /// Reading the messages with `unibusctl sub --raw` therefore reproduces the input exactly.
+    /// The input must be text without zero bytes: UTF-8, or UTF-16 with a byte-order mark. Each message is UTF-8
+    /// without the mark, and includes its line ending, with LF in place of CRLF. `unibusctl sub --raw` therefore prints
+    /// the text again. If the input is a file that is not such text, nothing is published.
     #[arg(long, conflicts_with_all = ["body", "trim"])]
     pub lines: bool,
 

@@ -72,7 +72,11 @@ func Load(ctx context.Context, profile string) (*Credentials, error) {
 
 // FromBundle parses a bundle that the program has fetched itself.
 func FromBundle(text string) (*Credentials, error) {
-	content, err := parseBundle(decodeText(text))
+	var content bundle
+	text, err := decodeText(text)
+	if err == nil {
+		content, err = parseBundle(text)
+	}
 	var found *Credentials
 	if err == nil {
 		found, err = assemble(content, "")

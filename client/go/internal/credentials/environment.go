@@ -136,6 +136,8 @@ func setting(ctx context.Context, variable string) (string, error) {
 		text, err = readSecret(text)
 	case set[0] == "_FILE":
 		text, err = readFile(text)
+	default:
+		text, err = decodeText(text)
 	}
 
 	switch {
@@ -146,7 +148,7 @@ func setting(ctx context.Context, variable string) (string, error) {
 	case !isSecret(variable) && holdsSecret(text):
 		return "", misplaced
 	}
-	return strings.TrimPrefix(text, byteOrderMark), nil
+	return text, nil
 }
 
 func readFile(path string) (string, error) {
@@ -157,8 +159,10 @@ func readFile(path string) (string, error) {
 	defer file.Close()
 
 	var content boundedText
-	_, err = io.Copy(&content, file)
-	return decodeText(content.text.String()), err
+	if _, err := io.Copy(&content, file); err != nil {
+		return "", err
+	}
+	return decodeText(content.text.String())
 }
 
 type boundedText struct{ text bytes.Buffer }
@@ -187,5 +191,5 @@ func run(ctx context.Context, line string) (string, error) {
 	if err := command.Run(); err != nil {
 		return "", fmt.Errorf("the command failed: %w", errors.Join(err, ctx.Err()))
 	}
-	return decodeText(printed.text.String()), nil
+	return decodeText(printed.text.String())
 }

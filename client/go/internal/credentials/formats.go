@@ -14,6 +14,7 @@ import (
 	"golang.org/x/crypto/argon2"
 	"golang.org/x/crypto/chacha20poly1305"
 	"golang.org/x/crypto/curve25519"
+	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 	"google.golang.org/protobuf/proto"
@@ -34,13 +35,13 @@ const (
 	passesMax    = 64
 )
 
-// decodeText drops a byte-order mark, and decodes UTF-16 that begins with one, as Windows PowerShell writes it.
-func decodeText(text string) string {
-	decoded, _, err := transform.String(unicode.BOMOverride(transform.Nop), text)
+// decodeText decodes UTF-8, or UTF-16 that begins with a byte-order mark, and drops the mark.
+func decodeText(text string) (string, error) {
+	decoded, _, err := transform.String(unicode.BOMOverride(encoding.UTF8Validator), text)
 	if err != nil {
-		return text
+		return "", fmt.Errorf("the text is not UTF-8, and has no byte-order mark of UTF-16; save it as UTF-8: %w", err)
 	}
-	return decoded
+	return decoded, nil
 }
 
 func holdsSecret(text string) bool {

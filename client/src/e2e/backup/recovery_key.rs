@@ -12,7 +12,6 @@ use prost::Message;
 use ring::{hkdf, hmac};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use unibus_proto::id::Handle;
-use unibus_proto::input::text::word;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{BackedUpKey, KeyBackup, RoomKey};
 use zeroize::Zeroizing;
@@ -81,9 +80,8 @@ impl FromStr for RecoveryKey {
     type Err = BadRecoveryKey;
 
     fn from_str(text: &str) -> Result<Self, BadRecoveryKey> {
-        let text = Zeroizing::new(word(text));
         // People paste keys with quotation marks around them.
-        let plain = |c: &char| !c.is_whitespace() && !matches!(*c, '-' | '>' | '"');
+        let plain = |c: &char| !c.is_whitespace() && !matches!(*c, '-' | '>' | '"' | '\'');
         let digits: Zeroizing<Vec<u8>> = Zeroizing::new(
             text.chars().filter(plain).map(|c| c.to_digit(16).map_or(u8::MAX, |digit| digit as u8)).collect(),
         );
@@ -231,7 +229,7 @@ mod tests {
         let read = |text: &str| text.parse::<RecoveryKey>().map(|key| *key.0);
         assert_eq!(read(&text), Ok([0xa7; 32]));
         assert_eq!(read(&format!(" {}\n", text.replace('-', " ").to_uppercase())), Ok([0xa7; 32]));
-        assert_eq!(read(&format!("\u{feff}> “{}”", text.replacen('-', "–\n> ", 4))), Ok([0xa7; 32]));
+        assert_eq!(read(&format!("> \"{}\"", text.replacen('-', "-\n> ", 4))), Ok([0xa7; 32]));
         assert_eq!(read(&text.replacen("a7", "a8", 1)), Err(BadRecoveryKey::Mistyped));
         assert_eq!(read(&text[1..]), Err(BadRecoveryKey::Malformed { digits: 71 }));
         assert_eq!(read("correct horse"), Err(BadRecoveryKey::Malformed { digits: 4 }));

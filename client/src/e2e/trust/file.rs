@@ -150,7 +150,7 @@ impl Trust {
         let malformed =
             |problem: &dyn std::fmt::Display| Error::new(ErrorCode::Invalid, format!("trust file: {problem}"));
         // The parser's own message may quote the text, which could be a secret that was given by mistake.
-        let file: TrustFileJson = serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| {
+        let file: TrustFileJson = serde_json::from_str(text).map_err(|error| {
             malformed(&format_args!(
                 "line {}, column {}: expected JSON of the format {FORMAT}",
                 error.line(),

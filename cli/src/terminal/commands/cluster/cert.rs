@@ -201,7 +201,8 @@ fn read_client_authorities(plan: &Path) -> Result<Vec<String>> {
 
 fn read_pem(path: &Path) -> Result<String> {
     let text = fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)).map_err(|error| file_error(path, error))?;
-    Ok(text::pem(&text).to_string())
+    // The files are concatenated, so each must end its last line.
+    Ok(format!("{}\n", text.trim_end()))
 }
 
 fn file_error(path: &Path, error: io::Error) -> Failure {

@@ -70,7 +70,7 @@ fn sign_with_client_authorities(ca: &Path, notice: &[u8]) -> Result<Vec<bytes::B
         let path = entry.path();
         warn_if_exposed(&path);
         let read = Zeroizing::new(fs::read(&path).map_err(|error| unreadable(&path, &error))?);
-        let pem = text::pem(&text::decode(&read).map_err(|error| unreadable(&path, &error))?);
+        let pem = text::decode(&read).map_err(|error| unreadable(&path, &error))?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok();
         let signature = key.and_then(|key| restore::sign(key.secret_pkcs8_der(), notice));
         signatures.push(signature.ok_or_else(|| unreadable(&path, &"expected a P-256 key in PEM"))?.into());

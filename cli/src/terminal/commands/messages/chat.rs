@@ -222,7 +222,12 @@ impl ChatSender<'_> {
     /// Publishes lines until the input ends. If the input is a terminal, a failure is printed and the chat goes on;
     /// otherwise it ends the command.
     async fn run(&mut self, out: Output) -> Result<()> {
-        let mut lines = Lines::new(BufReader::new(Utf8Reader::new(tokio::io::stdin())), BODY_BYTES_MAX);
+        // A terminal may leave half a character behind after a backspace, which must not end the chat.
+        let input: Box<dyn tokio::io::AsyncRead + Send + Unpin> = match std::io::stdin().is_terminal() {
+            true => Box::new(tokio::io::stdin()),
+            false => Box::new(Utf8Reader::new(tokio::io::stdin())),
+        };
+        let mut lines = Lines::new(BufReader::new(input), BODY_BYTES_MAX);
         loop {
             let line = match lines.next().await {
                 Ok(Some(line)) => line,

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
 use unibus_client::{Credentials, ProfileNodes};
 use unibus_proto::files::{Profile, Root, whose};
@@ -68,7 +70,7 @@ fn validate_ca_file(path: &Path) -> Result<()> {
         Err(Failure::local(format!("--ca: {}: {found}", path.display())).remedy(remedy))
     };
     match read_file(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
-        Ok(text) if text::pem(&text).contains("-----BEGIN CERTIFICATE-----") => Ok(()),
+        Ok(text) if CertificateDer::from_pem_slice(text.as_bytes()).is_ok() => Ok(()),
         Ok(_) => refused("found no certificate, expected one in PEM format".into()),
         Err(error) => refused(error.to_string()),
     }
@@ -193,7 +195,7 @@ mod tests {
         bob.save(&identity).unwrap();
         let failure = add_profile(&store, &args, out).unwrap_err();
         assert!(failure.message.contains("found no certificate"), "{}", failure.message);
-        std::fs::write(&args.ca, "-----BEGIN CERTIFICATE-----").unwrap();
+        std::fs::write(&args.ca, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
         add_profile(&store, &args, out).unwrap();
         let saved = store.load("bob").unwrap();
         assert!(saved.identity.is_absolute() && !saved.identity.to_string_lossy().contains(".."));

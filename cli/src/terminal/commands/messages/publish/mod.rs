@@ -39,8 +39,9 @@ pub async fn run(args: &PubArgs, global: &Global, out: Output) -> Result<()> {
     let step = format!("publish to {}", args.subject);
     let input = PublishOptions::from(args);
     let from_line = args.from_line.max(input.resumed_ids().map(|progress| progress.line)).unwrap_or(1);
-    if args.lines && !args.skip_long {
-        check_line_lengths(&input.source, from_line).map_err(|failure| failure.during(&step))?;
+    if args.lines {
+        let limit = if args.skip_long { usize::MAX } else { BODY_BYTES_MAX };
+        check_lines(&input.source, limit, from_line).map_err(|failure| failure.during(&step))?;
     }
 
     let cx = context(global, out)?;
@@ -80,14 +81,14 @@ impl From<&PubArgs> for PublishOptions {
     }
 }
 
-/// Fails if standard input is a regular file in which line `from` or a later line is too long for a message. The
-/// command then stores nothing, instead of stopping halfway.
-fn check_line_lengths(source: &InputSource, from: u64) -> Result<()> {
+/// Fails if standard input is a regular file that is not text, or in which line `from` or a later line exceeds `limit`
+/// bytes. The command then stores nothing, instead of stopping halfway.
+fn check_lines(source: &InputSource, limit: usize, from: u64) -> Result<()> {
     let file = value::stdin_file()?;
     if !file.metadata()?.is_file() {
         return Ok(());
     }
-    match find_overlong_line(&file, BODY_BYTES_MAX, from)? {
+    match find_overlong_line(&file, limit, from)? {
         Some((line, bytes)) => {
             Err(line_too_long_error(line, bytes, "; nothing was stored", CommandLine::of_process(), source))
         }
