@@ -48,8 +48,6 @@ macro_rules! warnings {
 
 warnings! {
     Input {
-        /// A value, a message or the file of `apply` is empty, as after a command that has failed earlier in the pipe.
-        EmptyValue = "EMPTY_VALUE";
         /// Standard input is redirected, and the command ignores it or a part of it.
         StdinIgnored = "STDIN_IGNORED";
         /// A value or message of one line ends with a newline, or it begins with a byte-order mark.
@@ -58,17 +56,9 @@ warnings! {
         Utf16Value = "UTF16_VALUE";
         /// The name of a key looks like `NAME=VALUE`. Names are never encrypted.
         AssignmentAsKey = "ASSIGNMENT_AS_KEY";
-        /// An imported value contains `${NAME}`, which is stored as text.
-        VariableNotExpanded = "VARIABLE_NOT_EXPANDED";
-        /// The room of `kv run` lacks a key that `--only` names, or has no keys for the command.
-        VariableMissing = "VARIABLE_MISSING";
-        /// `kv run` would set a variable, such as `LD_PRELOAD`, with which the room's writers can run code.
-        VariableUnsafe = "VARIABLE_UNSAFE";
-        /// The `--key` of a consumer looks like `NAME:VALUE`, although it takes only the name of a header.
-        HeaderWithValue = "HEADER_WITH_VALUE";
-        /// A field in the file of `apply`, or the `Content-Encoding` of a request to the gate, has no effect.
+        /// A field of a user in the file of `apply` does not matter, as in the export of another cluster.
         SettingIgnored = "SETTING_IGNORED";
-        /// A cron expression fires at other times than in Debian's cron, or has a step that exceeds its field.
+        /// When the clocks change, a cron expression fires at other times than in Debian's cron.
         CronAmbiguous = "CRON_AMBIGUOUS";
         /// A local time occurs twice or never, because the clocks change.
         TimeAmbiguous = "TIME_AMBIGUOUS";
@@ -77,12 +67,10 @@ warnings! {
     }
 
     Operation {
-        /// A message was dropped, because its id or its producer's name was already used for different content.
-        DuplicateDiffers = "DUPLICATE_DIFFERS";
         /// A message was dropped as a repetition, and its content could not be compared with the first one. Or it was
         /// stored and may be a repetition, because its room has forgotten ids early.
         DuplicateUnchecked = "DUPLICATE_UNCHECKED";
-        /// An object exists already, and keeps a role, state or setting other than the requested one.
+        /// An object exists already, and keeps a setting other than the requested one.
         KeptExisting = "KEPT_EXISTING";
         /// A put without a time to live has replaced a key that had one, so the key no longer expires.
         ExpiryRemoved = "EXPIRY_REMOVED";
@@ -153,8 +141,6 @@ warnings! {
 
         /// A handler, a command or a forward of the gate has failed or timed out on a job or request.
         HandlerFailed = "HANDLER_FAILED";
-        /// The retry delay that a handler has asked for is invalid, so the consumer's own delay applies.
-        RetryDelayIgnored = "RETRY_DELAY_IGNORED";
         /// A job was taken from its worker, or its result was not recorded, so this run of it may not count.
         JobLost = "JOB_LOST";
         /// A job has failed verification, and is a dead letter.
@@ -170,12 +156,6 @@ warnings! {
     Program {
         /// A job waits, because a cancelled handler of the same job or key still runs.
         JobBlocked = "JOB_BLOCKED";
-        /// The program has read the body of a file or of a failed reply, which is not the content.
-        BodyUnchecked = "BODY_UNCHECKED";
-        /// The program has dropped a batch, or has left a loop over it, while some of its jobs were open.
-        BatchUnsettled = "BATCH_UNSETTLED";
-        /// The program or its bus has ended while publishes or handlers were unfinished.
-        UncleanClose = "UNCLEAN_CLOSE";
     }
 }
 

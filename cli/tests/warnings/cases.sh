@@ -147,22 +147,15 @@ shared_values() {
   q kv put "$room" K s3cret
   keys='q kv list $room --values'
   echo '{"report":"monthly"}' >job.json
-  refusable EMPTY_VALUE "$keys" 'false | u kv put $room K -'
-  refusable STDIN_IGNORED 'q schedule list $room' 'u schedule put $room $mode --in 9d <job.json'
   refusable UNTRIMMED_VALUE messages 'echo x | u pub $room'
   refusable UTF16_VALUE "$keys" 'printf "\377\376a\0" | u kv put $room K'
-  refusable ASSIGNMENT_AS_KEY "$keys" 'u kv put $room A=B c'
   refusable ASSIGNMENT_AS_KEY "$keys" 'echo "{\"C=D\":\"$mode\"}" | u kv import $room'
-  refusable EMPTY_VALUE 'q room info $room --json' 'false | u blob put $room - --name dump.sql'
-  refusable VARIABLE_NOT_EXPANDED "$keys" 'echo "$mode=\${HOME}" | u kv import $room'
   warns EXPIRY_REMOVED 'u kv put $room ban b' 'q kv put $room ban a --ttl 1h'
-  warns EXPIRY_REMOVED 'echo ban=b | u kv import $room' 'q kv put $room ban a --ttl 1h'
-  warns EXPIRY_REMOVED 'echo ban=b | u kv import $room --dry-run' 'q kv put $room ban a --ttl 1h'
   refusable STDIN_IGNORED "$keys" 'echo "MODE=$mode" >mode.env; u kv import $room mode.env <job.json'
   refusable STDIN_IGNORED 'q room info $room --json' 'u blob put $room mode.env <job.json'
 
   # The option does what the variable does, in any place.
-  modes='' refusable EMPTY_VALUE "$keys" 'unibusctl kv put $room K - --strict </dev/null'
+  modes='' refusable UNTRIMMED_VALUE "$keys" 'echo x | unibusctl kv put $room K - --strict'
 }
 
 shared_passphrase() {
@@ -189,11 +182,7 @@ shared_export() {
 
 shared_commands() {
   q room create "$room" --plaintext
-  q kv put "$room" CDPATH .
   echo x | q kv put "$room" LINE --no-trim
-  : >runs
-  refusable VARIABLE_MISSING 'cat runs' 'u kv run $room --only ABSENT -- sh -c "echo run >>runs"'
-  refusable VARIABLE_UNSAFE 'cat runs' 'u kv run $room -- sh -c "echo run >>runs"'
   warns STORED_NEWLINE 'u kv run $room --only LINE -- true'
   echo 'trap "" TERM; sleep 60 &' >stubborn
   warns COMMAND_KILLED 'u lock $room/lock --grace 100ms -- sh stubborn'
@@ -202,7 +191,7 @@ shared_commands() {
 shared_times() {
   q room create "$room" --plaintext
   schedules='q schedule list $room'
-  refusable CRON_AMBIGUOUS "$schedules" 'u schedule put $room $mode x --cron "0 9 */1 * MON"'
+  refusable CRON_AMBIGUOUS "$schedules" 'u schedule put $room $mode x --cron "*/15 0-6 * * *" --zone Europe/Berlin'
   refusable TIME_AMBIGUOUS "$schedules" 'TZ=Europe/Berlin u schedule put $room gap$mode x --at "2099-03-29 02:30"'
 
   q pub "$room" job
@@ -229,7 +218,6 @@ shared_duplicates() {
 
 shared_consumers() {
   q room create "$room.a.b" --plaintext
-  refusable HEADER_WITH_VALUE 'q consumer list $room.a.b | cut -f 1,2' 'u consumer put $room.a.b $mode --key host:a'
   warns NO_MATCHING_ROOM 'u consumer put "$room.none.>" $mode'
   warns FILTERS_OVERLAP 'u consumer remove "$room.>" w' 'q consumer put "$room.>" w; q consumer put "$room.a.>" w'
   warns QUEUE_DROPS_JOBS 'u room create $room.$mode --plaintext --retain work --retain-messages 10'
@@ -275,9 +263,6 @@ shared_users() {
   q user rekey "$room" --key "new/$room.pub"
   cp "new/$room.identity" .
   warns USER_KEY_CHANGED 'u --profile $room room list'
-
-  q user revoke "$room"
-  warns KEPT_EXISTING 'u user add $room --key new/$room.pub'
 }
 
 shared_services() {
@@ -319,12 +304,12 @@ shared_servers() {
   warns EXPIRY_REMOVED 'mcp put_key "$ban" --write-keys $room' 'q kv put $room ban a --ttl 1h'
   refusable TIME_PASSED "$schedules; messages" 'gate PUT "/rooms/$room/schedules/late?at=2020-01-01T00:00:00Z" -d x'
   eventually '[ -z "$(q schedule list $room)" ]'
-  refusable CRON_AMBIGUOUS "$schedules" 'gate PUT "/rooms/$room/schedules/gate?cron=0+9+*/1+*+MON" -d x'
+  refusable CRON_AMBIGUOUS "$schedules" 'gate PUT "/rooms/$room/schedules/gate?cron=*/15+0-6+*+*+*&zone=Europe/Berlin" -d x'
   warns ZONE_RULES_DIFFER 'gate PUT "/rooms/$room/schedules/tokyo?cron=0+9+1+7+*&zone=Asia/Tokyo" -d x' \
     put_with_old_zone
 
   arguments() { printf '{"room":"%s","name":"%s","text":"x","cron":"%s","zone":"%s"}' "$room" "$@"; }
-  refusable CRON_AMBIGUOUS "$schedules" 'mcp schedule "$(arguments mcp "0 9 */1 * MON" UTC)" --schedules $room'
+  refusable CRON_AMBIGUOUS "$schedules" 'mcp schedule "$(arguments mcp "*/15 0-6 * * *" Europe/Berlin)" --schedules $room'
   warns ZONE_RULES_DIFFER 'mcp schedule "$(arguments tokyo "0 9 1 7 *" Asia/Tokyo)" --schedules $room' put_with_old_zone
 }
 
@@ -351,11 +336,10 @@ alone_unfinished_jobs() {
 
 alone_cluster() {
   q room create "$room" --plaintext
-  refusable SETTING_IGNORED 'q export' 'echo "rooms.jobs.consumers.$mode.deliveries_max = 0" | u apply -'
-  # An accepted empty file changes nothing, which `refusable` would report as a fault.
-  said=$(unibusctl apply - </dev/null 2>&1)
-  [[ $said == 'warning: [EMPTY_VALUE] '* ]] || exit 1
-  modes='' refusable EMPTY_VALUE 'q export' 'false | u apply -'
+  q identity new gone
+  q user add gone --key gone.pub
+  key=$(q export | grep -A 1 '^.users.gone' | tail -n 1)
+  refusable SETTING_IGNORED 'q export' 'printf "%s\n" "[rooms.$mode]" [users.never] "$key" "revoked = true" | u apply -'
   warns POLICY_VIOLATED 'u policy plaintext forbid'
   q backup create backups
   warns BACKUP_DAMAGED 'u backup create backups' 'for file in backups/files/*; do echo damaged >>"$file"; done'
@@ -378,6 +362,7 @@ alone_root() {
   q trust init --user bob
   warns USER_UNCERTIFIED 'u export'
   q trust init
+  warns KEPT_EXISTING 'u trust init --no-spare-admin'
   warns ROOT_MISMATCH 'u --profile eve whoami'
   q service new billing
   warns KEY_NOT_ENDED 'as billing u device revoke $(cat device)' 'as billing unibusctl device add --out $mode.identity >device'

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::StartAt;
-use crate::base::warning::{Warning, WarningCode};
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::session::During;
 
@@ -83,7 +83,6 @@ pub async fn put(
 ) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
     input.check()?;
-    cx.warn_or_refuse(input.key.as_deref().and_then(key_header_warning))?;
     if let Some(rate) = input.rate.filter(|rate| rate.count > 0) {
         client.check_consumer_rate(name, rate).await?;
     }
@@ -184,14 +183,4 @@ fn report_changed_consumer(
         ));
     }
     Ok(())
-}
-
-/// Returns a warning if `--key`, which takes the name of a header, was given something like `NAME:VALUE`. This is not
-/// an error, because a header's name may contain a colon.
-fn key_header_warning(key: &str) -> Option<Warning> {
-    let (header, _) = key.split_once(':')?;
-    Some(WarningCode::HeaderWithValue.with(format!(
-        "--key takes only the name of a header, so messages are kept in order only if they have a header named \
-         {key:?}. To order them by the value of {header:?}, remove the consumer and create it with --key {header}"
-    )))
 }
