@@ -126,6 +126,7 @@ fn a_time_in_the_past_is_refused_unless_its_id_is_known() {
 
     let first = json_of(&node, "u pub jobs m --id first --in 0s");
     until("the message is published", || node.ok("schedule list jobs").is_empty().then_some(()));
-    assert_eq!(json_of(&node, late)["revision"], first["revision"]);
+    assert!(node.shell(late).err.contains("[ID_REUSED]"), "another time is other content");
+    assert_eq!(json_of(&node, &format!("{late} --keep-first"))["revision"], first["revision"]);
     assert_eq!(node.ok("sub jobs --from earliest --until-end --raw"), "m");
 }

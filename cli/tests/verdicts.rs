@@ -16,8 +16,15 @@ use Operation::{DeleteKey, GetKey, Lock, Publish, PutKey, PutSchedule, RemoveSch
 const OK: &str = "OK";
 /// Also stands for USAGE, which a front end reports if its own parser finds the mistake.
 const INVALID: &str = "INVALID";
-const OTHER_CODES: [&str; 6] =
-    ["ROOM_NOT_FOUND", "KEY_NOT_FOUND", "SCHEDULE_NOT_FOUND", "CONDITION_FAILED", "LOCK_LOST", "LOCK_HELD"];
+const OTHER_CODES: [&str; 7] = [
+    "ID_REUSED",
+    "ROOM_NOT_FOUND",
+    "KEY_NOT_FOUND",
+    "SCHEDULE_NOT_FOUND",
+    "CONDITION_FAILED",
+    "LOCK_LOST",
+    "LOCK_HELD",
+];
 const VALUE_BYTES_MAX: usize = 64 << 10;
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
@@ -76,6 +83,7 @@ fn table() -> Vec<Row> {
         row(Publish, INVALID).with("header", &format!("long:{}", "v".repeat(4_097))),
         row(Publish, OK).with("header", "unibus-custom:1").except("gate", INVALID),
         row(Publish, OK).with("id", "order-17"),
+        row(Publish, "ID_REUSED").with("id", "order-17").size(6),
         row(Publish, OK).with("id", &"i".repeat(256)).except("gate", INVALID),
         row(Publish, INVALID).with("id", "order-17").room("live"),
     ];

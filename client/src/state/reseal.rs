@@ -7,7 +7,7 @@ use unibus_proto::feature::{BATCH_IDS_LEVEL, KEPT_EXPIRIES_LEVEL};
 use unibus_proto::v1::StateKind;
 
 use super::{Entry, RoomState, StateError, Unreadable, Write};
-use crate::Platform;
+use crate::{MessageId, Platform};
 
 /// The result of [`RoomState::reseal`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,8 +74,11 @@ impl<P: Platform> RoomState<P> {
         let write = match entry.when() {
             None => self.prepare_key_copy(entry, value),
             Some(_) if self.inner.feature_level < BATCH_IDS_LEVEL => self.prepare_schedule_copy(entry)?,
-            // The id outlives a delayed message that fires.
-            Some(_) => self.prepare_schedule_copy(entry)?.id(format!("copy {} {}", entry.revision, entry.time_ms)),
+            // The id outlives a delayed message that fires. It names the original, so any earlier copy counts.
+            Some(_) => {
+                let id = MessageId::new(format!("copy {} {}", entry.revision, entry.time_ms));
+                self.prepare_schedule_copy(entry)?.id(id.keep_first())
+            }
         };
         match write.if_absent().await {
             Ok(written) => Ok(written.duplicate.is_none()),
