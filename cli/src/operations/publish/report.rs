@@ -161,7 +161,9 @@ impl Tally {
             0 => String::new(),
             known => format!(" ({} stored now, {} known already)", thousands(self.stored), thousands(known)),
         };
-        format!("stored: {place}{split}, fsynced on a majority of {}", self.voters)
+        // The SDK acknowledges a message that `--keep-first` has skipped without knowing the number of voters.
+        let voters = if self.voters == 0 { "the nodes".into() } else { self.voters.to_string() };
+        format!("stored: {place}{split}, fsynced on a majority of {voters}")
     }
 }
 

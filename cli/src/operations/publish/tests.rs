@@ -47,6 +47,7 @@ fn result_line_names_first_and_last_sequence() {
     );
     assert_eq!(tally([ack(7, false)]).words(), "stored: sequence 7, fsynced on a majority of 3");
     assert_eq!(tally([]).words(), "stored: nothing");
+    assert!(tally([Ack { voters: 0, ..ack(7, true) }]).words().ends_with("on a majority of the nodes"));
 }
 
 #[test]
