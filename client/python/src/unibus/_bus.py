@@ -190,7 +190,7 @@ class Bus(Resource):
     async def close(self, timeout: float = CLOSE_TIMEOUT) -> None:
         """Lets running handlers finish, waits for the publishes in flight, releases the locks, and ends all calls.
 
-        Raises `OUTCOME_UNKNOWN` if a handler or a publish has not ended after `timeout`, and the error of an enqueued
+        Raises `OUTCOME_UNKNOWN` if a job or a publish has not ended after `timeout`, and the error of an enqueued
         message whose answer nobody has asked for. The bus is closed in any case, and closing again waits for the same
         result. The end of the program closes the bus too, and exits with the code 1 if that fails.
         """
