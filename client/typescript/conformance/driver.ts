@@ -184,7 +184,8 @@ function work(request: Request, signal: AbortSignal, emit: Emit): Promise<void> 
     }
   };
   const { parallel, timeout_ms: timeout, until_empty: untilEmpty, content_max: contentMax } = request;
-  return consumer(request).run(handle, { parallel, timeout, untilEmpty, contentMax, inOrder: request.in_order, signal });
+  const options = { parallel, timeout, untilEmpty, contentMax, inOrder: request.in_order, signal };
+  return consumer(request).run(handle, options);
 }
 
 async function fetchBatch(request: Request, signal: AbortSignal): Promise<object> {
