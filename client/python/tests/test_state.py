@@ -70,6 +70,20 @@ def test_schedules_take_exactly_one_kind_of_time(plain):
     assert state.unschedule("party", if_revision=party.revision).revision > party.revision
 
 
+def test_a_time_without_a_zone_is_refused(plain):
+    state = plain.state()
+    naive = datetime(2100, 1, 1)
+    for call in (
+        lambda: state.schedule("party", "cheers", at=naive),
+        lambda: plain.messages(start=naive),
+        lambda: plain.consumer("w", start=naive),
+    ):
+        with raises("INVALID", "timezone.utc"):
+            call()
+
+    assert state.schedules() == []
+
+
 def test_threads_take_turns_and_an_exception_releases_the_lock(plain):
     state = plain.state()
     state.put("count", "0")

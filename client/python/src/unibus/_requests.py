@@ -62,13 +62,16 @@ def pairs(headers: Headers | None) -> list[tuple[str, str]]:
     return list(headers.items())
 
 
-def epoch_ms(time: datetime) -> int:
-    return max(0, (time.astimezone() - EPOCH) // timedelta(milliseconds=1))
+def epoch_ms(name: str, time: datetime) -> int:
+    if time.utcoffset() is None:
+        remedy = "give it `tzinfo=timezone.utc` if it is in UTC, or call `.astimezone()` if it is in local time"
+        raise Error("INVALID", f"{name} is {time}; expected a datetime with a time zone", remedy=remedy)
+    return max(0, (time - EPOCH) // timedelta(milliseconds=1))
 
 
 def position(start: Start) -> object:
     if isinstance(start, datetime):
-        return {"time_ms": epoch_ms(start)}
+        return {"time_ms": epoch_ms("start", start)}
     if isinstance(start, int) and start >= 0:
         return {"sequence": start}
     if start in ("earliest", "latest"):

@@ -30,7 +30,7 @@ def _times(after: float | None, at: datetime | None, every: float | None, cron: 
         raise TypeError(f"at is of type {type(at).__name__}; expected a datetime")
     return {
         "after_ms": milliseconds_or_zero("after", after),
-        "at_ms": None if at is None else epoch_ms(at),
+        "at_ms": None if at is None else epoch_ms("at", at),
         "every_ms": milliseconds("every", every),
         "cron": cron,
         "zone": zone,
