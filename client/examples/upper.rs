@@ -4,8 +4,6 @@
 
 #![allow(clippy::disallowed_methods, reason = "an application runs on Tokio directly")]
 
-use std::time::Duration;
-
 use unibus_client::Unibus;
 
 #[tokio::main]
@@ -14,7 +12,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let service = bus.serve("rpc.upper").await?.parallel(8);
     tokio::spawn(service.run(|request| async move { str::from_utf8(&request.message.body).map(str::to_uppercase) }));
 
-    let answer = bus.request("rpc.upper", "hello", Duration::from_secs(5)).await?.into_answer()?;
-    println!("{}", String::from_utf8_lossy(&answer.body));
+    let reply = bus.request("rpc.upper", "hello", None).await?;
+    println!("{}", String::from_utf8_lossy(&reply.message.body));
     Ok(())
 }

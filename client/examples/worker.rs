@@ -1,6 +1,6 @@
 //! Works on the jobs of a consumer until Ctrl-C: `cargo run --example worker`.
 //!
-//! It needs the profile `dev`, and the consumer `builders` in the room `builds.web`.
+//! It needs the profile `dev`, and the room `builds.web`.
 
 use std::time::Duration;
 

@@ -11,5 +11,5 @@ pub async fn shout(bus: &Unibus) -> Result<String, BoxError> {
         ended = serving => return Err(format!("the service has ended: {ended:?}").into()),
         reply = bus.request("rpc.upper", "hello", Duration::from_secs(30)) => reply?,
     };
-    Ok(String::from_utf8(reply.into_answer()?.body.into())?)
+    Ok(String::from_utf8(reply.message.body.into())?)
 }

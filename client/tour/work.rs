@@ -1,7 +1,6 @@
-use unibus_client::{ConsumerSetup, Error, Job, JobError, Unibus};
+use unibus_client::{Error, Job, JobError, Unibus};
 
 pub async fn bill_orders(bus: &Unibus) -> Result<(), Error> {
-    bus.ensure_consumer("shop.orders", "billing", ConsumerSetup::default()).await?;
     bus.worker("shop.orders", "billing").parallel(4).until_empty().run(bill).await?;
     Ok(())
 }

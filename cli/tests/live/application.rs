@@ -122,6 +122,39 @@ async fn a_service_may_answer_with_the_headers_of_its_request_and_continues_its_
 }
 
 #[tokio::test]
+async fn a_failed_service_is_an_error_that_quotes_nothing_of_its_handler() {
+    let (bus, room) = bus_with_room(&sandbox()).await;
+    let service = bus.serve(&room).await.unwrap().handler_timeout(Duration::from_millis(200));
+    tokio::spawn(service.run(|request| async move {
+        match &request.message.body[..] {
+            b"hang" => pending().await,
+            b"copy" => Ok(Message::new("fine").header("unibus-failed", "true")),
+            _ => Err(std::io::Error::other("a secret")),
+        }
+    }));
+    let reason =
+        async |question| bus.request(&room, question, TIMEOUT).await.unwrap_err().service_error().unwrap().reason;
+
+    assert_eq!(reason("fail").await, std::any::type_name::<std::io::Error>());
+    assert_eq!(reason("hang").await, "the handler did not finish within 200ms");
+    assert_eq!(bus.request(&room, "copy", None).await.unwrap().message.body, "fine");
+}
+
+#[tokio::test]
+async fn a_subscription_yields_the_content_of_a_file_or_an_error_and_goes_on() {
+    let (bus, room) = bus_with_room(&sandbox()).await;
+    for content in ["too large", "small"] {
+        bus.put_file(&room, "scan", content.as_bytes()).await.unwrap();
+    }
+    let mut messages = bus.subscribe(&room).from_earliest().content_max(5).await.unwrap();
+
+    assert_eq!(messages.next().await.unwrap().unwrap_err().code, ErrorCode::Invalid);
+    let file = futures::StreamExt::next(&mut messages).await.unwrap().unwrap();
+    assert_eq!(file.body, "small");
+    assert_eq!(messages.last_position().unwrap().sequence, file.sequence);
+}
+
+#[tokio::test]
 async fn a_repeat_in_another_trace_has_the_same_content() {
     let (bus, room) = bus_with_room(&sandbox()).await;
     let publisher = bus.publisher(&room).await.unwrap();

@@ -2,6 +2,8 @@
 
 #[path = "../../../client/tour/admin.rs"]
 mod admin;
+#[path = "../../../client/tour/answer.rs"]
+mod answer;
 #[path = "../../../client/tour/files.rs"]
 mod files;
 #[path = "../../../client/tour/publish.rs"]
@@ -42,6 +44,15 @@ async fn take_tour(node: &Node) {
     work::bill_orders(&bus).await.unwrap();
     let backlog = bus.backlog("shop.orders", "billing").await.unwrap();
     assert_eq!((backlog.undelivered, backlog.running, backlog.waiting, backlog.dead), (0, 0, 0, 0));
+
+    bus.create_room("shop.invoices").await.unwrap();
+    let mut job = unibus_client::testing::job("tea");
+    for delivery in [1, 2] {
+        job.deliveries = delivery;
+        answer::invoice(bus.clone(), job.clone()).await.unwrap();
+    }
+    let invoices = bus.read("shop.invoices", unibus_client::Start::Earliest, 10).await.unwrap().messages;
+    assert_eq!(invoices.iter().map(|opened| &opened.message.body).collect::<Vec<_>>(), ["tea, billed in attempt 1"]);
 
     assert_eq!(request::shout(&bus).await.unwrap(), "HELLO");
     assert_eq!(files::copy_invoice(&bus).await.unwrap(), b"2 drinks");

@@ -11,7 +11,7 @@ use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::subject::Subject;
 use unibus_client::proto::v1::Consumer;
 use unibus_client::proto::v1::delivery::Entry;
-use unibus_client::{Job, JobError, JobOutcome, Message, Notice, Unibus, WorkerEnd, WorkerEvent};
+use unibus_client::{ErrorCode, Job, JobError, JobOutcome, Message, Notice, Unibus, WorkerEnd, WorkerEvent};
 
 use crate::node::{Node, PATIENCE};
 
@@ -122,6 +122,124 @@ fn jobs_of_one_key_stay_in_order_across_a_retry() {
 }
 
 #[test]
+fn in_order_jobs_wait_for_a_retry_even_if_they_are_prefetched_or_go_to_another_worker() {
+    let node = node_with_jobs(&["create", "update", "delete"], "--retry 300ms");
+    block_on(async {
+        let bus = connect(&node).await;
+        let begun = Mutex::new(Vec::new());
+        let apply = |job: Job| {
+            begun.lock().push(text(&job));
+            let fails = text(&job) == "create" && job.deliveries < 3;
+            async move { if fails { Err(JobError::retry("not yet")) } else { Ok(()) } }
+        };
+        let worker = || bus.worker("ops.jobs", "w").in_order().prefetch(8);
+
+        worker().count(1).run(apply).await.unwrap();
+        let (first, second) = tokio::join!(worker().until_empty().run(apply), worker().until_empty().run(apply));
+
+        assert_eq!([first, second], [Ok(WorkerEnd::Empty), Ok(WorkerEnd::Empty)]);
+        assert_eq!(*begun.lock(), ["create", "create", "create", "update", "delete"]);
+    });
+}
+
+#[test]
+fn a_retry_holds_up_only_its_own_room_of_an_in_order_worker() {
+    let node = node_with_jobs(&["fails", "behind"], "--retry 1h");
+    node.ok("room create ops.other");
+    node.ok("consumer put ops.other w --from earliest");
+    for job in ["one", "two", "three"] {
+        node.ok(&format!("pub ops.other {job}"));
+    }
+    block_on(async {
+        let mut begun = Vec::new();
+        let end = connect(&node).await.worker("ops.>", "w").in_order().count(4).run(|job| {
+            begun.push(text(&job));
+            async move { if text(&job) == "fails" { Err(JobError::retry("not yet")) } else { Ok(()) } }
+        });
+
+        assert_eq!(end.await.unwrap(), WorkerEnd::Counted);
+        begun.retain(|job| job != "fails");
+        assert_eq!(begun, ["one", "two", "three"]);
+    });
+}
+
+#[test]
+fn a_worker_creates_its_consumer_and_waits_for_retries_before_it_is_empty() {
+    let node = node_with_jobs(&["job"], "");
+    block_on(async {
+        let bus = connect(&node).await;
+        assert_eq!(bus.backlog("ops.>", "misspelt").await.unwrap_err().code, ErrorCode::ConsumerNotFound);
+        for (rooms, name) in [("ops.jobs", "of-room"), ("ops.>", "of-filter")] {
+            let mut deliveries = Vec::new();
+            let end = bus.worker(rooms, name).until_empty().run(|job| {
+                deliveries.push(job.deliveries);
+                async move { if job.deliveries == 1 { Err(JobError::retry("not yet")) } else { Ok(()) } }
+            });
+
+            assert_eq!(end.await.unwrap(), WorkerEnd::Empty);
+            assert_eq!(deliveries, [1, 2], "{rooms}");
+        }
+    });
+}
+
+#[test]
+fn a_dropped_worker_finishes_its_job_and_closing_waits_for_that() {
+    let node = node_with_jobs(&["a", "b"], "--ack-wait 1h");
+    block_on(async {
+        let bus = connect(&node).await;
+        let begun = SetOnce::new();
+        let finish = Arc::new(SetOnce::<()>::new());
+        let run = bus.worker("ops.jobs", "w").prefetch(8).run(|_| {
+            begun.set(()).expect("only one job begins");
+            let finish = finish.clone();
+            async move {
+                finish.wait().await;
+                Ok(())
+            }
+        });
+        tokio::select! {
+            end = run => panic!("{end:?}"),
+            _ = begun.wait() => {}
+        }
+
+        let early = bus.clone().close(Duration::from_millis(100)).await;
+        assert_eq!(early.unwrap_err().code, ErrorCode::OutcomeUnknown);
+        finish.set(()).unwrap();
+        bus.clone().close(PATIENCE).await.unwrap();
+
+        let backlog = bus.backlog("ops.jobs", "w").await.unwrap();
+        assert_eq!([backlog.running, backlog.waiting + backlog.undelivered], [0, 1]);
+    });
+}
+
+#[test]
+fn a_file_is_the_body_of_its_job_or_the_job_fails() {
+    let node = node_with_jobs(&[], "--deliveries-max 1");
+    node.ok("consumer put ops.jobs batches --deliveries-max 1");
+    block_on(async {
+        let bus = connect(&node).await;
+        for content in ["too large", "small"] {
+            bus.put_file("ops.jobs", "scan", content.as_bytes()).await.unwrap();
+        }
+
+        let mut handled = Vec::new();
+        let run = bus.worker("ops.jobs", "w").content_max(5).until_empty().run(|job| {
+            handled.push(text(&job));
+            async { Ok(()) }
+        });
+        run.await.unwrap();
+        let jobs = bus.worker("ops.jobs", "batches").content_max(5).jobs().unwrap();
+        let fetched = jobs.next().await.unwrap();
+
+        assert_eq!((handled, text(&fetched)), (vec!["small".into()], "small".into()));
+        assert_eq!(bus.file_of(&fetched.message).unwrap().unwrap().name(), "scan");
+        for consumer in ["w", "batches"] {
+            assert_eq!(bus.backlog("ops.jobs", consumer).await.unwrap().dead, 1, "{consumer}");
+        }
+    });
+}
+
+#[test]
 fn shutdown_finishes_the_running_job_and_returns_the_others_uncounted() {
     let node = node_with_jobs(&["a", "b", "c"], "--ack-wait 1h");
     block_on(async {
@@ -160,8 +278,9 @@ fn a_job_without_its_key_is_neither_handled_nor_dead() {
         let observed = events.clone();
         let worker = bus.worker("ops.jobs", "w").until_empty().on_event(move |event| observed.lock().push(event));
 
-        assert_eq!(worker.run(|_| async { Ok(()) }).await.unwrap(), WorkerEnd::Empty);
+        let error = worker.run(|_| async { Ok(()) }).await.unwrap_err();
 
+        assert!(error.refusal().is_some(), "{error}");
         let events = events.lock().clone();
         assert!(
             matches!(&events[..], [WorkerEvent::Deferred { message, .. }] if message.body.is_empty()),
@@ -299,7 +418,8 @@ fn a_room_that_contradicts_the_trust_file_does_not_end_the_worker_of_a_filter() 
             async { Ok(()) }
         });
 
-        assert_eq!(end.await.unwrap(), WorkerEnd::Empty);
+        let error = end.await.unwrap_err();
+        assert!(error.message.contains("ops.other"), "the job of the parked room is left: {error}");
         assert_eq!(handled, ["healthy"]);
         assert_eq!(*events.lock(), ["parked ops.other"]);
         assert!(node.ok("explain ops.other 1 --consumer w").starts_with("waiting: "));
@@ -329,21 +449,6 @@ fn a_job_that_fails_verification_is_a_dead_letter_and_frees_its_key() {
     );
     let dead = node.ok("consumer dead list ops.jobs w");
     assert!(dead.starts_with("2\t") && dead.contains("REPLAY: "), "{dead}");
-}
-
-#[test]
-fn plain_text_warns_once_that_it_only_summarises_binary_jobs() {
-    let node = node_with_jobs(&["text"], "");
-    let warnings = |options: &str| {
-        let publish = r"printf '\377\0' | u pub ops.jobs - 2>/dev/null";
-        let said = node.shell(&format!("{publish} && {publish} && u consume ops.jobs w --until-empty {options}"));
-        assert_eq!(said.code, Some(0), "{said:?}");
-        said.err.lines().filter(|line| line.contains("LEFT_OUT")).map(str::to_owned).collect::<Vec<_>>()
-    };
-
-    let [warning] = &warnings("")[..] else { panic!("expected one warning") };
-    assert!(warning.contains("is binary") && warning.contains("--raw"), "{warning}");
-    assert!(warnings("--json").is_empty());
 }
 
 #[test]

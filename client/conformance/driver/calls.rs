@@ -17,12 +17,12 @@ use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::state::StateError;
 use unibus_client::testing::{self, TestCluster};
 use unibus_client::{
-    Comparison, Credentials, Error, ErrorCode, Item, Job, JobError, Message, Received, RoomPublisher, Stats, Unibus,
-    WorkerEvent, in_trace,
+    Comparison, Credentials, Error, ErrorCode, Item, Job, JobError, Message, Outbox, Publication, Received,
+    RoomPublisher, Stats, Unibus, Worker, WorkerEvent, in_trace,
 };
 
 use crate::consumers::{self, describe_job};
-use crate::protocol::{Call, Connect, Headers, Output, PublishMany, Role, Subscribe, Work, encode, invalid};
+use crate::protocol::{Call, Connect, Headers, Id, Output, PublishMany, Role, Subscribe, Work, encode, invalid};
 use crate::state::States;
 
 /// The connection, and the rooms that requests have named.
@@ -47,7 +47,12 @@ struct KnownRoom {
 
 fn message(headers: Headers, body: Vec<u8>) -> Message {
     let headers = headers.into_iter().flatten();
-    headers.fold(Message::from(body), |message, (name, value)| message.header(name, value)).without_protocol_headers()
+    headers.fold(Message::from(body), |message, (name, value)| message.header(name, value))
+}
+
+/// Gives a message a time to live, unless `ttl_ms` is 0.
+fn with_ttl(message: Message, ttl_ms: u64) -> Publication {
+    if ttl_ms == 0 { message.into() } else { message.with_ttl(Duration::from_millis(ttl_ms)) }
 }
 
 fn is_encrypted(room: &Room) -> bool {
@@ -96,7 +101,7 @@ impl Driver {
             Call::Events => json!({ "kinds": *self.events.lock() }),
             Call::Close { timeout_ms } => {
                 self.bus.lock().take();
-                self.states.close().await;
+                self.states.clear();
                 bus?.close(Duration::from_millis(timeout_ms)).await.map(|()| json!({}))?
             }
 
@@ -124,15 +129,23 @@ impl Driver {
             }
             Call::RemoveMember { room, user } => bus?.remove_member(&room, &user).await.map(|_| json!({}))?,
 
-            Call::Publish { room, body, headers, message_id, traceparent } => {
+            Call::Publish { room, body, headers, id, ttl_ms, traceparent } => {
+                let id = id.parse()?;
                 let message = message(headers, body.0);
                 let publisher = self.publisher(&room).await?;
                 let send = async {
-                    let Some(id) = message_id else {
-                        return publisher.send(message.traced()).await.map(|ack| (ack, None));
-                    };
-                    let message = if is_encrypted(publisher.room()) { message.traced() } else { message };
-                    publisher.send_checked(id, vec![message]).await.map(|sent| (sent.acks[0], sent.content))
+                    let message =
+                        if id.is_none() || is_encrypted(publisher.room()) { message.traced() } else { message };
+                    match (id, ttl_ms) {
+                        (Some(id), None) => {
+                            publisher.send_checked(id, vec![message]).await.map(|sent| (sent.acks[0], sent.content))
+                        }
+                        (id, ttl_ms) => {
+                            let message =
+                                id.into_iter().fold(with_ttl(message, ttl_ms.unwrap_or(0)), Publication::with_id);
+                            publisher.send(message).await.map(|ack| (ack, None))
+                        }
+                    }
                 };
                 let sent = in_trace(&traceparent.unwrap_or_default(), Box::pin(send)).await;
                 let (ack, content) = sent.inspect_err(|error| self.discard_publisher(&room, error))?;
@@ -149,12 +162,13 @@ impl Driver {
                 json!({ "sequence": ack.sequence.0, "duplicate": ack.duplicate })
             }
             Call::PublishMany(many) => {
-                let publisher = self.publisher(&many.room).await?;
-                publish_many(&publisher, &many).await.inspect_err(|error| self.discard_publisher(&many.room, error))?
+                // This refuses a plaintext room that has replaced an encrypted one, which a new outbox cannot know.
+                self.publisher(&many.room).await?;
+                publish_many(&bus?.outbox(&many.room)?, &many).await?
             }
             Call::Subscribe(fields) => subscribe(&bus?, fields, output).await?,
             Call::Consumer(call) => Box::pin(consumers::run(bus?, call)).await?,
-            Call::Request { room, body, headers, timeout_ms, traceparent, checked, details } => {
+            Call::Request { room, body, headers, timeout_ms, traceparent, details } => {
                 let bus = bus?;
                 // A plaintext room has no secrets to keep from a successor, so its requests need no lookup.
                 let is_plaintext = self.rooms.lock().get(&room).is_some_and(|known| !known.encrypted);
@@ -162,24 +176,28 @@ impl Driver {
                     self.check_encrypted(&bus.room(&room).await?)?;
                 }
                 let question = message(headers, body.0);
-                let ask = async { bus.request(&room, question.traced(), Duration::from_millis(timeout_ms)).await };
-                let reply = in_trace(&traceparent.unwrap_or_default(), Box::pin(ask)).await?;
+                let ask = async { bus.request(&room, question.traced(), timeout_ms.map(Duration::from_millis)).await };
+                let reply = in_trace(&traceparent.unwrap_or_default(), Box::pin(ask)).await;
+                if let Some(failure) = reply.as_ref().err().and_then(Error::service_error) {
+                    return Ok(json!({ "service_error": true, "reason": failure.reason }));
+                }
 
-                let mut described = json!({ "body": encode(&reply.message.body), "failed": reply.failed });
+                let reply = reply?;
+                let mut described = json!({ "body": encode(&reply.message.body) });
                 if details {
                     described["headers"] = describe_headers(&reply.message);
                 }
-                if checked && reply.into_answer().is_err() { json!({ "service_error": true }) } else { described }
+                described
             }
-            Call::PutFile { room, name, path, headers: None, message_id: None } => {
+            Call::PutFile { room, name, path, headers: None, id: Id { message_id: None, keep_first: false } } => {
                 let bus = bus?;
                 self.check_encrypted(&bus.room(&room).await?)?;
                 let file = bus.put_file(&room, &name, tokio::fs::File::open(path).await.map_err(invalid)?).await?;
                 json!({ "sequence": file.sequence.0, "size": file.size })
             }
-            Call::PutFile { room, name, path, headers, message_id } => {
+            Call::PutFile { room, name, path, headers, id } => {
                 let publisher = self.publisher(&room).await?;
-                let mut writer = match message_id {
+                let mut writer = match id.parse()? {
                     Some(id) => bus?.begin_file_with_id(&publisher, &name, id).await?,
                     None => bus?.begin_file(&publisher, &name).await?,
                 };
@@ -277,24 +295,38 @@ impl Driver {
     ) -> Result<Value, Error> {
         let bus = work.consumer.bus(self.bus()?)?;
         bus.wait_connected().await?;
-        work.consumer.ensure(&bus).await?;
-
-        let work = Arc::new(work);
-        let mut worker = bus.worker(&work.consumer.filter, &work.consumer.name).on_event(log_warning);
-        if work.until_empty {
-            worker = worker.until_done();
+        if work.consumer.has_settings() {
+            work.consumer.ensure(&bus).await?;
         }
-        worker
-            .parallel(work.parallel)
-            .job_timeout(Duration::from_millis(work.timeout_ms))
-            .shutdown_on(stop)
-            .run(|job| {
-                if job.message.body.starts_with(b"ask") {
-                    self.questions.lock().insert(job.message.body.to_vec(), job.clone());
-                }
-                handle(bus.clone(), job, work.clone(), output)
-            })
-            .await?;
+
+        // The worker keeps its observer until it has ended, also after its future is dropped.
+        let (running, ended) = oneshot::channel::<()>();
+        let observer = move |event| {
+            let _running = &running;
+            log_warning(event);
+        };
+        let work = Arc::new(work);
+        let mut worker = bus.worker(&work.consumer.filter, &work.consumer.name).on_event(observer);
+        worker = work.content_max.into_iter().fold(worker, Worker::content_max);
+        if work.until_empty {
+            worker = worker.until_empty();
+        }
+        if work.in_order {
+            worker = worker.in_order();
+        }
+        let run = worker.parallel(work.parallel).job_timeout(Duration::from_millis(work.timeout_ms)).run(|job| {
+            if job.message.body.starts_with(b"ask") {
+                self.questions.lock().insert(job.message.body.to_vec(), job.clone());
+            }
+            handle(job, work.clone(), output)
+        });
+        tokio::select! {
+            end = run => {
+                end?;
+            }
+            () = stop => {}
+        }
+        ended.await.ok();
         Ok(json!({}))
     }
 
@@ -308,7 +340,6 @@ impl Driver {
     ) -> Result<Value, Error> {
         let service = self.bus()?.serve(room).await?.parallel(parallel);
         output.item(json!({ "ready": true }));
-        // The SDK sends the text of a handler's error to the requester, so the handler keeps the question out of it.
         let answer = |request: unibus_client::Request| async move {
             let body = &request.message.body;
             let mut answer = Message::from(body.to_ascii_uppercase());
@@ -317,7 +348,7 @@ impl Driver {
                 output.item(json!({ "request": { "headers": headers, "trace_id": trace_id() } }));
                 answer = answer.header("served-by", "driver");
             }
-            if body.starts_with(b"raise") { Err("the handler failed") } else { Ok(answer) }
+            if body.starts_with(b"raise") { Err(io::Error::other(String::from_utf8_lossy(body))) } else { Ok(answer) }
         };
         service.run_until(stop, answer).await?;
         Ok(json!({}))
@@ -346,9 +377,10 @@ fn describe_member(member: &RoomMember) -> Value {
     json!({ "user": member.user, "role": role })
 }
 
-async fn publish_many(publisher: &RoomPublisher, many: &PublishMany) -> Result<Value, Error> {
+async fn publish_many(outbox: &Outbox, many: &PublishMany) -> Result<Value, Error> {
     let begun = Instant::now();
     let mut pending = VecDeque::new();
+    let mut ttls_ms = many.ttls_ms.iter().copied().cycle();
     for number in 0..many.count {
         if pending.len() >= many.in_flight
             && let Some(oldest) = pending.pop_front()
@@ -357,7 +389,7 @@ async fn publish_many(publisher: &RoomPublisher, many: &PublishMany) -> Result<V
         }
         let mut body = format!("{}-{number}", many.prefix).into_bytes();
         body.resize(many.size.max(body.len()), b'.');
-        pending.extend(publisher.submit(vec![body.into()]).await?);
+        pending.push_back(outbox.enqueue(with_ttl(body.into(), ttls_ms.next().unwrap_or(0))).await);
     }
     for answer in pending {
         answer.await?;
@@ -376,10 +408,14 @@ async fn subscribe(bus: &Unibus, fields: Subscribe, output: Output) -> Result<Va
     let mut count = 0;
     while let Some(item) = messages.next_item().await {
         match item {
-            Ok((Item::Message(message), refusal)) => {
+            Ok((Item::Message(mut message), refusal)) => {
                 count += 1;
                 if !fields.quiet {
-                    let unreadable = refusal.map(|refusal| Error::unreadable(&message, refusal));
+                    // These are the errors of `Messages::next`, which would not describe their message.
+                    let unreadable = match refusal {
+                        Some(refusal) => Some(Error::unreadable(&message, refusal)),
+                        None => bus.load_file(&mut message, CONTENT_BYTES_DEFAULT).await.err(),
+                    };
                     let mut described = describe_message(&message, unreadable);
                     described["position"] = messages.last_position().map(|position| position.to_string()).into();
                     output.item(json!({ "message": described }));
@@ -403,13 +439,21 @@ fn describe_message(message: &Received, unreadable: Option<Error>) -> Value {
         Some(error) => ("unreadable", error.code.as_str().to_owned()),
         None => ("body", encode(&message.body)),
     };
-    json!({
+    let mut described = json!({
         "subject": &*message.subject,
         "sequence": message.sequence.0,
         "user": &*message.user,
         "headers": describe_headers(message),
         field: value,
-    })
+    });
+    if let Some(file) = describe_file(message) {
+        described["file"] = file;
+    }
+    described
+}
+
+fn describe_file(message: &Received) -> Option<Value> {
+    message.blob().map(|file| json!({ "name": file.name, "size": file.size }))
 }
 
 fn log_warning(event: WorkerEvent) {
@@ -430,20 +474,15 @@ fn trace_id() -> Option<String> {
     header.value.split('-').nth(1).map(String::from)
 }
 
-async fn handle(bus: Unibus, job: Job, work: Arc<Work>, output: Output) -> Result<(), JobError> {
-    let file = job.message.blob();
-    // The other SDKs load files up to this size by themselves.
-    let content_max = work.content_max.unwrap_or(CONTENT_BYTES_DEFAULT);
-    let body = match &file {
-        Some(file) if file.size > content_max => Vec::new().into(),
-        _ => Box::pin(bus.content(&job.message, content_max)).await?,
-    };
+async fn handle(job: Job, work: Arc<Work>, output: Output) -> Result<(), JobError> {
+    let file = describe_file(&job.message);
+    let body = if file.is_some() && work.content_max == Some(0) { Vec::new().into() } else { job.message.body.clone() };
 
     let mut described = describe_job(&job);
     described["body"] = encode(&body).into();
     if work.details {
         described["headers"] = describe_headers(&job.message);
-        described["file"] = file.map(|file| json!({ "name": file.name, "size": file.size })).into();
+        described["file"] = file.into();
         described["trace_id"] = trace_id().into();
     }
     output.item(json!({ "job": described }));

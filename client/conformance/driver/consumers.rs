@@ -42,7 +42,7 @@ enum Action {
     DeadLetters,
     RetryDead { sequences: Option<Vec<u64>> },
     DropDead { sequences: Option<Vec<u64>> },
-    Fetch { count: u32, wait_ms: u64 },
+    Fetch { count: u32, wait_ms: u64, stop_after: Option<usize> },
 }
 
 impl Consumer {
@@ -50,6 +50,15 @@ impl Consumer {
     pub fn bus(&self, bus: Unibus) -> Result<Unibus, Error> {
         let Some(owner) = &self.owner else { return Ok(bus) };
         Ok(bus.with_consumers_of(owner.parse().map_err(invalid)?))
+    }
+
+    /// Returns whether the request names a setting that a worker's own consumer would not have.
+    pub fn has_settings(&self) -> bool {
+        let has_numbers = self.ack_wait_ms > 0 || self.retry_ms > 0 || self.deliveries_max > 0;
+        has_numbers
+            || self.key.is_some()
+            || self.rate.is_some()
+            || !matches!(self.start, None | Some(Position::Earliest))
     }
 
     /// Creates the consumer unless it exists.
@@ -79,7 +88,9 @@ pub async fn run(bus: Unibus, ConsumerCall { consumer, action }: ConsumerCall) -
             json!({ "count": bus.retry_dead(filter, name, sequences.as_deref()).await? })
         }
         Action::DropDead { sequences } => json!({ "count": bus.drop_dead(filter, name, sequences.as_deref()).await? }),
-        Action::Fetch { count, wait_ms } => fetch(&bus, &consumer, count, Duration::from_millis(wait_ms)).await?,
+        Action::Fetch { count, wait_ms, stop_after } => {
+            fetch(&bus, &consumer, count, Duration::from_millis(wait_ms), stop_after).await?
+        }
     })
 }
 
@@ -100,10 +111,17 @@ async fn dead_letters(bus: &Unibus, consumer: &Consumer) -> Result<Value, Error>
     Ok(json!({ "letters": described }))
 }
 
-async fn fetch(bus: &Unibus, consumer: &Consumer, count: u32, wait: Duration) -> Result<Value, Error> {
+async fn fetch(
+    bus: &Unibus,
+    consumer: &Consumer,
+    count: u32,
+    wait: Duration,
+    stop_after: Option<usize>,
+) -> Result<Value, Error> {
     let jobs = bus.worker(&consumer.filter, &consumer.name).jobs()?;
     let mut described = Vec::new();
-    for job in jobs.fetch(count, wait).await? {
+    let mut batch = jobs.fetch(count, wait).await?.into_iter();
+    for job in batch.by_ref().take(stop_after.unwrap_or(usize::MAX)) {
         described.push(describe_job(&job));
         match job.message.body.clone() {
             body if body.starts_with(b"raise") => job.retry_later("busy").await?,
@@ -111,6 +129,10 @@ async fn fetch(bus: &Unibus, consumer: &Consumer, count: u32, wait: Duration) ->
             body if body.starts_with(b"release") => jobs.settle(vec![job], JobOutcome::Release).await?,
             _ => job.ack().await?,
         }
+    }
+    // A Rust batch is a plain list. Jobs that are only dropped would return after the ack wait.
+    for job in batch {
+        job.retry_later("the batch was left").await?;
     }
     Ok(json!({ "jobs": described }))
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use unibus_client::proto::position::Sequence;
 use unibus_client::state::StateError;
-use unibus_client::{Error, ErrorCode, Start};
+use unibus_client::{Error, ErrorCode, MessageId, Start};
 
 use crate::consumers::{Consumer, ConsumerCall};
 use crate::state::StateCall;
@@ -74,7 +74,9 @@ pub enum Call {
         room: String,
         body: Body,
         headers: Headers,
-        message_id: Option<String>,
+        #[serde(flatten)]
+        id: Id,
+        ttl_ms: Option<u64>,
         traceparent: Option<String>,
     },
     Reply {
@@ -94,10 +96,8 @@ pub enum Call {
         room: String,
         body: Body,
         headers: Headers,
-        timeout_ms: u64,
+        timeout_ms: Option<u64>,
         traceparent: Option<String>,
-        #[serde(default)]
-        checked: bool,
         #[serde(default)]
         details: bool,
     },
@@ -106,7 +106,8 @@ pub enum Call {
         name: String,
         path: String,
         headers: Headers,
-        message_id: Option<String>,
+        #[serde(flatten)]
+        id: Id,
     },
     GetFile {
         room: String,
@@ -121,6 +122,25 @@ pub enum Call {
 
 /// The headers of a message to send.
 pub type Headers = Option<BTreeMap<String, String>>;
+
+/// The fields that give a message or a file its id.
+#[derive(Deserialize)]
+pub struct Id {
+    pub message_id: Option<String>,
+    #[serde(default)]
+    pub keep_first: bool,
+}
+
+impl Id {
+    /// Returns the id, if there is one. Rust's types cannot express keep-first without an id.
+    pub fn parse(self) -> Result<Option<MessageId>, Error> {
+        match (self.message_id.map(MessageId::new), self.keep_first) {
+            (None, true) => Err(invalid("found keep_first without an id")),
+            (id, true) => Ok(id.map(MessageId::keep_first)),
+            (id, false) => Ok(id),
+        }
+    }
+}
 
 /// The fields of `connect`.
 #[derive(Deserialize)]
@@ -140,6 +160,8 @@ pub struct PublishMany {
     pub count: u64,
     pub size: usize,
     pub in_flight: usize,
+    #[serde(default)]
+    pub ttls_ms: Vec<u64>,
 }
 
 /// The fields of `subscribe`.
@@ -167,6 +189,8 @@ pub struct Work {
     pub details: bool,
     #[serde(default)]
     pub until_empty: bool,
+    #[serde(default)]
+    pub in_order: bool,
     #[serde(default)]
     pub delay_ms: u64,
 }

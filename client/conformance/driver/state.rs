@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::watch;
 use unibus_client::state::{
     Change, Entry, Fence, Lock, RoomState, Snapshot, StateError, StateKind, Watch, When, Write,
 };
@@ -33,7 +32,7 @@ enum Action {
     KvDelete { key: String },
     KvList { prefix: String },
     KvWatch { prefix: String, after: Option<u64> },
-    Lock { name: String, value: Option<Body>, ttl_ms: Option<u64>, wait_ms: Option<u64> },
+    Lock { name: String, value: Option<Body>, ttl_ms: Option<u64>, wait_ms: Option<u64>, forget: Option<bool> },
     Holder { name: String },
     WatchLocks { prefix: String },
     BreakLock { name: String },
@@ -81,8 +80,6 @@ enum Step {
 #[derive(Default)]
 pub struct States {
     open: Mutex<BTreeMap<String, RoomState>>,
-    /// Becomes true on `close`. Each request that holds a lock has a receiver.
-    closing: watch::Sender<bool>,
 }
 
 impl States {
@@ -101,16 +98,13 @@ impl States {
         };
         Some(match step {
             Ok(Step::Done(value)) => Ok(value),
-            Ok(Step::Held(lock)) => self.hold(lock, output, cancelled).await,
+            Ok(Step::Held(lock)) => hold(lock, output, cancelled).await,
             Err(error) => Err(error),
         })
     }
 
-    /// Releases the locks. In the Rust SDK they belong to their owners, and outlive the bus.
-    pub async fn close(&self) {
-        self.closing.send_replace(true);
-        self.closing.closed().await;
-        self.closing.send_replace(false);
+    /// Forgets the rooms of a bus that was closed.
+    pub fn clear(&self) {
         self.open.lock().clear();
     }
 
@@ -140,7 +134,7 @@ impl States {
                 follow(after.into_iter().fold(state.watch(&prefix), Watch::after), output).await?
             }
 
-            Action::Lock { name, value, ttl_ms, wait_ms } => {
+            Action::Lock { name, value, ttl_ms, wait_ms, forget } => {
                 let mut acquire = state.lock(&name).value(value.map_or_else(Vec::new, |value| value.0));
                 if let Some(ttl_ms) = ttl_ms {
                     acquire = acquire.ttl(Duration::from_millis(ttl_ms));
@@ -148,7 +142,13 @@ impl States {
                 if let Some(wait_ms) = wait_ms {
                     acquire = acquire.wait(Duration::from_millis(wait_ms));
                 }
-                return Ok(Step::Held(acquire.await?));
+                let lock = acquire.await?;
+                if forget != Some(true) {
+                    return Ok(Step::Held(lock));
+                }
+                // Dropping a lock is Rust's way to release it.
+                std::mem::forget(lock);
+                json!({})
             }
             Action::Holder { name } => {
                 json!({ "entry": state.get_of(StateKind::Lock, &name).await?.as_ref().map(describe) })
@@ -172,16 +172,13 @@ impl States {
             Action::AcceptOlder => state.accept_older().await.map(|()| json!({}))?,
         }))
     }
+}
 
-    async fn hold(&self, lock: Lock, output: Output, cancelled: impl Future<Output = ()>) -> Result<Value, StateError> {
-        let mut closing = self.closing.subscribe();
-        output.item(json!({ "held": { "token": lock.token() } }));
-        tokio::select! {
-            () = lock.lost() => return Err(StateError::LockLost { name: lock.fence().lock }),
-            () = cancelled => {}
-            _ = closing.wait_for(|is_closing| *is_closing) => {}
-        }
-        lock.release().await.map(|()| json!({}))
+async fn hold(lock: Lock, output: Output, cancelled: impl Future<Output = ()>) -> Result<Value, StateError> {
+    output.item(json!({ "held": { "token": lock.token() } }));
+    tokio::select! {
+        () = lock.lost() => Err(StateError::LockLost { name: lock.fence().lock }),
+        () = cancelled => lock.release().await.map(|()| json!({})),
     }
 }
 

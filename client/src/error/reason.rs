@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use unibus_proto::code::Outcome;
 use unibus_proto::position::Sequence;
 pub use unibus_proto::reason::Reason;
 use unibus_proto::reason::credentials::{DEVICE_ENDED, SIGN_IN, SIGN_IN_DEVICE, user_revoked};
@@ -14,6 +15,9 @@ use unibus_proto::reason::without_quotes;
 
 use super::refusal::{Outlook, Refusal};
 use super::{Error, ErrorCode, Situation};
+
+/// The text between a service's user and its reason, in the error of a failed request.
+const REPLIED_FAILURE: &str = " replied that it failed: ";
 
 /// The prefix of an error message about the key store. The path of the store follows it.
 pub(crate) const KEY_STORE_PREFIX: &str = "keys of this device in ";
@@ -173,6 +177,18 @@ impl Error {
         REFUSALS
             .into_iter()
             .find(|&refusal| self.code == code_of_refusal(refusal) && message.contains(&refusal_suffix(refusal)))
+    }
+
+    /// Creates the error of a request whose service has failed. The handler may have done a part of its work.
+    pub(crate) fn of_failed_service(subject: &str, user: &str, reason: &str) -> Self {
+        let message = format!("request to {subject}: {user}{REPLIED_FAILURE}{reason}");
+        Self { outcome: Outcome::Unknown, ..Self::new(ErrorCode::ServiceFailed, message) }
+    }
+
+    /// Returns the reason that a failed service has given.
+    pub(crate) fn reason_of_failed_service(&self) -> Option<&str> {
+        let (_, reason) = self.message.split_once(REPLIED_FAILURE)?;
+        (self.code == ErrorCode::ServiceFailed).then_some(reason)
     }
 
     /// Creates the error for a reply to a message that a restore has lost. `cut` is the room's first lost sequence.

@@ -5,6 +5,7 @@
 
 pub(crate) mod blob;
 mod duplicates;
+mod load;
 
 use bytes::Bytes;
 use futures::future::try_join;

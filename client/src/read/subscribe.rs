@@ -15,7 +15,6 @@ use unibus_proto::subject::SubjectFilter;
 
 use crate::bus::{Unibus, invalid_error, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
-use crate::work::content::needs_loading;
 use crate::{Error, Item, Platform, Position, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
 
 impl<P: Platform> Unibus<P> {
@@ -339,7 +338,7 @@ impl<P: Platform> Messages<P> {
         position_before: Option<Position>,
     ) -> Option<Result<Received, Error>> {
         match item {
-            Ok((Item::Message(mut message), None)) if needs_loading(&message, self.content_max) => {
+            Ok((Item::Message(mut message), None)) if message.needs_loading(self.content_max) => {
                 let bus = self.bus.clone();
                 let content_max = self.content_max;
                 let message = async move { bus.load_file(&mut message, content_max).await.map(|()| message) }.boxed();

@@ -91,9 +91,6 @@ pub struct Reply {
     pub failed: bool,
 }
 
-/// The text between the service's user and its reason, in the error of a failed request.
-const REPLIED_FAILURE: &str = " replied that it failed: ";
-
 impl Reply {
     /// Returns the answer. A failed service is an error of the request, so this succeeds for every reply of
     /// [`Unibus::request`](crate::Unibus::request).
@@ -106,17 +103,14 @@ impl Reply {
             return Ok(self);
         }
         let Received { subject, user, body, .. } = &self.message;
-        let message = format!("request to {subject}: {user}{REPLIED_FAILURE}{}", String::from_utf8_lossy(body));
-        // The handler may have done a part of its work.
-        Err(Error { outcome: Outcome::Unknown, ..Error::new(ErrorCode::ServiceFailed, message) })
+        Err(Error::of_failed_service(subject, user, &String::from_utf8_lossy(body)))
     }
 }
 
 impl Error {
     /// Returns the service's reason if this is the `SERVICE_FAILED` error of a request.
     pub fn service_error(&self) -> Option<ServiceError> {
-        let (_, reason) = self.message.split_once(REPLIED_FAILURE).filter(|_| self.code == ErrorCode::ServiceFailed)?;
-        Some(ServiceError::new(reason))
+        self.reason_of_failed_service().map(ServiceError::new)
     }
 }
 

@@ -4,7 +4,7 @@
 //! [`Worker`] holds the settings. `run.rs` calls a handler for each job, and `jobs.rs` lets a program pull jobs
 //! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` renews and settles
 //! them. `unreadable.rs` gives back those that cannot be decrypted, `order.rs` decides when a job has its turn, and
-//! `claims.rs` keeps it apart from earlier handlers. `content.rs` loads files, and `running.rs` lets a closing bus wait
+//! `claims.rs` keeps it apart from earlier handlers. `content.rs` has the rules for files, and `running.rs` lets a closing bus wait
 //! for its workers. `job.rs` and `notice.rs` have the types that a program sees.
 //!
 //! `consumers.rs` creates consumers, and `dead.rs` reads dead letters. Below all this, `consumer/` has the calls for
@@ -13,7 +13,7 @@
 pub(crate) mod claims;
 pub(crate) mod consumer;
 mod consumers;
-pub(crate) mod content;
+mod content;
 mod dead;
 mod job;
 mod jobs;

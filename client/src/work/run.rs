@@ -20,7 +20,6 @@ use unibus_proto::v1::Consumer;
 
 use super::claims::{Claim, Claims};
 use super::consumer::FetchSize;
-use super::content::needs_loading;
 use super::job::FailureAction;
 use super::lease::{self, Lease};
 use super::order::{JobOrder, Turn};
@@ -404,7 +403,7 @@ impl<P: Platform> WorkerLoop<P> {
                     let place = |message: &Received| (message.room_id, message.sequence);
                     self.deferred.take_if(|(deferred, _)| place(deferred) == place(&job.message));
                     self.parked.take_if(|(subject, _)| *subject == job.message.subject);
-                    if !needs_loading(&job.message, self.source.content_max) {
+                    if !job.message.needs_loading(self.source.content_max) {
                         return Some((job, lease));
                     }
                     self.start_loading(job, lease);

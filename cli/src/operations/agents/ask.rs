@@ -52,7 +52,7 @@ pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) ->
     let room = answers::subject(bus, agent.as_str(), user).await?;
     let start = answers::ensure_answer_room(bus, agent.as_str(), user).await?.head + 1;
     // A room that this device refuses must be found out before the task is sent.
-    let mut messages = bus.subscribe(room.as_str()).from_sequence(start).await.during(&step)?;
+    let mut messages = bus.subscribe(room.as_str()).content_max(0).from_sequence(start).await.during(&step)?;
 
     let thread = random_hex_id();
     let envelope = Envelope { text, thread: Some(thread.clone()), reply_to: Some(room.clone()), files: Vec::new() };
