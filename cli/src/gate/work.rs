@@ -28,6 +28,7 @@ use crate::base::exit::{Failure, Happened};
 use crate::base::parse::{self, StartAt};
 use crate::operations::open_rooms::entry::{describe, describe_deferred, describe_notice};
 use crate::operations::open_rooms::room::Room;
+use crate::operations::request::request_failure;
 use crate::session::During;
 
 /// Maximum time that a request may wait for a job or for a reply.
@@ -308,7 +309,8 @@ pub async fn ask_replier(State(gate): State<Arc<Gate>>, Path(room): Path<String>
 
     let found = gate.rooms.get(&room).await?;
     let reply = found.bus.request(room.as_str(), Message::new(held.bytes.clone()), wait).await;
-    let mut value = describe(&reply.during(format!("ask {room}"))?.message, None);
+    let reply = reply.map_err(|error| request_failure(error, &format!("ask {room}")))?;
+    let mut value = describe(&reply.message, None);
     value["failed"] = false.into();
     Ok(json_response_with_schema("reply", value))
 }

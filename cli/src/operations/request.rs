@@ -1,14 +1,14 @@
 //! Sends a request to one of the programs that serve a room.
 
-use unibus_client::{Reason, Received};
+use unibus_client::{Error, Reason, Received};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::subject::Subject;
 
-use crate::base::exit::{Failure, Result};
+use crate::base::exit::{Failure, Happened, Result};
 use crate::base::input::SizeLimit;
 use crate::base::stop::interrupted;
 use crate::operations::Context;
-use crate::session::{During, bus};
+use crate::session::bus;
 
 /// Sends `question` to a replier in `room`, and returns the reply. `show` is called with each part of the reply as it
 /// arrives. A reply that reports a failure is an error.
@@ -21,10 +21,18 @@ pub async fn request(cx: &Context, room: &Subject, question: Vec<u8>, show: impl
         reply = ask => reply,
         () = interrupted() => return Err(Failure::interrupted()),
     };
-    match reply {
-        // Its message names the step already.
-        Err(error) if error.code == ErrorCode::ServiceFailed => Err(error.into()),
-        reply => Ok(reply.during(&step).map_err(|failure| with_request_remedy(failure, room))?.message),
+    let reply = reply.map_err(|error| with_request_remedy(request_failure(error, &step), room))?;
+    Ok(reply.message)
+}
+
+/// Converts the error of a request, which was made during `step`.
+pub fn request_failure(error: Error, step: &str) -> Failure {
+    match error.code {
+        // The service has answered, so the outcome is not in doubt, but its handler may have done a part of the work.
+        ErrorCode::ServiceFailed => {
+            Failure { happened: Happened::Partly, ..Failure::of_code(error.code, error.message) }
+        }
+        _ => Failure::from(error).during(step),
     }
 }
 

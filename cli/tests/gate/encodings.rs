@@ -56,7 +56,7 @@ fn a_body_whose_content_is_unknown_or_too_large_stores_nothing() {
     assert_eq!(gate.send("POST", "/rooms/ops/ask", &[form], b"").code(415), "INVALID");
     assert_eq!(gate.send("PUT", "/rooms/ops/keys/a", &[GZIP], &gzip(&vec![0; 65 << 10])).code(413), "INVALID");
 
-    assert_eq!(node.ok("sub ops --from earliest --until-end"), "");
+    assert_eq!(node.ok("sub ops --from earliest --until-end --lines"), "");
     for kind in ["keys", "locks", "schedules"] {
         assert!(gate.get(&format!("/rooms/ops/{kind}")).body.contains(r#""entries":[]"#), "{kind}");
     }

@@ -217,11 +217,14 @@ fn a_failed_service_is_a_bad_gateway() {
     let node = Node::start();
     node.ok("room create rpc.broken --ephemeral");
     let gate = Gate::start(&node, "");
-    let mut replier = node.spawn(&["reply", "rpc.broken", "--count", "1", "--", "false"]);
+    let mut replier = node.spawn(&["reply", "rpc.broken", "--count", "2", "--", "false"]);
 
     let failed = gate.post("/rooms/rpc.broken/ask?wait=30s", "hello");
 
     assert_eq!(failed.code(502), "SERVICE_FAILED");
+    assert_eq!([&failed.json(502)["happened"], &failed.json(502)["retry"]], ["partly", "never"]);
+    let said = node.shell("u request rpc.broken hello");
+    assert_eq!((said.code, &*said.out), (Some(1), ""), "{said:?}");
     replier.wait().unwrap();
 }
 
