@@ -89,6 +89,10 @@ reasons! {
     TooManyConnections = TOO_MANY_CONNECTIONS, "connections to this node, which is the limit per user";
     /// An upload cannot go on, because some of its parts were deleted.
     PartsLost = PARTS_LOST, "the room no longer has all its parts";
+    /// The message id was already used for different content. The phrase is the remedy, which a front end replaces with
+    /// its own spelling.
+    OtherContent = OTHER_CONTENT,
+        "; use another id, or keep_first (keepFirst in TypeScript) if a repeat may differ and the first one should count";
 }
 
 impl Reason {

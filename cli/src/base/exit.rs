@@ -3,7 +3,6 @@
 use std::io;
 
 use serde_json::{Value, json};
-use unibus_client::internal::RepeatKey;
 use unibus_client::{Error, Reason};
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 
@@ -202,10 +201,10 @@ impl Failure {
     /// If this is the SDK's error for other content under a known id, replaces its advice with `remedy`, which has the
     /// front end's spelling of the options.
     pub fn with_reuse_remedy(self, remedy: &str) -> Self {
-        if !self.message.contains(RepeatKey::REUSE_ADVICE) {
+        if !Reason::OtherContent.is_in(&self.message) {
             return self;
         }
-        Self { message: self.message.replace(RepeatKey::REUSE_ADVICE, ""), ..self }.remedy(remedy)
+        Self { message: self.message.replace(Reason::OtherContent.phrase(), ""), ..self }.remedy(remedy)
     }
 
     /// Marks the outcome as unknown, and advises the user to check for the effect before running the command again.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::MESSAGE_ID_LIFETIME;
+use unibus_proto::reason::phrase::OTHER_CONTENT;
 use unibus_proto::warning::{Warning, WarningCode};
 
 use crate::{Ack, Client, Comparison, Error, ErrorCode, MessageId, Platform};
@@ -47,10 +48,6 @@ pub enum RepeatKey {
 }
 
 impl RepeatKey {
-    /// The end of the error for other content under a known id. A front end replaces it with its own spelling.
-    pub const REUSE_ADVICE: &str = "; use another id, or keep_first (keepFirst in TypeScript) if a repeat may differ \
-                                    and the first one should count";
-
     /// Returns the warning for the messages that `what` describes, or `None` unless their verdict `content` is
     /// `Unknown`. `is_skipped` is false if the room has stored them.
     pub fn warning(self, what: &str, is_skipped: bool, content: Comparison) -> Option<Warning> {
@@ -75,8 +72,7 @@ impl RepeatKey {
 
 /// Returns the error for other content under a known id. `what` describes that content.
 pub(crate) fn reused_id_error(what: &str) -> Error {
-    let message =
-        format!("{what} was not stored: its id was already used for different content{}", RepeatKey::REUSE_ADVICE);
+    let message = format!("{what} was not stored: its id was already used for different content{OTHER_CONTENT}");
     Error::new(ErrorCode::IdReused, message)
 }
 

@@ -8,8 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use unibus_client::internal::RepeatKey;
-use unibus_client::{Ack, Comparison, ErrorCode, FileWriter, Message, MessageId, RoomPublisher};
+use unibus_client::{Ack, Comparison, ErrorCode, FileWriter, Message, MessageId, Reason, RoomPublisher};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::v1::{self, Header, delivery};
 
@@ -335,7 +334,7 @@ impl Room {
         let message = format!(
             "publish to {}: the idempotency key was already used for different content{}",
             self.subject,
-            RepeatKey::REUSE_ADVICE
+            Reason::OtherContent.phrase()
         );
         Failure::of_code(ErrorCode::IdReused, message)
     }
