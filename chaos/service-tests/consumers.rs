@@ -246,6 +246,28 @@ fn a_consumer_is_paused_moved_and_tells_what_is_left() {
 }
 
 #[test]
+fn a_key_with_the_value_of_a_header_is_refused() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        let alice = cluster.user("alice", 1).await;
+        alice.create("jobs.in").await;
+        let (name, key_header) = (String::from("work"), String::from("host:web1"));
+        let room = Some(by_subject("jobs.in"));
+        let put = PutConsumerRequest { room, name: name.clone(), key_header: key_header.clone(), ..Default::default() };
+        let kind = change_filter_request::Kind::Put.into();
+        let change = ChangeFilterRequest { filter: "jobs.>".into(), name, kind, key_header, ..Default::default() };
+
+        let of_room = alice.service.put_consumer(&alice.caller, put).await.expect_err("no name of a header");
+        let of_filter = alice.service.change_filter(&alice.caller, change).await.expect_err("no name of a header");
+
+        for failure in [of_room, of_filter] {
+            assert_eq!(failure.code, ErrorCode::Invalid);
+            assert!(failure.message.contains("only the name of a header"), "{}", failure.message);
+        }
+    });
+}
+
+#[test]
 fn messages_with_the_same_header_go_to_one_worker_after_another() {
     simulate(async {
         let cluster = Cluster::start(3).await;

@@ -103,6 +103,17 @@ impl AuthorizedConsumer {
     }
 }
 
+/// Refuses a key that looks like a whole header. No message would have it, so the consumer would order nothing.
+pub(super) fn validate_key_header(consumer: &ConsumerName, key_header: &str) -> Outcome<()> {
+    if !key_header.contains(':') {
+        return Ok(());
+    }
+    Err(Failure::invalid(format!(
+        "consumer {consumer}: the key {key_header:?} contains ':', but a key takes only the name of a header, such as \
+         `host` for `host:web1`"
+    )))
+}
+
 impl<E: Env> Service<E> {
     async fn authorize_consumer(
         &self,
@@ -174,6 +185,7 @@ impl<E: Env> Service<E> {
     pub async fn put_consumer(&self, caller: &Caller, request: PutConsumerRequest) -> Outcome<PutConsumerResponse> {
         let mut target =
             self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Manage).await?;
+        validate_key_header(&target.name, &request.key_header)?;
         self.require_feature_level("consumers", CONSUMERS_LEVEL).await?;
         // "Latest" refers to what is committed now.
         target.permit = self.linearizable_permit(caller, &RoomLookup::Id(target.permit.room), Action::Read).await?;

@@ -21,7 +21,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, now, sleep};
 
-use super::consumers::{STALENESS_CHECK_INTERVAL, parse_consumer_owner_and_name};
+use super::consumers::{STALENESS_CHECK_INTERVAL, parse_consumer_owner_and_name, validate_key_header};
 use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Maximum number of rooms in one response to `FindWork`.
@@ -104,6 +104,7 @@ impl<E: Env> Service<E> {
             Kind::Remove => filter_change::Kind::Remove,
             Kind::Unspecified => return Err(Failure::invalid("kind: not set, expected put, adopt, change or remove")),
         };
+        validate_key_header(&named.name, &request.key_header)?;
         self.enable_work_queues("consumers over a filter").await?;
         if request.change.as_ref().is_some_and(|change| change.rate.is_some()) {
             self.enable_feature_level(&format!("consumer {}: a rate", named.name), JOBS_LEVEL).await?;
