@@ -357,7 +357,7 @@ fn the_file_is_read_however_it_was_saved() {
 
     for (pasted, character) in [("retain_age\u{a0}= \"7d\"", "U+00A0"), ("retain_age = “7d”", "U+201C")] {
         let said = apply(&node, format!("[rooms.\"ops.log\"]\n{pasted}\n").into_bytes(), "--dry-run");
-        assert!(said.code == Some(1) && said.err.contains("line 2") && said.err.contains(character), "{said:?}");
+        assert!(said.code == Some(2) && said.err.contains("line 2") && said.err.contains(character), "{said:?}");
     }
     let said = apply(&node, [text.as_bytes(), b"# B\xfcro\n"].concat(), "--dry-run");
     assert!(said.code == Some(1) && said.err.contains("line 3 is not UTF-8"), "{said:?}");
