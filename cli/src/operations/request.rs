@@ -32,7 +32,7 @@ pub fn request_failure(error: Error, step: &str) -> Failure {
         ErrorCode::ServiceFailed => {
             Failure { happened: Happened::Partly, ..Failure::of_code(error.code, error.message) }
         }
-        _ => Failure::from(error).during(step),
+        _ => Failure::from(error).during_once(step),
     }
 }
 
