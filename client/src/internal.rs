@@ -16,7 +16,7 @@ pub use crate::e2e::run::{open_run_message, seal_run_messages};
 pub use crate::error::doubt::allows_unknown_outcome;
 pub use crate::publish::checking::CheckedFuture;
 pub use crate::publish::outbox::Answer;
-use crate::publish::outbox::Draft;
+use crate::publish::outbox::{Draft, Target};
 pub use crate::publish::verdict::RepeatKey;
 use crate::publish::verdict::VerdictWarnings;
 pub use crate::transport::saved::{SavedAnswers, SavedCluster};
@@ -67,7 +67,7 @@ pub fn queue_message<P: Platform>(
     done: impl FnOnce(Answer) + Send + 'static,
 ) {
     let traceparent = traceparent.filter(|text| trace::is_well_formed(text)).map(Arc::from);
-    bus.queue_message(room, Draft { publication, traceparent, prepare: Some(Box::new(prepare)) }, None, done);
+    bus.queue_message(room, Draft { publication, traceparent, target: Target::Room(Box::new(prepare)) }, None, done);
 }
 
 /// Runs `call` with the publisher of an outbox, whose messages get the time to live `ttl`. If it fails without effect,

@@ -88,6 +88,30 @@ fn lines_under_one_key_are_stored_once_in_an_encrypted_room() {
 }
 
 #[test]
+fn requests_with_any_times_to_live_share_one_producer() {
+    let node = Node::start();
+    node.ok("room create offers --plaintext");
+    let gate = Gate::start(&node, "");
+    for seconds in 3_600..3_612 {
+        let path = format!("/rooms/offers?ttl={seconds}s");
+        gate.post(&path, "single").json(200);
+        gate.post(&format!("{path}&lines"), "one\ntwo\n").json(200);
+        gate.send("POST", &path, &[("idempotency-key", &seconds.to_string())], b"keyed").json(200);
+    }
+
+    let producers = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let bus = crate::live::bus::connect(&node).await;
+        let mut messages = bus.subscribe("offers").from_earliest().until_end().await.unwrap();
+        let mut producers = Vec::new();
+        while let Some(message) = messages.next().await {
+            producers.push(message.unwrap().producer);
+        }
+        producers
+    });
+    assert_eq!(producers, [producers[0]; 48]);
+}
+
+#[test]
 fn messages_with_a_time_to_live_are_gone_after_it() {
     let node = Node::start();
     node.ok("room create ops.log --plaintext");

@@ -97,7 +97,9 @@ fn an_outbox_follows_its_subject_to_a_new_room_but_not_into_plaintext() {
         vault.send("secret").await.unwrap();
         node.ok("room remove vault --yes");
         node.ok("room create vault --plaintext");
-        vault.send("secret").await.unwrap_err();
+        for _ in 0..2 {
+            assert_eq!(vault.send("secret").await.unwrap_err().code, ErrorCode::RoomClosed);
+        }
         assert_eq!(bus.room("vault").await.unwrap().head, 0);
     });
 }

@@ -1,6 +1,6 @@
 //! Lets `Unibus::close` end the outboxes and locks of a client, and wait for them.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use futures::FutureExt;
@@ -32,6 +32,8 @@ struct Group {
 }
 
 struct Signals {
+    /// Says what `closing` says, and is cheap enough to read for each message.
+    is_closing: AtomicBool,
     closing: Shared<oneshot::Receiver<()>>,
     /// Is dropped with the last participant of the group.
     _ended: oneshot::Sender<()>,
@@ -56,7 +58,7 @@ impl Stage {
 
         let (open, closing) = oneshot::channel();
         let (_ended, ended) = oneshot::channel();
-        let signals = Arc::new(Signals { closing: closing.shared(), _ended });
+        let signals = Arc::new(Signals { is_closing: AtomicBool::new(false), closing: closing.shared(), _ended });
         groups.push(Group { open: Some(open), participants: Arc::downgrade(&signals), ended: ended.shared() });
         Participant(signals)
     }
@@ -65,6 +67,9 @@ impl Stage {
     pub async fn end(&self) {
         let mut ended = Vec::new();
         for group in self.groups.lock().iter_mut() {
+            if let Some(signals) = group.participants.upgrade() {
+                signals.is_closing.store(true, Ordering::Release);
+            }
             group.open = None;
             ended.push(group.ended.clone());
         }
@@ -84,6 +89,11 @@ impl Stage {
 }
 
 impl Participant {
+    /// Returns whether the task must end.
+    pub fn is_closing(&self) -> bool {
+        self.0.is_closing.load(Ordering::Acquire)
+    }
+
     /// Returns a future that resolves once the task must end. The future itself does not delay closing.
     pub fn closing(&self) -> impl Future<Output = ()> + Send + Unpin + use<> {
         self.0.closing.clone().map(drop)

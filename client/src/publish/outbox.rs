@@ -4,6 +4,7 @@
 //! releases its producer, when the room is idle or removed, or when the bus is closed or dropped.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -37,10 +38,13 @@ const WAITING_BYTES_MAX: usize = BATCH_BYTES_MAX;
 const WAITING_BYTES_MIN: usize = 1 << 10;
 
 /// The ordered queue of a bus for one room. All outboxes that a bus and its clones return for a subject share one queue
-/// and one producer, so there is no need to keep one.
+/// and one producer.
 ///
 /// Messages are stored in the order of the calls. A message that fails does not stop later ones: after an outage or a
 /// restore, the outbox goes on by itself. Use a [`RoomPublisher`] if nothing may be stored after a failed message.
+///
+/// If the room is removed, messages go to the next room with its subject. But once this value or a clone has sent to an
+/// encrypted room, it refuses a plaintext one with `ROOM_CLOSED`.
 ///
 /// ```no_run
 /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), unibus_client::Error> {
@@ -54,6 +58,7 @@ const WAITING_BYTES_MIN: usize = 1 << 10;
 pub struct Outbox<P: Platform = TokioPlatform> {
     bus: Unibus<P>,
     room: Arc<str>,
+    was_encrypted: Arc<AtomicBool>,
 }
 
 /// The acknowledgement of a message and its verdict, or its error.
@@ -68,7 +73,7 @@ impl<P: Platform> Unibus<P> {
     /// See the example of [`Outbox`].
     pub fn outbox(&self, room: &str) -> Result<Outbox<P>, Error> {
         parse_subject(room)?;
-        Ok(Outbox { bus: self.clone(), room: room.into() })
+        Ok(Outbox { bus: self.clone(), room: room.into(), was_encrypted: Arc::default() })
     }
 
     /// Queues a message without waiting for space, and calls `done` with its answer. `done` must not block.
@@ -149,7 +154,8 @@ impl<P: Platform> Outbox<P> {
             // This is the first message of a new queue.
             None => None,
         };
-        let draft = Draft { publication, traceparent: trace::current(), prepare: None };
+        let target = Target::Subject { was_encrypted: self.was_encrypted.clone() };
+        let draft = Draft { publication, traceparent: trace::current(), target };
         self.bus.queue_message(&self.room, draft, space, done);
     }
 
@@ -216,8 +222,15 @@ enum Action<P: Platform> {
 pub(crate) struct Draft {
     pub publication: Publication,
     pub traceparent: Option<Arc<str>>,
-    /// Set if the message is meant for one particular room. Otherwise it is for whichever room has the subject.
-    pub prepare: Option<Prepare>,
+    pub target: Target,
+}
+
+/// The rooms to which a message may go.
+pub(crate) enum Target {
+    /// Whichever room has the subject, but no plaintext room after an encrypted one.
+    Subject { was_encrypted: Arc<AtomicBool> },
+    /// One particular room, which the caller recognises.
+    Room(Prepare),
 }
 
 struct QueuedMessage {
@@ -328,7 +341,7 @@ impl<P: Platform> OutboxTask<P> {
     }
 
     fn try_next(&mut self) -> Option<Command<P>> {
-        if self.participant.closing().now_or_never().is_some() {
+        if self.participant.is_closing() {
             // Clones of a closed bus stay usable, so `close` waits only for the commands that are queued now.
             let participant = std::mem::replace(&mut self.participant, self.closing.outboxes.join());
             self.backlog.extend(std::iter::from_fn(|| self.commands.try_recv().ok()));
@@ -351,10 +364,7 @@ impl<P: Platform> OutboxTask<P> {
     }
 
     /// Waits for the next command. Returns `None` if the room is idle or the bus was dropped. Cancel safe.
-    async fn next(&mut self) -> Option<Command<P>> {
-        if let Some(command) = self.try_next() {
-            return Some(command);
-        }
+    async fn wait_for_command(&mut self) -> Option<Command<P>> {
         let idle = self.bus.client.core.platform.sleep(IDLE_TIMEOUT);
         tokio::select! {
             biased;
@@ -388,7 +398,7 @@ impl<P: Platform> OutboxTask<P> {
         let ((), resends) = join(sending, pass_answers_on(&publisher, opening, unanswered, failure)).await;
         resends.into_iter().rev().for_each(|command| self.backlog.push_front(command));
 
-        if publisher.room().policy.is_some_and(|policy| policy.persist) {
+        if publisher.room().policy.is_none_or(|policy| policy.persist) {
             let release = Box::pin(publisher.release_unconfirmed());
             drop(timeout(&self.bus.client.core.platform, RELEASE_TIMEOUT, release).await);
         }
@@ -404,10 +414,13 @@ impl<P: Platform> OutboxTask<P> {
         // The outbox reports its own failures to `close`.
         let mut sender = RoomPublisher { pending: Arc::default(), ..publisher.without_checking_stage() };
         loop {
-            let next = tokio::select! {
-                biased;
-                next = self.next() => next,
-                _ = &mut failed => None,
+            let next = match self.try_next() {
+                Some(command) => Some(command),
+                None => tokio::select! {
+                    biased;
+                    _ = &mut failed => None,
+                    next = self.wait_for_command() => next,
+                },
             };
             let Some(Command { action, queued_at }) = next else { return };
             let mut message = match action {
@@ -441,8 +454,19 @@ impl<P: Platform> OutboxTask<P> {
 impl Draft {
     fn publication_for(&self, room: &Room) -> Result<Publication, Error> {
         let mut publication = self.publication.clone();
-        if let Some(prepare) = &self.prepare {
-            publication.message = prepare(room, publication.message)?;
+        match &self.target {
+            Target::Room(prepare) => publication.message = prepare(room, publication.message)?,
+            Target::Subject { was_encrypted } => {
+                let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
+                if was_encrypted.fetch_or(is_encrypted, Ordering::Relaxed) && !is_encrypted {
+                    let message = format!(
+                        "publish to {}: the encrypted room was removed, and a plaintext room has its subject now; \
+                         nothing was sent. To use that room, get another outbox from the bus",
+                        room.subject
+                    );
+                    return Err(Error::new(ErrorCode::RoomClosed, message));
+                }
+            }
         }
         Ok(publication)
     }
@@ -455,7 +479,7 @@ async fn submit<P: Platform>(
     publisher.set_ttl(ttl).await?;
     Ok(match id {
         Some(id) => Box::pin(publisher.submit_checked(vec![(id, message)])).await?.remove(0),
-        None => publisher.submit(vec![message]).await?.remove(0).map_ok(|ack| (ack, None)).boxed(),
+        None => publisher.submit_untracked(message).await?.map_ok(|ack| (ack, None)).boxed(),
     })
 }
 
@@ -486,7 +510,7 @@ async fn pass_answers_on<P: Platform>(
                 drop(failure.take());
                 // A restore has lost the producer, or the subject may name a new room.
                 let may_succeed = error.code == ErrorCode::OutOfOrder
-                    || (message.draft.prepare.is_none()
+                    || (matches!(message.draft.target, Target::Subject { .. })
                         && opening.allows_retry(queued_at, publisher.client.core.platform.now()));
                 if is_unstored && may_succeed && !message.is_resent {
                     resends.push((message, queued_at, error));

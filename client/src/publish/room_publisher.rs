@@ -15,7 +15,7 @@ use crate::e2e::digest::Digester;
 use crate::message::ack::AckFuture;
 use crate::message::outgoing::Outgoing;
 use crate::{
-    Ack, Client, Error, Message, MessageId, Platform, Publication, Publisher, PublisherBuilder, ResumePoint,
+    Ack, Client, Error, Message, MessageId, Platform, Publication, Publisher, PublisherBuilder, Receipt, ResumePoint,
     TokioPlatform,
 };
 
@@ -155,6 +155,12 @@ impl<P: Platform> RoomPublisher<P> {
             Some(sealer) => sealer.digester(self.room()).await,
             None => Digester::Public,
         }
+    }
+
+    /// Sends a message for an outbox, which itself makes `Unibus::close` wait for the answer.
+    pub(super) async fn submit_untracked(&self, message: Message) -> Result<Receipt, Error> {
+        self.client.core.vitals.published.add(1);
+        self.publisher.enqueue_outgoing(self.complete(message)).await
     }
 
     /// Adds `messages` to the counter of published messages, and returns a guard. `Unibus::close` waits until the guard

@@ -17,11 +17,13 @@ async fn connect(cluster: &Cluster) -> (Unibus<FakePlatform>, Outbox<FakePlatfor
     (bus, outbox)
 }
 
-fn set_down(cluster: &Cluster, is_down: bool) {
+async fn set_down(cluster: &Cluster, is_down: bool) {
     for node in 1..=3 {
         cluster.lock().kill(node);
         cluster.lock().node(node).down = is_down;
     }
+    // The streams of a killed node take a moment to break.
+    sleep(Duration::from_millis(100)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,9 +32,9 @@ async fn it_goes_on_after_an_outage() {
     let (_, outbox) = connect(&cluster).await;
     outbox.send("before").await.unwrap();
 
-    set_down(&cluster, true);
+    set_down(&cluster, true).await;
     outbox.send("during").await.unwrap_err();
-    set_down(&cluster, false);
+    set_down(&cluster, false).await;
 
     outbox.send("after").await.unwrap();
     assert_eq!(cluster.bodies(), ["before", "after"]);
@@ -83,14 +85,14 @@ async fn close_fails_only_if_a_message_is_left_or_has_failed_unseen() {
     let cluster = Cluster::new();
     let (bus, outbox) = connect(&cluster).await;
     outbox.send("stored").await.unwrap();
-    set_down(&cluster, true);
+    set_down(&cluster, true).await;
     bus.clone().close(Duration::ZERO).await.unwrap();
 
     drop(outbox.enqueue("lost").await);
     assert_eq!(bus.clone().close(TIMEOUT).await.unwrap_err().code, ErrorCode::OutcomeUnknown);
 
     sleep(Duration::from_secs(120)).await;
-    set_down(&cluster, false);
+    set_down(&cluster, false).await;
     outbox.send("later").await.unwrap();
     bus.close(TIMEOUT).await.unwrap_err();
 }

@@ -1,5 +1,4 @@
-//! The state of a room that all requests share: their outbox, one live subscription, and one reader that
-//! decrypts.
+//! The state of a room that all requests share: one live subscription, and one reader that decrypts.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use unibus_client::e2e::Opened;
-use unibus_client::{Error, ErrorCode, Jobs, Message, Outbox, PageStart, Position, Reader, Unibus};
+use unibus_client::{Error, ErrorCode, Jobs, Message, PageStart, Position, Reader, Unibus};
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -46,7 +45,7 @@ struct CacheEntry {
     looked_up: Instant,
 }
 
-/// An open room, with the outbox, subscription and keys that a server's requests share.
+/// An open room, with the subscription and keys that a server's requests share.
 pub struct Room {
     /// The room's subject.
     pub subject: Subject,
@@ -58,7 +57,6 @@ pub struct Room {
     pub id: RoomId,
     pub(super) patience: Duration,
     reader: Reader,
-    pub(super) outbox: Outbox,
     /// The cached workers of earlier requests, by consumer name. They have already loaded the room's keys and members.
     pub workers: Mutex<BTreeMap<ConsumerName, Jobs>>,
     /// The gate's database of idempotency keys. `None` if only the nodes remember those keys.
@@ -152,7 +150,6 @@ impl Rooms {
             id,
             patience: self.patience,
             reader: self.bus.reader(),
-            outbox: self.bus.outbox(subject.as_str()).during(&step)?,
             workers: Mutex::default(),
             keys: self.keys.clone(),
             producer_name_budget: TokenBucket::for_producer_names(),

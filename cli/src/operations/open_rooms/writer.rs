@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use unibus_client::internal::{self, RepeatKey};
-use unibus_client::{Ack, Comparison, Error, Message, RoomPublisher};
+use unibus_client::{Ack, Comparison, Error, ErrorCode, Message, Publication, RoomPublisher};
+use unibus_proto::code::Outcome;
 
 use super::room::Room;
 use crate::base::exit::{Failure, Result};
@@ -71,7 +72,7 @@ impl Room {
         let count = messages.len();
         let BatchOutcome { acks, error } = match <[Message; 1]>::try_from(messages) {
             Ok([message]) => {
-                let ack = self.outbox.send(message.with_ttl(ttl)).await.during(&step)?;
+                let ack = self.send(message.with_ttl(ttl)).await.during(&step)?;
                 BatchOutcome { acks: vec![ack], error: None }
             }
             // In the queue, the rest of the batch would go on after an outage, and leave a gap.
@@ -83,13 +84,26 @@ impl Room {
         }
     }
 
+    async fn send(&self, message: Publication) -> std::result::Result<Ack, Error> {
+        let outbox = || self.bus.outbox(self.subject.as_str());
+        match outbox()?.send(message.clone()).await {
+            // A request names a subject. Whether a plaintext room may follow an encrypted one is up to the device's pins.
+            Err(error) if error.code == ErrorCode::RoomClosed && error.outcome == Outcome::None => {
+                outbox()?.send(message).await
+            }
+            sent => sent,
+        }
+    }
+
     /// Runs `call` with the publisher of the room's outbox, and once more if that publisher was outdated.
     pub(super) async fn with_publisher<T, F: Future<Output = std::result::Result<T, Error>>>(
         &self,
         ttl: Option<Duration>,
         call: impl Fn(RoomPublisher) -> F,
     ) -> Result<T> {
-        Box::pin(internal::with_publisher(&self.outbox, ttl, call)).await.during(format!("publish to {}", self.subject))
+        let step = format!("publish to {}", self.subject);
+        let outbox = self.bus.outbox(self.subject.as_str()).during(&step)?;
+        Box::pin(internal::with_publisher(&outbox, ttl, call)).await.during(step)
     }
 }
 
