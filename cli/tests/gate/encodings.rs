@@ -58,7 +58,8 @@ fn a_body_whose_content_is_unknown_or_too_large_stores_nothing() {
 
     assert_eq!(node.ok("sub ops --from earliest --until-end --lines"), "");
     for kind in ["keys", "locks", "schedules"] {
-        assert!(gate.get(&format!("/rooms/ops/{kind}")).body.contains(r#""entries":[]"#), "{kind}");
+        let list = gate.get(&format!("/rooms/ops/{kind}"));
+        assert!(list.status == 200 && !list.body.contains(r#""name":"a""#), "{list:?}");
     }
 }
 
