@@ -233,7 +233,7 @@ fn handlers_get_their_grace_period(dev: &Dev) {
         r#"
         unibusctl consumer put app w --deliveries-max 1 >&2; unibusctl pub app job
         unibusctl consume app w --count 1 --job-timeout 15s --grace 5m -- sh service >job &
-        await 'term 1' job; touch drained; wait $!
+        await 'term 1' job; touch drained; wait $! || [ $? = 3 ]
         unibusctl consumer dead list app w | grep -c 'timed out'
 
         unibusctl room create rpc --ephemeral --plaintext >&2

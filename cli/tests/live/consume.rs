@@ -269,7 +269,7 @@ fn undoing_a_reset_brings_back_unacknowledged_messages() {
     let node = Node::start();
     node.room("jobs.undo", "1 2 3 4");
     node.ok("consumer put jobs.undo w --retry 1h");
-    node.ok("consume jobs.undo w --count 3 -- grep 1");
+    assert_eq!(node.shell("u consume jobs.undo w --count 3 -- grep 1").code, Some(3), "two of them have failed");
     let said = node.shell("u consumer reset jobs.undo w --to latest");
     node.ok(said.err.split_once("back: unibusctl ").expect("a command").1);
     assert_eq!(node.ok("consume jobs.undo w --until-empty --raw"), "2\n3\n4\n");

@@ -432,7 +432,7 @@ pub struct ConsumeArgs {
     #[arg(long)]
     pub until_empty: bool,
 
-    /// Exit after this many messages
+    /// Exit after this many messages. The exit code is 3 if one of them has failed
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
 

@@ -96,7 +96,12 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
         false => failure,
     });
     match end.map_err(|failure| failure.during(format!("consume {} of {}", args.name, args.rooms)))? {
-        WorkerEnd::Counted => Ok(()),
+        WorkerEnd::Counted if work.tally.lock().are_all_done() => Ok(()),
+        WorkerEnd::Counted => {
+            let message = format!("consume {} of {}: not every counted job was finished", args.name, args.rooms);
+            Err(Failure { code: "LEFT".into(), ..Failure::local(message).partly() }
+                .remedy(format!("unibusctl consumer list '{}'", args.rooms)))
+        }
         WorkerEnd::Empty => work.require_all_finished(&args.rooms).await,
         _ => Err(Failure::interrupted()),
     }
@@ -170,6 +175,10 @@ impl OutcomeCounts {
         } else {
             self.awaiting_retry.insert(place);
         }
+    }
+
+    fn are_all_done(&self) -> bool {
+        self.awaiting_retry.is_empty() && self.dead == 0
     }
 
     fn summary(&self) -> String {
