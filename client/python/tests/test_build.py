@@ -9,7 +9,7 @@ import zipfile
 import pytest
 from support import CHECKOUT, PACKAGE
 
-VERSION = "unsigned unibus_abi_version(void) { return 1; }"
+VERSION = "unsigned unibus_abi_version(void) { return 2; }"
 # Of the functions that this library needs, getrandom is the newest. It came with glibc 2.25.
 NEEDS_GLIBC_2_25 = f"#include <sys/random.h>\n{VERSION} long f(void *p) {{ return getrandom(p, 1, 0); }}"
 

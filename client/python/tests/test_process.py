@@ -27,7 +27,7 @@ def test_importing_starts_no_thread_and_loads_no_library():
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
-        ("unsigned unibus_abi_version(void) { return 99; }", "found ABI version 99, expected ABI version 1"),
+        ("unsigned unibus_abi_version(void) { return 1; }", "found ABI version 1, expected ABI version 2"),
         ("void unibus_open(void) {}", "found an older library"),
         (None, "No such file"),
     ],
@@ -41,14 +41,6 @@ def test_a_library_of_another_version_is_refused(tmp_path, source, expected):
 
     assert expected in output
     assert "unset UNIBUS_LIBRARY" in output
-
-
-def test_a_library_that_would_ignore_newer_fields_is_refused(cluster: object) -> None:
-    without_stats = """
-    encode = unibus._bus.encode
-    unibus._bus.encode = lambda op, **fields: encode(op.replace("stats", "unknown"), **fields)
-"""
-    assert "older than the package [VERSION_SKEW]" in output_of(without_stats + CONNECT)
 
 
 @pytest.mark.parametrize("profile", [[], ["missing"]])

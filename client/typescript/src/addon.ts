@@ -7,7 +7,7 @@ import { dirname, join, resolve } from "node:path";
 import { UnibusError } from "./errors.js";
 import { moduleFile } from "./location.js";
 
-const ABI_VERSION = 1;
+const ABI_VERSION = 2;
 
 export interface NativeEngine {
   submit(id: number, json: string, body?: Uint8Array): void;

@@ -34,7 +34,7 @@ async function compile(name: string, source: string): Promise<string> {
 
 check("a library of another version, or one that is no addon, is refused with a remedy", async () => {
   const cases = [
-    [await compile("future", FUTURE_ADDON), /ABI version 1, but it has ABI version 999[^]*VERSION_SKEW/],
+    [await compile("future", FUTURE_ADDON), /ABI version 2, but it has ABI version 999[^]*VERSION_SKEW/],
     [await compile("plain", "int unibus_open;"), /plain\.so: expected libunibus as a Node addon/],
     [join(home, "absent.so"), /absent\.so: expected libunibus as a Node addon/],
   ] as const;

@@ -44,8 +44,8 @@ use request::{Call, Input, Request};
 use state::RoomStateCache;
 
 /// Version of the library's interface: its functions, calls and results. A host program refuses a library with another
-/// version.
-pub const ABI_VERSION: u32 = 1;
+/// version. Each release raises it, because an older library would ignore newer fields without an error.
+pub const ABI_VERSION: u32 = 2;
 /// Maximum number of an engine's worker threads. A server may fork dozens of processes, and one thread of the host
 /// program cannot keep more threads busy.
 const THREADS_MAX: usize = 4;

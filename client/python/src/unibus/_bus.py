@@ -66,7 +66,6 @@ def open_bus(
             if on_connection is not None:
                 connection.check_callback("on_connection", on_connection)
             fields, _ = await connection.call(request)
-            await _refuse_older_library(connection)
         except BaseException:
             connection.stop()
             raise
@@ -77,15 +76,6 @@ def open_bus(
         return Bus(connection, fields["user"], monitor)
 
     return Opening(sign_in)
-
-
-async def _refuse_older_library(connection: Connection) -> None:
-    """A library without the call `stats` has the same ABI version, but would ignore fields such as `credentials`."""
-    try:
-        await connection.call(encode("stats"))
-    except Error as error:
-        remedy = "unset UNIBUS_LIBRARY, and install the package again if that does not help"
-        raise Error("VERSION_SKEW", "connect: the library is older than the package", remedy=remedy) from error
 
 
 @final

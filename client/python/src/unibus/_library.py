@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ._errors import Error
 
-ABI_VERSION = 1
+ABI_VERSION = 2
 BUNDLED = Path(__file__).parent / "_bundle/target/release/libunibus.so"
 
 
