@@ -280,7 +280,8 @@ fn mistakes_about_consumers_are_pointed_out() {
     let node = Node::start();
     node.room("jobs.typo", "");
     let said = node.shell("u consumer put jobs.typo by-host --key host:web1");
-    assert!(said.code == Some(0) && said.err.contains("create it with --key host"), "{said:?}");
+    assert!(said.code == Some(1) && said.err.contains("only the name of a header"), "{said:?}");
+    node.ok("consumer put jobs.typo by-host --key host");
     assert_eq!(node.ok("consumer remove jobs.typo by-host"), "by-host\tremoved\n");
     assert_eq!(node.ok("consumer remove jobs.typo by-host"), "by-host\tnot found\n");
     assert_eq!(node.ok("consumer remove 'jobs.>' w"), "w\tremoved\n");
