@@ -227,6 +227,8 @@ fn the_terminal_gives_the_verdicts_of_the_table() {
             Lock => (vec!["lock", &lock, "--wait=0s"], Some("true")),
             PutSchedule => (vec!["schedule", "put", row.room], Some(&*row.name)),
             RemoveSchedule => (vec!["schedule", "remove", row.room], Some(&*row.name)),
+            // Empty standard input is refused, so an empty message is an argument.
+            Publish if row.size == 0 => (vec!["pub", row.room, ""], None),
             Publish => (vec!["pub", row.room, "-"], None),
         };
         let mut command = node.command("unibusctl");
