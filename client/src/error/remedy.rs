@@ -12,6 +12,8 @@ impl Error {
     pub fn retry(&self) -> Retry {
         match (self.outcome, self.code.outcome()) {
             _ if self.has(Reason::SourceConsumed) || self.has(Reason::MessageLost) => Retry::Never,
+            // The service has answered, and a request has no id that could make its repetition safe.
+            _ if self.code == ErrorCode::ServiceFailed => Retry::Never,
             // An earlier attempt may have taken effect.
             (Outcome::Unknown, Outcome::None) => Retry::SameId,
             // The call was never sent.

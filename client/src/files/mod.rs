@@ -18,6 +18,7 @@ use unibus_proto::v1::{Blob, Header, Room};
 
 use crate::bus::{Unibus, invalid_error, parse_room_id};
 use crate::e2e::digest::ContentHash;
+use crate::publish::checking::unless_interrupted;
 use crate::read::reader::Entry;
 use crate::{
     BlobReader, BlobWriter, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Reason, Received,
@@ -447,8 +448,7 @@ impl<P: Platform> FileWriter<'_, P> {
             },
         };
 
-        // The file is a duplicate even if the comparison fails.
-        let compared = Box::pin(publisher.compare_file(id.clone(), &hash, sequence)).await.ok();
+        let compared = unless_interrupted(Box::pin(publisher.compare_file(id.clone(), &hash, sequence)).await)?;
         let content = publisher.conclude(&id, "a file", sequence.0, true, compared).map_err(|error| {
             // Untracked parts that were sent may have pushed out older messages.
             if first.is_some() || is_tracked { error } else { error.after_partial_effect() }

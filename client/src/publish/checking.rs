@@ -50,7 +50,8 @@ impl<P: Platform> RoomPublisher<P> {
 
         let is_skipped = acks.iter().any(|ack| ack.duplicate);
         let compared = match is_skipped {
-            true => Box::pin(self.compare(&[(id.clone(), messages, first)])).await.unwrap_or_default().pop(),
+            true => unless_interrupted(Box::pin(self.compare(&[(id.clone(), messages, first)])).await)?
+                .and_then(|mut all| all.pop()),
             false => None,
         };
         if compared == Some(Comparison::Different) {
@@ -82,7 +83,7 @@ impl<P: Platform> RoomPublisher<P> {
     }
 
     /// Returns the verdict on a message or file with an id, and [acts](crate::Client::accept_verdict) on it. `compared`
-    /// is `None` if the comparison of a skipped one has failed.
+    /// is `None` if this device cannot compare a skipped one.
     pub(crate) fn conclude(
         &self,
         id: &MessageId,
@@ -132,6 +133,18 @@ impl<P: Platform> RoomPublisher<P> {
     }
 }
 
+/// Returns the result of a comparison, or `None` if this device can never make it. After an outage it fails, because a
+/// repeated call may find that the room has dropped other content.
+pub(crate) fn unless_interrupted<T>(compared: Result<T, Error>) -> Result<Option<T>, Error> {
+    match compared {
+        Err(error) if error.is_transient() => Err(Error::outcome_unknown(format_args!(
+            "the room knows the message's id, but comparing its content has failed: {}",
+            error.message
+        ))),
+        compared => Ok(compared.ok()),
+    }
+}
+
 fn with_verdict(receipt: AckFuture, mut verdict: oneshot::Receiver<Comparison>) -> CheckedFuture {
     receipt.map(move |answer| answer.map(|ack| (ack, verdict.try_recv().ok()))).boxed()
 }
@@ -158,15 +171,20 @@ async fn check_in_order<P: Platform>(publisher: RoomPublisher<P>, mut queue: mps
 
         let duplicates = duplicates_among(&answered);
         let mut compared = match duplicates.is_empty() {
-            true => Vec::new().into_iter(),
-            false => Box::pin(publisher.compare(&duplicates)).await.unwrap_or_default().into_iter(),
-        };
+            true => Ok(None),
+            false => unless_interrupted(Box::pin(publisher.compare(&duplicates)).await),
+        }
+        .map(|comparisons| comparisons.into_iter().flatten());
         for (Unchecked { id, done, verdict, .. }, answer) in answered {
             let judged = match answer {
                 Ok(ack) => {
-                    let comparison = if ack.duplicate { compared.next() } else { None };
-                    let content = publisher.conclude(&id, "a message", ack.sequence.0, ack.duplicate, comparison);
-                    content.map(|content| (ack, content))
+                    let comparison = match &mut compared {
+                        _ if !ack.duplicate => Ok(None),
+                        Ok(comparisons) => Ok(comparisons.next()),
+                        Err(error) => Err(error.clone()),
+                    };
+                    let conclude = |found| publisher.conclude(&id, "a message", ack.sequence.0, ack.duplicate, found);
+                    comparison.and_then(conclude).map(|content| (ack, content))
                 }
                 Err(error) => {
                     let kept = Box::pin(publisher.judge_refusal(&id, 1, error)).await;
