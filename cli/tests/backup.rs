@@ -670,7 +670,8 @@ fn an_extract_counts_message_ids_and_revives_no_schedule_of_a_revoked_secret() {
         dev.ok(&format!("unibusctl service new {name} --room jobs --keeper {name}.keeper"));
         dev.ok(&format!("UNIBUS_CREDENTIALS_FILE={name}.credentials unibusctl schedule put jobs {name} x --in 9d"));
     }
-    dev.ok("unibusctl backup create saved && unibusctl service rotate leaked --leaked --yes");
+    dev.ok("unibusctl backup create saved");
+    assert!(dev.fails("unibusctl service rotate leaked --leaked --yes", &[3]).contains("schedule resume"));
     dev.ok("unibusctl service rotate rekeyed --keeper next.keeper --yes");
     dev.ok("unibusctl service rotate retired && unibusctl service rotate retired --finish");
 

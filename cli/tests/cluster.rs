@@ -131,13 +131,14 @@ fn keys_that_cannot_be_used() {
     let said = dev.fails(&format!("{broken} unibusctl pub keys.sealed hello"), &[1]);
     assert!(said.contains("[LOCAL]") && said.contains("no-folder") && !said.contains("status"), "{said}");
 
-    // A damaged store does not affect a plaintext room.
+    // A damaged store may have recorded that the room was encrypted.
     dev.ok("unibusctl pub keys.sealed first");
     dev.ok("cp -r data copy; for f in copy/unibus/keys/*/*.keys; do echo damaged > $f; done");
     let broken = "export XDG_DATA_HOME=$PWD/copy;";
-    dev.ok(&format!("{broken} unibusctl pub keys.plain ' again'"));
-    assert_eq!(dev.read("keys.plain"), "hello again");
-    assert!(dev.fails(&format!("{broken} unibusctl pub keys.sealed hello"), &[1]).contains("[LOCAL]"));
+    for room in ["keys.plain", "keys.sealed"] {
+        assert!(dev.fails(&format!("{broken} unibusctl pub {room} again"), &[1]).contains("[LOCAL]"));
+    }
+    assert_eq!(dev.read("keys.plain"), "hello");
 }
 
 #[test]

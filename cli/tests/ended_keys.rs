@@ -22,6 +22,14 @@ fn notes(node: &Node, line: &str) -> String {
     said.err
 }
 
+/// Runs a line that must be partly done, and returns its standard error.
+#[track_caller]
+fn left_undone(node: &Node, line: &str) -> String {
+    let said = node.shell(line);
+    assert_eq!(said.code, Some(3), "{line}: {said:?}");
+    said.err
+}
+
 /// Returns the user and the kind of each key that `trust show` lists, with a `-` before those that read nothing.
 fn keys(node: &Node, room: &str) -> Vec<String> {
     let shown: Value = serde_json::from_str(&node.ok(&format!("trust show {room} --json"))).unwrap();
@@ -79,7 +87,7 @@ fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
     assert!(node.shell(&format!("{BILLING} pub later refused")).err.contains("lacks a certificate"));
 
     // A script certifies nothing unless it agrees.
-    assert!(notes(&node, "u user revoke ann").contains("KEY_NOT_ENDED"));
+    assert!(left_undone(&node, "u user revoke ann").contains("KEY_NOT_ENDED"));
     node.ok("trust init --user ann --yes");
     notes(&node, &format!("{BILLING} pub earlier accepted"));
     assert_eq!(unended(&node), 2, "ann is still an admin of both rooms");
@@ -115,7 +123,7 @@ fn a_revocation_by_apply_certifies_nothing_without_consent() {
     node.ok("user role ann admin --yes && u --profile ann service new intruder");
     node.ok("export | sed '/^.users.ann.$/a revoked = true' >org.toml");
 
-    let said = notes(&node, "u apply org.toml --remove users");
+    let said = left_undone(&node, "u apply org.toml --remove users");
 
     for expected in ["certify again: ", "intruder", "KEY_NOT_ENDED", "trust init --user ann"] {
         assert!(said.contains(expected), "{expected}: {said}");
@@ -134,7 +142,7 @@ fn a_revoked_device_is_recorded_and_what_it_has_signed_is_named() {
     );
     node.ok("--profile laptop room member add minutes bob");
 
-    let said = notes(&node, &format!("u --profile ann device revoke {} --yes", laptop.trim()));
+    let said = left_undone(&node, &format!("u --profile ann device revoke {} --yes", laptop.trim()));
     for expected in ["added bob", "key backup create --replace", "KEY_NOT_ENDED", "trust init --user ann"] {
         assert!(said.contains(expected), "{expected}: {said}");
     }

@@ -74,7 +74,7 @@ fn a_revoked_user_is_reinstated_only_by_name() {
         assert!(said.contains("--reinstate bob"), "{said}");
     }
     dev.fails("unibusctl apply org.toml --reinstate bob,nobody", &[2]);
-    assert!(dev.fails("unibusctl user add bob --key bob.pub", &[0]).contains("unibusctl user reinstate bob"));
+    assert!(dev.fails("unibusctl user add bob --key bob.pub", &[1]).contains("unibusctl user reinstate bob"));
     assert_eq!(status(), "revoked\n");
 
     assert_eq!(dev.ok("unibusctl apply org.toml --reinstate bob"), "+ access of user bob\n");
@@ -234,7 +234,7 @@ fn a_consumer_over_a_filter_is_removed_only_when_told_and_takes_nothing_listed_w
 
     for (text, flags, code, words) in [
         ("[consumers]", "", 0, "kept: consumer w over jobs.> (--remove consumers)"),
-        ("", "--remove consumers", 0, "add the line [consumers]"),
+        ("[users]", "--remove consumers", 0, "add the line [consumers]"),
         ("consumers.'jobs.>'.w = {}", "--remove consumers", 3, "consumer remove 'jobs.*.eu' w"),
         ("consumers.'jobs.*.eu'.w = {}", "--remove consumers", 3, "consumer remove 'jobs.>' w"),
         ("consumers.'jobs.*.eu'.w.key = 'user'", "", 3, "the key cannot be changed"),

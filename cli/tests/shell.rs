@@ -118,7 +118,7 @@ fn files_of_keys_are_imported_and_exported() {
     dev.ok("unibusctl kv export app --json | unibusctl kv import copy");
     assert_eq!(exported("copy"), exported("app"));
 
-    let expiry = "unibusctl kv list copy --prefix ban --json | grep -o '\"expires\":\"[^\"]*'";
+    let expiry = "unibusctl kv list copy ban --json | grep -o '\"expires\":\"[^\"]*'";
     let before = dev.ok(&format!("unibusctl kv put copy ban a --ttl 1h >&2 && {expiry}"));
     assert_eq!(dev.ok(&format!("echo ban=b | unibusctl kv import copy >&2 && {expiry}")), before);
 }
@@ -257,7 +257,7 @@ fn a_restart_waits_for_its_program_and_its_variables() {
         r#"
         cp good program; chmod +x program
         env --default-signal=HUP unibusctl kv run app --only A --restart --grace 5m -- ./program >log 2>>errors &
-        await 'started 1' log; unibusctl kv delete app A >&2; await 'its key is gone' errors
+        await 'started 1' log; unibusctl kv delete app A >&2; await 'has no key' errors
         : >program; unibusctl kv put app A 2 >&2; await 'cut short' errors
         exec 7>>program; cat good >&7; await 'open for writing' errors
         : >errors; head -c 100 /bin/sh >program; exec 7>&-; await 'cut short' errors

@@ -262,10 +262,10 @@ fn an_event_source_outlives_an_outage() {
     let resume = |at: usize| gate.events(paths[at], &format!("last-event-{}\r\n", ids[at]));
 
     node.stop();
-    for at in 0..2 {
+    for (at, id) in ids.iter().enumerate() {
         let seen = read_until(&mut resume(at), "id: ");
         assert!(seen.starts_with("HTTP/1.1 200") && seen.contains("content-type: text/event-stream"), "{seen}");
-        assert_eq!(seen.lines().last().unwrap(), ids[at], "the reader keeps its place");
+        assert_eq!(seen.lines().last().unwrap(), id, "the reader keeps its place");
     }
     assert!(read_until(&mut resume(0), "\"retry\":\"safe\"").contains("event: error"));
     assert_eq!(gate.get("/rooms/ops.log").status, 503);

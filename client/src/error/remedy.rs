@@ -13,7 +13,7 @@ impl Error {
         match (self.outcome, self.code.outcome()) {
             _ if self.has(Reason::SourceConsumed) || self.has(Reason::MessageLost) => Retry::Never,
             // The service has answered, and a request has no id that could make its repetition safe.
-            _ if self.code == ErrorCode::ServiceFailed => Retry::Never,
+            _ if self.reason_of_failed_service().is_some() => Retry::Never,
             // An earlier attempt may have taken effect.
             (Outcome::Unknown, Outcome::None) => Retry::SameId,
             // The call was never sent.
