@@ -81,7 +81,8 @@ fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
     };
     create("earlier");
 
-    node.ok("user role ann member --yes");
+    assert!(left_undone(&node, "u user role ann member --yes").contains("certify again: billing"));
+    node.ok("trust init --user ann --yes");
     create("later");
     notes(&node, &format!("{BILLING} pub earlier accepted"));
     assert!(node.shell(&format!("{BILLING} pub later refused")).err.contains("lacks a certificate"));
@@ -181,6 +182,18 @@ fn a_person_is_warned_of_an_uncertified_creator_or_refuses_the_room() {
 
     notes(&node, "UNIBUS_CREDENTIALS_FILE=recovery.credentials u trust init --yes");
     node.ok("--profile bob pub two hello");
+}
+
+#[test]
+fn yes_carries_no_user_of_a_stolen_root_over_to_its_successor() {
+    let node = rooted();
+    node.ok(
+        "identity new eve && UNIBUS_CREDENTIALS_FILE=recovery.credentials u user add eve --key eve.pub --role admin",
+    );
+
+    assert!(left_undone(&node, "u trust init --replace --yes").contains("trust init --user eve"));
+
+    assert!(!node.ok("trust show --user alice").contains("eve"));
 }
 
 #[test]

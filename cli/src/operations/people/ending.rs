@@ -157,10 +157,9 @@ impl<'a> Aftermath<'a> {
         if plan.ends.is_empty() {
             return Ok(());
         }
-        // A key that only loses a right was not stolen, so its certificates need no review.
+        // The rooms of a user who only loses a right need no review. Users do, because one of them may be a thief's.
         let loses_only_rights = |end: &KeyEnd| end.extent() == KeyEndExtent::Certificates && end.kept.is_some();
-        let has_dependents = !plan.certificates.is_empty() || !plan.rooms.is_empty();
-        if has_dependents && !plan.ends.iter().all(loses_only_rights) {
+        if !plan.certificates.is_empty() || !plan.rooms.is_empty() && !plan.ends.iter().all(loses_only_rights) {
             self.confirm(&plan)?;
         }
         caller.end_keys(&plan).await.during(format!("end the keys of {user}"))?;

@@ -26,10 +26,11 @@ pub struct CertifiedUsers {
 }
 
 /// Certifies the `named` users who lack a certificate, or all such users if `named` is empty. Asks for confirmation
-/// first.
+/// first. If the root `is_replaced`, it may have been stolen, so `--yes` does not vouch for a key that is only reported.
 pub async fn certify_uncertified_users(
     bus: &Unibus,
     named: &[Handle],
+    is_replaced: bool,
     global: &Global,
     out: Output,
 ) -> Result<CertifiedUsers> {
@@ -59,6 +60,15 @@ pub async fn certify_uncertified_users(
                 continue;
             }
             Some(_) => "this device knows the key",
+            None if is_replaced && global.yes && !named.contains(&user) => {
+                out.warn(WarningCode::UserUncertified.with(format!(
+                    "{} is not certified, because only the nodes name this key, and the earlier root may have added \
+                     it; if it is genuine: unibusctl trust init --user {user}",
+                    describe_certificate(&certificate)
+                )));
+                users.uncertified.push(certificate.user);
+                continue;
+            }
             None => "only the nodes name this key",
         };
         out.notify(format!("{} ({origin})", describe_certificate(&certificate)));

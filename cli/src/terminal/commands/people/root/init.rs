@@ -77,7 +77,9 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     }
 
     Box::pin(warn_of_revived_keys(cx, &bus, &users)).await.map_err(Failure::partly)?;
-    let users = certify::certify_uncertified_users(&bus, &args.users, global, out).await.map_err(Failure::partly)?;
+    let users = certify::certify_uncertified_users(&bus, &args.users, args.replace, global, out)
+        .await
+        .map_err(Failure::partly)?;
     let certified_rooms = match args.users.is_empty() {
         true => Box::pin(earlier.offer_room_certificates(&bus, &users.uncertified, global, out))
             .await
