@@ -200,6 +200,11 @@ fn only_members_publish_and_a_removed_members_stream_ends() {
         send(&alice, &room, 2, "secret").await.unwrap();
         assert_eq!(witness.bursts(1).await, bursts("live.cpu", &[(2, "secret")]));
         alice.change(&room, &bob.identity, Some(RoomRole::Reader)).await;
+        // The subscriber is slow, and reads on only when it is a member again.
+        eventually("the addition is applied", || {
+            replica.view(|machine| machine.member(id, &bob.identity.handle)).is_some()
+        })
+        .await;
         let mut number = 3;
         let back = loop {
             send(&alice, &room, number, "back").await.unwrap();

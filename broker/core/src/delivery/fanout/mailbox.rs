@@ -94,6 +94,13 @@ impl Mailbox {
         lost
     }
 
+    /// Removes the ephemeral messages of a room.
+    pub fn discard_bursts(&self, room: RoomId) {
+        let mut state = self.state();
+        state.ephemeral.retain(|(_, burst)| burst.room != room);
+        state.ephemeral_bytes = state.ephemeral.iter().map(|(_, burst)| ITEM_OVERHEAD_BYTES + burst.bytes.len()).sum();
+    }
+
     /// Moves the next items to the end of `out`: about `bytes_max` bytes of entries, at least one item.
     pub fn take(&self, out: &mut VecDeque<Item>, bytes_max: usize) {
         let mut state = self.state();

@@ -127,6 +127,8 @@ struct FollowedRoom<E: Env> {
     /// The sequence at which the subscription counts as caught up in this room; `None` once it is reached. It is the
     /// room's end when the subscription began, but at most `entries_max` entries after the start.
     catch_up_end: Option<u64>,
+    /// The sequence at which the user's membership began, as of the last check; 0 for none.
+    member_since: u64,
     mode: DeliveryMode,
     /// The registration for the messages of an ephemeral room; `None` for a stored room.
     listening: Option<Listening<E>>,
@@ -367,6 +369,7 @@ impl<E: Env> Subscription<E> {
             return Err(self.too_many_rooms_failure());
         }
         let listening = self.listen(&permit).await?;
+        let member_since = permit.member_since_sequence();
         let Permit { room, shard, row, .. } = permit;
         self.registration.follow(room);
         self.rooms_catching_up += usize::from(catch_up_end.is_some());
@@ -379,6 +382,7 @@ impl<E: Env> Subscription<E> {
             known_end,
             may_skip_deleted,
             catch_up_end,
+            member_since,
             mode: DeliveryMode::Behind,
             listening,
         };

@@ -333,14 +333,21 @@ impl<E: Env> Subscription<E> {
 
     /// Follows a room if the user may read it now, and otherwise stops doing so.
     async fn recheck_room(&mut self, room: RoomId) -> Outcome<()> {
-        match (self.service.find_read_permit_in_shards(&self.user, room), self.rooms.get(&room)) {
+        match (self.service.find_read_permit_in_shards(&self.user, room), self.rooms.get_mut(&room)) {
             (None, _) if mutants::is("removal-unnoticed") => Ok(()),
             (None, _) => self.handle_access_lost(room),
             (Some(permit), None) => self.follow_joined_room(permit).await,
             (Some(permit), Some(followed)) => {
                 // The user may have been removed and added again. Only reading from disk leaves out such an absence.
-                if permit.member_since_sequence() > followed.next {
+                let (since, next) = (permit.member_since_sequence(), followed.next);
+                let is_new_membership = std::mem::replace(&mut followed.member_since, since) != since;
+                if since > next {
                     self.switch_to_segment_reads(room);
+                }
+                // Ephemeral messages have no sequence, so any that wait may be from the absence.
+                if is_new_membership && !self.service.reads_by_grant(&self.user, &permit) {
+                    self.pending_items.retain(|item| !matches!(item, Item::Ephemeral(burst) if burst.room == room));
+                    self.mailbox.discard_bursts(room);
                 }
                 Ok(())
             }
