@@ -17,7 +17,20 @@ lint:
 breaking:
   use:
     - FILE
+    - FIELD_NO_DELETE_UNLESS_NAME_RESERVED
+    - FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED
+  except:
+    # A field may go if its number and name are reserved.
+    - FIELD_NO_DELETE
   ignore_only:
+    # The changelog names what this release has removed.
+    FILE_NO_DELETE:
+      - proto/proto/unibus/v1/enrollment.proto
+    RPC_NO_DELETE: &removed
+      - proto/proto/unibus/v1/cluster.proto
+      - proto/proto/unibus/v1/policy.proto
+    MESSAGE_NO_DELETE: *removed
+    SERVICE_NO_DELETE: *removed
     # With the default name, which the last release has, protoc cannot generate Java at all.
     FILE_SAME_JAVA_OUTER_CLASSNAME:
       - proto/proto/unibus/v1/restore.proto

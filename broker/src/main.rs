@@ -8,5 +8,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    unibus_broker::commands::program::main_with_version(&unibus_proto::version::with_commit(unibus_commit::commit!()))
+    unibus_broker::commands::program::main(&unibus_proto::version::with_commit(unibus_commit::commit!()))
 }

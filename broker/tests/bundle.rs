@@ -56,6 +56,16 @@ impl Site {
         site
     }
 
+    /// Writes `more.toml`, a list with the further node n4 on `host`.
+    fn list_n4(&self, host: &str) {
+        let Ports { peer, client, admin } = Ports::free(1).unwrap()[0];
+        let n4 = format!(
+            "[[node]]\nname = \"n4\"\nhost = \"{host}\"\npeer_port = {peer}\nclient_port = {client}\n\
+             admin_port = {admin}\ndata_dir = \"n4\"\n"
+        );
+        fs::write(self.at("more.toml"), self.read("cluster.toml") + &n4).unwrap();
+    }
+
     fn at(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -162,7 +172,8 @@ fn later_nodes_and_certificates_respect_spares_and_aliases() {
         let chain = tls::load_chain(&site.at("nodes.bundle").join(name).join("client.crt")).unwrap();
         tls::is_valid_for(&chain[0], ALIAS)
     };
-    assert!(site.ok("plan --add n4 --host 127.0.0.4 --bundle nodes.bundle").contains("node 13 added"));
+    site.list_n4("127.0.0.4");
+    assert!(site.ok("plan more.toml --bundle nodes.bundle").contains("node 13 added"));
     assert!(has_alias("n1") && has_alias("n4"));
     let before = site.unpack("nodes.bundle");
 
@@ -178,13 +189,14 @@ fn later_nodes_and_certificates_respect_spares_and_aliases() {
 #[test]
 fn an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
     for (changes, words) in [
-        (&["--add n4 --host 127.0.0.4"][..], "node 13 (n4)"),
+        (&["more.toml"][..], "node 13 (n4)"),
         (&["--spares 4"], "node 13 (n1)"),
         (&["--renew authorities", "--renew certificates"], "newer certificate authorities"),
         (&["--renew authorities"], "later changes"),
         (&["--renew certificates"], "later changes"),
     ] {
         let site = Site::plan();
+        site.list_n4("127.0.0.4");
         site.copy("plan", "old");
         for change in changes {
             site.ok(&format!("plan {change} --bundle nodes.bundle"));
@@ -192,7 +204,7 @@ fn an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
         let secrets = || ["nodes.bundle", "old/ca/nodes.toml", "old/n1/peer.crt"].map(|name| site.read(name));
         let before = secrets();
 
-        for change in ["", "--renew certificates", "--add n4 --host 127.0.0.4"] {
+        for change in ["", "--renew certificates", "more.toml"] {
             let why = failure(&site.run(&format!("plan --out old {change} --bundle nodes.bundle")));
             assert!(why.contains(&format!("it has {words}, which the plan in old lacks")), "{why}");
         }
@@ -267,16 +279,13 @@ fn a_node_keeps_its_data_if_its_bundle_is_from_an_outdated_plan() {
     let mut site = Site::plan();
     site.copy("plan", "old");
     // Both plans have a node n4, as those from before and after a restore have, but under different ids.
-    let Ports { peer, client, .. } = Ports::free(1).unwrap()[0];
-    let add = format!("--add n4 --host 127.0.0.1 --peer-port {peer} --client-port {client} --data-dir n4");
-    site.ok(&format!("plan --out old {add} --bundle old.bundle"));
+    site.list_n4("127.0.0.1");
+    site.ok("plan --out old more.toml --bundle old.bundle");
     site.ok("plan --spares 5 --bundle nodes.bundle");
-    site.ok(&format!("plan {add} --bundle nodes.bundle"));
+    site.ok("plan more.toml --bundle nodes.bundle");
     let data_dir = site.at("n4");
     let mut node = site.command("run --exit-with-stdin --config plan/n4/node.toml");
     node.env("UNIBUS_NODE_DATA_DIR", &data_dir).env("UNIBUS_NODE_STORE_WAL_FILE_BYTES", (4 << 20).to_string());
-    let Ports { admin, .. } = Ports::free(1).unwrap()[0];
-    node.env("UNIBUS_NODE_LISTEN_ADMIN", format!("127.0.0.1:{admin}"));
     site.running.insert("n4", node.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
     until("n4 has data", || data_dir.join(SOCKET_NAME).exists().then_some(()));
 
@@ -501,8 +510,8 @@ fn blank_nodes_wait_until_the_survivor_is_recovered_and_then_join_it() {
 #[test]
 fn the_first_nodes_do_not_form_a_cluster_while_a_later_one_is_silent() {
     let mut site = Site::plan();
-    let Ports { peer, client, .. } = Ports::free(1).unwrap()[0];
-    site.ok(&format!("plan --add n4 --host 127.0.0.1 --peer-port {peer} --client-port {client} --bundle nodes.bundle"));
+    site.list_n4("127.0.0.1");
+    site.ok("plan more.toml --bundle nodes.bundle");
     site.start(&NAMES, &format!("--form-until {}", Timestamp::now() + SignedDuration::from_hours(1)));
 
     site.wait_for_reason("n1", "n4");

@@ -10,7 +10,7 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 use unibus_broker::commands::dev::loopback;
 use unibus_broker::setup::config;
-use unibus_machine::FEATURE_LEVEL;
+use unibus_proto::feature::FEATURE_LEVEL;
 
 use crate::program::program;
 

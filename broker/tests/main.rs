@@ -10,5 +10,4 @@ mod peer_port;
 mod plan_and_config;
 mod program;
 mod ready;
-mod send;
 mod strangers;

@@ -16,7 +16,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use unibus_broker::commands::admin_add;
 use unibus_broker::commands::args::Cli;
 use unibus_broker::commands::dev::loopback::{LOOPBACK, Ports};
+use unibus_broker::env::SystemRng;
 use unibus_broker::env::listen::SOCKET_NAME;
+use unibus_broker::setup::config;
+use unibus_broker::setup::plan::{self, ClusterFile, Host, Tuning};
 use unibus_proto::files::Identity;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::{DeviceKind, GetStatusResponse, ReplaceNodeRequest};
@@ -158,20 +161,35 @@ fn dev_heals_stops_and_resumes() {
     next.stop();
 }
 
+/// Extends the plan of a `dev` cluster by a node on free ports.
+fn add_to_plan(dir: &Path, name: &str) {
+    let on = |name: &str, Ports { peer, client, admin }| Host {
+        peer_port: peer,
+        client_port: client,
+        admin_port: admin,
+        data_dir: "data".into(),
+        ..Host::new(name, LOOPBACK)
+    };
+    let port = |address: &str| address.rsplit_once(':').expect("a port").1.parse().expect("a number");
+    let mut cluster = ClusterFile { shards: 0, node: Vec::new() };
+    for folder in plan::folders(dir).expect("a plan") {
+        let file = config::load(&folder.path.join("node.toml"), &[]).expect("loaded");
+        let listen = &file.listen;
+        let ports = Ports { peer: port(&listen.peer), client: port(&listen.client), admin: port(&listen.admin) };
+        cluster.shards = file.cluster.shards;
+        cluster.node.push(on(&folder.name, ports));
+    }
+    cluster.node.push(on(name, Ports::free(1).expect("free ports")[0]));
+    plan::extend(&cluster, dir, &SystemRng::default(), &Tuning::default()).expect("extended");
+}
+
 #[test]
 fn dev_does_not_wait_for_a_node_that_takes_no_part() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let dev = Dev::start(root.path());
-    let (home, dir) = (dev.home.clone(), dev.dir.clone());
+    let dir = dev.dir.clone();
     dev.stop();
-    let ports = Ports::free(1).expect("free ports")[0];
-    let mut plan = program(&home);
-    plan.args(["plan", "--add", "n4", "--host", LOOPBACK, "--data-dir", "data", "--out"]).arg(&dir);
-    for (port, number) in [("peer", ports.peer), ("client", ports.client), ("admin", ports.admin)] {
-        plan.arg(format!("--{port}-port")).arg(number.to_string());
-    }
-    let planned = plan.output().expect("run");
-    assert!(planned.status.success(), "{planned:?}");
+    add_to_plan(&dir, "n4");
 
     let dev = Dev::start(root.path());
     assert!(dev.pid("n4").is_some_and(is_running), "it waits to be taken in");
@@ -254,12 +272,12 @@ fn the_same_plan_again_changes_nothing_and_another_one_is_refused() {
     let refused = [
         (
             text.replace("10.0.0.2", "10.0.0.9"),
-            vec!["n2", "peers at 10.0.0.9:7401", "peers at 10.0.0.2:7401", "--replaces n2"],
+            vec!["n2", "peers at 10.0.0.9:7401", "peers at 10.0.0.2:7401", "unibus-node install"],
         ),
         (format!("{text}client_port = 9\n"), vec!["n2", "clients at 10.0.0.2:9", "clients at 10.0.0.2:7400"]),
         (format!("{text}data_dir = \"/mnt\"\n"), vec!["n2", "data_dir /mnt", "data_dir /var/lib/unibus"]),
         (format!("{text}admin_port = 9\n"), vec!["n2", "admin_port 9", "admin_port 7402"]),
-        (text.replace("\"n2\"", "\"n3\""), vec!["no \"n2\"", "--replaces n2"]),
+        (text.replace("\"n2\"", "\"n3\""), vec!["no \"n2\"", "node remove n2"]),
         (format!("shards = 9\n{text}"), vec!["shards: found 9, expected 8"]),
     ];
     for (text, expected) in refused {

@@ -22,11 +22,11 @@ fn p10_who_differs_from_the_majority_stops_and_takes_its_state() {
         for number in 1..=MESSAGES {
             alice.publish(&room, number, &["said"]).await.unwrap();
         }
-        let why = timeout::<SimEnv, _>(PATIENCE, cluster.nodes[2].fault()).await.expect("it stops in time");
+        let why = timeout::<SimEnv, _>(PATIENCE, cluster.nodes[2].fault()).await.expect("it stops in time").to_string();
         assert!(why.contains("state hash") && why.contains("this node's state differs from the majority's"), "{why}");
         for right in [1, 2] {
             let fault = timeout::<SimEnv, _>(std::time::Duration::ZERO, cluster.nodes[right - 1].fault()).await;
-            assert_eq!(fault, None, "n{right} goes on");
+            assert!(fault.is_none(), "n{right} goes on");
         }
         cluster.restart(3).await;
         alice.publish(&room, MESSAGES + 1, &["after"]).await.unwrap();
@@ -60,7 +60,7 @@ fn p10_two_that_differ_both_stop_when_nobody_can_say_who_is_right() {
             alice.publish(&room, number, &["said"]).await.unwrap();
         }
         for node in &cluster.nodes[..2] {
-            let why = timeout::<SimEnv, _>(PATIENCE, node.fault()).await.expect("it stops in time");
+            let why = timeout::<SimEnv, _>(PATIENCE, node.fault()).await.expect("it stops in time").to_string();
             assert!(why.contains("no state has a majority"), "{why}");
         }
     });

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use unibus_broker_core::service::{Caller, Presence};
-use unibus_machine::FEATURE_LEVEL;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::NodeId;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;

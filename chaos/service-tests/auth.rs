@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use prost::Message;
 use unibus_broker_core::service::Caller;
-use unibus_machine::FEATURE_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::log::NodeRekey;
 use unibus_proto::log::proposal::Command;

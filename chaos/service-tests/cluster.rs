@@ -11,7 +11,7 @@ use prost::Message;
 use unibus_broker_core::cluster::plan::{Plan, PlanNode};
 use unibus_broker_core::node::{Node, NodeConfig};
 use unibus_broker_core::service::{Caller, Failure, Service, Subscription};
-use unibus_proto::feature::RUNS_LEVEL;
+use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, GroupId, NodeId, RoomId};
 use unibus_proto::signed::sha256;
@@ -194,7 +194,7 @@ pub fn claims(service: &TestService, identity: &Identity) -> TokenClaims {
         issued_ms: challenge.now_ms,
         expires_ms: challenge.now_ms + challenge.token_lifetime_ms_max,
         node_id: challenge.node_id,
-        client_level: RUNS_LEVEL,
+        client_level: CLIENT_LEVEL,
     }
 }
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use unibus_broker_core::service::Quota;
-use unibus_machine::FEATURE_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;

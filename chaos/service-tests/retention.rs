@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::WIPES_LEVEL;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
 use unibus_sim::sim::env::SimEnv;
@@ -306,7 +305,6 @@ fn the_first_expiring_message_of_a_new_cluster_is_recorded_for_wipes() {
         let room = alice.create("ops.log").await;
         let shard = alice.service.shards().group(shard_of(&room)).unwrap().clone();
         let row = || shard.view(|machine| machine.group_row());
-        assert!(row().feature_level < WIPES_LEVEL, "the test needs a shard whose level is not raised yet");
 
         let request = PublishRequest { ttl_ms: 60_000, ..alice.publish_request(&room, 1, &["brief"]) };
         alice.service.publish(&alice.caller, request).await.unwrap();

@@ -312,14 +312,13 @@ fn an_absent_spare_admin_holds_no_job_and_later_appoints_a_successor() {
         let team = Team::start().await;
         let admin = &team.admin;
         let queue = subject("jobs");
-        admin.client().create_work_room(&queue, ENCRYPTED).await.unwrap();
+        admin.client().create_room_with(&queue, RoomSettings::new(ENCRYPTED).until_acked(true)).await.unwrap();
         admin.change_consumer(&queue, "w", Default::default(), Some(Start::Earliest), false).await.unwrap();
         publish(admin, "jobs").await.unwrap();
         let jobs = admin.worker("jobs", "w").jobs().unwrap();
         jobs.next().await.unwrap().ack().await.unwrap();
         sleep::<SimEnv>(Duration::from_secs(30)).await;
         assert_eq!(admin.read("jobs", Start::Earliest, 10).await.unwrap().messages.len(), 0);
-        assert_eq!(admin.keys().letter_readers(&queue).await.unwrap(), []);
         admin.ensure_room("vault", RoomPolicy { share_history: true, ..ENCRYPTED }).await.unwrap();
         publish(admin, "vault").await.unwrap();
         let bob = team.user("bob").await;

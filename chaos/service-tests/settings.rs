@@ -43,7 +43,7 @@ fn a_node_that_cuts_segments_elsewhere_is_not_taken_in_before_that_is_mended() {
         let mut cluster = Cluster::start(3).await;
         let right = StoreConfig::default().segment_bytes;
         let new = cluster.join_with(4, |store| store.segment_bytes = OTHER).await;
-        let fault = timeout::<SimEnv, _>(PATIENCE, new.fault()).await.expect("it ends, and says why");
+        let fault = timeout::<SimEnv, _>(PATIENCE, new.fault()).await.expect("it ends, and says why").to_string();
         let refused = format!("store.segment_bytes is {OTHER} on node 4, {right} on node ");
         assert!(fault.contains("asked to join the cluster") && fault.contains(&refused), "{fault}");
         let listed = cluster.service(1).list_nodes(&Caller::Local).await.unwrap();

@@ -68,7 +68,7 @@ fn p7_nodes_that_lie_to_a_member_are_found_out() {
 fn p7_lies_about_keyrings_are_found_out_and_honest_changes_are_accepted() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "keyring-lies"]);
     assert!(passed && output.contains("keyring-lie-found-out 41"), "{output}");
-    assert!(output.contains("honest-change-accepted 5"), "{output}");
+    assert!(output.contains("honest-change-accepted 2"), "{output}");
     assert!(output.contains("run-lie-found-out 25") && output.contains("run-erasure-complete 3"), "{output}");
 }
 

@@ -654,7 +654,7 @@ fn a_rehearsed_restore_leaves_the_key_store_of_the_live_cluster_alone() {
 
     drill.ok("unibusctl profile use dev-2 && unibusctl kv put team limit trial");
     for step in ["authorities", "certificates", "retire"] {
-        drill.ok(&format!("unibus-node plan --out drill --renew {step} && unibusctl cert rotate --plan drill"));
+        drill.ok(&format!("unibus-node plan --out drill --renew {step}"));
     }
     drill.ok("unibusctl room member remove team web --yes && unibusctl pub team trial");
 

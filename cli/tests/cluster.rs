@@ -153,15 +153,6 @@ fn checks_leave_nothing_behind() {
     for room in own {
         assert!(room["policy"]["retention"]["max_age_ms"].as_u64() > Some(0), "{room}");
     }
-    // The next check limits a room that an earlier version left without a limit.
-    let subject = own[0]["subject"].as_str().unwrap();
-    dev.ok(&format!("unibusctl room update {subject} --retain-age none --retain-messages none"));
-    for kind in ["", "--encrypted", "--loop --for 1s"] {
-        // The speed of a machine that runs other tests is not judged here.
-        dev.ok(&format!("unibusctl check {kind} --warn 20s --critical 30s"));
-    }
-    let info: Value = serde_json::from_str(&dev.ok(&format!("unibusctl room info {subject} --json"))).unwrap();
-    assert!(info["policy"]["retention"]["max_age_ms"].as_u64() > Some(0), "{info}");
 }
 
 /// Monitoring runs a check every minute, so nothing may pile up: no rooms, no audit entries and no keys.

@@ -1,4 +1,4 @@
-//! Real nodes whose hosts change: new addresses, commands under sudo, and the keys of unibus 0.9.
+//! Real nodes that run from folders: renewals, commands under sudo, and the keys of unibus 0.9.
 
 use std::collections::BTreeMap;
 use std::process::Output;
@@ -68,51 +68,6 @@ impl Hosts {
 }
 
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "other systems have only one loopback address")]
-fn nodes_move_to_new_addresses_alone_and_all_at_once() {
-    let mut hosts = Hosts::plan(3);
-    hosts.start(&[1, 2, 3]);
-    hosts.wait_for("readyz", &[1, 2, 3]);
-    hosts.add_admin();
-    hosts.ok("unibusctl room create a.b && unibusctl pub a.b one");
-
-    let nobody_there = hosts.fails("unibusctl node move n3 --host 127.0.0.23");
-    assert!(nobody_there.contains("start n3 at its new address"), "{nobody_there}");
-    assert!(!hosts.ok("unibusctl node list --json; cat plan/ca/nodes.toml").contains("127.0.0.23"));
-
-    // One host gets another address. It misses a change, and cannot catch up until its move is recorded.
-    hosts.stop(&[3]);
-    hosts.ok("unibusctl room create a.missed");
-    hosts.ok(r"sed -i -E '/^\[listen\]/,/^$/ s/^(peer|client) = .127.0.0.1/\1 = \x22127.0.0.23/' plan/n3/node.toml");
-    hosts.start(&[3]);
-    hosts.wait_for("livez", &[3]);
-    hosts.ok("unibusctl node move n3 --host 127.0.0.23 && unibusctl --node n3 pub a.b two");
-    hosts.ok("unibusctl node move n3 --host 127.0.0.23 && unibusctl cert rotate n3");
-    hosts.stop(&[1, 2, 3]);
-    hosts.ok("unibus-node check-config plan/n3/node.toml");
-    hosts.start(&[1, 2, 3]);
-    hosts.wait_for("readyz", &[1, 2, 3]);
-    hosts.ok("unibusctl --node n3 pub a.b three");
-
-    // All hosts do, so no majority is left at the recorded addresses.
-    hosts.stop(&[1, 2, 3]);
-    hosts.ok(r"sed -i -E '/^(peer|client) =/ s/127.0.0.[0-9]+/127.0.0.44/' plan/n?/node.toml");
-    let edited = hosts.fails("unibus-node check-config plan/n1/node.toml");
-    assert!(edited.contains("unibusctl node move n1 --host 127.0.0.44"), "{edited}");
-    hosts.start(&[1, 2, 3]);
-    hosts.wait_for("readyz", &[1, 2, 3]);
-    for wrong in ["n1", "n1 n2 --host 127.0.0.44", "n1=127.0.0.44 n1=127.0.0.44", "n1=127.0.0.44 n2=127.0.0.45"] {
-        hosts.fails(&format!("unibusctl node move {wrong}"));
-        assert!(!hosts.ok("cat plan/ca/nodes.toml").contains("127.0.0.44"), "{wrong}");
-    }
-    hosts.ok("unibusctl node move n1=127.0.0.44 n2=127.0.0.44 n3=127.0.0.44");
-    hosts.add_profile();
-    hosts.ok("unibus-node check-config plan/n1/node.toml");
-
-    assert_eq!(hosts.ok("unibusctl --node n2 sub a.b --from earliest --until-end --raw"), "onetwothree");
-}
-
-#[test]
 fn commands_of_root_leave_the_files_of_a_service_to_its_user() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("SKIPPED: commands under sudo (the test does not run as root)");
@@ -124,11 +79,12 @@ fn commands_of_root_leave_the_files_of_a_service_to_its_user() {
     hosts.start(&[1]);
     hosts.wait_for("readyz", &[1]);
     hosts.add_admin();
-    hosts.ok("unibusctl room create a.b && unibusctl pub a.b one && unibusctl cert rotate");
+    hosts.ok("unibusctl room create a.b && unibusctl pub a.b one");
     hosts.stop(&[1]);
     let alone = hosts.fails("unibus-node recover --config plan/n1/node.toml");
     assert!(alone.contains("knows of no other nodes"), "{alone}");
-    hosts.ok("unibus-node plan --renew authorities && unibus-node plan --add n2 --host 127.0.0.2");
+    hosts.ok(r#"printf '[[node]]\nname = "n2"\nhost = "127.0.0.2"\n' >>cluster.toml"#);
+    hosts.ok("unibus-node plan --renew authorities && unibus-node plan cluster.toml");
     hosts.ok(&format!(
         "unibusctl gate token one --publish a.b && chown {SERVICE}:{SERVICE} gate.toml && chmod 640 gate.toml
          unibusctl gate token two --publish a.b"
@@ -167,33 +123,23 @@ fn a_user_of_unibus_0_9_is_added_by_key_and_signs_in_with_the_old_file() {
 }
 
 #[test]
-fn a_renewal_replaces_all_keys_and_survives_restarts_and_copied_files() {
+fn a_renewal_replaces_all_keys_and_survives_a_crash() {
     let mut hosts = Hosts::plan(1);
     hosts.start(&[1]);
     hosts.wait_for("readyz", &[1]);
     hosts.add_admin();
     let unchanged = "for key in peer client; do if cmp -s old/$key.key plan/n1/$key.key; then echo $key; fi; done";
-    let rekeys = |hosts: &Hosts| hosts.ok("unibusctl audit tail").matches("node.rekey").count();
 
-    hosts.ok("mkdir old && cp -p plan/n1/*.key old && unibusctl cert rotate --keep-keys");
-    assert_eq!(hosts.ok(unchanged), "peer\nclient\n");
-    assert_eq!(rekeys(&hosts), 0);
-    hosts.ok("unibusctl cert rotate");
+    let certificates = |hosts: &Hosts| hosts.ok("unibusctl cert status --json | grep -o '\"fingerprint\":\"[^\"]*'");
+    let before = certificates(&hosts);
+    hosts.ok("mkdir old && cp -p plan/n1/*.key old && unibus-node plan --renew certificates");
     assert_eq!(hosts.ok(unchanged), "");
-    assert_eq!(rekeys(&hosts), 1);
+    until("the node loads them", || certificates(&hosts).lines().all(|line| !before.contains(line)));
 
-    // A crash has come between the new certificate and its key.
+    // A crash of 0.4.0 has come between the new certificate and its key.
     hosts.stop(&[1]);
     hosts.ok("mv plan/n1/client.key plan/n1/client.key.renewed && cp -p old/client.key plan/n1");
     hosts.start(&[1]);
     hosts.wait_for("readyz", &[1]);
     assert_eq!(hosts.ok(unchanged), "");
-    assert_eq!(rekeys(&hosts), 1);
-
-    // Expired certificates are replaced as files.
-    hosts.stop(&[1]);
-    hosts.ok("unibus-node plan --renew certificates");
-    hosts.start(&[1]);
-    hosts.wait_for("readyz", &[1]);
-    assert_eq!(rekeys(&hosts), 2);
 }

@@ -19,7 +19,7 @@ struct Site {
 
 impl Drop for Site {
     fn drop(&mut self) {
-        (1..=3).for_each(|number| drop(self.home.sh(&stop_command(number))));
+        [1, 2, 3, 21, 22, 23].into_iter().for_each(|number| drop(self.home.sh(&stop_command(number))));
     }
 }
 
@@ -97,7 +97,6 @@ fn an_interrupted_installation_ends_with_a_root_and_never_forms_a_second_cluster
 
     site.ok("unibusctl service new billing --new-room jobs.in");
     site.ok("UNIBUS_CREDENTIALS_FILE=billing.credentials unibusctl pub jobs.in one");
-    assert!(site.ok("unibusctl policy show").contains("oldest client: 0.4"));
     assert!(site.ok("unibusctl room member list jobs.in").contains("recovery"));
     assert_eq!(site.attention(), [""; 0]);
     let guest = Home::new();
@@ -208,25 +207,20 @@ fn without_ssh_the_command_writes_a_bundle_and_finishes_once_the_nodes_run() {
 }
 
 #[test]
-fn a_held_feature_level_stays_until_the_node_restarts_without_the_hold() {
-    let home = Home::new();
-    home.plan("plan", 1, 1);
-    let is_ready = || home.sh("unibus-node probe readyz --config plan/n1/node.toml").status.success();
-    let node = home.run_node("n1", &[("UNIBUS_HOLD_FEATURE_LEVEL", "yes")]);
-    until("the node is ready", is_ready);
-    home.ok(r#"unibusctl identity new ann && unibus-node admin add --config plan/n1/node.toml --key ann.pub &&
-        unibusctl profile add it --identity ann.identity --ca plan/n1/client-ca.crt \
-            --node "$(sed -n 's/^client = "\(.*\)"/\1/p' plan/ca/nodes.toml)""#);
+fn all_nodes_move_at_once_when_their_old_addresses_are_gone() {
+    let site = Site::new();
+    site.list(&[1, 2, 3], "");
+    site.ok(&format!("{INSTALL} --admin ann && unibusctl room create a.b && unibusctl pub a.b one"));
+    for number in 1..=3 {
+        site.ok(&format!("{}; mv hosts/127.0.0.{number} hosts/127.0.0.2{number}", stop_command(number)));
+    }
 
-    let refusal = home.sh("unibusctl policy plaintext forbid --yes 2>&1");
-    assert!(String::from_utf8_lossy(&refusal.stdout).contains("n1 holds the feature level at 1"), "{refusal:?}");
-    assert!(home.ok("unibusctl status --json").contains(r#""kind":"held""#));
+    site.ok(&format!("sed -i -E 's/127.0.0.([123])/127.0.0.2\\1/' cluster.toml && {INSTALL} --yes"));
 
-    drop(node);
-    let _node = home.run_node("n1", &[]);
-    until("the node is ready", is_ready);
-    home.ok("unibusctl policy plaintext forbid --yes");
-    assert!(!home.ok("unibusctl status --json").contains(r#""kind":"held""#));
+    assert_eq!(site.ok("unibusctl node list").matches("127.0.0.2").count(), 6, "both addresses of each node");
+    assert_eq!(site.ok("unibusctl pub a.b two >&2 && unibusctl sub a.b --from earliest --until-end --raw"), "onetwo");
+    assert_eq!(site.attention(), [""; 0]);
+    assert_eq!(site.ok(INSTALL), "3 of 3 nodes are ready\n");
 }
 
 #[test]

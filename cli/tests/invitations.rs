@@ -55,7 +55,6 @@ fn a_token_that_has_ended_makes_no_user() {
     assert!(dev.fails("unibusctl user invite admin", &[1]).contains("exists already"));
     assert!(dev.fails("unibusctl user invite bob --expires 31d", &[1]).contains("at most 30 days"));
     dev.ok("unibusctl room create team.board --forward-secret");
-    assert!(dev.fails("unibusctl user invite bob --room team.board", &[1]).contains("--new-clients-only"));
 
     dev.ok("unibusctl user invite bob --room team.board --new-clients-only > valid");
     assert!(dev.fails("unibusctl join valid --name dev", &[1]).contains("--name"));

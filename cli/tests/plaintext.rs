@@ -60,23 +60,3 @@ fn a_signed_room_works_like_any_other_and_survives_export_and_apply() {
     dev.ok("echo again | unibusctl pub releases --lines");
     assert_eq!(dev.read("releases"), "again\n");
 }
-
-#[test]
-fn the_oldest_client_is_raised_and_lowered_only_on_request() {
-    let dev = Dev::start();
-    dev.ok("unibusctl room create orders && unibusctl pub orders earlier");
-    dev.fails("unibusctl policy oldest-client 0.3", &[2]);
-    let listed = dev.ok("unibusctl policy oldest-client 0.4 --dry-run");
-    assert!(listed.starts_with("no device has signed in with a client older than 0.4 since 20"), "{listed}");
-    assert_eq!(dev.ok("unibusctl policy show"), "plaintext rooms are allowed\n");
-
-    assert_eq!(dev.ok("unibusctl policy oldest-client 0.4"), "oldest client: 0.4\n");
-    dev.ok("unibusctl policy plaintext allow && unibusctl pub orders later");
-    assert_eq!(dev.ok("unibusctl policy show"), "plaintext rooms are allowed\noldest client: 0.4\n");
-    let shown: serde_json::Value = serde_json::from_str(&dev.ok("unibusctl policy show --json")).unwrap();
-    assert_eq!(shown["oldest_client"], "0.4");
-    assert!(dev.ok("unibusctl audit tail").contains("policy.oldest-client"));
-
-    assert_eq!(dev.ok("unibusctl policy oldest-client any"), "oldest client: any\n");
-    assert_eq!(dev.ok("unibusctl policy show"), "plaintext rooms are allowed\n");
-}

@@ -195,7 +195,7 @@ fn a_new_key_uses_the_rooms_that_the_earlier_one_created_unless_that_leaked() {
         dev.ok(&with("billing", "pub billing.plain hello"));
     }
     assert!(dev.fails("unibusctl service rotate robbed --leaked --yes", &[3]).contains("trust room robbed.own"));
-    dev.ok("unibusctl trust init --yes");
+    dev.fails("unibusctl trust init --yes", &[3]);
     dev.fails(&with("robbed", "kv get robbed.own limit"), &[4]);
     dev.ok("unibusctl trust room robbed.own --yes");
     dev.ok(&with("robbed", "pub robbed.own hello"));

@@ -1,6 +1,5 @@
 //! Tests that execute the steps that the programs print, and use the cluster after each.
 
-use std::fs;
 use std::process::Command;
 
 use crate::dev::{Dev, Home, node, until};
@@ -102,17 +101,22 @@ fn authorities_are_exchanged_by_the_steps_as_they_are_printed() {
         dev.ok(&format!("unibusctl profile add {profile} --identity dev/admin.identity --ca {ca} {nodes}"));
     }
     dev.ok("unibusctl profile use mine");
+    let certificates = || dev.ok("unibusctl cert status --json | grep -o '\"fingerprint\":\"[^\"]*'");
     let (mut steps, mut taken) = (vec!["unibus-node plan --out dev --renew authorities".to_owned()], Vec::new());
     while !steps.is_empty() {
         let step = steps.remove(0);
         assert!(taken.len() < 10, "the steps do not end: {taken:?}");
+        let before = certificates();
         let output = dev.sh(&step);
+        if step.contains("--renew certificates") {
+            until("the nodes load them", || certificates().lines().all(|line| !before.contains(line)));
+        }
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "after {taken:?}: {step}: {said}");
         steps.extend(printed(&said));
         if let Some(rest) = said.split("Then give ").nth(1) {
             let file = rest.split_whitespace().next().unwrap();
-            dev.ok(&format!("cp {file} theirs.crt"));
+            dev.ok(&format!("cp {file} theirs.crt && cp {file} mine.crt"));
         }
         taken.push(step);
         for profile in ["mine", "theirs"] {
@@ -121,7 +125,6 @@ fn authorities_are_exchanged_by_the_steps_as_they_are_printed() {
     }
     assert!(taken.iter().any(|step| step.contains("--renew retire")), "{taken:?}");
     assert_eq!(dev.ok("grep -c BEGIN dev/n1/client-ca.crt").trim(), "1", "the old authority is gone");
-    assert_eq!(dev.ok("cat mine.crt"), dev.ok("cat dev/n1/client-ca.crt"), "also from the operator's file");
 }
 
 #[test]
@@ -140,56 +143,14 @@ fn a_cluster_recovers_by_the_steps_as_they_are_printed() {
     sh("ln -s dev plan");
     let [_, said] = sh("unibus-node recover --config dev/n1/node.toml --others-are-lost");
     let steps = printed(&said);
-    assert_eq!(steps.len(), 6, "audit, the notice, two plans, two nodes: {said}");
-    let mut nodes = vec![run("n1")];
+    assert_eq!(steps.last().map(String::as_str), Some("unibus-node install cluster.toml"), "{said}");
+    let _node = run("n1");
     until("n1 goes on alone", || home.sh("unibusctl status").status.success());
-    for step in steps {
-        if let Some(name) = step.strip_prefix("unibusctl node add ") {
-            nodes.push(run(name));
-            until("the new node asks to join", || sh("unibusctl node list --all")[0].contains(name));
-        }
+    for step in &steps[..steps.len() - 1] {
         sh(&step.replace("TIME", "1h"));
     }
     let [read, _] = sh("unibusctl sub ops.log --from earliest --until-end --raw");
     assert_eq!(read, "before");
-    let [voters, _] = sh("unibusctl node list");
-    assert!(["n1", "n4", "n5"].iter().all(|node| voters.contains(node)), "{voters}");
-}
-
-#[test]
-fn a_folder_is_installed_by_the_steps_of_its_readme() {
-    let home = Home::new();
-    let folder = home.path().join("etc");
-    fs::create_dir(home.path().join("system")).unwrap();
-    // Commands that need root or systemd are recorded instead.
-    let script = r#"
-        set -e
-        printf '[[node]]\nname = "n1"\nhost = "127.0.0.1"\npeer_port = 1\nclient_port = 2\nadmin_port = 3\n' > cluster.toml
-        unibus-node plan cluster.toml 2> next
-        cp -r plan/n1 etc
-        useradd() { echo "useradd $*" >> done; }
-        chown() { echo "chown $*" >> done; }
-        systemctl() { echo "systemctl $*" >> done; }
-        unibus-node() { echo "unibus-node $*" >> done; }
-        sed -n '/^Without the package/,/^$/s/^  //p' etc/README.txt | sed "s|/etc/systemd/system|$PWD/system|g; s|/etc/unibus|$PWD/etc|g" > steps
-        . ./steps
-    "#;
-    let output = home.sh(script);
-    assert!(output.status.success(), "{output:?}");
-    let done = fs::read_to_string(home.path().join("done")).unwrap();
-    for expected in
-        ["useradd --system", "chown -R root:unibus", "chown unibus ", "check-config", "systemctl enable --now"]
-    {
-        assert!(done.contains(expected), "{expected}: {done}");
-    }
-    let mode = |path: &str| {
-        use std::os::unix::fs::PermissionsExt;
-        fs::metadata(home.path().join(path)).unwrap().permissions().mode() & 0o7777
-    };
-    // Files of other users in a sticky folder can be neither renamed nor removed.
-    assert_eq!((mode("etc"), mode("etc/node.toml"), mode("etc/peer.key")), (0o1770, 0o640, 0o600));
-    assert_eq!(mode("system/unibus-node.service"), 0o644);
-    assert!(folder.join("unibus-node.service").exists());
 }
 
 #[test]

@@ -75,7 +75,7 @@ async fn publish_with_sdk() {
 
 fn main() -> ExitCode {
     match std::env::args().nth(1).as_deref() {
-        Some("dev" | "run") => return unibus_broker::commands::program::main(),
+        Some("dev" | "run") => return unibus_broker::commands::program::main(unibus_proto::version::VERSION),
         Some("sdk") => {
             publish_with_sdk();
             return ExitCode::SUCCESS;

@@ -346,6 +346,13 @@ fn warned(node: &Node, line: &str, says: &str) {
     assert!(said.code == Some(0) && said.err.contains(says), "{line}: {said:?}");
 }
 
+/// Runs a line that ends a key on which rooms or users depend. Nobody vouches for them, so it is partly done.
+#[track_caller]
+fn unvouched(node: &Node, line: &str) {
+    let said = node.shell(&format!("u {line}"));
+    assert!(said.code == Some(3) && said.err.contains("KEY_NOT_ENDED"), "{line}: {said:?}");
+}
+
 #[test]
 fn removing_the_spare_admin_keeps_later_roots_out() {
     let node = node_with(&["bob"]);
@@ -389,7 +396,8 @@ fn a_room_whose_creators_key_has_ended_is_certified_after_confirmation() {
     }
     node.ok("room create team && u room member add team bob && u room member add team svc");
     node.ok("service refresh svc.credentials && u identity new bob --out new");
-    node.ok(
+    unvouched(
+        &node,
         "whoami && UNIBUS_CREDENTIALS_FILE=recovery.credentials u user rekey bob --identity new/bob.identity --yes",
     );
     node.ok("whoami && cp new/bob.identity bob.identity");
@@ -428,7 +436,7 @@ fn a_new_root_certifies_unasked_only_the_rooms_that_were_trusted_before() {
     warned(&node, "trust init --yes", "trust room planted");
 
     create("bob", "plain", "--plaintext");
-    node.ok("grant add bob create plain && u service new svc --room plain && u user revoke bob");
+    unvouched(&node, "grant add bob create plain && u service new svc --room plain && u user revoke bob");
     assert_eq!(printed(&node, "u trust init --replace --yes", 0)["certified_rooms"], json!(["known", "plain"]));
     node.ok("service refresh svc.credentials && UNIBUS_CREDENTIALS_FILE=svc.credentials u pub plain hello");
 }
@@ -444,7 +452,8 @@ fn a_later_spare_admin_restores_earlier_messages() {
 
     let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
     let address = &profile["nodes"][0];
-    node.ok(&format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
+    unvouched(&node, &format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
+    node.ok("--version && UNIBUS_CREDENTIALS_FILE=new-recovery.credentials u trust init --user alice --yes");
     node.ok(&format!("profile add new --identity new/alice.identity --ca dev/n1/client-ca.crt --node {address}"));
     assert_eq!(node.ok(&format!("--profile new {read}")), "one\ntwo\n");
 }
@@ -457,7 +466,8 @@ fn the_refreshed_bundle_of_the_root_accepts_a_room_that_a_later_key_has_brought_
     let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
     let address = &profile["nodes"][0];
     node.ok("identity new alice --out new");
-    node.ok(&format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
+    unvouched(&node, &format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
+    node.ok("--version && UNIBUS_CREDENTIALS_FILE=recovery.credentials u trust init --user alice --yes");
     node.ok(&format!("profile add new --identity new/alice.identity --ca dev/n1/client-ca.crt --node {address}"));
     node.ok("profile use new && u backup create saved && u room remove team --yes");
 
@@ -471,7 +481,7 @@ fn the_refreshed_bundle_of_the_root_accepts_a_room_that_a_later_key_has_brought_
 fn a_replacement_names_the_rooms_that_depend_on_the_root() {
     let node = node_with(&["bob"]);
     node.ok("--profile bob trust root $(u trust init --yes) && u room create team");
-    node.ok("--profile bob room create one && u --profile bob room create two && u user revoke bob");
+    unvouched(&node, "--profile bob room create one && u --profile bob room create two && u user revoke bob");
     let hand_over = "whoami && UNIBUS_CREDENTIALS_FILE=recovery.credentials u user hand-over recovery --to alice";
 
     refused(&node, "trust init --replace", "only working admin of one, two.");

@@ -1,4 +1,4 @@
-"""Reads and writes an encrypted room of unibus from Python, with nothing but gRPC, Olm and docs/internals/encryption.md.
+"""Reads and writes a forward-secret room of unibus from Python, with nothing but gRPC, Olm and docs/internals/encryption.md.
 
     pip install grpcio grpcio-tools vodozemac cryptography
     python encrypted_room.py CA NODE ROOM USER

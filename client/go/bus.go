@@ -24,7 +24,6 @@ import (
 	"unibus/internal/credentials"
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/publish"
 	"unibus/internal/recent"
@@ -42,7 +41,6 @@ const (
 type Bus struct {
 	conn     *transport.Conn
 	identity *signed.Identity
-	announce sync.Once
 	unseen   unseen
 	// closed is closed once the first Close has set closeErr.
 	closed   chan struct{}
@@ -212,24 +210,7 @@ func (b *Bus) lookUp(ctx context.Context, room *v1.RoomRef) (*v1.Room, error) {
 		return nil, err
 	}
 	answer, err := v1.NewRoomServiceClient(b.conn).GetRoom(ctx, &v1.GetRoomRequest{Room: room})
-	b.conn.NoteLevel(answer.GetRoom().GetFeatureLevel())
 	return answer.GetRoom(), err
-}
-
-// requireLevel fails if a node is below a feature level, and so lacks an ability that a step needs.
-func (b *Bus) requireLevel(ctx context.Context, level uint32, step, ability string) error {
-	status, err := v1.NewClusterServiceClient(b.conn).GetStatus(ctx, &v1.GetStatusRequest{})
-	if err != nil {
-		return fault.Harmless(err)
-	}
-	for _, node := range status.Nodes {
-		if node.Reachable && node.FeatureLevel < level {
-			const problem = "%s: node %s has version %s, which cannot %s; nothing was changed"
-			err := fault.New(fault.VersionSkew, problem, step, node.Name, node.Version, ability)
-			return fault.Advise(err, "upgrade the node first")
-		}
-	}
-	return nil
 }
 
 // Room finds a room and verifies it. It never creates one: the error is [ErrRoomNotFound] if the room does not exist
@@ -257,11 +238,6 @@ func (b *Bus) open(ctx context.Context, subject string, found *v1.Room) (*Room, 
 		return nil, err
 	case protection == e2e.Letters:
 		return nil, e2e.NoKeyrings(subject)
-	case protection == e2e.Keyrings:
-		// If the device has run an older client, writers stop sending it letters only after this call. It can wait.
-		b.announce.Do(func() {
-			go v1.NewKeyServiceClient(b.conn).PublishKeys(b.conn.Life(), &v1.PublishKeysRequest{ReadsKeyrings: true})
-		})
 	}
 
 	b.mu.Lock()
@@ -272,11 +248,9 @@ func (b *Bus) open(ctx context.Context, subject string, found *v1.Room) (*Room, 
 	case b.isClosed:
 		return nil, publish.Closed()
 	case known != nil && known.protection == protection && known.info.Subject == subject:
-		known.level.Store(found.FeatureLevel)
 		return known, nil
 	}
 	room := &Room{bus: b, id: id, info: found, protection: protection, opening: make(chan struct{}, 1)}
-	room.level.Store(found.FeatureLevel)
 	room.publisher = b.publishers.New(b.keys, found, protection)
 	b.rooms.Put(id, room)
 	return room, nil
@@ -397,9 +371,6 @@ func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*
 		},
 	}
 	if wanted.isWorkQueue {
-		if err := b.requireLevel(ctx, feature.UntilAcked, "create room "+subject, "keep a work queue"); err != nil {
-			return nil, err
-		}
 		e.UntilAcked = new(true)
 	}
 	if wanted.Encrypted {

@@ -21,7 +21,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
@@ -384,33 +383,16 @@ func TestBadDelaysAndRatesAndOlderNodesAreRefused(t *testing.T) {
 		fails(t, run(s.room.Subject(), "w", Rate(bad.count, bad.period)), ErrInvalid, "the rate is")
 	}
 	fails(t, run(s.room.Subject(), "bob/w", Rate(1, time.Second)), ErrInvalid, "owner")
-	tell(&s.liar, func(status *v1.GetStatusResponse) { status.Nodes[0].FeatureLevel = feature.Jobs - 1 })
-	for _, filter := range []string{s.room.Subject(), "team.>"} {
-		fails(t, run(filter, "w", Rate(1, time.Second)), ErrVersionSkew, "nothing was changed")
-	}
 
 	request := &v1.ListConsumersRequest{Room: names.ByID(s.room.id)}
 	same(t, "consumers", len(ok(v1.NewConsumerServiceClient(bus.Conn()).ListConsumers(s.ctx, request)).Consumers), 0)
 }
 
-func TestARoomFollowsTheFeatureLevelOfTheCluster(t *testing.T) {
+func TestAClusterOfAnOlderReleaseIsRefusedAtSignIn(t *testing.T) {
 	s := newScene(t, Plaintext())
-	bus := s.diskless()
-	setLevel := func(level uint32) {
-		s.beHonest()
-		tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.FeatureLevel = level })
-	}
-	setLevel(feature.IDs - 1)
-	room := ok(bus.Room(s.ctx, s.room.Subject()))
-	fails(t, errorOf(room.Publish(s.ctx, nil, ID("message"))), ErrVersionSkew, "too old")
-
-	setLevel(feature.IDs)
-	ok(room.Publish(s.ctx, nil, ID("message")))
-
-	s.beHonest()
-	ok(room.PutFile(s.ctx, "a", strings.NewReader("first"), ID("file")))
-	fails(t, errorOf(room.PutFile(s.ctx, "a", strings.NewReader("second"), ID("file"))), ErrIDReused, "")
-	same(t, "the room is kept", ok(bus.Room(s.ctx, room.Subject())) == room, true)
+	tell(&s.liar, func(answer *v1.SignInResponse) { answer.FeatureLevel-- })
+	_, err := Connect(s.ctx, Credentials(s.alice.bundle), s.option())
+	fails(t, err, ErrVersionSkew, "upgrade all nodes")
 }
 
 func TestAFileWithARepeatedIDIsADuplicate(t *testing.T) {

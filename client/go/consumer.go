@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	"unibus/internal/names"
 	v1 "unibus/v1"
 )
@@ -72,8 +71,7 @@ func DeliveriesMax(count int) ConsumerOption {
 func UnackedMax(count int) ConsumerOption { return func(o *consumerOptions) { o.unackedMax = count } }
 
 // Rate limits the deliveries in each room to count per period, for all workers together. The count is at most 1,000,000,
-// and the period is 1 second to 24 hours. Rate(0, 0) removes the limit. Below feature level 13, [Consumer.Run] fails with
-// [ErrVersionSkew] and changes nothing.
+// and the period is 1 second to 24 hours. Rate(0, 0) removes the limit.
 func Rate(count int, period time.Duration) ConsumerOption {
 	return func(o *consumerOptions) { o.rate = &rate{count, period} }
 }
@@ -162,7 +160,7 @@ func (c *Consumer) create(ctx context.Context) (*Room, error) {
 	if err := c.prepare(ctx); err != nil {
 		return nil, err
 	}
-	limit, err := c.checkedRate(ctx)
+	limit, err := c.checkedRate()
 	if err != nil {
 		return nil, err
 	}
@@ -205,8 +203,8 @@ func (c *Consumer) create(ctx context.Context) (*Room, error) {
 	return room, err
 }
 
-// checkedRate returns the rate to send, if one was given. Older nodes would ignore it, and apply the other settings.
-func (c *Consumer) checkedRate(ctx context.Context) (*v1.Rate, error) {
+// checkedRate returns the rate to send, if one was given.
+func (c *Consumer) checkedRate() (*v1.Rate, error) {
 	r := c.rate
 	switch {
 	case r == nil:
@@ -214,10 +212,6 @@ func (c *Consumer) checkedRate(ctx context.Context) (*v1.Rate, error) {
 	case *r != rate{} && (r.count < 1 || r.count > rateCountMax || r.period < ratePeriodMin || r.period > ratePeriodMax):
 		const problem = "consumer %s: the rate is %d per %v, expected 1 to %d per 1s to 24h, or Rate(0, 0) for none"
 		return nil, fault.New(fault.Invalid, problem, c.name, r.count, r.period, rateCountMax)
-	}
-
-	if err := c.bus.requireLevel(ctx, feature.Jobs, "consumer "+c.name, "limit a rate"); err != nil {
-		return nil, err
 	}
 	return &v1.Rate{Count: uint32(r.count), PeriodMs: uint64(r.period.Milliseconds())}, nil
 }

@@ -18,7 +18,6 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
@@ -85,7 +84,7 @@ func rewind(content io.Reader, count counter) bool {
 
 // PutFile stores content of any size without holding it in memory. Readers find the file only once it is complete.
 // The options apply to the message that names the file. The error is [ErrOutOfOrder] if the cluster is restored
-// meanwhile. From feature level 14 on, an upload that fails pushes out no older message, and its parts are deleted.
+// meanwhile. An upload that fails pushes out no older message, and its parts are deleted.
 //
 // After an error, content that is an [io.Seeker] is back where it was. If the call has taken bytes from any other
 // reader, the error says so and has [RetryNever], because the rest would be stored as a truncated file.
@@ -111,7 +110,7 @@ func (r *Room) putFile(
 ) (File, error) {
 	o := publishOptionsOf(options, WithHeader(typeHeader, fileType))
 	r.trace(ctx, &o)
-	if err := r.check(ctx, nil, o); err != nil {
+	if err := r.check(nil, o); err != nil {
 		return File{}, err
 	}
 	if !r.info.Policy.Persist || !utf8.ValidString(name) {
@@ -129,9 +128,11 @@ func (r *Room) putFile(
 	}
 	sum := sha256.New()
 	if o.id != nil {
-		// This updates the level, on which the file's digest depends.
-		if _, err := r.hasLevel(ctx, feature.BatchIDs); err != nil {
-			return File{}, err
+		found, err := r.findIDs(ctx, []*judgement{{id: o.id}})
+		if err != nil {
+			return File{}, fault.Harmless(err)
+		} else if len(found) > 0 && len(found[0].Runs) > 0 {
+			return r.repeatFile(ctx, name, content, found[0].Runs[0].FirstSequence, o)
 		}
 		content = io.TeeReader(content, sum)
 	}
@@ -148,14 +149,7 @@ func (r *Room) putFile(
 		return File{}, err
 	}
 
-	var room *v1.Room
-	if o.upload = parts.position(); o.upload == nil {
-		// A user who may only publish cannot look the room up.
-		room, _ = r.bus.lookUp(ctx, names.ByID(r.id))
-		if err := checkKept(blob, floorAfterMessage(room, blob)); err != nil {
-			return File{}, err
-		}
-	}
+	o.upload = parts.position()
 	if o.id != nil {
 		o.fileHash = new(hashFile(name, o.headers, sum.Sum(nil)))
 	}
@@ -173,15 +167,23 @@ func (r *Room) putFile(
 	if err := r.checkUnrestored(ctx, blob, history); err != nil {
 		return File{}, fault.Uncertain(err)
 	}
-
-	// Only the nodes know how many bytes untracked parts take, and others may have published meanwhile.
-	if room.GetPolicy().GetRetention() != nil {
-		room, _ = r.bus.lookUp(ctx, names.ByID(r.id))
-		if err := checkKept(blob, room.GetFloor()); err != nil {
-			return File{}, err
-		}
-	}
 	return File{Name: name, Size: int64(blob.Size), Sequence: ack.Sequence}, nil
+}
+
+// repeatFile compares content with the file at a sequence, which was stored under the same id. It uploads nothing.
+func (r *Room) repeatFile(
+	ctx context.Context, name string, content io.Reader, sequence uint64, o publishOptions,
+) (File, error) {
+	sum := sha256.New()
+	size, err := io.Copy(sum, content)
+	if err != nil {
+		return File{}, localError("read the content", err)
+	}
+	o.fileHash = new(hashFile(name, o.headers, sum.Sum(nil)))
+	if err := r.compareSkipped(ctx, sequence, o); err != nil {
+		return File{}, err
+	}
+	return File{Name: name, Size: size, Sequence: sequence, Duplicate: true}, nil
 }
 
 // checkUnrestored fails if the cluster's history is no longer the one in which an upload began.
@@ -191,28 +193,6 @@ func (r *Room) checkUnrestored(ctx context.Context, blob *v1.Blob, began uint64)
 	}
 	const problem = "put %.80q: the cluster was restored during the upload, which loses the parts that its backup lacks"
 	return fault.Advise(fault.New(fault.OutOfOrder, problem, blob.Name), "store the file again from its beginning")
-}
-
-// floorAfterMessage returns a lower bound of the room's floor once the message of a file is stored behind its parts.
-func floorAfterMessage(room *v1.Room, blob *v1.Blob) uint64 {
-	limits := room.GetPolicy().GetRetention()
-	sequence := room.GetHead() + 1
-	switch {
-	case limits.GetMaxBytes() > 0 && blob.Size >= limits.GetMaxBytes():
-		return sequence
-	case limits.GetMaxMessages() > 0 && limits.GetMaxMessages() <= sequence:
-		return max(room.GetFloor(), sequence+1-limits.GetMaxMessages())
-	}
-	return room.GetFloor()
-}
-
-// checkKept fails if a file has a part below a room's floor.
-func checkKept(blob *v1.Blob, floor uint64) error {
-	if blob.Parts[0].FirstSequence >= floor {
-		return nil
-	}
-	// The parts are stored, and may have pushed out older messages.
-	return fault.Uncertain(notKept(blob))
 }
 
 func notKept(blob *v1.Blob) error {

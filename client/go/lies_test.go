@@ -12,7 +12,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -508,32 +507,6 @@ func TestATrustFileInTheVariablesAppliesToAProfile(t *testing.T) {
 	t.Setenv("UNIBUS_PROFILE", "dev")
 	t.Setenv("UNIBUS_TRUST", `{"format": "unibus.trust.v1", "cluster": "`+strings.Repeat("0", 32)+`"}`)
 	fails(t, errorOf(Connect(s.ctx)), ErrCorrupt, "is for cluster")
-}
-
-func TestAReaderOfLettersIsSentOne(t *testing.T) {
-	s := newScene(t)
-	carol := newUser("carol")
-	done(s.room.AddMember(s.ctx, carol.name, RoleReader))
-	t.Setenv("UNIBUS_KEY_STORE", t.TempDir())
-	carol.ctl("sub", s.room.Subject(), "--from", "earliest", "--until-end")
-	keys := v1.NewKeyServiceClient(carol.connect(t).Conn())
-	ok(keys.PublishKeys(s.ctx, &v1.PublishKeysRequest{}))
-
-	message := s.said(s.alice, s.room, "in both ways")
-	s.reads(s.bob.connect(t).keys.NewReader(), message, "in both ways")
-
-	// Without its keyring, as an older client decodes it, a message opens only with the key from the letter.
-	writer := ok(s.room.bus.keys.NewWriter(s.ctx, s.room.id))
-	message.Message.Body = ok(writer.Seal(e2e.Draft{Body: []byte("by letter")}))[0].Body
-	stripped := resealed(message, func(b *v1.SealedBody) {
-		b.KeyringId = nil
-		b.Ticket = nil
-	})
-	verbatim := s.room.bus.publishers.New(s.room.bus.keys, s.room.info, e2e.Plaintext)
-	sent := &publish.Message{Body: stripped.Message.Body}
-	done(verbatim.Enqueue(s.ctx, sent))
-	sequence := strconv.FormatUint(ok((&Pending{message: sent, room: s.room}).Wait(s.ctx)).Sequence, 10)
-	same(t, "Rust reads", carol.ctl("sub", s.room.Subject(), "--from", sequence, "--until-end", "--raw"), "by letter")
 }
 
 func TestLiesAboutSignedMessages(t *testing.T) {

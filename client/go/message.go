@@ -85,10 +85,9 @@ func (m *Message) Room(ctx context.Context) (*Room, error) {
 		return nil, err
 	}
 	return m.bus.open(ctx, m.Subject, &v1.Room{
-		RoomId:       []byte(m.room),
-		Policy:       found.GetPolicy(),
-		Leader:       found.GetLeader(),
-		FeatureLevel: found.GetFeatureLevel(),
+		RoomId: []byte(m.room),
+		Policy: found.GetPolicy(),
+		Leader: found.GetLeader(),
 	})
 }
 
@@ -155,7 +154,6 @@ func (b *Bus) receive(
 		IsEphemeral: isEphemeral,
 		Message:     stored,
 		TimeMs:      delivery.TimeMs,
-		Level:       b.conn.Level(),
 	}
 	opened, err := reader.Open(ctx, entry)
 	if fault.IsGone(err) {

@@ -37,7 +37,7 @@ func (m *Message) Position() string {
 
 // setHistory gives the message its position in the plain history in which it was read.
 func (m *Message) setHistory(plain uint64) {
-	m.history = history.Dated(plain, uint64(m.Time.UnixMilli()), m.bus.conn.Level())
+	m.history = history.Dated(plain, uint64(m.Time.UnixMilli()))
 }
 
 func parsePosition(text string) (position, error) {
@@ -55,14 +55,13 @@ func parsePosition(text string) (position, error) {
 // history returns the time of the cluster's last restore, or 0.
 func (b *Bus) history(ctx context.Context) (uint64, error) {
 	listed, err := v1.NewRestoreServiceClient(b.conn).ListRestores(ctx, &v1.ListRestoresRequest{})
-	// Older nodes record no restores.
-	if err != nil && !errors.Is(err, fault.VersionSkew) {
+	if err != nil {
 		return 0, fault.Harmless(err)
 	}
 	return listed.GetHistory(), nil
 }
 
-// checkKept fails if a restore or a rollback has lost the message. Nodes below feature level 13 make no such check.
+// checkKept fails if a restore or a rollback has lost the message.
 func (m *Message) checkKept(ctx context.Context) error {
 	if history.TimeMs(m.history) == 0 {
 		if current, err := m.bus.history(ctx); err != nil || current == m.history {

@@ -11,7 +11,6 @@ import (
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	"unibus/internal/publish"
 	v1 "unibus/v1"
 )
@@ -174,7 +173,7 @@ func (r *Room) send(ctx context.Context, body []byte, o publishOptions) (Ack, er
 
 // submit checks and enqueues a message. Unless it fails, it calls onResult later.
 func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, onResult func(uint64, error)) (*Pending, error) {
-	if err := r.check(ctx, body, o); err != nil {
+	if err := r.check(body, o); err != nil {
 		return nil, err
 	}
 	m := &publish.Message{Headers: o.headers, Body: bytes.Clone(body), TTL: o.ttl, ReplyTo: o.replyTo}
@@ -200,7 +199,7 @@ func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, onResu
 }
 
 // check refuses a message that the nodes would refuse together with the others in its request.
-func (r *Room) check(ctx context.Context, body []byte, o publishOptions) error {
+func (r *Room) check(body []byte, o publishOptions) error {
 	invalid := func(problem string, values ...any) error {
 		return fault.New(fault.Invalid, "publish to "+r.Subject()+": "+problem, values...)
 	}
@@ -208,7 +207,6 @@ func (r *Room) check(ctx context.Context, body []byte, o publishOptions) error {
 		return err
 	}
 
-	needsLevel := o.id != nil || o.ttl != 0
 	switch {
 	case len(body) > bodyBytesMax:
 		err := fault.Of(invalid("the body has %d bytes, which exceeds the 1 MiB limit", len(body)))
@@ -219,16 +217,10 @@ func (r *Room) check(ctx context.Context, body []byte, o publishOptions) error {
 		return invalid("found KeepFirst without an ID, expected both")
 	case o.ttl != 0 && o.ttl < time.Millisecond:
 		return invalid("the time to live is %v, expected at least 1ms", o.ttl)
-	case needsLevel && !r.info.Policy.Persist:
+	case (o.id != nil || o.ttl != 0) && !r.info.Policy.Persist:
 		return invalid("an ephemeral room takes neither an id nor a time to live")
-	case !needsLevel:
-		return nil
 	}
-
-	if hasIDs, err := r.hasLevel(ctx, feature.IDs); err != nil || hasIDs {
-		return err
-	}
-	return fault.New(fault.VersionSkew, "publish to %s: the nodes are too old for ID and TTL", r.Subject())
+	return nil
 }
 
 func checkHeaders(step string, headers []*v1.Header) error {

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -54,26 +53,6 @@ func (m *Message) step() (kind, id string) {
 		}
 	}
 	return "", ""
-}
-
-// selects reports whether a subscription needs an ephemeral message, from its clear headers.
-func selects(selector *v1.RequestSelector, stored *v1.StoredMessage) bool {
-	if selector == nil || stored == nil {
-		return true
-	}
-	var m Message
-	for _, header := range stored.Headers {
-		m.Headers = append(m.Headers, Header{header.Name, header.Value})
-	}
-
-	kind, id := m.step()
-	switch {
-	case selector.Requester != nil:
-		return kind != askHeader && kind != requestHeader && strings.HasPrefix(id, hex.EncodeToString(selector.Requester))
-	case kind == requestHeader:
-		return m.Header(directHeader) != id || m.isAddressedTo(selector.Replier)
-	}
-	return kind == askHeader || kind == offerHeader
 }
 
 func (m *Message) isAddressedTo(producer []byte) bool {
@@ -326,7 +305,7 @@ func (r *Room) request(ctx context.Context, body []byte, o publishOptions) (*Mes
 	if o.id != nil || o.ttl != 0 {
 		return nil, fault.New(fault.Invalid, "request to %s: a request takes neither ID nor TTL", r.Subject())
 	}
-	if err := r.check(ctx, body, o); err != nil {
+	if err := r.check(body, o); err != nil {
 		return nil, err
 	}
 	if _, hasDeadline := ctx.Deadline(); !hasDeadline {

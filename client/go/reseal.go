@@ -4,10 +4,8 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"time"
 
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	v1 "unibus/v1"
 )
 
@@ -98,12 +96,7 @@ func (s *State) writeAgain(entry *Entry) write {
 	}
 
 	// A node cannot have a key signed for longer than its author chose.
-	if s.room.level.Load() >= feature.KeptExpiries {
-		w.keepExpiry = true
-		w.verifiedTTLMs = entry.terms.TtlMs
-	} else {
-		leftMs := max(entry.Due.UnixMilli()-int64(s.conn.NowMs()), 1)
-		w.ttl = new(time.Duration(min(uint64(leftMs), entry.terms.TtlMs)) * time.Millisecond)
-	}
+	w.keepExpiry = true
+	w.verifiedTTLMs = entry.terms.TtlMs
 	return w
 }

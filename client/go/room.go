@@ -27,8 +27,6 @@ type Room struct {
 	judge      judge
 	state      atomic.Pointer[State]
 	chain      atomic.Pointer[chain]
-	// level is the cluster's feature level when it was last looked up.
-	level atomic.Uint32
 
 	// opening guards line.
 	opening chan struct{}
@@ -40,19 +38,6 @@ func (r *Room) Subject() string { return r.info.Subject }
 
 // Encrypted reports whether the room's messages are encrypted end to end.
 func (r *Room) Encrypted() bool { return r.protection == e2e.Keyrings }
-
-// hasLevel reports whether the cluster has a feature level by now.
-func (r *Room) hasLevel(ctx context.Context, level uint32) (bool, error) {
-	if r.level.Load() >= level {
-		return true, nil
-	}
-	found, err := r.bus.lookUp(ctx, names.BySubject(r.Subject()))
-	if err != nil {
-		return false, err
-	}
-	r.level.Store(found.GetFeatureLevel())
-	return found.GetFeatureLevel() >= level, nil
-}
 
 func (r *Room) newReader() *e2e.Reader {
 	reader := r.bus.keys.NewReader()

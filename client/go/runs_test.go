@@ -11,9 +11,6 @@ import (
 )
 
 func TestWaitingMessagesFormRunsThatGoAndRustRead(t *testing.T) {
-	home := t.TempDir()
-	t.Setenv("HOME", home)
-	t.Cleanup(ok(startNode(home, "--oldest-client", "0.4")))
 	ctx := limited(t)
 	bus := connect(t)
 	room := ok(bus.EnsureRoom(ctx, unique("runs.r")))

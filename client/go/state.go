@@ -2,7 +2,6 @@ package unibus
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -12,7 +11,6 @@ import (
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	"unibus/internal/transport"
 	v1 "unibus/v1"
 )
@@ -52,16 +50,6 @@ func (r *Room) State(ctx context.Context) (*State, error) {
 	s := &State{room: r, conn: r.bus.conn, service: v1.NewStateServiceClient(r.bus.conn)}
 	s.leader.Store(r.info.Leader)
 
-	if r.level.Load() < feature.State {
-		// A read makes the node enable the feature, or name the nodes that are too old. A user who may only publish
-		// is not shown the room, but can still write.
-		_, err := s.service.GetState(ctx, &v1.GetStateRequest{RoomId: []byte(r.id), Kind: keyKind, Name: "-"})
-		if err != nil && !errors.Is(err, fault.RoomNotFound) {
-			failed := fault.Harmless(err)
-			failed.Message = "open the keys, locks and schedules of " + r.Subject() + ": " + failed.Message
-			return nil, failed
-		}
-	}
 	if r.protection != e2e.Plaintext {
 		var err error
 		if s.seals, err = r.bus.keys.NewEntries(r.id, r.protection); err != nil {

@@ -433,9 +433,6 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 			return fault.Ended(ctx)
 		case isEphemeral && slices.Contains(s.earlier, nameOf(delivery)):
 			continue
-		case isEphemeral && !selects(s.selector, delivery.GetMessage()):
-			// An older node ignores the selector.
-			continue
 		case isEphemeral || !hasPosition:
 		case delivery.Sequence < next:
 			continue

@@ -5,12 +5,10 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
-	"os"
 	"sync/atomic"
 	"time"
 
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/publish"
 	v1 "unibus/v1"
@@ -22,19 +20,14 @@ const (
 	entryBytes       = 192
 	descriptionBytes = 160
 	protectionBytes  = 2 << 10
-	// A larger file is not held back, because it might fill the temporary directory.
-	spoolBytesMax = 4 << 30
 	// The nodes keep a silent upload for 2 minutes, so several renewals may fail.
 	uploadRenewalInterval = 30 * time.Second
 	// The nodes are told for this long that an upload has ended. They also find out by its silence.
 	abandonTimeout = 2 * time.Second
 )
 
-// upload sends the sealed parts of a file. From feature level 14 on, the nodes track it: its parts count for retention
-// only once the file is complete, and are deleted if it ends without a file.
-//
-// With older nodes, each part may push older messages out of the room, so the parts of a file of unknown size are held
-// back until its end shows that the room can keep it.
+// upload sends the sealed parts of a file. The nodes track it: its parts count for retention only once the file is
+// complete, and are deleted if it ends without a file.
 type upload struct {
 	room     *Room
 	policy   *v1.RoomPolicy
@@ -43,17 +36,10 @@ type upload struct {
 	// The quota of the room in bytes, or 0, and its size when the upload began.
 	quota, used uint64
 
-	// id is 0 if the nodes do not track the upload.
 	id           uint64
 	sentParts    atomic.Uint64
 	hasMessage   bool
 	stopRenewing context.CancelFunc
-
-	isHolding bool
-	// The first parts that are held back stay in memory. Later ones, all of the same length, go into a temporary file.
-	held    [][]byte
-	spool   *os.File
-	spooled int64
 }
 
 // beginUpload prepares the upload of a file whose size in bytes is expected, or 0 if it is unknown.
@@ -67,17 +53,11 @@ func (r *Room) beginUpload(ctx context.Context, blob *v1.Blob, expected uint64) 
 		return nil, err
 	}
 	u := &upload{room: r, policy: current.GetPolicy(), blob: blob, quota: quota, used: current.GetSizeBytes()}
-	if current.GetFeatureLevel() >= feature.Uploads {
-		u.id = rand.Uint64() | 1
-	}
+	u.id = rand.Uint64() | 1
 	if err := u.check(expected); err != nil {
 		return nil, err
 	}
 
-	if u.id == 0 {
-		u.isHolding = expected == 0 && u.check(spoolBytesMax) != nil
-		return u, nil
-	}
 	ctx, u.stopRenewing = context.WithCancel(ctx)
 	go func() {
 		for sleep(ctx, uploadRenewalInterval); ctx.Err() == nil; sleep(ctx, uploadRenewalInterval) {
@@ -87,15 +67,12 @@ func (r *Room) beginUpload(ctx context.Context, blob *v1.Blob, expected uint64) 
 	return u, nil
 }
 
-// position returns the place of the next part or of the message in a tracked upload, and otherwise nil.
+// position returns the place of the next part or of the message in the upload.
 func (u *upload) position() *v1.Upload {
-	if u.id == 0 {
-		return nil
-	}
 	return &v1.Upload{Id: u.id, Parts: u.sentParts.Load()}
 }
 
-// change renews or abandons a tracked upload. If that fails, the nodes end the upload, and refuse its next part.
+// change renews or abandons the upload. If that fails, the nodes end the upload, and refuse its next part.
 func (u *upload) change(ctx context.Context, action v1.UploadChange_Action) {
 	change := &v1.UploadChange{Upload: u.position(), Action: action}
 	// The nodes learn of an upload from its first part.
@@ -137,8 +114,7 @@ func remainingBytes(content io.Reader) (uint64, error) {
 // quotaOf returns the size above which a room refuses messages, or 0 if it is never full.
 func (b *Bus) quotaOf(ctx context.Context, room *v1.Room) (uint64, error) {
 	answer, err := v1.NewSpaceServiceClient(b.conn).GetQuotas(ctx, &v1.GetQuotasRequest{})
-	// Older nodes have no quotas.
-	if err != nil && !errors.Is(err, fault.VersionSkew) {
+	if err != nil {
 		return 0, fault.Harmless(err)
 	}
 	for _, quota := range answer.GetQuotas().GetRooms() {
@@ -152,21 +128,17 @@ func (b *Bus) quotaOf(ctx context.Context, room *v1.Room) (uint64, error) {
 	return 0, nil
 }
 
-// check fails unless the room takes and keeps all parts of a file of this size, and the message that names it. In a
-// tracked upload, a file that only may exceed the retention is left to the nodes.
+// check fails unless the room takes and keeps all parts of a file of this size, and the message that names it. A
+// file that only may exceed the retention is left to the nodes.
 func (u *upload) check(size uint64) error {
 	entries := max((size+partBytes-1)/partBytes, 1) + 1
 	bytes := size + entries*entryBytes + descriptionBytes + uint64(len(u.blob.Name))
 	if u.policy.GetEncrypt() || u.policy.GetSign() {
 		bytes += protectionBytes
 	}
-	retained := bytes
-	if u.id != 0 {
-		retained = size
-	}
 	limits := u.policy.GetRetention()
 	isWithin := func(amount, limit uint64) bool { return limit == 0 || amount <= limit }
-	if !isWithin(entries, limits.GetMaxMessages()) || !isWithin(retained, limits.GetMaxBytes()) {
+	if !isWithin(entries, limits.GetMaxMessages()) || !isWithin(size, limits.GetMaxBytes()) {
 		return notKept(u.blob)
 	}
 	if isWithin(u.used+bytes, u.quota) {
@@ -190,59 +162,8 @@ func (u *upload) add(ctx context.Context, sealed []byte, isLast bool) error {
 		return fault.Uncertain(refusal)
 	case refusal != nil:
 		return refusal
-	case u.isHolding && !isLast && u.hold(sealed):
-		return nil
-	case u.isHolding:
-		if err := u.release(ctx); err != nil {
-			return err
-		}
 	}
-	return u.send(ctx, sealed, isLast)
-}
 
-// hold keeps a part back, and reports whether there was space for it.
-func (u *upload) hold(sealed []byte) bool {
-	if len(u.held) < partsInFlight {
-		u.held = append(u.held, sealed)
-		return true
-	}
-	if u.spool == nil {
-		spool, err := os.CreateTemp("", "unibus-")
-		if err != nil {
-			return false
-		}
-		// Without a name, the file cannot outlive the program.
-		_ = os.Remove(spool.Name())
-		u.spool = spool
-	}
-	if _, err := u.spool.Write(sealed); err != nil {
-		return false
-	}
-	u.spooled++
-	return true
-}
-
-// release sends the parts that were held back.
-func (u *upload) release(ctx context.Context) error {
-	u.isHolding = false
-	for _, sealed := range u.held {
-		if err := u.send(ctx, sealed, false); err != nil {
-			return err
-		}
-	}
-	for number := range u.spooled {
-		sealed := make([]byte, len(u.held[0]))
-		if _, err := u.spool.ReadAt(sealed, number*int64(len(sealed))); err != nil {
-			return localError("read the temporary file of an upload", err)
-		}
-		if err := u.send(ctx, sealed, false); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func (u *upload) send(ctx context.Context, sealed []byte, isLast bool) error {
 	pending := &Pending{message: &publish.Message{Body: sealed, IsPart: true}, room: u.room}
 	pending.message.Upload = u.position()
 	if err := u.room.publisher.Enqueue(ctx, pending.message); err != nil {
@@ -261,14 +182,8 @@ func (u *upload) send(ctx context.Context, sealed []byte, isLast bool) error {
 	return nil
 }
 
-// close ends the upload, and has the nodes delete tracked parts without a message, even if the context has ended.
+// close ends the upload, and has the nodes delete parts without a message, even if the context has ended.
 func (u *upload) close(ctx context.Context) {
-	if u.spool != nil {
-		_ = u.spool.Close()
-	}
-	if u.id == 0 {
-		return
-	}
 	u.stopRenewing()
 	if u.hasMessage {
 		return

@@ -10,7 +10,6 @@ import (
 	"testing"
 	"testing/iotest"
 
-	"unibus/internal/feature"
 	"unibus/internal/names"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
@@ -94,17 +93,8 @@ func TestAnEmptyPartMeansThatTheFileWasDeleted(t *testing.T) {
 }
 
 func TestARefusedStreamPushesNothingOut(t *testing.T) {
-	for _, level := range []uint32{feature.Uploads - 1, feature.Uploads} {
-		s := newScene(t, RetainBytes(10<<20))
-		s.room = ok(s.diskless().Room(s.ctx, s.room.Subject()))
-		tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.FeatureLevel = level })
-		s.refusesALargeStream()
-	}
-}
-
-func (s *scene) refusesALargeStream() {
-	t := s.T
-	// A buffer cannot tell its size, and this much does not stay in memory.
+	s := newScene(t, RetainBytes(10<<20))
+	// A buffer cannot tell its size.
 	content := signed.Random(9 << 20)
 	kept := ok(s.room.PutFile(s.ctx, "kept", bytes.NewBuffer(content)))
 
@@ -143,5 +133,18 @@ func TestAPublisherWaitsForAFullRoomInOrder(t *testing.T) {
 
 	for i, answer := range pending {
 		same(t, "the sequence", ok(answer.Wait(s.ctx)).Sequence, first+uint64(i))
+	}
+}
+
+func TestARepeatedFileIsNotUploadedAgain(t *testing.T) {
+	for _, options := range [][]RoomOption{nil, {Plaintext()}} {
+		s := newScene(t, options...)
+		user{}.ctl("policy", "quota", s.room.Subject(), "--room-bytes", "1MiB")
+		content := signed.Random(700 << 10)
+		first := ok(s.room.PutFile(s.ctx, "a", bytes.NewReader(content), ID("file")))
+
+		again := ok(s.room.PutFile(s.ctx, "a", bytes.NewReader(content), ID("file")))
+		same(t, "the repetition", again, File{Name: "a", Size: first.Size, Sequence: first.Sequence, Duplicate: true})
+		fails(t, errorOf(s.room.PutFile(s.ctx, "a", bytes.NewReader(content[1:]), ID("file"))), ErrIDReused, "")
 	}
 }

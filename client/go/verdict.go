@@ -11,7 +11,6 @@ import (
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	"unibus/internal/publish"
 	v1 "unibus/v1"
 )
@@ -103,9 +102,7 @@ func (r *Room) newJudgement(body []byte, o publishOptions, onResult func(uint64,
 	default:
 		return j
 	}
-	if r.level.Load() >= feature.BatchIDs {
-		j.id.Digest = r.digest(j.id.Text, j.hash)
-	}
+	j.id.Digest = r.digest(j.id.Text, j.hash)
 	return j
 }
 
@@ -136,15 +133,33 @@ func (r *Room) judgeAnswer(j *judgement, m *publish.Message) {
 		// No verdict could change the result.
 		j.finish(nil)
 	default:
-		j.release = r.publisher.Hold()
-		r.judge.mu.Lock()
-		defer r.judge.mu.Unlock()
-		r.judge.waiting = append(r.judge.waiting, j)
-		if !r.judge.isRunning {
-			r.judge.isRunning = true
-			go r.compareWaiting(r.bus.conn.Life())
-		}
+		r.queueComparison(j)
 	}
+}
+
+func (r *Room) queueComparison(j *judgement) {
+	j.release = r.publisher.Hold()
+	r.judge.mu.Lock()
+	defer r.judge.mu.Unlock()
+	r.judge.waiting = append(r.judge.waiting, j)
+	if !r.judge.isRunning {
+		r.judge.isRunning = true
+		go r.compareWaiting(r.bus.conn.Life())
+	}
+}
+
+// compareSkipped gives the verdict on a file that was not sent, because the message at a sequence has its id.
+func (r *Room) compareSkipped(ctx context.Context, sequence uint64, o publishOptions) error {
+	j := r.newJudgement(nil, o, func(uint64, error) {})
+	j.sequence, j.isSkipped = sequence, true
+	r.queueComparison(j)
+	if !awaitClosed(ctx, j.done) {
+		return fault.Ended(ctx)
+	}
+	if j.err == nil && o.verdict != nil {
+		*o.verdict = j.content
+	}
+	return j.err
 }
 
 // take returns the next duplicates. If there are none, the goroutine must end.
@@ -175,7 +190,7 @@ func (r *Room) compareWaiting(ctx context.Context) {
 
 			content := ContentUnknown
 			switch match := known.GetContent(); {
-			case !r.Encrypted():
+			case !r.Encrypted() && !j.isFile:
 				// Only a message that the nodes have refused as different gets here.
 				if err == nil || !isOutage(ctx, err) {
 					content = ContentDifferent
@@ -208,11 +223,8 @@ func (r *Room) notCompared(cause error) error {
 	return fault.Advise(err, "publish it again with the same ID")
 }
 
-// findIDs returns what the room remembers about the ids, or nothing if the nodes are too old to tell.
+// findIDs returns what the room remembers about the ids.
 func (r *Room) findIDs(ctx context.Context, duplicates []*judgement) ([]*v1.FoundId, error) {
-	if r.level.Load() < feature.BatchIDs {
-		return nil, nil
-	}
 	request := &v1.PublishRequest{RoomId: []byte(r.id)}
 	for _, j := range duplicates {
 		request.FindIds = append(request.FindIds, j.id)

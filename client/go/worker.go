@@ -163,8 +163,7 @@ func (p *pool) fill(ctx context.Context, room string, waitMs uint64) (int, error
 
 	var blocked error
 	count, err := p.fetch(ctx, room, free, waitMs, func(held lease, m *Message, job *v1.Delivery) {
-		// Older nodes do not name the header.
-		wanted := scopeOf(m, cmp.Or(held.fetched.KeyHeader, p.keyHeader))
+		wanted := scopeOf(m, held.fetched.KeyHeader)
 		if p.inOrder {
 			var hasTurn bool
 			if hasTurn, blocked = p.takeTurn(ctx, held, m, job); !hasTurn {
@@ -345,10 +344,6 @@ func (w *worker) round(
 	found, err := v1.NewWorkServiceClient(w.bus.conn).FindWork(ctx, request)
 	total := 0
 	for _, room := range found.GetRoomIds() {
-		// Older nodes also name the parked rooms.
-		if _, isParked := w.parked[string(room)]; isParked {
-			continue
-		}
 		count, err := fetch(ctx, string(room), 0)
 		if err != nil && !fault.IsGone(err) && !errors.Is(err, fault.ConsumerNotFound) {
 			return total, err

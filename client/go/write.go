@@ -7,7 +7,6 @@ import (
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
-	"unibus/internal/feature"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -188,27 +187,9 @@ func (s *State) scheduleStartMs(ctx context.Context, w write) (uint64, error) {
 	return nowMs, nil
 }
 
-// checkExpiryCanBeKept fails if a node might ignore the request to keep the key's expiry.
-func (s *State) checkExpiryCanBeKept(ctx context.Context, w write) error {
-	if !w.keepExpiry {
-		return nil
-	}
-	if hasLevel, err := s.room.hasLevel(ctx, feature.KeptExpiries); err != nil {
-		return fault.Harmless(err)
-	} else if hasLevel {
-		return nil
-	}
-	const problem = "%s: puts that keep an expiry stay off until every node runs a version that knows them"
-	err := fault.New(fault.VersionSkew, problem, entryName(w.kind, w.name))
-	return fault.Advise(err, "start or upgrade the nodes that `unibusctl status` shows as missing or older")
-}
-
 // decide sends a write until the nodes have decided it.
 func (s *State) decide(ctx context.Context, w write) (*v1.WriteStateResponse, error) {
 	if err := w.check(); err != nil {
-		return nil, err
-	}
-	if err := s.checkExpiryCanBeKept(ctx, w); err != nil {
 		return nil, err
 	}
 	terms := &v1.StateTerms{TtlMs: w.verifiedTTLMs, Timetable: w.times, Headers: w.headers}

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use unibus_proto::id::RoomId;
+use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, Upload};
 use unibus_proto::warning::Warning;
 
+use crate::Publisher;
 pub use crate::close::time_after_handlers;
-use crate::e2e::AckFuture;
 pub use crate::e2e::run::{open_run_message, seal_run_messages};
+use crate::e2e::{AckFuture, RoomSealer, Sealer};
 pub use crate::error::doubt::allows_unknown_outcome;
 pub use crate::publish::checking::CheckedFuture;
 pub use crate::publish::outbox::Answer;
@@ -157,4 +159,12 @@ pub async fn import_part<P: Platform>(
     part: Bytes,
 ) -> Result<AckFuture, Error> {
     importer.enqueue_part_of(upload, part).await
+}
+
+/// Opens a publisher whose messages `sealer` encrypts, if its room is encrypted.
+pub async fn open_sealed<P: Platform>(sealer: &Sealer<P>, subject: &Subject) -> Result<Publisher, Error> {
+    let client = sealer.client();
+    let room = client.room(subject).await?;
+    let encrypted = Box::pin(sealer.resolve(subject)).await?;
+    client.publisher(subject).in_room(room).open_with_sealer(encrypted.map(|id| RoomSealer::new(sealer, id))).await
 }

@@ -65,7 +65,7 @@ pub fn message(content: impl Into<Message>) -> Received {
 /// Creates the first delivery of a [`message`].
 pub fn job(content: impl Into<Message>) -> Job {
     let message = message(content);
-    Job { position: Position::of(&message, 0, 0), message, deliveries: 1, lease_id: 0, content_error: None }
+    Job { position: Position::of(&message, 0), message, deliveries: 1, lease_id: 0, content_error: None }
 }
 
 /// A cluster of one node in a temporary directory. It ends when it is dropped or when this process ends, even by SIGKILL.

@@ -1,156 +1,17 @@
-//! The feature levels, in ascending order.
+//! The feature levels that nodes and clients compare.
 //!
 //! An older node would refuse or misread a newer command in its log. A feature therefore stays off until the cluster
-//! reaches the feature's level, which happens once every node supports that level. A released level never changes.
-//! `client/go/internal/feature` repeats the levels that the Go SDK needs, and a test compares the two lists.
+//! reaches the feature's level, which happens once every node supports that level. Only the state machine knows the
+//! levels below [`BASE_LEVEL`].
 
-/// The feature level at which every new cluster starts, whatever version its nodes run. It is also assumed for a node
-/// that reports no level.
+/// The feature level with which the log of every new cluster begins, whatever version its nodes run.
 pub const FIRST_LEVEL: u32 = 1;
 
-/// The feature level that enables consumers.
-pub const CONSUMERS_LEVEL: u32 = 2;
+/// The lowest feature level at which a node serves clients. A cluster raises older data to it first.
+pub const BASE_LEVEL: u32 = 14;
 
-/// The feature level that enables encrypted ephemeral rooms, and rooms that share their history with new members.
-pub const ROOM_POLICIES_LEVEL: u32 = 3;
+/// The level that a client needs to read rooms with keyrings, whose publishers sign several messages at once.
+pub const CLIENT_LEVEL: u32 = 14;
 
-/// The feature level from which publish commands carry the limit of producers per user.
-pub const PRODUCER_LIMITS_LEVEL: u32 = 4;
-
-/// The feature level that enables the grantable right `backup`.
-pub const BACKUP_RIGHT_LEVEL: u32 = 5;
-/// The feature level from which a consumer's position and single settings can be changed, and messages that wait for
-/// redelivery no longer count as held by a worker.
-pub const CONSUMER_CHANGES_LEVEL: u32 = 5;
-/// The feature level from which a node can forward a sign-in to the node that issued the challenge.
-pub const FORWARDED_SIGN_INS_LEVEL: u32 = 5;
-/// The feature level from which publish commands carry the time for which the producer is remembered.
-pub const PRODUCER_EXPIRY_LEVEL: u32 = 5;
-/// The level from which a user's key can be replaced.
-pub const REKEY_LEVEL: u32 = 5;
-/// The level from which rooms can be removed and purged.
-pub const REMOVALS_LEVEL: u32 = 5;
-/// The level from which an open segment can be cut before it is full.
-pub const SEGMENT_CUTS_LEVEL: u32 = 5;
-/// The feature level from which a tick can report that log time is ahead of the time on which most clocks agree.
-pub const TIME_DOUBT_LEVEL: u32 = 5;
-
-/// The feature level that enables ordering keys for consumers.
-pub const ORDERING_KEYS_LEVEL: u32 = 6;
-/// The feature level that enables a time to live for messages.
-pub const TTL_LEVEL: u32 = 6;
-/// The feature level that enables work queues: rooms that keep each message until it is acknowledged.
-pub const UNTIL_ACKED_LEVEL: u32 = 6;
-
-/// The feature level from which a fetch can carry an id, so that its retry gets the same jobs.
-pub const FETCH_IDS_LEVEL: u32 = 7;
-
-/// The feature level that enables keyrings, and from which the encryption overhead no longer counts towards a message's
-/// size limit. It is the first level that shards also record, because it changes the effect of commands that older
-/// nodes know.
-pub const KEYRINGS_LEVEL: u32 = 8;
-
-/// The feature level that enables message ids.
-pub const IDS_LEVEL: u32 = 9;
-/// The level from which the addresses of a node can be changed.
-pub const NODE_MOVES_LEVEL: u32 = 9;
-/// The feature level from which each Raft group records the restores that it has gone through.
-pub const RESTORES_LEVEL: u32 = 9;
-/// The level from which segments are rewritten, deleted bytes are wiped, and messages can be erased.
-pub const WIPES_LEVEL: u32 = 9;
-/// The feature level that enables consumers over filters and shared consumers, and from which each dead letter is
-/// stored in a row of its own.
-pub const WORK_QUEUES_LEVEL: u32 = 9;
-
-/// The feature level that enables guests, who write to an encrypted room with a publish grant.
-pub const GUESTS_LEVEL: u32 = 10;
-
-/// The feature level that enables invitations.
-pub const INVITATIONS_LEVEL: u32 = 11;
-/// The feature level that enables the cluster's policy, which can forbid plaintext rooms.
-pub const POLICY_LEVEL: u32 = 11;
-/// The feature level that enables signed rooms.
-pub const SIGNED_ROOMS_LEVEL: u32 = 11;
-
-/// The feature level that enables keys, locks and schedules.
-pub const STATE_LEVEL: u32 = 12;
-
-/// The level from which the cluster records the time of its last backup.
-pub const BACKUP_TIMES_LEVEL: u32 = 13;
-/// The feature level that extends message ids: batches and schedules can have one, an id can carry a content digest and
-/// an alias, and clients can look an id up.
-pub const BATCH_IDS_LEVEL: u32 = 13;
-/// The feature level that enables the root of trust and its certificates.
-pub const CERTIFICATES_LEVEL: u32 = 13;
-/// The feature level from which writers also encrypt their keyrings for invited users who have not joined yet.
-pub const INVITEES_LEVEL: u32 = 13;
-/// The feature level from which waiting jobs no longer block new deliveries, and consumers can have rate limits. From
-/// this level on, a work queue also keeps the jobs that a consumer was made to skip by a user who may not purge.
-pub const JOBS_LEVEL: u32 = 13;
-/// The feature level from which a node refuses a message whose session key was distributed in letters before a member
-/// joined, because that member could not decrypt it.
-pub const LETTER_ROSTERS_LEVEL: u32 = 13;
-/// The level from which a node can replace the key with which it countersigns tokens.
-pub const NODE_KEYS_LEVEL: u32 = 13;
-/// The feature level from which a lock that was held when its room was removed cannot be acquired in a new room with
-/// the same subject until its time to live has passed.
-pub const ORPHANED_LOCKS_LEVEL: u32 = 13;
-/// The feature level that enables quotas, and lets cluster admins purge any room.
-pub const QUOTAS_LEVEL: u32 = 13;
-/// The level from which a reply to a message that a restore has lost is refused.
-pub const REPLIES_LEVEL: u32 = 13;
-/// The feature level from which repeating schedules move their next firing back when the clocks are set back.
-pub const REWINDS_LEVEL: u32 = 13;
-/// The feature level that enables spare identities for nodes, and lets a node bundle name the cluster's first admin.
-pub const SPARES_LEVEL: u32 = 13;
-/// The feature level from which suspended schedules resume automatically, a consumer can be handed over to another
-/// user, a room without a working admin can be removed, and the audit log records the removal of rooms.
-pub const SUCCESSION_LEVEL: u32 = 13;
-/// The feature level from which wipes on every node also remove the deleted values of keys, locks and schedules.
-pub const VALUE_WIPES_LEVEL: u32 = 13;
-
-/// The feature level from which messages expire by log time while it is ahead of the clocks, and durations begin at the
-/// latest clock while the time is uncertain.
-pub const DURATIONS_LEVEL: u32 = 14;
-/// The feature level from which an invitation ends for good with its author's role, and its wraps are deleted.
-pub const ENDED_INVITATIONS_LEVEL: u32 = 14;
-/// The feature level from which a work queue deletes finished jobs wherever they lie, and keeps the jobs of a consumer
-/// whose user has lost access.
-pub const GAPS_LEVEL: u32 = 14;
-/// The feature level from which a running job keeps its original ack wait when its consumer's ack wait is lowered.
-pub const KEPT_ACK_WAITS_LEVEL: u32 = 14;
-/// The feature level from which a put can keep a key's expiry, and its answer has the key's previous time to live.
-pub const KEPT_EXPIRIES_LEVEL: u32 = 14;
-/// The feature level that enables the ends of keys, and the ends of devices in rosters.
-pub const KEY_ENDS_LEVEL: u32 = 14;
-/// The feature level from which messages, schedules and other state each have their own daily limit of keyrings.
-pub const KEYRING_QUOTAS_LEVEL: u32 = 14;
-/// The feature level from which a job's result names its delivery, and neither outages nor prefetching use up deliveries.
-pub const LEASES_LEVEL: u32 = 14;
-/// The feature level from which positions and watches notice that all disks were rolled back.
-pub const ROLLBACKS_LEVEL: u32 = 14;
-/// The feature level that enables the policy on the oldest client, and the level of the clients that can read runs:
-/// encrypted messages that share one signature.
-pub const RUNS_LEVEL: u32 = 14;
-/// The feature level from which the nodes know which parts make a file.
-pub const UPLOADS_LEVEL: u32 = 14;
-
-/// The newest feature level that this version knows.
+/// The newest feature level that this version knows. The SDKs need a cluster at this level.
 pub const FEATURE_LEVEL: u32 = 14;
-
-/// Returns the name by which people know a client's level: a version such as `0.4`, or `any` for level 0.
-#[doc(hidden)]
-pub fn client_version(level: u32) -> String {
-    match level {
-        0 => "any".into(),
-        RUNS_LEVEL => "0.4".into(),
-        _ => format!("level {level}"),
-    }
-}
-
-/// Parses a value of the policy on the oldest client into a level.
-#[doc(hidden)]
-pub fn parse_client_version(text: &str) -> Result<u32, String> {
-    let level = [0, RUNS_LEVEL].into_iter().find(|level| client_version(*level) == text);
-    level.ok_or_else(|| format!("found {text:?}, expected 0.4 or any"))
-}

@@ -1,5 +1,5 @@
 //! The file formats that the SDK, the CLI and `unibus-node` share: identities (secret, mode 0600), public cards for
-//! `user add --key`, profiles, credential bundles, and join tokens for new hosts. Each file states the name of its
+//! `user add --key`, profiles and credential bundles. Each file states the name of its
 //! format.
 
 mod credentials;
@@ -10,7 +10,6 @@ mod predecessor;
 mod rewrite;
 mod root;
 mod sealed;
-mod token;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -29,7 +28,6 @@ pub use invitation::InvitationToken;
 pub use predecessor::predecessors_key;
 pub use rewrite::{PRIVATE_MODE, PUBLIC_MODE, inherit_access, rewrite};
 pub use root::{Root, root_path};
-pub use token::{Correspondence, JoinToken};
 
 const CARD_FORMAT: &str = "unibus.public.v1";
 const PROFILE_FORMAT: &str = "unibus.profile.v1";

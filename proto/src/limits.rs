@@ -91,7 +91,7 @@ pub const CONSUMERS_PER_USER_MAX: usize = 64;
 /// Maximum number of a consumer's messages that are delivered but not yet acknowledged.
 pub const UNACKED_MAX: u32 = 1_024;
 /// Maximum number of waiting messages that a consumer keeps in its main row, which every fetch and settlement rewrites.
-/// Further ones go to overflow rows; below feature level 13, they stop new deliveries.
+/// Further ones go to overflow rows.
 pub const WAITING_MAX: u32 = 1_024;
 /// Maximum number of a consumer's messages that wait for a retry or for their ordering key. At this limit, the consumer
 /// delivers no new messages.
@@ -110,7 +110,7 @@ pub const RATE_COUNT_MAX: u32 = 1_000_000;
 pub const MISSED_REPORTED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// Highest value for the number of deliveries after which a consumer makes a message a dead letter.
 pub const DELIVERIES_MAX: u32 = 1_000;
-/// Maximum number of dead letters in one page of a listing. Below feature level 9, it is also the maximum per consumer.
+/// Maximum number of dead letters in one page of a listing.
 pub const DEAD_MAX: u32 = 1_024;
 /// Maximum number of dead letters per consumer. At this limit, a message that fails too often is retried every hour
 /// instead.
@@ -211,8 +211,8 @@ pub const CONNECTIONS_PER_USER_MAX: usize = 64;
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 /// Maximum number of subscriptions and publish streams per connection. The remaining HTTP/2 streams are left for calls.
 pub const LONG_STREAMS_PER_CONNECTION_MAX: usize = 960;
-/// Maximum number of requests per connection that a node reads at the same time; further requests wait. Nodes below
-/// feature level 5 refuse requests when this many are unanswered, so the SDK never has more outstanding.
+/// Maximum number of requests per connection that a node reads at the same time; further requests wait. The SDK never
+/// has more outstanding.
 pub const REQUESTS_PER_CONNECTION_MAX: usize = 64;
 /// Maximum size of a page of results. Even with one more item, a page fits into the 4 MiB that gRPC clients accept by
 /// default.

@@ -1,10 +1,8 @@
-//! Causes that distinguish errors with the same code. Each cause has a name for programs, and a phrase that its error
-//! messages contain.
+//! Causes that distinguish errors with the same code. Each cause has a name for programs, and a phrase for people.
 //!
-//! Names and phrases never change. Released clients match the phrases, and so does code that reads an error without a
-//! field for the name, such as a replicated `Reject` or the SDK's `Error`. Code that builds a message takes the phrase
-//! from the module `phrase`, and may reword the rest of its sentence. `client/go/internal/fault/cause.go` repeats the
-//! causes that the Go SDK needs.
+//! Names never change, and neither do the phrases of the causes that nodes report: a replicated `Reject` has no field
+//! for the name, and the clients of 0.4.0 match them. `client/go/internal/fault/cause.go` repeats the causes that the Go
+//! SDK needs.
 
 /// The key of a cause's name in the metadata of an `ErrorInfo`.
 pub const METADATA_KEY: &str = "cause";
@@ -60,8 +58,6 @@ reasons! {
     PlaintextForbidden = PLAINTEXT_FORBIDDEN, "policy forbids plaintext";
     /// The invited user has not yet accepted the invitation that this device created.
     InvitationPending = INVITATION_PENDING, "has not accepted the invitation";
-    /// The change would lock clients of version 0.1 out of the room.
-    LocksOutOldClients = LOCKS_OUT_OLD_CLIENTS, "clients of version 0.1";
     /// The room has consumers, whose workers would mistake a request for a job.
     RoomHasConsumers = ROOM_HAS_CONSUMERS, "would receive the request and the reply";
     /// The room has reached its quota. The code is `DISK_FULL`, although the disks have space.
@@ -112,6 +108,30 @@ impl Reason {
     #[doc(hidden)]
     pub fn is_in(self, message: &str) -> bool {
         without_quotes(message).contains(self.phrase())
+    }
+}
+
+/// A set of causes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct Reasons(u32);
+
+impl Reasons {
+    /// Returns this set with `reason`.
+    #[must_use]
+    pub fn with(self, reason: Reason) -> Self {
+        Self(self.0 | 1 << reason as u32)
+    }
+
+    /// Returns this set without `reason`.
+    #[must_use]
+    pub fn without(self, reason: Reason) -> Self {
+        Self(self.0 & !(1 << reason as u32))
+    }
+
+    /// Returns whether `reason` is in the set.
+    pub fn has(self, reason: Reason) -> bool {
+        self.with(reason) == self
     }
 }
 
@@ -167,13 +187,19 @@ pub fn without_quotes(message: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::signed::sha256;
 
-    /// Append new causes to the table. A changed digest means that released clients no longer recognise a cause.
+    /// These phrases are in replicated replies, where any change would make the replicas of two versions differ.
     #[test]
-    fn released_names_and_phrases_never_change() {
-        let rows: Vec<_> = Reason::ALL[..16].iter().map(|it| format!("{} {}", it.name(), it.phrase())).collect();
-        assert_eq!(sha256(rows.join("\n").as_bytes())[..4], [0x4f, 0xe7, 0x45, 0x7a], "{rows:#?}");
+    fn the_phrases_of_the_nodes_never_change() {
+        let of_nodes = Reason::OF_NODES.into_iter().chain([Reason::PartsLost]);
+        let expected = [
+            "PLAINTEXT_FORBIDDEN policy forbids plaintext",
+            "ROOM_FULL no space left in its quota",
+            "TOO_MANY_ROOMS the quota for each user is",
+            "TOO_MANY_CONNECTIONS connections to this node, which is the limit per user",
+            "PARTS_LOST the room no longer has all its parts",
+        ];
+        assert_eq!(of_nodes.map(|it| format!("{} {}", it.name(), it.phrase())).collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -22,7 +22,6 @@ const API: &[&str] = &[
     "unibus/v1/cluster.proto",
     "unibus/v1/backup.proto",
     "unibus/v1/restore.proto",
-    "unibus/v1/enrollment.proto",
     "unibus/v1/invitation.proto",
     "unibus/v1/policy.proto",
     "unibus/v1/state.proto",

@@ -247,24 +247,6 @@ impl<E: Env> Checkpoints<E> {
     pub async fn clear_diverged(&self) -> Result<(), StoreError> {
         self.tree_directory.remove_flag_file(DIVERGED_FLAG_FILE).await
     }
-
-    /// Marks this replica as diverged from the majority. This is an alias of `mark_diverged`.
-    #[deprecated(note = "renamed to `mark_diverged`")]
-    pub async fn disown(&self) -> Result<(), StoreError> {
-        self.mark_diverged().await
-    }
-
-    /// Returns whether this replica is marked as diverged from the majority. This is an alias of `is_diverged`.
-    #[deprecated(note = "renamed to `is_diverged`")]
-    pub async fn is_disowned(&self) -> Result<bool, StoreError> {
-        self.is_diverged().await
-    }
-
-    /// Removes the mark that this replica has diverged from the majority. This is an alias of `clear_diverged`.
-    #[deprecated(note = "renamed to `clear_diverged`")]
-    pub async fn own(&self) -> Result<(), StoreError> {
-        self.clear_diverged().await
-    }
 }
 
 impl<E: Env> TreeDirectory<E> {

@@ -359,10 +359,6 @@ pub trait Net: Clone + Send + Sync + 'static {
     fn path(&self, _peer: NodeId) -> Option<PathStats> {
         None
     }
-    /// True if the peer spoke only the first revision of the peer protocol when this node last connected to it.
-    fn is_legacy(&self, _peer: NodeId) -> bool {
-        false
-    }
 }
 
 /// The sending half of a stream.
@@ -382,8 +378,7 @@ pub trait FrameTx: Send + Sync + 'static {
 pub trait FrameRx: Send + Sync + 'static {
     /// Waits for the next frame; `None` after the peer has finished the stream. Cancel safe.
     fn recv(&mut self) -> impl Future<Output = Result<Option<Bytes>, NetError>> + Send;
-    /// Like [`recv`](Self::recv), but may also return when only a part of a frame has arrived. Streams from
-    /// [legacy](Net::is_legacy) peers return only whole frames, since those peers do not understand progress reports.
+    /// Like [`recv`](Self::recv), but may also return when only a part of a frame has arrived.
     fn recv_or_progress(&mut self) -> impl Future<Output = Result<Received, NetError>> + Send {
         async { self.recv().await.map(Received::Frame) }
     }

@@ -12,9 +12,8 @@ use crate::obstacle::{CONFLICT, OLDER_COPY};
 use crate::wal::WalError;
 
 /// The remedy that error messages give for a damaged file which this node cannot rebuild alone.
-pub const REPLACE_NODE: &str = "keep the directory for analysis, and replace this node with `unibus-node plan --add`, \
-                                then `unibusctl node replace`; the other nodes keep working as long as they are a \
-                                majority";
+pub const REPLACE_NODE: &str = "move the data directory away, keep it for analysis, and start the node again, which then \
+                                heals from the others; they keep working as long as they are a majority";
 
 /// The reason why a store cannot be opened or cannot continue.
 #[derive(Debug, thiserror::Error)]
@@ -110,8 +109,8 @@ pub enum Barred {
 
 /// The remedy that error messages give for a node that was started from an old copy of its data directory.
 const OLD_COPY_HELP: &str = "this node has forgotten which entries it confirmed and whom it voted for, so it stays out \
-                             of the cluster. Start it with its newest directory. If that directory is lost, replace \
-                             the node with `unibus-node plan --add`, then `unibusctl node replace`; the other nodes \
+                             of the cluster. Start it with its newest directory. If that directory is lost, start \
+                             it with an empty one, and it heals from the other nodes, which \
                              keep working as long as they are a majority. If so many nodes report this that the \
                              others are no majority, stop all nodes, and run `unibus-node recover` on one that does \
                              not report it";

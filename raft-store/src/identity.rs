@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use unibus_proto::id::{ClusterId, DirectoryId, NodeId};
 
 use crate::env::{Disk, DiskFile, Env, OpenMode, Rng, create_dir_durable, write_whole};
+use crate::error::REPLACE_NODE;
 
 mod agreed;
 mod text;
@@ -95,9 +96,7 @@ pub enum IdentityError {
     /// The directory has an identity but no write-ahead log: it was partly wiped, or a disk was lost.
     #[error(
         "data directory {path}: it has an identity (node {node}) but no write-ahead log, expected both; the disk was \
-         wiped or lost. Under its old id, the node could make the cluster lose acknowledged data, so replace it with \
-         `unibus-node plan --add`, then `unibusctl node replace`; the other nodes keep working as long as they are a \
-         majority"
+         wiped or lost. Under its old id, the node could make the cluster lose acknowledged data, so {REPLACE_NODE}"
     )]
     WithoutWal {
         /// Path of the data directory.
@@ -108,8 +107,7 @@ pub enum IdentityError {
     /// The directory has a write-ahead log but no identity: it was only partly copied.
     #[error(
         "data directory {path}: it has a write-ahead log but no identity, expected both; restore the file `identity`, \
-         or replace the node with `unibus-node plan --add`, then `unibusctl node replace`; the other nodes keep \
-         working as long as they are a majority"
+         or {REPLACE_NODE}"
     )]
     WithoutIdentity {
         /// Path of the data directory.
@@ -128,10 +126,7 @@ pub enum IdentityError {
         setting: Differing,
     },
     /// One of the directory's identity files is damaged.
-    #[error(
-        "{file}: found {found}, expected {expected}; replace the node with `unibus-node plan --add`, then `unibusctl \
-         node replace`; the other nodes keep working as long as they are a majority"
-    )]
+    #[error("{file}: found {found}, expected {expected}; {REPLACE_NODE}")]
     Damaged {
         /// Path of the damaged file.
         file: PathBuf,

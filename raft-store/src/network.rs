@@ -27,7 +27,7 @@ use unibus_proto::peer::raft_response::Response;
 use unibus_proto::peer::stream_open::Purpose;
 
 use crate::codec::{decode_log_id, encode_log_id, encode_vote};
-use crate::env::{Env, Lane, Net};
+use crate::env::{Env, Lane};
 use crate::mutants;
 use crate::replica::Replica;
 use crate::snapshot::SnapshotData;
@@ -200,10 +200,6 @@ impl<E: Env> GroupPeers<E> {
         (peer, member): (NodeId, Member),
         append: peer::AppendRequest,
     ) -> Result<Response, String> {
-        if self.transport.env.net().is_legacy(peer) {
-            let sent_ms = Some(self.transport.delays.timestamp_ms());
-            return self.call((peer, member), Request::Append(peer::AppendRequest { sent_ms, ..append })).await;
-        }
         heartbeats::send_batched_heartbeat(&self.transport, (peer, member), self.group, append).await
     }
 
@@ -254,7 +250,7 @@ impl<E: Env> Client<E> {
         let leading = self
             .vote
             .filter(|vote| vote.leader_id.node_id == transport.identity.node && !self.peers.is_vote_superseded(vote));
-        let Some(vote) = leading.filter(|_| !transport.env.net().is_legacy(self.peer)) else { return Ok(None) };
+        let Some(vote) = leading else { return Ok(None) };
 
         // openraft creates replication clients once a majority has granted the vote, but before it saves that fact.
         let vote = Some(encode_vote(&Vote { committed: true, ..vote }));

@@ -252,7 +252,7 @@ impl<E: Env> Replica<E> {
                 own => Err(format!(
                     "the log records segment {segment} as sealed with {length} bytes, but this node has {own:?}, so \
                      this replica differs from the one that proposed the entry; compare the nodes with `unibusctl \
-                     verify`, and replace any node that differs from the majority with `unibusctl node replace`"
+                     verify`, and start any node that differs from the majority with an empty data directory"
                 )),
             },
             Event::SegmentDropped { segment } => {

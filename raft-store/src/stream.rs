@@ -116,12 +116,7 @@ pub(crate) async fn open_eagerly<E: Env>(
     let (mut tx, rx) = env.net().connect(peer, lane).await?;
     tx.send(vec![open.encode_to_vec().into()]).await?;
 
-    let mut rx = EagerRx { rx, unconfirmed: Some((peer, expected)) };
-    if env.net().is_legacy(peer) {
-        // Such a peer would serve requests that are meant for another directory.
-        rx.wait_until_accepted().await?;
-    }
-    Ok((tx, rx))
+    Ok((tx, EagerRx { rx, unconfirmed: Some((peer, expected)) }))
 }
 
 /// The receiving half of a stream that was opened without waiting for the peer to accept it ([`open_eagerly`]). If the

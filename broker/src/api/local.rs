@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use axum::http::StatusCode;
 use axum::routing::get;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
@@ -19,16 +18,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, Router};
 
 use super::LocalCaller;
-use crate::env::ProductionEnv;
 use crate::env::listen::{SOCKET_NAME, pause_after_failed_accept};
-use crate::service::Service;
 
 /// Path of the HTTP endpoint that returns the node's name. `unibus-node probe` uses it to check that it has reached the
 /// right node.
 pub(crate) const NODE_NAME_PATH: &str = "/name";
-/// Path of the HTTP endpoint that responds once the node has applied the newest feature level that all nodes support.
-/// `unibus-node dev` waits for it.
-pub(crate) const FEATURE_LEVEL_PATH: &str = "/feature-level";
 
 /// Maximum number of accepted connections that wait to be served.
 const ACCEPT_QUEUE_MAX: usize = 16;
@@ -84,14 +78,9 @@ impl LocalSocket {
     }
 }
 
-/// Returns the HTTP routes that only the local socket serves: [`NODE_NAME_PATH`] and [`FEATURE_LEVEL_PATH`].
-pub(crate) fn local_only_routes(name: String, service: Service<ProductionEnv>) -> axum::Router {
-    let settle_level = move || async move {
-        service.settle_level().await.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.to_string()))
-    };
-    axum::Router::new()
-        .route(NODE_NAME_PATH, get(move || async move { name }))
-        .route(FEATURE_LEVEL_PATH, get(settle_level))
+/// Returns the HTTP route that only the local socket serves: [`NODE_NAME_PATH`].
+pub(crate) fn local_only_routes(name: String) -> axum::Router {
+    axum::Router::new().route(NODE_NAME_PATH, get(move || async move { name }))
 }
 
 fn check_caller_uid(stream: &UnixStream) -> Result<(), String> {

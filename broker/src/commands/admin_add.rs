@@ -1,9 +1,9 @@
 //! `unibus-node admin add`: adds the first admin of a cluster, through the local socket of one of its nodes. `dev` also
-//! uses these functions, to add its admin, to set its oldest client and to get the status of its nodes.
+//! uses these functions, to add its admin and to get the status of its nodes.
 #![allow(clippy::disallowed_methods)] // A tool for operators: sockets and time.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,11 +14,10 @@ use tonic::transport::{Channel, Endpoint};
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
-use unibus_proto::v1::oldest_client_service_client::OldestClientServiceClient;
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{
-    AddUserRequest, AddUserResponse, GetStatusRequest, GetStatusResponse, GetUserRequest, SetOldestClientRequest,
-    Signed, User, UserRole, UserStatus,
+    AddUserRequest, AddUserResponse, GetStatusRequest, GetStatusResponse, GetUserRequest, Signed, User, UserRole,
+    UserStatus,
 };
 use unibus_raft_store::env::Rng;
 
@@ -123,25 +122,6 @@ pub(crate) async fn add_admin(
             }
         }
     }
-}
-
-/// Sets the cluster's policy on the oldest client. The same request goes to each of the local `sockets`, so that it
-/// takes effect once, and each node knows the policy at the next sign-in.
-pub(crate) async fn set_oldest_client(sockets: &[PathBuf], level: u32) -> Result<(), String> {
-    let mut request_id = [0; 16];
-    SystemRng::default().fill(&mut request_id);
-    let request = SetOldestClientRequest { request_id: Bytes::copy_from_slice(&request_id), level };
-    let begun = tokio::time::Instant::now();
-    for socket in sockets {
-        let mut client = OldestClientServiceClient::new(channel(socket));
-        while let Err(status) = client.set_oldest_client(request.clone()).await {
-            if !is_transient(&status) || begun.elapsed() >= RETRY_TIMEOUT {
-                return Err(format!("--oldest-client: through {}: {}", socket.display(), status.message()));
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-    }
-    Ok(())
 }
 
 /// Fetches the cluster's status from the node that listens on the local `socket`.

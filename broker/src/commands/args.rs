@@ -6,20 +6,17 @@ use std::path::PathBuf;
 use clap::builder::FalseyValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
-use unibus_proto::feature::parse_client_version;
 use unibus_proto::id::Handle;
 use unibus_proto::limits::SHARDS_MAX;
 use unibus_proto::version::VERSION;
 
 use super::bundled::INSTALLED_CONFIG;
 use crate::setup::config::Override;
-use crate::setup::plan::{Host, Renewal};
+use crate::setup::plan::Renewal;
 
 /// Sets up, checks and runs the nodes of a unibus cluster.
 #[derive(Debug, Parser)]
 #[command(name = "unibus-node", version = VERSION, arg_required_else_help = true, after_help = EXAMPLES)]
-// A new variant of `Command` would break the programs that match on it.
-#[command(subcommands = [Install::augment_args(clap::Command::new(INSTALL))])]
 pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
@@ -35,7 +32,7 @@ Examples:
   unibus-node plan --renew certificates        renew them, before `install`
   sudo unibus-node probe readyz                ask the node on this host
 
-Exit codes: 0 success, 1 refused or failed, 2 wrong command line.
+Exit codes: 0 success, 1 refused or failed, 2 wrong command line, or a start that will be refused again.
 
 Once the cluster is running, check it with: unibusctl status";
 
@@ -44,39 +41,35 @@ Once the cluster is running, check it with: unibusctl status";
 pub enum Command {
     /// Run a three-node cluster on this machine for development, and set up an admin user and a unibusctl profile named
     /// "dev" to connect to it
-    #[command(args = arguments::<DevOptions>())]
-    Dev(Dev),
+    Dev {
+        #[allow(missing_docs)]
+        #[command(flatten)]
+        cluster: Dev,
+        #[allow(missing_docs)]
+        #[command(flatten)]
+        options: DevOptions,
+    },
     /// Start a local cluster as `unibus-node dev` does, then demonstrate unibusctl by sending and reading an encrypted
     /// message
     Demo(Dev),
+    #[allow(missing_docs)]
+    Install(Install),
     /// Create or change the plan, the folder with each node's configuration, keys and certificates, without installing
     /// anything. Use it to renew certificates
-    #[command(args = arguments::<PlanOptions>())]
     Plan(PlanArgs),
     /// Check a node's configuration, keys, certificates, ports and host names without starting it
-    #[command(args = arguments::<BundleOptions>())]
     CheckConfig(CheckConfig),
     /// Check whether this machine's disk, clock, limits, memory and network are good enough for a node
     CheckHost(CheckHost),
     /// Run a node. If started as root, the process switches to the system user that owns the node's keys
-    #[command(args = arguments::<BundleOptions>(), args = arguments::<RunOptions>())]
     Run(Run),
     /// Query the liveness, readiness or metrics of the node on this host
-    #[command(args = arguments::<BundleOptions>())]
     Probe(Probe),
-    /// Add this host to an existing cluster as a new node, and run that node. You need a join token, which an admin
-    /// creates with `unibusctl node join-token create`
-    Join(Join),
-    /// Issue certificates for a host that is joining with a token
-    #[command(hide = true, args = arguments::<AdmitOptions>())]
-    Admit(Admit),
     /// Recover from the permanent loss of a majority of the nodes, by turning the surviving node on this host into a
     /// single-node cluster that keeps its data
-    #[command(args = arguments::<BundleOptions>())]
     Recover(Recover),
     /// Rebuild a cluster from a backup: write one folder per new host, with that node's configuration and a copy of the
     /// backup's data
-    #[command(args = arguments::<RestoreOptions>())]
     Restore(Restore),
     /// Add cluster admins without signing in, through the Unix socket of the node that runs on this host
     #[command(subcommand)]
@@ -86,9 +79,6 @@ pub enum Command {
     /// Write a man page for each command
     Man(Man),
 }
-
-/// Name of the command whose arguments are [`Install`].
-pub(super) const INSTALL: &str = "install";
 
 /// Install a cluster on the hosts that cluster.toml lists, or carry out a change of that file
 ///
@@ -103,7 +93,7 @@ pub(super) const INSTALL: &str = "install";
   unibus-node install cluster.toml --admin alice
   unibus-node install cluster.toml --out /mnt/stick/plan
   unibus-node install cluster.toml --admin alice --bundle nodes.bundle")]
-pub(super) struct Install {
+pub struct Install {
     /// TOML file with one `[[node]]` entry for each host, and the settings of all nodes
     pub cluster: PathBuf,
     /// Name of a new cluster's first admin, whose identity is NAME.identity in the current directory
@@ -144,7 +134,6 @@ pub struct Man {
 #[derive(Debug, Subcommand)]
 pub enum Admin {
     /// Add the first admin of a cluster, or a new admin when all existing admins have lost their keys
-    #[command(args = arguments::<BundleOptions>())]
     Add(AdminAdd),
 }
 
@@ -161,6 +150,9 @@ pub struct AdminAdd {
     /// The admin's public key file, written by `unibusctl identity new`
     #[arg(long, value_name = "FILE")]
     pub key: PathBuf,
+    #[allow(missing_docs)]
+    #[command(flatten)]
+    pub bundled: BundleOptions,
 }
 
 /// Arguments of `dev` and `demo`.
@@ -180,7 +172,7 @@ pub struct Dev {
 
 /// Options that only `dev` has, and `demo` lacks.
 #[derive(Debug, Default, Args)]
-pub(super) struct DevOptions {
+pub struct DevOptions {
     /// Number of shards of a new cluster [default: 8]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
     pub shards: Option<u32>,
@@ -196,23 +188,12 @@ pub(super) struct DevOptions {
     /// init --yes`, which writes recovery.credentials into the cluster's directory
     #[arg(long)]
     pub root: bool,
-    /// Set the oldest client that can read encrypted rooms, as `unibusctl policy oldest-client` does: 0.4, with which
-    /// publishers encrypt faster, or any. Without this option, the cluster keeps its policy, which is any at first
-    #[arg(long, value_name = "VERSION", value_parser = parse_client_version)]
-    pub oldest_client: Option<u32>,
-}
-
-/// Returns the arguments that `T` defines, to be added to a command. They have no display order, so the help page lists
-/// them after the command's own arguments.
-fn arguments<T: Args>() -> Vec<clap::Arg> {
-    let command = T::augment_args(clap::Command::new("options").next_display_order(None));
-    command.get_arguments().cloned().collect()
 }
 
 /// Options that take a node's configuration from a node bundle instead of a `node.toml`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Bundle")]
-pub(super) struct BundleOptions {
+pub struct BundleOptions {
     /// The node bundle with the node's configuration and keys [default: /etc/unibus/nodes.bundle, if it exists]
     #[arg(long, value_name = "FILE", env = "UNIBUS_NODE_BUNDLE", hide_env_values = true)]
     pub bundle: Option<PathBuf>,
@@ -221,65 +202,12 @@ pub(super) struct BundleOptions {
     pub name: Option<String>,
 }
 
-/// Further options of `run`.
-#[derive(Debug, Default, Args)]
-pub(super) struct RunOptions {
-    /// Keep the cluster at its current feature level, so that you can still go back to the version before an upgrade
-    // Older versions refuse every unknown variable that begins with UNIBUS_NODE_.
-    #[arg(long, env = "UNIBUS_HOLD_FEATURE_LEVEL", value_parser = FalseyValueParser::new())]
-    pub hold_feature_level: bool,
-    /// Allow nodes with blank data directories to form a new, empty cluster until this time, such as
-    /// 2030-01-31T12:00:00Z. The time may be at most a day ahead. Set it only for the cluster's first start; once the
-    /// time has passed, the option has no effect
-    #[arg(long, value_name = "TIME", env = "UNIBUS_NODE_FORM_UNTIL", help_heading = "Bundle")]
-    pub form_until: Option<String>,
-}
-
-/// Options of `plan` for writing a node bundle.
-#[derive(Debug, Default, Args)]
-#[command(next_help_heading = "Bundle")]
-pub(super) struct PlanOptions {
-    /// Also write a node bundle: one secret file with the nodes' settings, keys and certificates, for `unibus-node run
-    /// --bundle`. The bundle never contains the keys of the certificate authorities
-    #[arg(long, value_name = "FILE", conflicts_with = "send")]
-    pub bundle: Option<PathBuf>,
-    /// Public key file of the first admin, written by `unibusctl identity new`. The nodes add this admin when they form
-    /// the cluster
-    #[arg(long, value_name = "FILE", requires = "bundle")]
-    pub admin: Option<PathBuf>,
-    /// Total number of spare identities per node, including used ones. Each time a node loses its disk, it uses up one
-    /// spare to rejoin the cluster [default: the number from the last run, or 3]
-    #[arg(long, value_name = "N", requires = "bundle")]
-    pub spares: Option<u8>,
-    /// Put only this node's secrets into the bundle
-    #[arg(long, value_name = "NAME", requires = "bundle")]
-    pub only: Option<String>,
-}
-
-/// Options of `restore` for a cluster that runs from a node bundle.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Bundle")]
-pub(super) struct RestoreOptions {
-    /// With --hosts: also write the node bundle of the restored cluster to this file. With --fill: read that bundle
-    /// from this file. The environment variable applies only to --fill
-    #[arg(long, value_name = "FILE", env = "UNIBUS_NODE_BUNDLE", hide_env_values = true)]
-    pub bundle: Option<PathBuf>,
-    /// Run the second step of a restore with a bundle, on each node's host: unpack the node's restored data into its
-    /// blank data directory. BACKUP is then a tar archive of the data that the first step (--hosts) wrote for this
-    /// node, or `-` for standard input. Never use the same data twice
-    #[arg(long, requires = "bundle", conflicts_with_all = ["hosts", "out", "ca", "at", "revisions_from", "dry_run"])]
-    pub fill: bool,
-    /// With --fill: name of this node in the bundle [default: the bundle's only node, or else the host name]
-    #[arg(long, env = "UNIBUS_NODE_NAME", requires = "bundle")]
-    pub name: Option<String>,
-}
-
 /// Arguments of `plan`.
 #[derive(Debug, Args)]
 pub struct PlanArgs {
     /// TOML file that lists the cluster's hosts, with one `[[node]]` entry for each (cluster.toml). To add nodes later,
     /// append entries and run the command again with the same --out. To move a node, use `unibus-node install`
-    #[arg(required_unless_present_any = ["add", "renew", "send", "bundle"])]
+    #[arg(required_unless_present_any = ["renew", "bundle"])]
     pub cluster: Option<PathBuf>,
     /// Folder for the generated files (the plan): one subfolder per node, and the certificate authorities in `ca`. If
     /// the folder holds a plan from an earlier run, new nodes are added to it, and the existing nodes' folders are not
@@ -288,133 +216,23 @@ pub struct PlanArgs {
     pub out: PathBuf,
     /// Renew the nodes' certificates, or replace the certificate authorities, in the folder given by --out. Afterwards,
     /// send the new files to the nodes with `unibus-node install`; the nodes load them without a restart
-    #[arg(long, value_enum, conflicts_with_all = ["cluster", "add"])]
+    #[arg(long, value_enum, conflicts_with = "cluster")]
     pub renew: Option<Renewal>,
-    /// Generate the folder for one more node with this name, in the --out folder of an existing cluster. Requires
-    /// --host. The other nodes' folders are not changed
-    #[arg(long, value_name = "NAME", requires = "host", conflicts_with = "cluster")]
-    pub add: Option<String>,
-    /// With --add: DNS name or IP address of the new node
-    #[arg(long, requires = "add")]
-    pub host: Option<String>,
-    /// With --add: name of the existing node that the new node will replace. This option changes only the generated
-    /// files; once the new node is running, replace the old one with `unibusctl node replace OLD --with NEW`
-    #[arg(long, value_name = "NAME", requires = "add")]
-    pub replaces: Option<String>,
-    /// Copy each node's generated folder to /etc/unibus on that node's host over ssh. The ssh user must be root or be
-    /// allowed to use sudo. The command asks for confirmation first, and skips hosts that are already set up as a node
-    #[arg(long, conflicts_with = "renew")]
-    pub send: bool,
-    /// With --send: copy the folders to the hosts without asking for confirmation
-    #[arg(long, requires = "send")]
-    pub yes: bool,
-    #[allow(missing_docs)]
-    #[command(flatten)]
-    pub place: HostPlace,
-}
-
-impl PlanArgs {
-    /// Returns the host that `--add` and `--host` describe; `None` without `--add`.
-    pub fn new_host(&self) -> Option<Host> {
-        Some(self.place.host(self.add.as_deref()?, self.host.as_deref()?))
-    }
-}
-
-/// Options that set a new node's peer address, ports and data directory.
-#[derive(Debug, Default, PartialEq, Eq, Args)]
-#[command(next_help_heading = "New node")]
-pub struct HostPlace {
-    /// DNS name or IP address at which the other nodes reach the new node, such as an address in a private network. Set
-    /// it only if it differs from --host, which is then used by clients only
-    #[arg(long, value_name = "HOST")]
-    pub peer_host: Option<String>,
-    /// UDP port on which the new node listens for the other nodes (QUIC)
-    #[arg(long, value_name = "PORT")]
-    pub peer_port: Option<u16>,
-    /// TCP port on which the new node listens for clients (gRPC)
-    #[arg(long, value_name = "PORT")]
-    pub client_port: Option<u16>,
-    /// TCP port on which the new node serves health checks and metrics over HTTP, on the loopback interface only
-    #[arg(long, value_name = "PORT")]
-    pub admin_port: Option<u16>,
-    /// Directory on the new node's host in which the node will store its data
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
-}
-
-impl HostPlace {
-    /// Builds the entry of the node `name` at the address `host` from these options, with defaults for those that were
-    /// not given.
-    pub fn host(&self, name: &str, host: &str) -> Host {
-        let plain = Host::new(name, host);
-        Host {
-            peer_host: self.peer_host.clone(),
-            peer_port: self.peer_port.unwrap_or(plain.peer_port),
-            client_port: self.client_port.unwrap_or(plain.client_port),
-            admin_port: self.admin_port.unwrap_or(plain.admin_port),
-            data_dir: self.data_dir.clone().unwrap_or_else(|| plain.data_dir.clone()),
-            ..plain
-        }
-    }
-}
-
-/// Arguments of `join`.
-#[derive(Debug, Args)]
-#[command(after_help = "An admin creates the join token with `unibusctl node join-token create`, and must leave that \
-                  command running until this host has joined. Each token is valid for one host. The node's private \
-                  keys are generated on this host and never leave it.
-
-Examples:
-  unibus-node join n4.token
-  unibusctl node join-token create | ssh n4 unibus-node join - --no-run
-  unibus-node join n4.token --dir n4 --data-dir data   without root")]
-pub struct Join {
-    /// File that contains the join token, or - to read it from standard input
-    #[arg(id = "file", value_name = "FILE")]
-    pub token: PathBuf,
-    /// DNS name or IP address at which the other nodes reach this host. Behind NAT, give the public address [default:
-    /// the local address that this host uses to connect to the nodes]
-    #[arg(long)]
-    pub host: Option<String>,
-    /// Folder for the new node's configuration, keys and certificates
-    #[arg(long, default_value = "/etc/unibus")]
-    pub dir: PathBuf,
-    /// Write the new node's configuration, keys and certificates to --dir, but do not start the node. The README.txt in
-    /// that folder explains how to run the node with systemd
-    #[arg(long)]
-    pub no_run: bool,
-    #[allow(missing_docs)]
-    #[command(flatten)]
-    pub place: HostPlace,
-}
-
-/// Arguments of the hidden command `admit`, which `unibusctl` runs to change the plan. The command reads a host's
-/// `NodeApplication` from standard input, and writes the `NodeAdmission` to standard output.
-#[derive(Debug, Args)]
-pub struct Admit {
-    /// The folder written by `unibus-node plan`
-    #[arg(long)]
-    pub plan: PathBuf,
-    /// Name of the new node [default: the next free name]
-    #[arg(long)]
-    pub name: Option<String>,
-    /// Name of the existing node that the new node replaces
-    #[arg(long, value_name = "NAME")]
-    pub replaces: Option<String>,
-    /// Issue new certificates for the existing node with this name
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "replaces"])]
-    pub renew: Option<String>,
-    /// Instead of admitting a node, record the new peer and client addresses of the existing node NAME in the plan
-    #[arg(long, num_args = 3, value_names = ["NAME", "PEER", "CLIENT"], conflicts_with_all = ["name", "renew"])]
-    pub moved: Vec<String>,
-}
-
-/// Options of `admit` for a cluster in which nodes have rejoined under spare identities.
-#[derive(Debug, Args)]
-pub(super) struct AdmitOptions {
-    /// Id of a spare identity that a node currently uses; may be repeated
-    #[arg(long, value_name = "ID")]
-    pub healed: Vec<u64>,
+    /// Also write a node bundle: one secret file with the nodes' settings, keys and certificates, for `unibus-node run
+    /// --bundle`. The bundle never contains the keys of the certificate authorities
+    #[arg(long, value_name = "FILE", help_heading = "Bundle")]
+    pub bundle: Option<PathBuf>,
+    /// Public key file of the first admin, written by `unibusctl identity new`. The nodes add this admin when they form
+    /// the cluster
+    #[arg(long, value_name = "FILE", requires = "bundle", help_heading = "Bundle")]
+    pub admin: Option<PathBuf>,
+    /// Total number of spare identities per node, including used ones. Each time a node loses its disk, it uses up one
+    /// spare to rejoin the cluster [default: the number from the last run, or 3]
+    #[arg(long, value_name = "N", requires = "bundle", help_heading = "Bundle")]
+    pub spares: Option<u8>,
+    /// Put only this node's secrets into the bundle
+    #[arg(long, value_name = "NAME", requires = "bundle", help_heading = "Bundle")]
+    pub only: Option<String>,
 }
 
 /// Arguments of `check-config`.
@@ -423,6 +241,9 @@ pub struct CheckConfig {
     /// Configuration file of a node that has no bundle
     #[arg(default_value = INSTALLED_CONFIG)]
     pub config: PathBuf,
+    #[allow(missing_docs)]
+    #[command(flatten)]
+    pub bundled: BundleOptions,
 }
 
 /// Arguments of `probe`.
@@ -442,6 +263,9 @@ pub struct Probe {
     #[arg(long, env = "UNIBUS_NODE_CONFIG")]
     #[arg(default_value = INSTALLED_CONFIG)]
     pub config: PathBuf,
+    #[allow(missing_docs)]
+    #[command(flatten)]
+    pub bundled: BundleOptions,
 }
 
 /// The endpoints of a node's admin port that `probe` can query.
@@ -512,6 +336,9 @@ pub struct Recover {
     /// permanently. Without this option, the command only reports what it would do
     #[arg(long)]
     pub others_are_lost: bool,
+    #[allow(missing_docs)]
+    #[command(flatten)]
+    pub bundled: BundleOptions,
 }
 
 /// Arguments of `restore`.
@@ -554,6 +381,18 @@ pub struct Restore {
     /// Show when the backup was taken and what it contains, without restoring it
     #[arg(long)]
     pub dry_run: bool,
+    /// With --hosts: also write the node bundle of the restored cluster to this file. With --fill: read that bundle
+    /// from this file. The environment variable applies only to --fill
+    #[arg(long, value_name = "FILE", env = "UNIBUS_NODE_BUNDLE", hide_env_values = true, help_heading = "Bundle")]
+    pub bundle: Option<PathBuf>,
+    /// Run the second step of a restore with a bundle, on each node's host: unpack the node's restored data into its
+    /// blank data directory. BACKUP is then a tar archive of the data that the first step (--hosts) wrote for this
+    /// node, or `-` for standard input. Never use the same data twice
+    #[arg(long, requires = "bundle", conflicts_with_all = ["hosts", "out", "ca", "at", "revisions_from", "dry_run"], help_heading = "Bundle")]
+    pub fill: bool,
+    /// With --fill: name of this node in the bundle [default: the bundle's only node, or else the host name]
+    #[arg(long, env = "UNIBUS_NODE_NAME", requires = "bundle", help_heading = "Bundle")]
+    pub name: Option<String>,
 }
 
 /// Arguments of `run`. Options that are not given come from the environment (`UNIBUS_NODE_*`) or the file.
@@ -585,6 +424,17 @@ pub struct Run {
     /// Shut down when standard input ends. `dev` uses this so that its nodes stop when it exits
     #[arg(long, hide = true)]
     pub exit_with_stdin: bool,
+    /// Keep the cluster at its current feature level, so that you can still go back to the version before an upgrade
+    #[arg(long, env = "UNIBUS_HOLD_FEATURE_LEVEL", value_parser = FalseyValueParser::new())]
+    pub hold_feature_level: bool,
+    /// Allow nodes with blank data directories to form a new, empty cluster until this time, such as
+    /// 2030-01-31T12:00:00Z. The time may be at most a day ahead. Set it only for the cluster's first start; once the
+    /// time has passed, the option has no effect
+    #[arg(long, value_name = "TIME", env = "UNIBUS_NODE_FORM_UNTIL", help_heading = "Bundle")]
+    pub form_until: Option<String>,
+    #[allow(missing_docs)]
+    #[command(flatten)]
+    pub bundled: BundleOptions,
 }
 
 impl Run {

@@ -137,9 +137,9 @@ fn check_certificate_matches_address(resolved: &Resolved) -> Result<(), String> 
     }
     Err(format!(
         "cluster.node.client: found {host} for this node, but its certificate is not valid for that host, so clients \
-         cannot connect. Editing node.toml does not change a node's address: start the node, and run `unibusctl node \
-         move {} --host {host}` on the machine that has the plan. If the node has already been moved to another \
-         host, write that one here",
+         cannot connect. Editing node.toml does not change a node's address: write the new host of {} into \
+         cluster.toml, and run `unibus-node install cluster.toml`. If the node has already been moved to another host, \
+         write that one here",
         resolved.name
     ))
 }

@@ -55,7 +55,7 @@ pub(super) struct NodeStatus {
     pub name: String,
     pub reachable: bool,
     pub not_ready: Vec<String>,
-    /// The edition of the node's bundle; `None` if the node has no bundle, or runs an older version.
+    /// The edition of the node's bundle; `None` if the node has no bundle.
     pub bundle_edition: Option<String>,
 }
 
@@ -79,6 +79,17 @@ impl Ctl {
             out.display(),
             ca.display()
         ))
+    }
+
+    /// Adds the addresses of nodes to the profile, which may have no other that still answers.
+    pub fn add_to_profile(&self, addresses: &[String]) -> Result<(), String> {
+        let mut profile = self.profile.clone();
+        profile.nodes.extend(addresses.iter().filter(|it| !self.profile.nodes.contains(it)).cloned());
+        if profile.nodes == self.profile.nodes {
+            return Ok(());
+        }
+        let path = files::profile_path(&files::config_dir().unwrap_or_default(), &self.profile_name);
+        profile.save(&path).map_err(|error| error.to_string())
     }
 
     /// Runs a command without questions, and returns its output. Its warnings are passed on.
@@ -108,7 +119,7 @@ impl Ctl {
     }
 
     /// Runs a command that takes the plan's folder.
-    pub fn run_on_plan(&self, arguments: &[&str]) -> Result<String, String> {
+    fn run_on_plan(&self, arguments: &[&str]) -> Result<String, String> {
         self.run(&[arguments, &["--plan", &self.plan.to_string_lossy()]].concat())
     }
 

@@ -1,44 +1,28 @@
-//! `unibus-node plan` and `admit`: write the nodes' folders, and print the operator's next steps.
+//! `unibus-node plan`: writes the nodes' folders, and prints the operator's next steps.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
-use prost::Message;
 use unibus_proto::files::PublicCard;
 use unibus_proto::input::address;
 use unibus_proto::limits::SPARES_MAX;
-use unibus_proto::v1::NodeApplication;
 
-use super::args::{Admit, HostPlace, PlanArgs, PlanOptions};
+use super::args::PlanArgs;
 use super::ctl::Ctl;
-use super::send;
 use super::write_bundle::{self, BundleSource};
 use crate::env::SystemRng;
 use crate::setup::config::SharedSettings;
 use crate::setup::plan::{self, ClusterFile, HostList, Ledger, PackOptions, Plan, PlanNode, Renewal, Tuning};
 
-/// Runs `plan`: creates or changes a plan and, with `--send`, copies its folders to the hosts.
-pub fn run(args: &PlanArgs) -> Result<(), String> {
-    run_with(args, &PlanOptions::default())
-}
-
-/// Like [`run`], but also writes a node bundle if `options` names one.
-pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), String> {
-    if args.add.is_none() && args.renew.is_none() && args.place != HostPlace::default() {
-        return Err(
-            "--peer-host, --peer-port, --client-port, --admin-port and --data-dir apply only to --add; without \
-                 --add, set these values in the list of hosts (cluster.toml)"
-                .into(),
-        );
-    }
+/// Runs `plan`: creates or changes a plan, and writes its node bundle if `--bundle` names one.
+pub(super) fn run(args: &PlanArgs) -> Result<(), String> {
     let list = args.cluster.as_deref().map(HostList::read).transpose().map_err(|error| error.to_string())?;
-    let packing = validate_bundle_options(args, options, list.as_ref().map(|list| &list.cluster))?;
+    let packing = validate_bundle_options(args, list.as_ref().map(|list| &list.cluster))?;
 
-    let changes_nodes = args.cluster.is_some() || args.add.is_some();
-    let writes_bundle = options.bundle.is_some();
+    let changes_nodes = args.cluster.is_some();
+    let writes_bundle = args.bundle.is_some();
     let mut cluster = None;
-    if plan::is_plan(&args.out) && (writes_bundle || (changes_nodes && has_bundles(&args.out))) {
+    if plan::is_plan(&args.out) && (writes_bundle || changes_nodes) {
         match Ctl::for_plan(&args.out) {
             Ok(ctl) => cluster = ctl.follow_cluster()?.map(|view| (ctl, view)),
             Err(_) => eprintln!("note: no profile is for this plan's cluster, so the plan was not compared with it"),
@@ -46,9 +30,9 @@ pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), Str
     }
     let is_changed = changes_nodes || args.renew.is_some();
     if is_changed {
-        create_or_change_plan(args, list, options)?;
+        create_or_change_plan(args, list)?;
     }
-    if let Some(bundle) = &options.bundle {
+    if let Some(bundle) = &args.bundle {
         write_bundle::write_node_bundle(bundle, &args.out, &packing)?;
         let registered = cluster.map_or(Ok(false), |(ctl, view)| ctl.register_spares(&view));
         let is_registered = registered.inspect_err(|why| eprintln!("warning: {why}")).unwrap_or(false);
@@ -62,7 +46,7 @@ pub(super) fn run_with(args: &PlanArgs, options: &PlanOptions) -> Result<(), Str
             );
         }
     }
-    if args.send { send::run(&args.out, args.yes) } else { Ok(()) }
+    Ok(())
 }
 
 /// Returns true if a bundle was ever written from the plan in `out`.
@@ -83,16 +67,11 @@ pub(super) fn warn_of_unshared_settings(out: &Path, shared: Option<&SharedSettin
 }
 
 /// Validates the options for a node bundle, and returns them. Call it before the plan is changed.
-fn validate_bundle_options(
-    args: &PlanArgs,
-    options: &PlanOptions,
-    list: Option<&ClusterFile>,
-) -> Result<PackOptions, String> {
-    let Some(bundle) = &options.bundle else { return Ok(PackOptions::default()) };
+fn validate_bundle_options(args: &PlanArgs, list: Option<&ClusterFile>) -> Result<PackOptions, String> {
+    let Some(bundle) = &args.bundle else { return Ok(PackOptions::default()) };
     let out = &args.out;
     let mut spares_max = SPARES_MAX;
-    let mut names = BTreeSet::from_iter(args.add.clone());
-    names.extend(list.iter().flat_map(|list| &list.node).map(|host| host.name.clone()));
+    let mut names = BTreeSet::from_iter(list.iter().flat_map(|list| &list.node).map(|host| host.name.clone()));
     if list.is_none() || plan::is_plan(out) {
         let ledger = Ledger::load(out).map_err(|error| error.to_string())?;
         write_bundle::check_bundle_destination(bundle, out, BundleSource::Plan(&ledger))?;
@@ -101,43 +80,33 @@ fn validate_bundle_options(
     } else {
         write_bundle::check_bundle_destination(bundle, out, BundleSource::New)?;
     }
-    names.retain(|name| Some(name) != args.replaces.as_ref());
 
-    if let Some(only) = options.only.as_ref().filter(|only| !names.contains(*only)) {
+    if let Some(only) = args.only.as_ref().filter(|only| !names.contains(*only)) {
         let names = Vec::from_iter(names).join(", ");
         return Err(format!("--only: found {only:?}, expected a node with a folder in the plan: {names}"));
     }
-    if let Some(spares) = options.spares.filter(|spares| usize::from(*spares) > spares_max) {
+    if let Some(spares) = args.spares.filter(|spares| usize::from(*spares) > spares_max) {
         return Err(format!(
             "--spares: found {spares}, expected at most {spares_max}, because a node can have {SPARES_MAX} unused \
              spares"
         ));
     }
-    let admin = options.admin.as_deref().map(PublicCard::load).transpose().map_err(|error| {
+    let admin = args.admin.as_deref().map(PublicCard::load).transpose().map_err(|error| {
         format!("--admin: {error}; `unibusctl identity new HANDLE` creates the public key file HANDLE.pub")
     })?;
-    Ok(PackOptions { admin, spares: options.spares, only: options.only.clone(), ..PackOptions::default() })
+    Ok(PackOptions { admin, spares: args.spares, only: args.only.clone(), ..PackOptions::default() })
 }
 
 /// Writes the folders of a new cluster or of further nodes, or renews certificates.
-fn create_or_change_plan(args: &PlanArgs, list: Option<HostList>, options: &PlanOptions) -> Result<(), String> {
-    let bundle = options.bundle.as_deref();
+fn create_or_change_plan(args: &PlanArgs, list: Option<HostList>) -> Result<(), String> {
+    let bundle = args.bundle.as_deref();
     if let Some(what) = args.renew {
         let folders = plan::renew(&args.out, what).map_err(|error| error.to_string())?;
         folders.iter().for_each(|folder| println!("{}", folder.display()));
         eprintln!("{}", steps_after_renewal(what, &args.out, folders.first(), bundle));
         return Ok(());
     }
-    if let Some(host) = args.new_host() {
-        let rng = SystemRng::default();
-        let added = plan::add_host(&host, args.replaces.as_deref(), &args.out, &rng, &Tuning::default());
-        let (plan, folders) = added.map_err(|error| error.to_string())?;
-        warn_of_unshared_settings(&args.out, None, "new nodes");
-        return print_added_nodes(&plan, &folders, bundle);
-    }
-    let Some(list) = list else {
-        return Err("pass a list of hosts (cluster.toml), or use --add to add a node".into());
-    };
+    let list = list.ok_or("pass a list of hosts (cluster.toml)")?;
     let HostList { cluster, aliases, settings } = &list;
     for warning in cluster.warnings() {
         eprintln!("warning: {warning}");
@@ -181,22 +150,14 @@ fn create_or_change_plan(args: &PlanArgs, list: Option<HostList>, options: &Plan
     }
     print_firewall_ports(&plan.nodes);
     if let Some(bundle) = bundle {
-        print_first_start_steps(&plan, out, bundle, options.admin.is_some());
+        print_first_start_steps(&plan, out, bundle, args.admin.is_some());
         return Ok(());
     }
-    if !args.send {
-        eprintln!(
-            "Copy each folder to its host as /etc/unibus. It holds private keys, and its README.txt lists the \
-             commands to run.\n\
-             To copy the folders over ssh:\n  \
-             unibus-node plan --out {} --send",
-            out.display()
-        );
-    }
     eprintln!(
-        "Keep {} offline. Once the nodes are running, add the first admin on one of their hosts\n\
+        "Keep {} offline. To run the nodes on other hosts, use `unibus-node install` instead, or pass --bundle FILE.\n\
+         A node on this machine starts with `unibus-node run --config FOLDER/node.toml`. Then add the first admin\n\
          (`unibusctl identity new HANDLE` creates HANDLE.pub):\n  \
-         unibus-node admin add --config /etc/unibus/node.toml --key HANDLE.pub",
+         unibus-node admin add --config FOLDER/node.toml --key HANDLE.pub",
         out.join("ca").display()
     );
     Ok(())
@@ -245,18 +206,15 @@ fn steps_after_renewal(what: Renewal, out: &Path, folder: Option<&PathBuf>, bund
     let is_installed = has_bundles(out);
     let out = out.display();
     let flag = format_bundle_flag(bundle);
-    let rotate = format!(
-        "Next:\n  unibusctl cert rotate --plan {out}\nThat command sends each node certificates for new keys. The nodes \
-         load them within seconds, and clients stay connected.\nAlternatively, copy the *.crt and *.key files from each \
-         node's folder to /etc/unibus on that node's host."
-    );
+    let copy = "Next, copy the *.crt and *.key files from each node's folder to its host. The nodes load them within \
+                seconds.";
     let deploy = "Next, deploy the bundle, and wait until every node has logged \"certificates were renewed\".";
-    let leak = "\nIf the plan has leaked, copying is not enough, because only `cert rotate` retires sign.key.";
+    let leak = "\nIf the plan has leaked, copying is not enough, because only a node bundle retires sign.key.";
     let install = format!("Next, give the nodes the new files:\n  unibus-node install cluster.toml --out {out}");
     let (hand_over, leak) = match bundle {
         Some(_) => (deploy, ""),
         None if is_installed => (install.as_str(), ""),
-        None => (rotate.as_str(), leak),
+        None => (copy, leak),
     };
     match what {
         Renewal::Authorities => format!(
@@ -290,7 +248,7 @@ fn print_plan_unchanged(plan: &Plan, out: &Path) {
         eprintln!("{} has no folder in the plan: the folder was moved away, or `plan` was interrupted", node.name);
     }
     eprintln!(
-        "To add a node, add a [[node]] to the list or use --add NAME --host HOST. To create another cluster, \
+        "To add a node, add a [[node]] to the list. To create another cluster, \
          choose another --out."
     );
 }
@@ -305,10 +263,7 @@ fn print_added_nodes(plan: &Plan, folders: &[PathBuf], bundle: Option<&Path>) ->
         eprintln!("The other nodes' firewalls must let {name} reach their UDP ports too.");
         let install = match bundle {
             Some(_) => "Deploy the bundle to all nodes.",
-            None => {
-                "Copy the folder to its host as /etc/unibus (--send does that). Its README.txt lists the commands \
-                 to run."
-            }
+            None => "Start the node from that folder.",
         };
         eprintln!(
             "{install}\nOnce started, the node asks to join the cluster. An admin then runs one of:\n  \
@@ -320,27 +275,4 @@ fn print_added_nodes(plan: &Plan, folders: &[PathBuf], bundle: Option<&Path>) ->
         }
     }
     Ok(())
-}
-
-/// Runs `admit`: reads a joining host's application from standard input, and writes its admission to standard output.
-pub fn admit(args: &Admit) -> Result<(), String> {
-    admit_with_spares(args, &[])
-}
-
-/// Runs `admit` for a cluster in which some nodes have lost their disks and now run under spare ids. `healed` lists
-/// those spare ids.
-pub(super) fn admit_with_spares(args: &Admit, healed: &[u64]) -> Result<(), String> {
-    if let [name, peer, client] = &args.moved[..] {
-        return plan::record_move(name, peer, client, &args.plan).map_err(|error| error.to_string());
-    }
-    let mut application = Vec::new();
-    std::io::stdin().read_to_end(&mut application).map_err(|error| format!("read the application: {error}"))?;
-    let application = NodeApplication::decode(&*application).map_err(|error| format!("the application: {error}"))?;
-    let (name, replaces) = (args.name.as_deref(), args.replaces.as_deref());
-    let admission = match &args.renew {
-        Some(name) => plan::certify(&application, name, &args.plan),
-        None => plan::admit_with_spares(healed, &application, name, replaces, &args.plan, &Tuning::default()),
-    };
-    let bytes = admission.map_err(|error| error.to_string())?.encode_to_vec();
-    std::io::stdout().write_all(&bytes).map_err(|error| format!("write the admission: {error}"))
 }

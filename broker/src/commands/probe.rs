@@ -18,8 +18,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-use super::args::{Probe, Question};
-use crate::api::local::{FEATURE_LEVEL_PATH, NODE_NAME_PATH};
+use super::args::Question;
+use crate::api::local::NODE_NAME_PATH;
 use crate::env::listen::SOCKET_NAME;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::tls;
@@ -55,12 +55,7 @@ pub(super) enum Target {
 }
 
 /// Runs `probe`: prints the node's response, and fails unless its HTTP status is 200.
-pub async fn run(args: &Probe) -> Result<(), String> {
-    run_with(args.what, Target::Config(args.config.clone())).await
-}
-
-/// Like [`run`], but can also query a node that runs from a bundle.
-pub(super) async fn run_with(what: Question, target: Target) -> Result<(), String> {
+pub(super) async fn run(what: Question, target: Target) -> Result<(), String> {
     let (node, expected_name) = match target {
         Target::Config(config) => {
             let (file, base) = load_config_and_folder(&config)?;
@@ -134,22 +129,6 @@ pub(super) async fn check_readiness(file: &NodeFile, base: &Path) -> Result<(), 
     if answer.status == 200 { Ok(()) } else { Err(answer.body) }
 }
 
-/// Makes a node apply the newest feature level that all nodes support. `file` is its configuration, and `base` is its
-/// folder.
-///
-/// # Errors
-/// The reason why the node has not applied that level.
-pub(super) async fn apply_feature_level(file: &NodeFile, base: &Path) -> Result<(), String> {
-    let data_dir = base.join(&file.data_dir);
-    let asked = async {
-        query_local_socket(&data_dir, FEATURE_LEVEL_PATH)
-            .await
-            .map_err(|error| format!("{FEATURE_LEVEL_PATH}: {error}"))
-    };
-    let answer = with_timeout(&format!("node {}", file.name), FEATURE_LEVEL_PATH, asked).await?;
-    if answer.status == 200 { Ok(()) } else { Err(answer.body) }
-}
-
 async fn with_timeout(
     name: &str,
     path: &str,
@@ -159,8 +138,7 @@ async fn with_timeout(
     asked.map_err(|_| format!("{path}: no answer from {name} within {} s", RESPONSE_TIMEOUT.as_secs()))?
 }
 
-/// Sends a GET request to the node's local socket. A node of version 0.3 or older speaks only gRPC there, so the
-/// request fails at once.
+/// Sends a GET request to the node's local socket.
 async fn query_local_socket(data_dir: &Path, path: &str) -> io::Result<Answer> {
     http_get(UnixStream::connect(data_dir.join(SOCKET_NAME)).await?, path, "").await
 }

@@ -8,31 +8,23 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use unibus_proto::files::holds_secret;
-use unibus_proto::version::VERSION;
 
-use super::args::{
-    Admin, AdminAdd, AdmitOptions, BundleOptions, CheckConfig, Cli, Command, INSTALL, Join, Probe, Recover,
-    RestoreOptions, Run, RunOptions,
-};
+use super::args::{Admin, AdminAdd, BundleOptions, CheckConfig, Cli, Command, Probe, Recover, Restore, Run};
 use super::bundled::{INSTALLED_BUNDLE, INSTALLED_CONFIG};
 use super::start::ConfigSources;
 use super::{
-    admin_add, bundled, check_config, check_host, dev, fill, install, join, owner, plan, probe, recover, restore, run,
+    admin_add, bundled, check_config, check_host, dev, fill, install, owner, plan, probe, recover, restore, run,
 };
 use crate::env::telemetry;
+use crate::node::Fault;
 use crate::setup::config::{self, NodeFile};
 use crate::setup::{bundle, resolve};
-
-/// Like [`main_with_version`], but `--version` prints no Git commit.
-pub fn main() -> ExitCode {
-    main_with_version(VERSION)
-}
 
 /// Runs `unibus-node` with the arguments of the process; `--version` prints `version`.
 ///
 /// This function is in the library because an `async` function is compiled in the crate that runs it. In the binary
 /// crate, it would compile the node a second time.
-pub fn main_with_version(version: &str) -> ExitCode {
+pub fn main(version: &str) -> ExitCode {
     if std::env::args_os().any(|argument| holds_secret(&argument.to_string_lossy())) {
         let message = "an argument holds credentials, which are not shown; expected a name or the path of a file";
         Cli::command().error(ErrorKind::InvalidValue, message).exit();
@@ -45,32 +37,25 @@ pub fn main_with_version(version: &str) -> ExitCode {
         }
         refused.exit()
     });
-    let outcome = match command {
-        Some(command) => execute_command(command, &matches),
-        None => install::run(&parse_extra_options(&matches)),
+    let (exit_code, why) = match execute_command(command, &matches) {
+        Ok(()) => return ExitCode::SUCCESS,
+        Err(Fault::Failed(why)) => (ExitCode::FAILURE, why),
+        // The package's unit does not restart the node after this code.
+        Err(Fault::Refused(why)) => (ExitCode::from(2), why),
     };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("unibus-node: {why}");
-            ExitCode::FAILURE
-        }
-    }
+    eprintln!("unibus-node: {why}");
+    exit_code
 }
 
-/// Parses the command line. Also returns clap's raw arguments of the innermost subcommand, from which the options that
-/// [`Cli`] has no fields for are read. The command is `None` for `install`, which has no variant.
-fn parse_command_line() -> Result<(Option<Command>, ArgMatches), clap::Error> {
+/// Parses the command line. Also returns clap's raw arguments of the innermost subcommand, which know whether a value
+/// comes from a flag, a variable or a default.
+fn parse_command_line() -> Result<(Command, ArgMatches), clap::Error> {
     let mut matches = Cli::command().try_get_matches()?;
-    let cli = (matches.subcommand_name() != Some(INSTALL)).then(|| Cli::from_arg_matches(&matches)).transpose()?;
+    let cli = Cli::from_arg_matches(&matches)?;
     while let Some((_, inner)) = matches.remove_subcommand() {
         matches = inner;
     }
-    Ok((cli.map(|cli| cli.command), matches))
-}
-
-fn parse_extra_options<T: FromArgMatches>(matches: &ArgMatches) -> T {
-    T::from_arg_matches(matches).unwrap_or_else(|refused| refused.exit())
+    Ok((cli.command, matches))
 }
 
 fn is_given_on_command_line(matches: &ArgMatches, id: &str) -> bool {
@@ -79,8 +64,8 @@ fn is_given_on_command_line(matches: &ArgMatches, id: &str) -> bool {
 
 /// Sets `config` to the node's `node.toml` inside its bundle, if it has one. A flag takes precedence over an
 /// environment variable, and both over the files of this host's node.
-fn select_config_path(config: &mut PathBuf, matches: &ArgMatches) -> Result<(), String> {
-    let BundleOptions { bundle, name } = parse_extra_options(matches);
+fn select_config_path(config: &mut PathBuf, bundled: &BundleOptions, matches: &ArgMatches) -> Result<(), String> {
+    let BundleOptions { bundle, name } = bundled.clone();
     let refuse = |kind, message: &str| Cli::command().error(kind, message).exit();
     if is_given_on_command_line(matches, "config") && is_given_on_command_line(matches, "bundle") {
         refuse(ErrorKind::ArgumentConflict, "pass either a node.toml or --bundle, not both");
@@ -104,34 +89,31 @@ fn select_config_path(config: &mut PathBuf, matches: &ArgMatches) -> Result<(), 
     Ok(())
 }
 
-fn execute_command(mut command: Command, matches: &ArgMatches) -> Result<(), String> {
-    if let Command::CheckConfig(CheckConfig { config })
-    | Command::Run(Run { config, .. })
-    | Command::Recover(Recover { config, .. })
-    | Command::Admin(Admin::Add(AdminAdd { config, .. })) = &mut command
+fn execute_command(mut command: Command, matches: &ArgMatches) -> Result<(), Fault> {
+    if let Command::CheckConfig(CheckConfig { config, bundled })
+    | Command::Run(Run { config, bundled, .. })
+    | Command::Recover(Recover { config, bundled, .. })
+    | Command::Admin(Admin::Add(AdminAdd { config, bundled, .. })) = &mut command
     {
-        select_config_path(config, matches)?;
+        select_config_path(config, bundled, matches)?;
     }
-    match command {
-        Command::Dev(args) => block_on(dev::run_with(&args, &parse_extra_options(matches))),
+    let outcome = match command {
+        Command::Run(args) => return run_node(&args),
+        Command::Dev { cluster, options } => block_on(dev::run(&cluster, &options)),
         Command::Demo(args) => block_on(dev::demo(&args)),
-        Command::Plan(args) => plan::run_with(&args, &parse_extra_options(matches)),
+        Command::Install(args) => install::run(&args),
+        Command::Plan(args) => plan::run(&args),
         Command::CheckConfig(args) => check_node_config(&args),
         Command::CheckHost(args) => check_host::run(&args),
-        Command::Run(args) => run_node(&args, &parse_extra_options(matches)),
         Command::Probe(args) => probe_node(args, matches),
-        Command::Join(args) => join_cluster(&args),
-        Command::Admit(args) => plan::admit_with_spares(&args, &parse_extra_options::<AdmitOptions>(matches).healed),
         Command::Recover(args) => recover_node(&args),
-        Command::Restore(args) => match parse_extra_options::<RestoreOptions>(matches) {
-            RestoreOptions { fill: true, bundle: Some(bundle), name } => {
-                fill_node_data_dir(&args.backup, &bundled::select_node_config_path(&bundle, name.as_deref())?)
-            }
-            RestoreOptions { bundle, .. } => block_on(restore::run_with(
-                &args,
-                bundle.as_deref().filter(|_| is_given_on_command_line(matches, "bundle")),
-            )),
-        },
+        Command::Restore(Restore { backup, fill: true, bundle: Some(bundle), name, .. }) => {
+            fill_node_data_dir(&backup, &bundled::select_node_config_path(&bundle, name.as_deref())?)
+        }
+        Command::Restore(args) => block_on(restore::run(
+            &args,
+            args.bundle.as_deref().filter(|_| is_given_on_command_line(matches, "bundle")),
+        )),
         Command::Admin(Admin::Add(args)) => block_on(admin_add::run(&args)),
         Command::Completions(args) => {
             clap_complete::generate(args.shell, &mut Cli::command(), "unibus-node", &mut std::io::stdout());
@@ -142,10 +124,11 @@ fn execute_command(mut command: Command, matches: &ArgMatches) -> Result<(), Str
             written
                 .map_err(|error| format!("write man pages to {}: {error}; the folder must exist", args.dir.display()))
         }
-    }
+    };
+    Ok(outcome?)
 }
 
-fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+fn block_on<T, E: From<String>>(work: impl Future<Output = Result<T, E>>) -> Result<T, E> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("start the runtime: {error}"))?;
     let outcome = runtime.block_on(work);
@@ -166,9 +149,9 @@ fn check_node_config(args: &CheckConfig) -> Result<(), String> {
     block_on(check_config::run(path, &file))
 }
 
-fn run_node(args: &Run, options: &RunOptions) -> Result<(), String> {
+fn run_node(args: &Run) -> Result<(), Fault> {
     let path = &args.config;
-    let sources = ConfigSources::new(args, options)?;
+    let sources = ConfigSources::new(args)?;
     let is_bundled = bundle::containing(path).is_some();
     let file = sources.load_node_file()?;
     owner::switch_user_for_writing(path, &file)?;
@@ -193,24 +176,24 @@ fn run_node(args: &Run, options: &RunOptions) -> Result<(), String> {
                 identified = Box::pin(sources.determine_identity(launch)) => identified?,
             };
         }
-        Box::pin(run::run_with(launch, with_stdin, stop)).await
+        Box::pin(run::run(launch, with_stdin, stop)).await
     });
-    ran.map_err(|why| match owner::check_data_dir_ownership(&data_dir) {
-        Ok(()) => why,
-        Err(foreign) => format!("{why}\n{foreign}"),
+    ran.map_err(|fault| match owner::check_data_dir_ownership(&data_dir) {
+        Ok(()) => fault,
+        Err(foreign) => format!("{fault}\n{foreign}").into(),
     })
 }
 
-fn probe_node(Probe { what, mut config }: Probe, matches: &ArgMatches) -> Result<(), String> {
-    let chosen = select_config_path(&mut config, matches).map(|()| config);
-    let BundleOptions { bundle, name } = parse_extra_options(matches);
+fn probe_node(Probe { what, mut config, bundled }: Probe, matches: &ArgMatches) -> Result<(), String> {
+    let chosen = select_config_path(&mut config, &bundled, matches).map(|()| config);
+    let BundleOptions { bundle, name } = bundled;
     let is_mistyped = is_given_on_command_line(matches, "bundle") && bundle.is_some_and(|bundle| !bundle.is_file());
     let target = if is_given_on_command_line(matches, "config") || is_mistyped {
         probe::Target::Config(chosen?)
     } else {
         probe::Target::Deployed { config: chosen, name }
     };
-    block_on(probe::run_with(what, target))
+    block_on(probe::run(what, target))
 }
 
 fn recover_node(args: &Recover) -> Result<(), String> {
@@ -230,16 +213,4 @@ fn fill_node_data_dir(archive: &Path, path: &Path) -> Result<(), String> {
     owner::switch_user_for_writing(path, &file)?;
     let resolved = resolve::resolve(path, &file).map_err(|problems| resolve::listed(path, &problems))?;
     block_on(fill::fill_data_dir(archive, &resolved))
-}
-
-fn join_cluster(args: &Join) -> Result<(), String> {
-    let config = block_on(join::set_up(args))?;
-    if args.no_run {
-        eprintln!(
-            "next, install the systemd unit and start the node, as described in {}",
-            args.dir.join("README.txt").display()
-        );
-        return Ok(());
-    }
-    run_node(&Run { config, ..Run::default() }, &RunOptions::default())
 }

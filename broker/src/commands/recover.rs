@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use unibus_proto::id::{GroupId, NodeId};
-use unibus_proto::input::address;
 use unibus_proto::log::PlannedNode;
 use unibus_proto::row::NodeRow;
 use unibus_proto::v1::NodeState;
@@ -21,7 +20,6 @@ use crate::cluster::members::{id_of, state};
 use crate::cluster::{formation, healing};
 use crate::env::ProductionEnv;
 use crate::setup::bundle;
-use crate::setup::plan::Host;
 use crate::setup::resolve::Resolved;
 
 /// Time within which a running node answers, even if it is 300 ms away and several packets of the handshake are lost.
@@ -55,7 +53,7 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
 
     let name = &resolved.name;
     let bundled = load_bundled_identities(&resolved.certificate_source.dir)?;
-    let KnownCluster { others, without_spare, candidates, entries, next } =
+    let KnownCluster { others, without_spare, candidates, entries } =
         read_known_cluster(&env, identity, &config, bundled).await?;
     let names: Vec<&str> = others.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
@@ -84,13 +82,12 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
     become_only_node(env, identity, config).await?;
     net.close().await;
     println!("{name} is now the only node of the cluster, without {names}");
-    eprintln!("{}", describe_next_steps(&without_spare, without_spare.len() < others.len(), next));
+    eprintln!("{}", describe_next_steps(&without_spare, without_spare.len() < others.len()));
     Ok(())
 }
 
-/// Returns the instructions to print after a recovery. They tell the operator to replace each node in `lost`, the lost
-/// nodes without a spare identity, with a new node. The new nodes are numbered from `next`.
-fn describe_next_steps(lost: &[PlannedNode], some_have_spares: bool, next: u64) -> String {
+/// Returns the instructions to print after a recovery. `lost` has the lost nodes without a spare identity.
+fn describe_next_steps(lost: &[PlannedNode], some_have_spares: bool) -> String {
     let mut steps =
         "Next: start the node (under systemd: systemctl start unibus-node), and check whether recent admin \
                      actions were lost:\n  \
@@ -105,32 +102,15 @@ fn describe_next_steps(lost: &[PlannedNode], some_have_spares: bool, next: u64) 
              rejoin by themselves.",
         );
     }
-    if lost.is_empty() {
-        return steps;
+    if !lost.is_empty() {
+        let names: Vec<&str> = lost.iter().map(|node| node.name.as_str()).collect();
+        steps.push_str(&format!(
+            "\nTo add {} again, empty their data directories, list their hosts in cluster.toml, and run:\n  \
+             unibus-node install cluster.toml",
+            names.join(", ")
+        ));
     }
-    steps.push_str("\nThen replace each lost node, on its host or another one. On the machine that has the plan, run:");
-    for (node, id) in lost.iter().zip(next..) {
-        let ((peer_host, peer), (host, client)) =
-            (split_host_port(&node.peer_address), split_host_port(&node.client_address));
-        let plain = Host::new("", "");
-        let mut add = format!("unibus-node plan --out plan --add n{id} --host {host} --replaces {}", node.name);
-        if peer_host != host {
-            add.push_str(&format!(" --peer-host {peer_host}"));
-        }
-        for (flag, port, usual) in [("peer", peer, plain.peer_port), ("client", client, plain.client_port)] {
-            if port != usual {
-                add.push_str(&format!(" --{flag}-port {port}"));
-            }
-        }
-        steps.push_str(&format!("\n  {add}"));
-    }
-    steps.push_str("\nStart each new node as the README.txt in its folder describes, and add it to the cluster:");
-    lost.iter().zip(next..).for_each(|(_, id)| steps.push_str(&format!("\n  unibusctl node add n{id}")));
     steps
-}
-
-fn split_host_port(address: &str) -> (&str, u16) {
-    address::split(address).unwrap_or((address, 0))
 }
 
 /// The cluster as recorded in the surviving node's data directory.
@@ -144,8 +124,6 @@ struct KnownCluster {
     candidates: Vec<PlannedNode>,
     /// Total number of entries in this node's Raft logs.
     entries: u64,
-    /// The next node id that no node has had.
-    next: u64,
 }
 
 /// Returns all nodes and spares of the bundle that contains the node's `folder`, or nothing if the folder is not in a
@@ -187,14 +165,13 @@ async fn read_known_cluster(
     if rows.iter().any(|row| id_of(row) == identity.node && state(row) == NodeState::Removed) {
         return Err(format!("node {} was removed from the cluster; its id is never used again", identity.node));
     }
-    let next = rows.iter().map(|row| id_of(row).0).max().unwrap_or_default() + 1;
     let candidates = collect_peer_identities(&rows, bundled, identity.node);
     let others = rows.into_iter().filter(|row| id_of(row) != identity.node && state(row) != NodeState::Removed);
     let without_spare = others.clone().filter(|row| row.spares.is_empty()).filter_map(|row| row.node).collect();
     let others: Vec<PlannedNode> = others.filter_map(|row| row.node).collect();
     match others.is_empty() {
         true => Err("this node knows of no other nodes, so there is nothing to recover from; start it as usual".into()),
-        false => Ok(KnownCluster { others, without_spare, candidates, entries, next }),
+        false => Ok(KnownCluster { others, without_spare, candidates, entries }),
     }
 }
 

@@ -25,12 +25,8 @@ use crate::env::{OfflineEnv, SystemRng};
 use crate::setup::plan::{self, ClusterFile, HostList, Origin, PackOptions, Plan, Tuning};
 
 /// Runs `restore`: writes the new nodes' folders or, with `--dry-run`, only describes the backup.
-pub async fn run(args: &Restore) -> Result<(), String> {
-    run_with(args, None).await
-}
-
-/// Like [`run`], but also writes the new plan's node bundle to the path `bundle`, if given.
-pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<(), String> {
+/// It also writes the new plan's node bundle to the path `bundle`, if given.
+pub(super) async fn run(args: &Restore, bundle: Option<&Path>) -> Result<(), String> {
     let env = OfflineEnv::new().map_err(|error| format!("start the I/O threads: {error}"))?;
     let unpacked =
         if args.backup.as_os_str() == "-" { Some(UnpackedBackup::unpack_stdin_beside(&args.out)?) } else { None };
@@ -92,7 +88,7 @@ pub(super) async fn run_with(args: &Restore, bundle: Option<&Path>) -> Result<()
             list_path.display(),
             args.out.display()
         ),
-        None => print_copy_steps(&restored, &args.out),
+        None => print_start_steps(&args.out),
     }
     print_client_steps(&restored, args);
     Ok(())
@@ -283,10 +279,9 @@ pub(super) fn check_restored_data_moved(config: &Path, data_dir: &Path) -> Resul
         return Ok(());
     }
     Err(format!(
-        "start the node: found its restored data in {}, expected it in {}; move it there with `mv -T`, as {} describes",
+        "start the node: found its restored data in {}, expected it in {}; move it there with `mv -T`",
         restored.display(),
-        data_dir.display(),
-        config.with_file_name("README.txt").display()
+        data_dir.display()
     ))
 }
 
@@ -323,14 +318,11 @@ fn print_fill_steps(hosts: &ClusterFile, out: &Path) {
     );
 }
 
-fn print_copy_steps(restored: &Plan, out: &Path) {
-    // Data in a place of the folder's own is not sent.
-    let is_sent = restored.nodes.iter().all(|node| out.join(&node.name).join(plan::RESTORED_DIR).exists());
-    let send =
-        if is_sent { format!(" (unibus-node plan --out {} --send does it)", out.display()) } else { String::new() };
+fn print_start_steps(out: &Path) {
     eprintln!(
-        "Copy each folder to its host as /etc/unibus{send}, and keep {} offline.\n\
-         README.txt in each folder has the commands to run there. Never start a node of the old cluster again.",
+        "Start the cluster with `unibus-node install` or, on this machine, with `unibus-node dev --dir {}`.\n\
+         Keep {} offline. Never start a node of the old cluster again.",
+        out.display(),
         out.join("ca").display()
     );
 }

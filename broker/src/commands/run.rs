@@ -15,7 +15,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::{HealthReporter, health_reporter};
-use unibus_proto::limits::CONNECTIONS_PER_USER_MAX;
 use unibus_proto::v1::ListAttentionResponse;
 use unibus_raft_store::env::Net;
 use unibus_raft_store::{RaftTiming, StoreConfig};
@@ -28,8 +27,9 @@ use crate::api::metrics::Sample;
 use crate::api::server::{self, ClientPort, ConnectionCount};
 use crate::cluster::formation;
 use crate::cluster::healing::Provisions;
+use crate::cluster::peer::quic::QuicNet;
 use crate::env::{ProductionEnv, align_ticks, descriptors, listen, supervisor};
-use crate::node::{self, Node, NodeConfig};
+use crate::node::{self, Fault, Node, NodeConfig};
 use crate::setup::config::AdminSection;
 use crate::setup::plan::Plan;
 use crate::setup::resolve::Resolved;
@@ -43,15 +43,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const DNS_TIMEOUT: Duration = Duration::from_secs(12);
 const SIGN_KEY_REGISTRATION_INTERVAL: Duration = Duration::from_secs(1);
 const HEALTH_REPORT_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Runs a node until it is told to stop (`Ok`) or must stop (`Err`, with the reason).
-pub async fn run(resolved: Resolved, stop: impl Future<Output = ()>) -> Result<(), String> {
-    forbid_core_dumps()?;
-    let admin = AdminSection::default();
-    let user_connections = CONNECTIONS_PER_USER_MAX;
-    let launch = LaunchConfig { resolved, admin, user_connections, provisions: None, holds_feature_level: false };
-    run_with(launch, false, stop).await
-}
 
 /// Everything that is needed to start a node.
 pub(super) struct LaunchConfig {
@@ -76,13 +67,13 @@ impl LaunchConfig {
     }
 }
 
-/// Like [`run`], but also supports nodes that run from a bundle or under `unibus-node dev`. The caller must have
-/// disabled core dumps.
-pub(super) async fn run_with(
+/// Runs a node until it is told to stop (`Ok`) or must stop (`Err`, with the reason). The caller must have disabled core
+/// dumps.
+pub(super) async fn run(
     launch: LaunchConfig,
     is_development: bool,
     stop: impl Future<Output = ()>,
-) -> Result<(), String> {
+) -> Result<(), Fault> {
     descriptors::raise_limit();
     let data_dir = launch.resolved.data_dir.clone();
     let never_run = !data_dir.join(unibus_raft_store::identity::WAL_DIR).exists();
@@ -98,7 +89,7 @@ pub(super) async fn run_with(
     if let Some(provisions) = &provisions {
         net.0.set_peers(provisions.addresses(&net.1, resolved.node));
     }
-    if formation::is_edited(&env, &data_dir, &net.1).await {
+    if provisions.is_some() || formation::is_edited(&env, &data_dir, &net.1).await {
         net.0.keep_peers_as_fallbacks();
     }
     let name = resolved.name.clone();
@@ -121,13 +112,13 @@ pub(super) async fn run_with(
     let used = node.service().certificates();
     used.derive_sign_key(&resolved.certificates);
     used.set(resolved.certificates.told);
-    used.set_source(resolved.certificate_source.clone());
+    used.set_source(&resolved.certificate_source);
     if used.is_bundled() {
         tokio::spawn(register_sign_keys(node.clone()));
     }
     let (source, client_tls) = (resolved.certificate_source, ports.client.tls());
-    let report = bundle_reporter(&source.dir, &node);
-    tokio::spawn(renewal::watch_and_report(source, node.identity().cluster, net.0.clone(), client_tls, used, report));
+    let report = bundle_reporter(&source.dir, &node, net.0.clone());
+    tokio::spawn(renewal::watch(source, node.identity().cluster, net.0.clone(), client_tls, used, report));
     tokio::spawn(install_probe(
         probed.clone(),
         NodeProbe { node: node.clone(), connections: ports.client.connections() },
@@ -145,8 +136,7 @@ pub(super) async fn run_with(
     });
     let router =
         server::limited().add_routes(api::with_reflection(api::routes(node.service()).add_service(health_service)));
-    let local_pages =
-        admin::health_and_metrics_routes(probed).merge(api::local::local_only_routes(name, node.service()));
+    let local_pages = admin::health_and_metrics_routes(probed).merge(api::local::local_only_routes(name));
     let local_routes = api::routes(node.service()).into_axum_router().merge(local_pages);
     let local_router = server::limited().accept_http1(true).add_routes(local_routes.into());
     let mut local = tokio::spawn(local.serve(local_router, wait_until_stopped(stopped.clone())));
@@ -156,9 +146,9 @@ pub(super) async fn run_with(
         fault = node.fault() => Err(fault),
         () = stop => Ok(()),
         // A node without one of its ports is half dead and must not appear healthy.
-        _ = &mut client => Err("the client listener failed; the process exits so that it can be restarted".into()),
-        _ = &mut local => Err("the local socket failed; the process exits so that it can be restarted".into()),
-        _ = &mut admin => Err("the admin listener failed; the process exits so that it can be restarted".into()),
+        _ = &mut client => Err(Fault::Failed("the client listener failed; the process exits so that it can be restarted".into())),
+        _ = &mut local => Err(Fault::Failed("the local socket failed; the process exits so that it can be restarted".into())),
+        _ = &mut admin => Err(Fault::Failed("the admin listener failed; the process exits so that it can be restarted".into())),
     };
     if outcome.is_ok() {
         tracing::info!("stopping");
@@ -184,11 +174,12 @@ pub(super) fn forbid_core_dumps() -> Result<(), String> {
 }
 
 /// Returns a function that tells the node's service about the bundle in which its folder `dir` lies, if there is one.
-fn bundle_reporter(dir: &Path, node: &Node<ProductionEnv>) -> impl Fn() + Send + Sync + use<> {
+fn bundle_reporter(dir: &Path, node: &Node<ProductionEnv>, net: QuicNet) -> impl Fn() + Send + Sync + use<> {
     let file = bundle::containing(dir).map(Path::to_owned);
     let service = node.service();
     move || {
         if let Some((edition, identities)) = file.as_deref().and_then(bundled::read_edition_and_identities) {
+            net.set_fallback_addresses(identities.iter().map(|node| (node.id, node.peer_address.clone())).collect());
             service.set_bundle(edition, identities);
         }
     }

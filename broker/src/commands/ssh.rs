@@ -26,7 +26,7 @@ pub(super) fn run_as_root(host: &str, script: &str, input: Input<'_>) -> Result<
 }
 
 /// Runs a command on a host, and returns its output. The error is the last line of the command's errors.
-pub(super) fn run(host: &str, command: &str, input: Input<'_>) -> Result<Zeroizing<String>, String> {
+fn run(host: &str, command: &str, input: Input<'_>) -> Result<Zeroizing<String>, String> {
     let mut ssh = Command::new("ssh");
     ssh.args(["-o", "ConnectTimeout=10", "--", host, command]);
     ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -11,7 +11,7 @@ use std::time::Duration;
 use unibus_proto::id::NodeId;
 use unibus_raft_store::env::Net;
 
-use super::args::{Run, RunOptions};
+use super::args::Run;
 use super::bundled::{BundleContents, parse_form_until_ms, read_stored_identity, require_node_of_cluster};
 use super::run::{self, LaunchConfig};
 use super::{fill, restore};
@@ -35,13 +35,13 @@ pub(super) struct ConfigSources {
 }
 
 impl ConfigSources {
-    pub fn new(args: &Run, options: &RunOptions) -> Result<Self, String> {
+    pub fn new(args: &Run) -> Result<Self, String> {
         Ok(Self {
             path: args.config.clone(),
-            form_until_ms: parse_form_until_ms(options.form_until.as_deref().unwrap_or_default())?,
+            form_until_ms: parse_form_until_ms(args.form_until.as_deref().unwrap_or_default())?,
             from_env: config::own_overrides().map_err(|error| error.to_string())?,
             from_flags: args.overrides(),
-            holds_feature_level: options.hold_feature_level,
+            holds_feature_level: args.hold_feature_level,
         })
     }
 

@@ -15,13 +15,9 @@ use crate::cluster::peer::quic::QuicNet;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Watches a node's certificate files, and installs new certificates on the peer port and the client port; never
-/// returns. It records the certificates in use in `used`.
-pub async fn watch(source: CertificateSource, cluster: ClusterId, net: QuicNet, client: ClientTls, used: InUse) {
-    watch_and_report(source, cluster, net, client, used, || ()).await;
-}
-
-/// Like [`watch`], and calls `loaded` whenever the node has begun to use the current files.
-pub(crate) async fn watch_and_report(
+/// returns. It records the certificates in use in `used`, and calls `loaded` whenever the node has begun to use the
+/// current files.
+pub(crate) async fn watch(
     source: CertificateSource,
     cluster: ClusterId,
     net: QuicNet,
@@ -39,7 +35,6 @@ pub(crate) async fn watch_and_report(
     let mut trusted = tls::load_chain(&source.dir.join(&source.files.peer_ca)).unwrap_or_default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let _no_renewal = used.block_renewals();
         let found = source.fingerprint();
         if found == seen {
             continue;

@@ -66,7 +66,7 @@ fn a_node_that_waits_says_for_what() {
 fn fault_of(running: &Running) -> String {
     let runtime = running.runtime.as_ref().expect("running");
     let fault = runtime.block_on(async { tokio::time::timeout(PATIENCE, running.node.fault()).await });
-    fault.expect("the node gives up")
+    fault.expect("the node gives up").to_string()
 }
 
 #[test]

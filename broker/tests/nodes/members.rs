@@ -1,4 +1,4 @@
-//! Replaces a lost disk on real nodes (plan --add, join, replace) while the leader of meta crashes. Neither the old
+//! Replaces a lost disk on real nodes (extend the plan, join, replace) while the leader of meta crashes. Neither the old
 //! directory nor a wiped one is admitted again.
 
 use std::collections::BTreeSet;
@@ -17,11 +17,13 @@ use unibus_proto::v1::{NodeState, ReplaceNodeRequest};
 use crate::nodes::real::{self, Cluster, NODES, Running, until, until_ready};
 
 /// Adds a new node to the plan, with its folder.
-fn add_to_plan(cluster: &Cluster, name: &str, replaces: &str) {
+fn add_to_plan(cluster: &Cluster, name: &str) {
     let peer_port = Ports::free(1).expect("free ports")[0].peer;
     let host = Host { peer_port, data_dir: "data".into(), ..Host::new(name, "127.0.0.1") };
     let out = cluster.dir.path().join("plan");
-    plan::add_host(&host, Some(replaces), &out, &SystemRng::default(), &Tuning::default()).expect("added");
+    let mut hosts = cluster.hosts.clone();
+    hosts.node.push(host);
+    plan::extend(&hosts, &out, &SystemRng::default(), &Tuning::default()).expect("added");
 }
 
 fn state_of(running: &Running, node: u64) -> Option<NodeState> {
@@ -54,7 +56,7 @@ fn replaced(seed: u64) {
     let old = cluster.folder(3).join("data");
     std::fs::rename(&old, cluster.dir.path().join("old")).expect("moved away");
 
-    add_to_plan(&cluster, "n4", "n3");
+    add_to_plan(&cluster, "n4");
     let new = cluster.start(4);
     until("n4 says what it waits for", || {
         let reasons = new.node.not_ready().join("");
@@ -97,7 +99,7 @@ fn replaced(seed: u64) {
     let wiped = cluster.start(4);
     let runtime = wiped.runtime.as_ref().expect("running");
     let fault = runtime.block_on(async { tokio::time::timeout(real::PATIENCE, wiped.node.fault()).await });
-    let fault = fault.expect("it gives up");
+    let fault = fault.expect("it gives up").to_string();
     assert!(fault.contains("another directory") && fault.contains("node replace"), "{fault}");
     assert!(wiped.node.store().groups().all(|group| !group.is_initialized()), "it took part");
 }

@@ -44,7 +44,7 @@ async fn sign_up(node: &Node<ProductionEnv>, user: &Identity) -> Vec<u8> {
         issued_ms: challenge.now_ms,
         expires_ms: challenge.now_ms + challenge.token_lifetime_ms_max,
         node_id: challenge.node_id,
-        client_level: unibus_proto::feature::RUNS_LEVEL,
+        client_level: unibus_proto::feature::CLIENT_LEVEL,
     };
     let claims = Some(Signed::sign(cluster, &claims, &[&user.device_key]));
     let (list, bundles) = user.device_list(cluster).expect("the user's own key");

@@ -58,9 +58,7 @@ fn wrong_hosts_are_refused_with_their_line() {
 fn a_name_is_not_used_up_by_a_command_that_fails() {
     let planned = planned();
     let before = files(&planned.out);
-    let add = |name: &str, host: &str| {
-        plan::add_host(&Host::new(name, host), None, &planned.out, &SystemRng::default(), &Tuning::default())
-    };
+    let add = |name: &str, host: &str| planned.add(Host::new(name, host));
     add("n4", "büro.example.org").expect_err("no host");
     // A folder that cannot be moved into its place.
     fs::create_dir(planned.out.join("n4")).expect("made");
@@ -102,16 +100,12 @@ fn peers_may_have_an_address_of_their_own() {
 }
 
 #[test]
-fn a_host_behind_nat_needs_no_edit_and_is_told_its_ports() {
+fn a_host_behind_nat_needs_no_edit() {
     let planned = planned();
     // An address for documentation (RFC 5737) is on no interface.
-    let host = Host::new("n4", "203.0.113.4");
-    plan::add_host(&host, None, &planned.out, &SystemRng::default(), &Tuning::default()).expect("added");
+    planned.add(Host::new("n4", "203.0.113.4")).expect("added");
     let (_, file) = load(&planned.out.join("n4"));
     assert_eq!((&*file.listen.peer, &*file.listen.client), ("0.0.0.0:7401", "0.0.0.0:7400"));
-    let readme = fs::read_to_string(planned.out.join("n4/README.txt")).expect("there");
-    assert!(readme.contains("UDP 7401") && readme.contains("TCP 7400"), "{readme}");
-    assert_eq!(readme.matches("ufw allow proto udp").count(), file.cluster.node.len() - 1, "{readme}");
 }
 
 #[tokio::test]

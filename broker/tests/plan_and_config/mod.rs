@@ -15,7 +15,6 @@ use unibus_proto::signed::sha256;
 #[path = "../../../proto/tests/forms/mod.rs"]
 mod forms;
 mod hosts;
-mod keys;
 mod written;
 
 const CLUSTER: &str = r#"
@@ -49,6 +48,15 @@ fn planned() -> Planned {
     let out = dir.path().join("plan");
     let plan = plan::write(&cluster, &out, &SystemRng::default(), &Tuning::default()).expect("planned");
     Planned { dir, out, plan }
+}
+
+impl Planned {
+    /// Adds `host` to the list of hosts, and extends the plan with it.
+    fn add(&self, host: Host) -> Result<(plan::Plan, Vec<PathBuf>), PlanError> {
+        let mut cluster = plan::read_cluster_file(&self.dir.path().join("cluster.toml")).expect("read");
+        cluster.node.push(host);
+        plan::extend(&cluster, &self.out, &SystemRng::default(), &Tuning::default())
+    }
 }
 
 fn walk(dir: &Path, see: &mut impl FnMut(&Path, &fs::Metadata)) {
@@ -98,8 +106,8 @@ fn only_the_owner_can_read_a_plan() {
         assert_eq!(metadata.permissions().mode() & 0o777, expected, "{}", path.display());
         files += 1;
     });
-    // The authorities' folder with its five files, and the folders of three nodes with ten each.
-    assert_eq!(files, 1 + 5 + 3 * (1 + 10));
+    // The authorities' folder with its five files, and the folders of three nodes with eight each.
+    assert_eq!(files, 1 + 5 + 3 * (1 + 8));
 }
 
 #[test]
@@ -122,20 +130,18 @@ fn a_plan_is_extended_without_touching_what_it_has() {
         }
     });
     let rng = SystemRng::default();
-    let added = plan::add_host(&Host::new("n4", "10.0.0.4"), Some("n3"), &planned.out, &rng, &Tuning::default());
-    let (plan, folders) = added.expect("added");
+    let (plan, folders) = planned.add(Host::new("n4", "10.0.0.4")).expect("added");
     assert_eq!(folders, [planned.out.join("n4")]);
     let (path, file) = load(&planned.out.join("n4"));
     let resolved = resolve::resolve(&path, &file).unwrap_or_else(|problems| panic!("{problems:?}"));
     assert!(resolved.join && resolved.node.0 == 4, "{:?}", resolved.node);
     let names: Vec<_> = resolved.plan.nodes.iter().map(|node| node.name.as_str()).collect();
-    assert_eq!(names, ["n1", "n2", "n4"], "whom to ask, without the lost one");
+    assert_eq!(names, ["n1", "n2", "n3", "n4"], "whom to ask");
     assert_eq!((resolved.plan.cluster, &resolved.plan.nodes[..2]), (planned.plan.cluster, &planned.plan.nodes[..2]));
     assert_eq!(plan, resolved.plan);
 
-    // The list has one more [[node]] and no n3, whose id is not used again.
     let text = fs::read_to_string(planned.dir.path().join("cluster.toml")).expect("there");
-    let text = text.replace("name = \"n3\"\nhost = \"::1\"", "name = \"n4\"\nhost = \"10.0.0.4\"");
+    let text = text + "[[node]]\nname = \"n4\"\nhost = \"10.0.0.4\"\n";
     fs::write(
         planned.dir.path().join("more.toml"),
         format!("{text}[[node]]\nname = \"n5\"\nhost = \"e.example.org\"\n"),
@@ -152,25 +158,9 @@ fn a_plan_is_extended_without_touching_what_it_has() {
     let error = plan::extend(&old, &planned.out, &rng, &Tuning::default()).expect_err("it lacks n4").to_string();
     assert!(error.contains("has no \"n4\" entry"), "{error}");
     assert!(ledger() == minted, "the ledger was touched");
-    let twice = plan::add_host(&Host::new("n4", "10.0.0.9"), None, &planned.out, &rng, &Tuning::default());
-    assert!(matches!(twice, Err(PlanError::Invalid { .. })), "{twice:?}");
-    let beside = plan::add_host(&Host::new("n9", "10.0.0.4"), None, &planned.out, &rng, &Tuning::default());
-    let error = beside.expect_err("n4 is there").to_string();
-    assert!(error.contains("10.0.0.4:7401, which n4 already uses") && error.contains("--replaces n4"), "{error}");
     for (path, bytes) in before {
         assert!(fs::read(&path).expect("there") == bytes, "{} was touched", path.display());
     }
-}
-
-#[test]
-fn the_unit_makes_its_data_directory_where_systemd_does() {
-    let planned = planned();
-    let unit = |name: &str| fs::read_to_string(planned.out.join(name).join("unibus-node.service")).expect("there");
-    assert!(unit("n2").contains("\nStateDirectory=unibus\nStateDirectoryMode=0700\n"), "{}", unit("n2"));
-    assert!(unit("n1").contains("\nReadWritePaths=/etc/unibus/data\n"), "{}", unit("n1"));
-    assert!(!unit("n1").contains('@') || unit("n1").contains("SystemCallFilter=@system-service"));
-    let readme = fs::read_to_string(planned.out.join("n1/README.txt")).expect("there");
-    assert!(readme.contains("http://127.0.0.1:17402/readyz"), "{readme}");
 }
 
 #[test]

@@ -20,8 +20,6 @@ from dev_cluster import DevCluster
 
 BIN = Path(os.environ.get("BIN", Path(__file__).resolve().parents[3] / "target/release")).resolve()
 OLD_BIN = Path(os.environ["OLD_BIN"]).resolve() if os.environ.get("OLD_BIN") else None
-# Under this policy, the encrypted messages of a run share one signature.
-POLICY = ("--oldest-client", "0.4")
 FULL = "--publishers 8 --in-flight 128 --for 6s"
 MIB = 1 << 20
 TICKS = os.sysconf("SC_CLK_TCK")
@@ -36,17 +34,16 @@ MESSAGE_COUNT = 60_000
 class Cluster:
     """Three nodes of `unibus-node dev` in a directory of their own."""
 
-    def __init__(self, root: Path, programs: Path, options: tuple[str, ...]) -> None:
+    def __init__(self, root: Path, programs: Path) -> None:
         self.root = root
         self.programs = programs
-        self.options = options
         self.env = os.environ | {"XDG_CONFIG_HOME": f"{root}/config", "XDG_DATA_HOME": f"{root}/data"}
         self.start()
 
     def start(self) -> float:
         """Starts the nodes, and returns the seconds until all of them were ready."""
         begun = time.monotonic()
-        self.dev = DevCluster(self.programs, self.root, self.env, *self.options)
+        self.dev = DevCluster(self.programs, self.root, self.env)
         return time.monotonic() - begun
 
     def close(self) -> None:
@@ -89,13 +86,11 @@ Load = Callable[[Cluster], list[float]]
 
 
 @contextmanager
-def new_cluster(programs: Path = BIN, *, has_policy: bool = True) -> Iterator[Cluster]:
-    """Starts a cluster, by default with the policy on the oldest client if the build has one."""
-    usage = subprocess.run([programs / "unibus-node", "dev", "--help"], capture_output=True, text=True, check=False)
-    options = POLICY if has_policy and POLICY[0] in usage.stdout else ()
+def new_cluster(programs: Path = BIN) -> Iterator[Cluster]:
+    """Starts a cluster with the default options."""
     with (
         tempfile.TemporaryDirectory(prefix="unibus-figures-") as root,
-        closing(Cluster(Path(root), programs, options)) as cluster,
+        closing(Cluster(Path(root), programs)) as cluster,
     ):
         time.sleep(PAUSE)
         yield cluster

@@ -17,11 +17,7 @@ import (
 	"time"
 )
 
-const (
-	nodeCount = 3
-	// oldestClient is the policy under which the encrypted messages of a run share one signature.
-	oldestClient = "0.4"
-)
+const nodeCount = 3
 
 // processes are the servers of one cluster, with their folder.
 type processes struct {
@@ -72,15 +68,7 @@ type unibusNodes struct {
 func startUnibus(p *processes, bin string, workers int) (unibusNodes, error) {
 	nodes := unibusNodes{processes: p, ctl: filepath.Join(bin, "unibusctl"), rooms: map[string]string{}}
 	program := filepath.Join(bin, "unibus-node")
-	help, err := p.command(context.Background(), program, "dev", "--help").Output()
-	if err != nil {
-		return nodes, fmt.Errorf("%s dev --help: %w", program, err)
-	}
-
 	dev := p.command(context.Background(), program, "dev", "--dir", filepath.Join(p.folder, "dev"))
-	if bytes.Contains(help, []byte("--oldest-client")) {
-		dev.Args = append(dev.Args, "--oldest-client", oldestClient)
-	}
 	if workers > 0 {
 		dev.Env = append(dev.Env, fmt.Sprint("TOKIO_WORKER_THREADS=", workers))
 	}

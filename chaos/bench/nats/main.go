@@ -1,7 +1,6 @@
 // The program nats compares unibus with NATS JetStream. Each has three nodes on loopback, and both take turns under the
 // same loads. NATS runs without TLS, once with its default fsync and once with `sync_interval: always`. It needs a quiet
-// machine, and the script `run` starts it. Beside rates and latencies, it prints the costs of one operation. A build of
-// unibus that has the policy on the oldest client runs with that policy raised.
+// machine, and the script `run` starts it. Beside rates and latencies, it prints the costs of one operation.
 //
 // With -servers, it puts one load on NATS servers that are running already, and prints the result.
 //

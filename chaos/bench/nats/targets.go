@@ -22,8 +22,8 @@ var targets = []target{
 	beside(older, "end-to-end", p50, 1.25),
 	beside(older, publishing, memory, 1.2),
 	beside(older, "replay", rate, 0.8),
-	// This one expects an older build that lacks the policy on the oldest client.
-	beside(older, "encrypted-replay", rate, 3),
+	// By default, 0.4.0 signs each encrypted message.
+	beside(older, "encrypted-replay", rate, 2),
 
 	// A request must not cost much more in a crowd.
 	{cell{manyCallers, cpu, unibus}, cell{fewCallers, cpu, unibus}, 2},

@@ -129,48 +129,9 @@ def compare(folder: Path, language: str, rounds: int, messages: int) -> bool:
     return passes
 
 
-def publish_encrypted(program: Path, messages: int) -> float:
-    with subprocess.Popen([program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        driver = Driver(process)
-        driver.call("connect")
-        room = driver.create(encrypted=True, stored=True)
-        # The first messages open the publisher, and are not measured.
-        publish(driver, room, IN_FLIGHT)
-        return publish(driver, room, messages)
-
-
-def set_oldest_client(unibusctl: Path, version: str) -> None:
-    """Sets the policy as the cluster's admin. Drivers learn it when they start."""
-    environment = {name: value for name, value in os.environ.items() if name != "UNIBUS_CREDENTIALS"}
-    command = [str(unibusctl), "policy", "oldest-client", version, "--yes"]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode:
-        sys.exit(f"FAILED: set the oldest client to {version}: {done.stderr}")
-
-
-def compare_policy(folder: Path, unibusctl: Path, language: str, rounds: int, messages: int) -> None:
-    """Prints the median rates of encrypted publishing in a language, and the medians of their ratios in each round."""
-    turns = [("old", "any"), ("new", "any"), ("new", "0.4")]
-    rates: dict[tuple[str, str], list[float]] = defaultdict(list)
-    for number in range(rounds):
-        for side, version in turns if number % 2 == 0 else reversed(turns):
-            set_oldest_client(unibusctl, version)
-            # No turn pays for the writes of the one before it.
-            os.sync()
-            rates[side, version].append(publish_encrypted(folder / f"{side}-{language}/driver", messages))
-
-    line = f"{language:<11}{statistics.median(rates[turns[0]]):>9.0f}"
-    for turn in turns[1:]:
-        ratio = statistics.median(new / old for new, old in zip(rates[turn], rates[turns[0]], strict=True))
-        line += f"{statistics.median(rates[turn]):>13.0f}{ratio:>7.2f}"
-    print(line, flush=True)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path)
-    parser.add_argument("unibusctl", type=Path)
-    parser.add_argument("--policy", action="store_true", help="print the rates of encrypted publishing, and judge none")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--messages", type=int, default=50_000)
     options = parser.parse_args()
@@ -178,12 +139,6 @@ def main() -> None:
         parser.error("expected at least 1 round and 100 messages")
 
     languages = ("go", "python", "typescript")
-    if options.policy:
-        print(f"{'messages/s':<11}{'old':>9}{'no policy':>13}{'ratio':>7}{'policy':>13}{'ratio':>7}")
-        for language in languages:
-            compare_policy(options.folder, options.unibusctl, language, options.rounds, options.messages)
-        return
-
     print(f"{'old':>42}{'new':>9}{'ratio':>7}{'old spread':>12}")
     passes = [compare(options.folder, language, options.rounds, options.messages) for language in languages]
     sys.exit(0 if all(passes) else f"FAILED: a median is more than {TOLERANCE:.0%} worse than the release's")

@@ -123,7 +123,7 @@ impl World {
             issued_ms,
             expires_ms: issued_ms + 60_000,
             node_id: 1,
-            client_level: unibus_proto::feature::RUNS_LEVEL,
+            client_level: unibus_proto::feature::CLIENT_LEVEL,
         }
     }
 
@@ -171,7 +171,6 @@ impl World {
             "MessageService" => self.message_request(method, caller, object),
             "ConsumerService" | "WorkService" => self.consumer_request(method, caller, object).await,
             "ClusterService" | "BackupService" | "SpareService" => cluster_request(method),
-            "EnrollmentService" => enrollment_request(method),
             "KeyService" => key_request(method, by_subject(&self.room(object).subject)),
             "KeyringService" => self.keyring_request(method, caller, object).await,
             "RestoreService" if method == "RestoreConsumer" => {
@@ -194,10 +193,7 @@ impl World {
             "SpaceService" if method == "SetQuota" => {
                 SetQuotaRequest { request_id: unique(16), change: Some(QuotaChange::rooms_per_user(0)) }.encode_to_vec()
             }
-            "OldestClientService" if method == "SetOldestClient" => {
-                SetOldestClientRequest { request_id: unique(16), level: 0 }.encode_to_vec()
-            }
-            "PolicyService" | "OldestClientService" | "SpaceService" | "AttentionService" => vec![],
+            "PolicyService" | "SpaceService" | "AttentionService" => vec![],
             "SuccessionService" => self.succession_request(method, caller, object),
             "InvitationService" => invitation_request(method, Self::handle(caller, object)),
             _ => panic!("{rpc}: no request is known for it"),
@@ -440,15 +436,6 @@ fn backup_of(user: &str) -> Signed {
     Signed { r#type: "key-backup".into(), payload: backup.encode_to_vec().into(), signatures: vec![] }
 }
 
-fn enrollment_request(method: &str) -> Vec<u8> {
-    let token_id = unique(16);
-    match method {
-        "Enroll" => EnrollRequest { token_id, application: Some(Letter::default()) }.encode_to_vec(),
-        "AttendEnrollment" => AttendEnrollmentRequest { token_id, admission: None }.encode_to_vec(),
-        _ => panic!("{method}: no request is known for it"),
-    }
-}
-
 fn invitation_request(method: &str, user: String) -> Vec<u8> {
     let request_id = unique(16);
     match method {
@@ -469,7 +456,7 @@ fn cluster_request(method: &str) -> Vec<u8> {
     let (request_id, node) = (unique(16), String::from("n9"));
     match method {
         "GetTopology" | "GetStatus" | "Snapshot" | "ListGroups" | "Verify" | "GetConfig" | "ListNodes"
-        | "ReadAudit" | "RenewCertificates" | "CreateBackup" => {
+        | "ReadAudit" | "CreateBackup" => {
             vec![]
         }
         "TransferLeader" => TransferLeaderRequest { group: 0, to: 9 }.encode_to_vec(),

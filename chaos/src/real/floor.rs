@@ -125,15 +125,17 @@ impl Floor {
         let ports = Ports::free(1).map_err(|error| format!("find free ports: {error}"))?;
         let disk = LoopDisk::create(root, &format!("d{number}"), self.config.disk_bytes)?;
         let (plan, old) = (plan_dir(root), self.nodes[at].name.clone());
-        let mut command = Command::new(&self.config.binary);
-        command.arg("plan").arg("--out").arg(&plan).args(["--add", &name(number), "--replaces", &old]);
-        command.args(["--host", LOOPBACK]).arg("--data-dir").arg(data_dir(disk.path()));
-        for (flag, port) in
-            [("--peer-port", ports[0].peer), ("--client-port", ports[0].client), ("--admin-port", ports[0].admin)]
-        {
-            command.arg(flag).arg(port.to_string());
-        }
-        run(&mut command).await?;
+        let list = root.join("cluster.toml");
+        let is_old = |node: &toml::Value| node["name"].as_str() == Some(&old);
+        let entry: toml::Table = host_entry(number, &disk, &ports[0]).parse().expect("it is TOML");
+        edit_nodes(&list, |node| *node = if is_old(node) { entry["node"][0].clone() } else { node.clone() })?;
+        // The plan would learn this from the cluster, but only after the replacement, and through a profile.
+        edit_nodes(&plan.join("ca/nodes.toml"), |node| {
+            if is_old(node) {
+                node.as_table_mut().expect("it has a name").insert("replaced".into(), true.into());
+            }
+        })?;
+        run(Command::new(&self.config.binary).arg("plan").arg(list).arg("--out").arg(&plan)).await?;
         self.nodes[at] = node(&self.config, &plan, number, &ports[0], disk)?;
         Ok(old)
     }
@@ -242,16 +244,24 @@ fn data_dir(disk: &Path) -> PathBuf {
 }
 
 fn cluster_file(shards: u32, disks: &[LoopDisk], ports: &[Ports]) -> String {
-    let mut text = format!("shards = {shards}\n");
-    for (number, (disk, Ports { peer, client, admin })) in (1..).zip(disks.iter().zip(ports)) {
-        let data = data_dir(disk.path());
-        text += &format!(
-            "[[node]]\nname = \"n{number}\"\nhost = \"{LOOPBACK}\"\npeer_port = {peer}\nclient_port = {client}\n\
-             admin_port = {admin}\ndata_dir = \"{}\"\n",
-            data.display()
-        );
-    }
-    text
+    let entries = (1..).zip(disks.iter().zip(ports)).map(|(number, (disk, ports))| host_entry(number, disk, ports));
+    format!("shards = {shards}\n{}", entries.collect::<String>())
+}
+
+fn host_entry(number: u64, disk: &LoopDisk, Ports { peer, client, admin }: &Ports) -> String {
+    format!(
+        "[[node]]\nname = \"n{number}\"\nhost = \"{LOOPBACK}\"\npeer_port = {peer}\nclient_port = {client}\n\
+         admin_port = {admin}\ndata_dir = \"{}\"\n",
+        data_dir(disk.path()).display()
+    )
+}
+
+/// Applies `edit` to each `[[node]]` of a TOML file.
+fn edit_nodes(path: &Path, edit: impl Fn(&mut toml::Value)) -> Result<(), String> {
+    let text = fs::read_to_string(path).map_err(|error| format!("read {}: {error}", path.display()))?;
+    let mut file: toml::Table = text.parse().map_err(|error| format!("{}: {error}", path.display()))?;
+    file["node"].as_array_mut().into_iter().flatten().for_each(edit);
+    write(path, &file.to_string())
 }
 
 /// Creates the identity of a new user.

@@ -11,12 +11,7 @@ use crate::draw::Feature;
 use crate::wire::schema::SCHEMA;
 
 /// The RPCs that no walk calls, with the reasons.
-const EXEMPT: &[(&str, &str)] = &[
-    ("Enroll", "its caller is `unibus-node join`, which needs files and certificates"),
-    ("AttendEnrollment", "it only answers Enroll"),
-    ("RenewCertificates", "simulated connections have no certificates"),
-    ("MoveNode", "simulated nodes find each other by id, so an address changes nothing"),
-];
+const EXEMPT: &[(&str, &str)] = &[("MoveNode", "simulated nodes find each other by id, so an address changes nothing")];
 const _: () = assert!(EXEMPT.len() <= 8, "draw the RPC in a walk instead of exempting it");
 
 thread_local! {

@@ -100,7 +100,6 @@ impl Feature {
             Action::Certify | Action::Deploy { .. } | Action::Squat(_) | Action::Entitle => Self::Bundles,
             Action::Theft(_) => Self::Bundles,
             Action::Inspect | Action::TogglePolicy | Action::ChangeNodes(_) => Self::Operator,
-            Action::OldestClient { .. } => Self::Operator,
             Action::Restore => Self::Restores,
             Action::RollBack { .. } => Self::Rollbacks,
             Action::WrongClocks(_) => Self::Clocks,
@@ -164,12 +163,8 @@ pub fn route(seed: u64) -> Route {
     }
 
     draw.random = Random::stream(seed, "walk.runs", 0);
-    let allows_runs = draw.one_in(2);
-    if allows_runs {
+    if draw.one_in(2) {
         draw.lies_about_runs();
-    }
-    if draw.one_in(3) {
-        draw.insert_before(honest, Action::OldestClient { allows_runs: !allows_runs });
     }
 
     draw.random = Random::stream(seed, "walk.delivery", 0);
@@ -183,7 +178,7 @@ pub fn route(seed: u64) -> Route {
         let at = draw.random.below(honest as u64) as usize;
         draw.steps.insert(at, Step(User::Bob, Place::A, Action::Rejoin { protection, has_grants }));
     }
-    Route { setting: Setting { seed, disks, small_limits, root, people, kept, allows_runs }, steps: draw.steps }
+    Route { setting: Setting { seed, disks, small_limits, root, people, kept }, steps: draw.steps }
 }
 
 struct Draw {

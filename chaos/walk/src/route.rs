@@ -39,9 +39,6 @@ pub struct Setting {
     /// The services that have a keeper from the start.
     #[serde(default)]
     pub kept: Vec<User>,
-    /// The policy on the oldest client allows runs from the start.
-    #[serde(default)]
-    pub allows_runs: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -211,10 +208,6 @@ pub enum Action {
     Inspect,
     /// Forbids plaintext rooms, or allows them.
     TogglePolicy,
-    /// Raises or lowers the policy on the oldest client. Other users' programs learn it when they next sign in.
-    OldestClient {
-        allows_runs: bool,
-    },
     ChangeNodes(NodeChange),
     Backup,
     Restore,

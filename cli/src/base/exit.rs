@@ -5,6 +5,7 @@ use std::io;
 use serde_json::{Value, json};
 use unibus_client::{Error, Reason};
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
+use unibus_proto::reason::Reasons;
 
 /// The exit codes of `unibusctl`. `check` uses the Nagios codes instead, and `lock` and `kv run` exit with the code of
 /// the command that they ran.
@@ -106,6 +107,8 @@ pub struct Failure {
     pub revision: Option<u64>,
     /// If true, the failure is not printed. This is the case after Ctrl-C, and when standard output was closed.
     pub silent: bool,
+    /// The causes that the SDK has reported.
+    pub reasons: Reasons,
 }
 
 /// The result of a command.
@@ -125,6 +128,7 @@ impl Failure {
             remedy: None,
             revision: None,
             silent: false,
+            reasons: Reasons::default(),
         }
     }
 
@@ -142,7 +146,13 @@ impl Failure {
     /// Creates a failure for an error code from the cluster or the SDK, with that code's exit code, retry rule and
     /// remedy.
     pub fn of_code(code: ErrorCode, message: impl Into<String>) -> Self {
-        let error = Error::new(code, message);
+        Self::of_error(Error::new(code, message))
+    }
+
+    /// Like [`of_code`](Self::of_code), but keeps the causes of an error of the SDK.
+    pub fn of_error(mut error: Error) -> Self {
+        let code = error.code;
+        error.outcome = code.outcome();
         // The CLI's own remedies name commands. The SDK's remedy is used where it depends on more than the code.
         let remedy = match error.refusal() {
             Some(_) => error.remedy(),
@@ -162,6 +172,7 @@ impl Failure {
                 Outcome::Unknown => Happened::Unknown,
             },
             remedy: remedy.map(str::to_owned),
+            reasons: error.reasons(),
             ..Self::local(error.message)
         }
     }
@@ -201,7 +212,7 @@ impl Failure {
     /// If this is the SDK's error for other content under a known id, replaces its advice with `remedy`, which has the
     /// front end's spelling of the options.
     pub fn with_reuse_remedy(self, remedy: &str) -> Self {
-        if !Reason::OtherContent.is_in(&self.message) {
+        if !self.reasons.has(Reason::OtherContent) {
             return self;
         }
         Self { message: self.message.replace(Reason::OtherContent.phrase(), ""), ..self }.remedy(remedy)

@@ -11,7 +11,7 @@ use unibus_proto::warning::Topic;
 use crate::base::exit::{Failure, Result};
 use crate::base::redact::without_own_credentials;
 use crate::base::summary::{Remark, Summary};
-use crate::base::warning::{self, Warning, WarningCode};
+use crate::base::warning::{self, Warning};
 
 static HAS_LEFT_WORK: AtomicBool = AtomicBool::new(false);
 
@@ -133,9 +133,7 @@ impl Output {
     /// Prints a warning on standard error, under `--json` as one line of JSON. A warning about the input must have
     /// passed [`warning::refuse_if_strict`].
     pub fn warn(&self, warning: Warning) {
-        // Released scripts know a cut by its schema.
-        let thing = if warning.code == WarningCode::HistoryCut { "history_cut" } else { "warning" };
-        self.warn_with_details(warning, with_schema(thing, json!({})));
+        self.warn_with_details(warning, with_schema("warning", json!({})));
     }
 
     /// Warns of a part of the command that was not done, and so turns its success into the exit code 3.

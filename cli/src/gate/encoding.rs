@@ -27,16 +27,17 @@ pub enum Encoding {
 impl Encoding {
     /// Reads the encoding from a request's headers. Fails with 415 if the gate cannot decode it.
     pub fn of(headers: &HeaderMap) -> Result<Self, Problem> {
-        let values = headers.get_all(header::CONTENT_ENCODING).iter();
+        // The server removes only the chunks, so another transfer coding is still on the body.
+        let values = headers.get_all(header::CONTENT_ENCODING).iter().chain(headers.get_all(header::TRANSFER_ENCODING));
         let values: Vec<_> = values.map(|value| String::from_utf8_lossy(value.as_bytes()).to_lowercase()).collect();
         let codings = values.iter().flat_map(|value| value.split(',')).map(str::trim);
-        let codings: Vec<_> = codings.filter(|coding| !matches!(*coding, "" | "identity")).collect();
+        let codings: Vec<_> = codings.filter(|coding| !matches!(*coding, "" | "identity" | "chunked")).collect();
         match codings[..] {
             [] => Ok(Self::Identity),
             ["gzip" | "x-gzip"] => Ok(Self::Gzip),
             _ => {
                 let found: String = codings.join(", ").chars().take(80).collect();
-                let problem = unsupported(format!("found the Content-Encoding {found:?}, expected gzip or none"));
+                let problem = unsupported(format!("found the encoding {found:?}, expected gzip or none"));
                 Err(problem.remedy("send the body uncompressed, or compress it with gzip"))
             }
         }

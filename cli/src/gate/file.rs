@@ -61,7 +61,7 @@ pub async fn upload_file(
         }
     }
 
-    let stored = found.finish_file(&publisher, writer, key.as_ref()).await.map_err(|failure| failure.during(&step))?;
+    let stored = found.finish_file(writer, key.as_ref()).await.map_err(|failure| failure.during(&step))?;
     let is_this_file = stored.content != Some(Comparison::Different);
     let value = json!({
         "subject": room.as_str(),

@@ -465,14 +465,6 @@ impl Forwarder {
             listed => listed.unwrap_or_default(),
         };
         let known = consumers.iter().find(|known| known.name == name.as_str());
-        // A gate of version 0.1 leaves failed messages waiting for a retry, and later ones would overtake them.
-        if let Some(known) = known.filter(|known| known.waiting > 0) {
-            let unfinished = Sequence(known.acked_to)..Sequence(known.next_sequence);
-            match bus.client().consumer(subject, name.clone()).hasten(unfinished).await {
-                Err(error) if error.code == ErrorCode::VersionSkew => {}
-                hastened => hastened.during(&step)?,
-            }
-        }
         // An existing consumer keeps the settings that its operator has chosen.
         let ack_wait_ms = if known.is_some() { 0 } else { ACK_WAIT_MS };
         let settings = ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() };
@@ -485,7 +477,7 @@ impl Forwarder {
         if !has_filter {
             let update = ConsumerUpdate::default().settings(settings).earliest(self.forward.from_earliest);
             match bus.client().put_filter_consumer(&filter, name, update).await {
-                Err(error) if matches!(error.code, ErrorCode::VersionSkew | ErrorCode::QuotaExceeded) => {}
+                Err(error) if error.code == ErrorCode::QuotaExceeded => {}
                 put => put.during(&step)?,
             }
         }

@@ -402,7 +402,7 @@ async fn store_delivery(gate: &Gate, delivery: Delivery) -> Result<Published, Fa
     let mut writer = room.begin_file(&publisher, name, key, &delivery.headers).await.map_err(during)?;
     writer.expect_size(body.len() as u64).during(&step)?;
     writer.write(body).await.during(&step)?;
-    room.finish_file(&publisher, writer, key).await.map_err(during)
+    room.finish_file(writer, key).await.map_err(during)
 }
 
 /// Fails if a file of `bytes` bytes is too large for the room's retention limits, which would delete its first parts

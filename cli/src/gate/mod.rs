@@ -131,7 +131,7 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let keys = open_idempotency_keys(&bus, out);
     let gate = Arc::new(Gate {
         bus: bus.clone(),
-        rooms: Rooms::new(bus, config.patience).with_idempotency_keys(keys),
+        rooms: Rooms::new(bus).with_idempotency_keys(keys),
         memory: BodyMemory::default(),
         snapshots: SnapshotLimits::default(),
         config: RwLock::new(Arc::new(config.clone())),

@@ -144,7 +144,7 @@ impl From<Failure> for Problem {
             // An earlier attempt had no answer, so this refusal does not mean that nothing happened.
             _ if failure.retry == "same_id" && code != ErrorCode::Internal => StatusCode::GATEWAY_TIMEOUT,
             // Not 429, which HTTP clients repeat.
-            _ if Reason::FileTooLarge.is_in(&failure.message) => StatusCode::PAYLOAD_TOO_LARGE,
+            _ if failure.reasons.has(Reason::FileTooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
             status => status,
         };
         Self { status, failure: failure.into(), retry_after: is_safe.then_some(RETRY_AFTER), lost: Vec::new() }

@@ -88,7 +88,7 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
 /// response says that the batch is partly stored, where the SDK says only that the outcome is unknown. `has_key` is
 /// true if the request has an idempotency key.
 fn publish_failure_to_problem(failure: Failure, count: usize, has_key: bool) -> Problem {
-    let is_partly_stored = count > 1 && failure.happened != Happened::No && !Reason::AnswerLost.is_in(&failure.message);
+    let is_partly_stored = count > 1 && failure.happened != Happened::No && !failure.reasons.has(Reason::AnswerLost);
     if !is_partly_stored || failure.code != ErrorCode::DiskFull.as_str() {
         return failure.into();
     }

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use unibus_client::{Error, MessageRef, PageStart, Position, Start};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use super::Gate;
@@ -56,13 +55,11 @@ pub async fn read_messages(State(gate): State<Arc<Gate>>, Path(room): Path<Strin
     let last = options.number("last", 1..=LIMIT_MAX)?;
     let limit = options.number("limit", 1..=LIMIT_MAX)?;
     let wait = options.take("wait", parse::duration)?;
-    let history = options.number("history", 0..=u64::MAX)?;
-    let room_id = options.take("room_id", |text| text.parse::<RoomId>().map_err(|error| error.to_string()))?;
     options.take("ids", |text| match text {
         "position" => Ok(()),
         _ => Err(format!("found {text:?}, but event ids are always positions")),
     })?;
-    options.finish("from, history, last, limit, room_id, wait")?;
+    options.finish("from, last, limit, wait")?;
     if from.is_some() && last.is_some() {
         return Err(Problem::invalid("found both `from` and `last`, expected one of them"));
     }
@@ -77,11 +74,6 @@ pub async fn read_messages(State(gate): State<Arc<Gate>>, Path(room): Path<Strin
         (_, Some(count), _) => {
             let first = room.bus.client().first_of_last(room.id, count).await;
             PageStart::FromKept(first.during(format!("read {}", room.subject))?.unwrap_or_default())
-        }
-        (.., Some(StartAt::Message(MessageRef::Sequence(sequence)))) if room_id.is_some() || history.is_some() => {
-            page_start_at(
-                Position::new(room_id.unwrap_or(room.id), history.unwrap_or(room.known_history()), sequence).into(),
-            )
         }
         (.., Some(StartAt::Message(first))) => page_start_at(first),
         (.., Some(StartAt::Latest)) => PageStart::From(Start::Latest),
@@ -165,7 +157,7 @@ async fn explain_refused_start(gate: &Gate, room: &Room, start: PageStart, error
         Err(failure) => return RefusedStart { problem: failure.into(), restart: None },
     };
 
-    let Position { history, sequence, .. } = restart;
+    let sequence = restart.sequence;
     let message = match is_other_room {
         true => format!(
             "{step}: the subject stands for another room now, whose sequences begin again, so continue with \
@@ -173,7 +165,7 @@ async fn explain_refused_start(gate: &Gate, room: &Room, start: PageStart, error
         ),
         false => format!(
             "{step}: the cluster was restored, and has lost the entries from sequence {sequence} on; new entries get those \
-             sequences again, so continue with from={sequence}&history={history}"
+             sequences again, so continue with from={restart}"
         ),
     };
     RefusedStart { problem: Failure::of_code(ErrorCode::OutOfRange, message).into(), restart: Some(restart) }
@@ -221,14 +213,8 @@ fn render_page(room: &Room, page: &Page) -> Vec<u8> {
         text.extend_from_slice(if at > 0 { b"," } else { b"" });
         text.extend_from_slice(entry.json());
     }
-    let Position { room_id, sequence, .. } = page.next;
-    let history = page.history;
-    let (position, next) = match room.is_stored {
-        true => (format!("\"{}\"", page.next), sequence.to_string()),
-        false => ("null".into(), "null".into()),
-    };
-    let end =
-        format!("],\"next_position\":{position},\"room_id\":\"{room_id}\",\"history\":{history},\"next\":{next}}}\n");
+    let position = if room.is_stored { format!("\"{}\"", page.next) } else { "null".into() };
+    let end = format!("],\"next_position\":{position}}}\n");
     text.extend_from_slice(end.as_bytes());
     text
 }

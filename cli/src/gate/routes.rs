@@ -27,11 +27,10 @@ const OPENAPI: &str = include_str!("openapi.json");
 const HOOK_PATH: &str = "/hooks/{name}";
 
 /// Returns each URL path of the gate, other than [`HOOK_PATH`], with the handlers for its HTTP methods.
-fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 17] {
+fn routes() -> [(&'static str, MethodRouter<Arc<Gate>>); 16] {
     [
         ("/livez", get(serve_liveness)),
         ("/readyz", get(metrics::serve_readiness)),
-        ("/healthz", get(metrics::serve_readiness)),
         ("/metrics", get(metrics::serve_metrics)),
         ("/openapi.json", get(|| async { raw_json_response(OPENAPI) })),
         ("/rooms/{subject}", get(read::read_messages).post(publish::publish)),

@@ -28,7 +28,6 @@ pub fn add_token(
     state: &StateRights,
     out: Output,
 ) -> Result<()> {
-    // Only the rights that are given are written, so that a gate of an earlier version can still read the file.
     let state_rights: Vec<_> = Right::ALL.into_iter().filter(|right| !right.rooms(state).is_empty()).collect();
     if publish.is_empty() && subscribe.is_empty() && state_rights.is_empty() {
         return Err(Failure::usage(format!(

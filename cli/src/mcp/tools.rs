@@ -139,7 +139,7 @@ impl Tools {
     /// Creates the tools for the user of the bus.
     pub fn new(bus: Unibus, options: &Options, global: &Global) -> Self {
         Self {
-            rooms: Rooms::new(bus.clone(), global.timeout),
+            rooms: Rooms::new(bus.clone()),
             reader: bus.reader(),
             inbox: Inbox::new(bus.clone(), options.inbox_only),
             folder: TransferFolder::new(options.files.clone()),

@@ -29,16 +29,14 @@ pub async fn request(cx: &Context, room: &Subject, question: Vec<u8>, show: impl
 pub fn request_failure(error: Error, step: &str) -> Failure {
     match error.code {
         // The service has answered, so the outcome is not in doubt, but its handler may have done a part of the work.
-        ErrorCode::ServiceFailed => {
-            Failure { happened: Happened::Partly, ..Failure::of_code(error.code, error.message) }
-        }
+        ErrorCode::ServiceFailed => Failure { happened: Happened::Partly, ..Failure::of_error(error.clone()) },
         _ => Failure::from(error).during_once(step),
     }
 }
 
 fn with_request_remedy(failure: Failure, room: &Subject) -> Failure {
     match failure.code.parse() {
-        Ok(ErrorCode::Invalid) if Reason::RoomHasConsumers.is_in(&failure.message) => failure.remedy(
+        Ok(ErrorCode::Invalid) if failure.reasons.has(Reason::RoomHasConsumers) => failure.remedy(
             "create an ephemeral room with `unibusctl room create SUBJECT --ephemeral`, and use it for `reply` and \
              `request`",
         ),

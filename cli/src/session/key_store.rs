@@ -29,9 +29,12 @@ pub fn warn_of_foreign_home(out: Output) {
 
 /// Converts an error of the key store to a failure with a remedy for its cause. Returns `None` for other errors.
 pub fn to_failure_with_remedy(error: &Error) -> Option<Failure> {
-    let (path, why) = error.key_store_file()?;
+    error.key_store_file().map(|(path, why)| to_failure(error, path, why))
+}
+
+fn to_failure(error: &Error, path: &Path, why: Option<io::ErrorKind>) -> Failure {
     let dir = path.parent().unwrap_or(path).display().to_string();
-    let remedy = match why.as_ref().map(io::Error::kind) {
+    let remedy = match why {
         Some(io::ErrorKind::PermissionDenied) => {
             let found = describe_file_owner(path);
             format!("sudo chown -R \"$(id -un)\" '{}'   {found}", data_folder_of(path).display())
@@ -66,7 +69,7 @@ pub fn to_failure_with_remedy(error: &Error) -> Option<Failure> {
         _ => Failure::local(error.message.clone()),
     };
     let failure = if error.outcome == Outcome::Unknown { failure.in_doubt() } else { failure };
-    Some(failure.remedy(remedy))
+    failure.remedy(remedy)
 }
 
 fn describe_file_owner(path: &Path) -> String {
@@ -82,33 +85,28 @@ fn data_folder_of(path: &Path) -> &Path {
 
 #[cfg(test)]
 mod tests {
-    use unibus_client::Situation;
 
     use super::*;
 
-    fn of(why: &str) -> Failure {
-        let message = format!("keys of this device in /home/bob/.local/share/unibus/keys/c1/d1.keys: {why}");
-        to_failure_with_remedy(&Error::new(ErrorCode::Corrupt, message)).unwrap()
-    }
-
     #[test]
     fn the_remedy_is_for_the_cause() {
-        let remedy = |why: &str| of(why).remedy.unwrap();
-        assert!(remedy("Permission denied (os error 13)").starts_with("sudo chown -R"));
-        assert!(remedy("Permission denied (os error 13)").contains("'/home/bob/.local/share/unibus'"));
-        assert!(remedy("Read-only file system (os error 30)").contains("writable"));
-        assert!(remedy("I/O error: No space left on device (os error 28)").contains("free space"));
-        assert!(remedy("Not a directory (os error 20)").contains("XDG_DATA_HOME"));
-        assert!(remedy("record room/a was damaged").contains("key backup restore"));
-        assert_eq!(of("x").code, "LOCAL");
+        let path = Path::new("/home/bob/.local/share/unibus/keys/c1/d1.keys");
+        let of = |why| to_failure(&Error::new(ErrorCode::Corrupt, "why"), path, why);
+        let remedy = |why| of(Some(why)).remedy.unwrap();
+        assert!(remedy(io::ErrorKind::PermissionDenied).starts_with("sudo chown -R"));
+        assert!(remedy(io::ErrorKind::PermissionDenied).contains("'/home/bob/.local/share/unibus'"));
+        assert!(remedy(io::ErrorKind::ReadOnlyFilesystem).contains("writable"));
+        assert!(remedy(io::ErrorKind::StorageFull).contains("free space"));
+        assert!(remedy(io::ErrorKind::NotADirectory).contains("XDG_DATA_HOME"));
+        assert!(of(None).remedy.unwrap().contains("key backup restore"));
+        assert_eq!(of(None).code, "LOCAL");
     }
 
     #[test]
     fn an_intact_store_is_never_discarded() {
         for (code, advice) in [(ErrorCode::Overloaded, "fuser -v '/keys/d1.keys'"), (ErrorCode::VersionSkew, "newest")]
         {
-            let error = Error::new(code, "keys of this device in /keys/d1.keys: why");
-            let failure = to_failure_with_remedy(&Error { situation: Situation::KeyStore, ..error }).unwrap();
+            let failure = to_failure(&Error::new(code, "why"), Path::new("/keys/d1.keys"), None);
             assert_eq!(failure.retry == "safe", code == ErrorCode::Overloaded);
             let remedy = failure.remedy.unwrap();
             assert!(remedy.contains(advice) && !remedy.contains("move"), "{remedy}");

@@ -240,19 +240,19 @@ impl From<Error> for Failure {
         }
         if error.has(Reason::MessageLost) || error.has(Reason::WasEncrypted) {
             let remedy = error.remedy().map(str::to_owned);
-            return Self { retry: "never", remedy, ..Self::of_code(error.code, error.message) };
+            return Self { retry: "never", remedy, ..Self::of_error(error.clone()) };
         }
         if error.has(Reason::NotCertified) {
-            return Self { remedy: None, ..Self::of_code(error.code, error.message) };
+            return Self { remedy: None, ..Self::of_error(error.clone()) };
         }
         // The usual remedies speak of profiles.
         let from_environment = PROCESS_CREDENTIALS.get().filter(|loaded| loaded.chosen.is_none());
         let for_credentials = from_environment.and_then(|loaded| loaded.credentials.remedy(&error));
-        let failure = Self::of_code(error.code, error.message);
+        let failure = Self::of_error(error.clone());
         if let Some(remedy) = for_credentials {
             return failure.remedy(remedy);
         }
-        if error.code == ErrorCode::Corrupt && Reason::NodeLies.is_in(&failure.message) {
+        if error.code == ErrorCode::Corrupt && failure.reasons.has(Reason::NodeLies) {
             // The usual remedy of this code is for damaged files.
             return failure.remedy("ask an admin whether the cluster was restored; if it was not, distrust that node");
         }
@@ -310,12 +310,16 @@ mod tests {
 
     #[test]
     fn advice_is_for_the_situation() {
-        let of =
-            |situation| Failure::from(Error { situation, ..Error::new(ErrorCode::Unreachable, "x") }).remedy.unwrap();
+        let of = |situation| {
+            let mut error = Error::new(ErrorCode::Unreachable, "x");
+            error.situation = situation;
+            Failure::from(error).remedy.unwrap()
+        };
         assert!(of(Situation::WrongTime).starts_with("set the clock of this machine, which shows 2"));
         assert!(of(Situation::OtherServer).contains("certificate authority"));
         assert!(of(Situation::Plain).contains("are these nodes running?"));
-        let unsent = Error { outcome: Outcome::None, ..Error::new(ErrorCode::OutcomeUnknown, "x") };
+        let mut unsent = Error::new(ErrorCode::OutcomeUnknown, "x");
+        unsent.outcome = Outcome::None;
         assert_eq!(Failure::from(unsent).exit, Exit::Unavailable);
     }
 

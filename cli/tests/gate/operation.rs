@@ -53,7 +53,7 @@ fn a_gate_without_its_cluster_is_alive_but_not_ready() {
     node.stop();
 
     until("it is not ready", || (status("/readyz") == 503).then_some(()));
-    assert_eq!(["/healthz", "/livez", "/metrics"].map(status), [503, 200, 200]);
+    assert_eq!(["/readyz", "/livez", "/metrics"].map(status), [503, 200, 200]);
 }
 
 /// Opens event streams, and returns them with the number of those that were accepted. The others must get an

@@ -34,7 +34,7 @@ fn messages_go_in_and_come_out() {
         assert_eq!(messages[1]["headers"][1]["value"], "7f3a");
         let last = gate.get(&format!("{path}?last=1")).json(200);
         assert_eq!(last["messages"][0]["sequence"], messages[1]["sequence"]);
-        let next = page["next"].as_u64().unwrap();
+        let next = page["next_position"].as_str().unwrap();
         assert_eq!(gate.get(&format!("{path}?from={next}")).json(200)["messages"].as_array().map(Vec::len), Some(0));
     }
     // Other members can read messages that were sealed through the gate, but the nodes cannot.
@@ -143,7 +143,8 @@ fn readers_wait_follow_and_go_on_after_a_break() {
     node.ok("room create live.cpu --plaintext --ephemeral");
     let gate = Gate::start(&node, "");
     gate.post("/rooms/ops.log", "one").json(200);
-    let next = gate.get("/rooms/ops.log").json(200)["next"].as_u64().unwrap();
+    let page = gate.get("/rooms/ops.log").json(200);
+    let next = page["next_position"].as_str().unwrap();
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| gate.get(&format!("/rooms/ops.log?from={next}&wait=30s")));
         std::thread::sleep(Duration::from_millis(300));
@@ -583,7 +584,7 @@ fn readers_of_a_room_that_was_created_again_resume_at_its_beginning() {
     let fill = || ["room create log --plaintext", "pub log one", "pub log two"].map(|command| node.ok(command));
     fill();
     let page = gate.get("/rooms/log?from=latest&wait=100ms").json(200);
-    let next_page = format!("/rooms/log?from=3&room_id={}", page["room_id"].as_str().unwrap());
+    let next_page = format!("/rooms/log?from={}", page["next_position"].as_str().unwrap());
     gate.get(&next_page).json(200);
     let seen = read_until(&mut gate.events("/rooms/log?last=1", ""), "data: ");
     let id = seen.lines().rev().find_map(|line| line.strip_prefix("id: ")).unwrap();

@@ -231,7 +231,8 @@ fn an_upload_that_has_consumed_its_source_forbids_a_retry() {
         assert_eq!(error.code, ErrorCode::QuotaExceeded);
         assert_eq!(error.remedy(), Some("open the source again, and pass the new one"));
 
-        let outage = unibus_client::Error { code: ErrorCode::Unreachable, ..error };
+        let mut outage = error;
+        outage.code = ErrorCode::Unreachable;
         assert_eq!((outage.retry().as_str(), outage.is_transient()), ("never", false));
     });
 }

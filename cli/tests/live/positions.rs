@@ -114,7 +114,7 @@ fn a_position_reveals_a_rollback_of_all_disks_but_no_restart() {
     dev.ok("seq 3 | unibusctl pub log --lines");
     let lost = last_position(&dev, "log");
     let page: Value = serde_json::from_str(&gate_get(&dev, "/rooms/log")).unwrap();
-    assert_eq!((&page["messages"][0]["position"], &page["history"]), (&json!(kept), &json!(0)));
+    assert_eq!(page["messages"][0]["position"], kept);
     assert_eq!(page["messages"][3]["position"], lost);
 
     let dev = restart(dev, "true");
@@ -132,7 +132,9 @@ fn a_position_reveals_a_rollback_of_all_disks_but_no_restart() {
         assert_eq!(dev.ok("cat got"), "11\n12\n13\n14\n15\n");
     }
     let next_page = gate_get(&dev, &format!("/rooms/log?from={}", page["next_position"].as_str().unwrap()));
-    assert!(next_page.contains("continue with from=2&history=0"), "{next_page}");
+    let restart = next_page.split("continue with ").nth(1).and_then(|rest| rest.split('"').next()).expect(&next_page);
+    let page: Value = serde_json::from_str(&gate_get(&dev, &format!("/rooms/log?{restart}"))).unwrap();
+    assert_eq!(page["messages"][0]["text"], "11\n");
     for command in ["room erase log --yes ", "pub log late --header unibus-reply-to:"] {
         assert!(dev.fails(&format!("unibusctl {command}{lost}"), &[1]).contains("OUT_OF_RANGE"), "{command}");
     }

@@ -167,7 +167,5 @@ func (c *Cluster) addUser(ctx context.Context, handle string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	defer bus.Close(ctx)
-	_, err = v1.NewKeyServiceClient(bus.Conn()).PublishKeys(ctx, &v1.PublishKeysRequest{ReadsKeyrings: true})
-	return bundle, err
+	return bundle, bus.Close(ctx)
 }

@@ -33,7 +33,7 @@ type AttentionServiceClient interface {
 	// items. Other users get those about certificates, and about the rooms and consumers that they may read.
 	ListAttention(ctx context.Context, in *ListAttentionRequest, opts ...grpc.CallOption) (*ListAttentionResponse, error)
 	// Records that the caller has stored a complete backup. For admins, and for users with the right to back up. Safe to
-	// repeat. Does nothing below feature level 13.
+	// repeat.
 	RecordBackup(ctx context.Context, in *RecordBackupRequest, opts ...grpc.CallOption) (*RecordBackupResponse, error)
 }
 
@@ -75,7 +75,7 @@ type AttentionServiceServer interface {
 	// items. Other users get those about certificates, and about the rooms and consumers that they may read.
 	ListAttention(context.Context, *ListAttentionRequest) (*ListAttentionResponse, error)
 	// Records that the caller has stored a complete backup. For admins, and for users with the right to back up. Safe to
-	// repeat. Does nothing below feature level 13.
+	// repeat.
 	RecordBackup(context.Context, *RecordBackupRequest) (*RecordBackupResponse, error)
 	mustEmbedUnimplementedAttentionServiceServer()
 }

@@ -356,12 +356,12 @@ type SignInResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The claims with the node's countersignature added.
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	// An encoded GetTopologyResponse, which saves the call GetTopology. Older nodes do not set it. It is encoded so that
-	// clients need not generate code for cluster.proto.
+	// An encoded GetTopologyResponse, which saves the call GetTopology. It is encoded so that clients need not generate
+	// code for cluster.proto.
 	Topology []byte `protobuf:"bytes,2,opt,name=topology,proto3" json:"topology,omitempty"`
 	// The cluster's feature level; 0 from nodes that know no level above 13.
 	FeatureLevel uint32 `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	// The lowest TokenClaims.client_level for which publishers must encrypt, by the cluster's policy; 0 = every client.
+	// The lowest TokenClaims.client_level that can read rooms with keyrings, and so the one for which publishers encrypt.
 	OldestClientLevel uint32 `protobuf:"varint,4,opt,name=oldest_client_level,json=oldestClientLevel,proto3" json:"oldest_client_level,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache

@@ -25,7 +25,7 @@ const (
 type Placement int32
 
 const (
-	// Not reported, as by earlier versions.
+	// Not reported.
 	Placement_PLACEMENT_UNSPECIFIED Placement = 0
 	// No other node is clearly better placed.
 	Placement_PLACEMENT_NEAR Placement = 1
@@ -687,17 +687,17 @@ type NodeStatus struct {
 	Certificates []*NodeCertificate `protobuf:"bytes,18,rep,name=certificates,proto3" json:"certificates,omitempty"`
 	// The newest level of commands that it accepts; 0 = the first. Unless it holds the level, that of its program.
 	FeatureLevel uint32 `protobuf:"varint,19,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	// Messages that it has stored for its clients since its start. Earlier versions do not set it.
+	// Messages that it has stored for its clients since its start.
 	Published *uint64 `protobuf:"varint,20,opt,name=published,proto3,oneof" json:"published,omitempty"`
-	// Timeline entries that it has handed to its clients since its start. Earlier versions do not set it.
+	// Timeline entries that it has handed to its clients since its start.
 	Delivered *uint64 `protobuf:"varint,21,opt,name=delivered,proto3,oneof" json:"delivered,omitempty"`
 	// The users who are connected to it, by handle. Only of the node that answers, and only for admins.
 	Users []*ConnectedUser `protobuf:"bytes,22,rep,name=users,proto3" json:"users,omitempty"`
-	// Its links to the other nodes, by id. Earlier versions report none.
+	// Its links to the other nodes, by id.
 	Links []*LinkStatus `protobuf:"bytes,23,rep,name=links,proto3" json:"links,omitempty"`
 	// Its place in the network; leaderships go to the best placed nodes.
 	Placement Placement `protobuf:"varint,24,opt,name=placement,proto3,enum=unibus.v1.Placement" json:"placement,omitempty"`
-	// The node bundle that it runs from. Not set by a node without a bundle, or by earlier versions.
+	// The node bundle that it runs from. Not set by a node without a bundle.
 	Bundle *NodeBundleStatus `protobuf:"bytes,25,opt,name=bundle,proto3" json:"bundle,omitempty"`
 	// True if its operator has told it to keep the cluster at its current feature level, although it supports a newer one.
 	HoldsFeatureLevel bool `protobuf:"varint,26,opt,name=holds_feature_level,json=holdsFeatureLevel,proto3" json:"holds_feature_level,omitempty"`
@@ -3441,141 +3441,11 @@ func (x *ReplaceNodeResponse) GetNode() *NodeInfo {
 	return nil
 }
 
-// Requests certificate requests, or installs certificates.
-type RenewCertificatesRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Certificates and trusted authorities, named as by `unibus-node plan`; used within seconds, all or none. Empty:
-	// nothing is changed.
-	Files []*FolderFile `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
-	// Without files: the node makes new keys, keeps them in memory, and answers with requests for those. With files: the
-	// certificates are for those keys, which replace the node's. Older nodes ignore this field.
-	NewKeys       bool `protobuf:"varint,2,opt,name=new_keys,json=newKeys,proto3" json:"new_keys,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RenewCertificatesRequest) Reset() {
-	*x = RenewCertificatesRequest{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[48]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RenewCertificatesRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RenewCertificatesRequest) ProtoMessage() {}
-
-func (x *RenewCertificatesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[48]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RenewCertificatesRequest.ProtoReflect.Descriptor instead.
-func (*RenewCertificatesRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{48}
-}
-
-func (x *RenewCertificatesRequest) GetFiles() []*FolderFile {
-	if x != nil {
-		return x.Files
-	}
-	return nil
-}
-
-func (x *RenewCertificatesRequest) GetNewKeys() bool {
-	if x != nil {
-		return x.NewKeys
-	}
-	return false
-}
-
-// The certificate requests to sign.
-type RenewCertificatesResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The answering node.
-	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// PKCS #10 request of the peer port's key, DER.
-	PeerRequest []byte `protobuf:"bytes,2,opt,name=peer_request,json=peerRequest,proto3" json:"peer_request,omitempty"`
-	// PKCS #10 request of the client port's key, DER.
-	ClientRequest []byte `protobuf:"bytes,3,opt,name=client_request,json=clientRequest,proto3" json:"client_request,omitempty"`
-	// True if the node has replaced all its keys. Below feature level 13, it keeps the one that countersigns tokens.
-	HasNewKeys    bool `protobuf:"varint,4,opt,name=has_new_keys,json=hasNewKeys,proto3" json:"has_new_keys,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RenewCertificatesResponse) Reset() {
-	*x = RenewCertificatesResponse{}
-	mi := &file_unibus_v1_cluster_proto_msgTypes[49]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RenewCertificatesResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RenewCertificatesResponse) ProtoMessage() {}
-
-func (x *RenewCertificatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_cluster_proto_msgTypes[49]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RenewCertificatesResponse.ProtoReflect.Descriptor instead.
-func (*RenewCertificatesResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_cluster_proto_rawDescGZIP(), []int{49}
-}
-
-func (x *RenewCertificatesResponse) GetNodeId() uint64 {
-	if x != nil {
-		return x.NodeId
-	}
-	return 0
-}
-
-func (x *RenewCertificatesResponse) GetPeerRequest() []byte {
-	if x != nil {
-		return x.PeerRequest
-	}
-	return nil
-}
-
-func (x *RenewCertificatesResponse) GetClientRequest() []byte {
-	if x != nil {
-		return x.ClientRequest
-	}
-	return nil
-}
-
-func (x *RenewCertificatesResponse) GetHasNewKeys() bool {
-	if x != nil {
-		return x.HasNewKeys
-	}
-	return false
-}
-
 var File_unibus_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x17unibus/v1/cluster.proto\x12\tunibus.v1\x1a\x1aunibus/v1/enrollment.proto\"\xf7\x01\n" +
+	"\x17unibus/v1/cluster.proto\x12\tunibus.v1\"\xf7\x01\n" +
 	"\n" +
 	"AuditEntry\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x17\n" +
@@ -3820,16 +3690,7 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
 	"\x04with\x18\x03 \x01(\tR\x04with\">\n" +
 	"\x13ReplaceNodeResponse\x12'\n" +
-	"\x04node\x18\x01 \x01(\v2\x13.unibus.v1.NodeInfoR\x04node\"b\n" +
-	"\x18RenewCertificatesRequest\x12+\n" +
-	"\x05files\x18\x01 \x03(\v2\x15.unibus.v1.FolderFileR\x05files\x12\x19\n" +
-	"\bnew_keys\x18\x02 \x01(\bR\anewKeys\"\xa0\x01\n" +
-	"\x19RenewCertificatesResponse\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12!\n" +
-	"\fpeer_request\x18\x02 \x01(\fR\vpeerRequest\x12%\n" +
-	"\x0eclient_request\x18\x03 \x01(\fR\rclientRequest\x12 \n" +
-	"\fhas_new_keys\x18\x04 \x01(\bR\n" +
-	"hasNewKeys*k\n" +
+	"\x04node\x18\x01 \x01(\v2\x13.unibus.v1.NodeInfoR\x04node*k\n" +
 	"\tPlacement\x12\x19\n" +
 	"\x15PLACEMENT_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0ePLACEMENT_NEAR\x10\x01\x12\x11\n" +
@@ -3841,7 +3702,7 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\x13NODE_STATE_DRAINING\x10\x02\x12\x17\n" +
 	"\x13NODE_STATE_REMOVING\x10\x03\x12\x16\n" +
 	"\x12NODE_STATE_REMOVED\x10\x04\x12\x16\n" +
-	"\x12NODE_STATE_WAITING\x10\x052\xba\t\n" +
+	"\x12NODE_STATE_WAITING\x10\x052\xda\b\n" +
 	"\x0eClusterService\x12L\n" +
 	"\vGetTopology\x12\x1d.unibus.v1.GetTopologyRequest\x1a\x1e.unibus.v1.GetTopologyResponse\x12F\n" +
 	"\tGetStatus\x12\x1b.unibus.v1.GetStatusRequest\x1a\x1c.unibus.v1.GetStatusResponse\x12U\n" +
@@ -3858,8 +3719,7 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\bMoveNode\x12\x1a.unibus.v1.MoveNodeRequest\x1a\x1b.unibus.v1.MoveNodeResponse\x12I\n" +
 	"\n" +
 	"RemoveNode\x12\x1c.unibus.v1.RemoveNodeRequest\x1a\x1d.unibus.v1.RemoveNodeResponse\x12L\n" +
-	"\vReplaceNode\x12\x1d.unibus.v1.ReplaceNodeRequest\x1a\x1e.unibus.v1.ReplaceNodeResponse\x12^\n" +
-	"\x11RenewCertificates\x12#.unibus.v1.RenewCertificatesRequest\x1a$.unibus.v1.RenewCertificatesResponse\x12F\n" +
+	"\vReplaceNode\x12\x1d.unibus.v1.ReplaceNodeRequest\x1a\x1e.unibus.v1.ReplaceNodeResponse\x12F\n" +
 	"\tReadAudit\x12\x1b.unibus.v1.ReadAuditRequest\x1a\x1c.unibus.v1.ReadAuditResponseB-\n" +
 	"\tunibus.v1P\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
 
@@ -3876,61 +3736,58 @@ func file_unibus_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_unibus_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_unibus_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 48)
 var file_unibus_v1_cluster_proto_goTypes = []any{
-	(Placement)(0),                    // 0: unibus.v1.Placement
-	(NodeState)(0),                    // 1: unibus.v1.NodeState
-	(*AuditEntry)(nil),                // 2: unibus.v1.AuditEntry
-	(*ReadAuditRequest)(nil),          // 3: unibus.v1.ReadAuditRequest
-	(*ReadAuditResponse)(nil),         // 4: unibus.v1.ReadAuditResponse
-	(*GetTopologyRequest)(nil),        // 5: unibus.v1.GetTopologyRequest
-	(*NodeEndpoint)(nil),              // 6: unibus.v1.NodeEndpoint
-	(*GroupLeader)(nil),               // 7: unibus.v1.GroupLeader
-	(*GetTopologyResponse)(nil),       // 8: unibus.v1.GetTopologyResponse
-	(*GetStatusRequest)(nil),          // 9: unibus.v1.GetStatusRequest
-	(*NodeStatus)(nil),                // 10: unibus.v1.NodeStatus
-	(*NodeBundleStatus)(nil),          // 11: unibus.v1.NodeBundleStatus
-	(*LinkStatus)(nil),                // 12: unibus.v1.LinkStatus
-	(*ConnectedUser)(nil),             // 13: unibus.v1.ConnectedUser
-	(*NodeCertificate)(nil),           // 14: unibus.v1.NodeCertificate
-	(*ReplicaStatus)(nil),             // 15: unibus.v1.ReplicaStatus
-	(*FollowerStatus)(nil),            // 16: unibus.v1.FollowerStatus
-	(*GetStatusResponse)(nil),         // 17: unibus.v1.GetStatusResponse
-	(*ClusterPolicy)(nil),             // 18: unibus.v1.ClusterPolicy
-	(*TransferLeaderRequest)(nil),     // 19: unibus.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),    // 20: unibus.v1.TransferLeaderResponse
-	(*SnapshotRequest)(nil),           // 21: unibus.v1.SnapshotRequest
-	(*SnapshotResponse)(nil),          // 22: unibus.v1.SnapshotResponse
-	(*ListGroupsRequest)(nil),         // 23: unibus.v1.ListGroupsRequest
-	(*ListGroupsResponse)(nil),        // 24: unibus.v1.ListGroupsResponse
-	(*GroupInfo)(nil),                 // 25: unibus.v1.GroupInfo
-	(*GroupMember)(nil),               // 26: unibus.v1.GroupMember
-	(*VerifyRequest)(nil),             // 27: unibus.v1.VerifyRequest
-	(*VerifyResponse)(nil),            // 28: unibus.v1.VerifyResponse
-	(*GroupVerification)(nil),         // 29: unibus.v1.GroupVerification
-	(*ReplicaContent)(nil),            // 30: unibus.v1.ReplicaContent
-	(*SealedSegment)(nil),             // 31: unibus.v1.SealedSegment
-	(*GetConfigRequest)(nil),          // 32: unibus.v1.GetConfigRequest
-	(*GetConfigResponse)(nil),         // 33: unibus.v1.GetConfigResponse
-	(*ConfigValue)(nil),               // 34: unibus.v1.ConfigValue
-	(*NodeInfo)(nil),                  // 35: unibus.v1.NodeInfo
-	(*ListNodesRequest)(nil),          // 36: unibus.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),         // 37: unibus.v1.ListNodesResponse
-	(*AddNodeRequest)(nil),            // 38: unibus.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),           // 39: unibus.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),          // 40: unibus.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),         // 41: unibus.v1.DrainNodeResponse
-	(*UndrainNodeRequest)(nil),        // 42: unibus.v1.UndrainNodeRequest
-	(*UndrainNodeResponse)(nil),       // 43: unibus.v1.UndrainNodeResponse
-	(*MoveNodeRequest)(nil),           // 44: unibus.v1.MoveNodeRequest
-	(*MoveNodeResponse)(nil),          // 45: unibus.v1.MoveNodeResponse
-	(*RemoveNodeRequest)(nil),         // 46: unibus.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 47: unibus.v1.RemoveNodeResponse
-	(*ReplaceNodeRequest)(nil),        // 48: unibus.v1.ReplaceNodeRequest
-	(*ReplaceNodeResponse)(nil),       // 49: unibus.v1.ReplaceNodeResponse
-	(*RenewCertificatesRequest)(nil),  // 50: unibus.v1.RenewCertificatesRequest
-	(*RenewCertificatesResponse)(nil), // 51: unibus.v1.RenewCertificatesResponse
-	(*FolderFile)(nil),                // 52: unibus.v1.FolderFile
+	(Placement)(0),                 // 0: unibus.v1.Placement
+	(NodeState)(0),                 // 1: unibus.v1.NodeState
+	(*AuditEntry)(nil),             // 2: unibus.v1.AuditEntry
+	(*ReadAuditRequest)(nil),       // 3: unibus.v1.ReadAuditRequest
+	(*ReadAuditResponse)(nil),      // 4: unibus.v1.ReadAuditResponse
+	(*GetTopologyRequest)(nil),     // 5: unibus.v1.GetTopologyRequest
+	(*NodeEndpoint)(nil),           // 6: unibus.v1.NodeEndpoint
+	(*GroupLeader)(nil),            // 7: unibus.v1.GroupLeader
+	(*GetTopologyResponse)(nil),    // 8: unibus.v1.GetTopologyResponse
+	(*GetStatusRequest)(nil),       // 9: unibus.v1.GetStatusRequest
+	(*NodeStatus)(nil),             // 10: unibus.v1.NodeStatus
+	(*NodeBundleStatus)(nil),       // 11: unibus.v1.NodeBundleStatus
+	(*LinkStatus)(nil),             // 12: unibus.v1.LinkStatus
+	(*ConnectedUser)(nil),          // 13: unibus.v1.ConnectedUser
+	(*NodeCertificate)(nil),        // 14: unibus.v1.NodeCertificate
+	(*ReplicaStatus)(nil),          // 15: unibus.v1.ReplicaStatus
+	(*FollowerStatus)(nil),         // 16: unibus.v1.FollowerStatus
+	(*GetStatusResponse)(nil),      // 17: unibus.v1.GetStatusResponse
+	(*ClusterPolicy)(nil),          // 18: unibus.v1.ClusterPolicy
+	(*TransferLeaderRequest)(nil),  // 19: unibus.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil), // 20: unibus.v1.TransferLeaderResponse
+	(*SnapshotRequest)(nil),        // 21: unibus.v1.SnapshotRequest
+	(*SnapshotResponse)(nil),       // 22: unibus.v1.SnapshotResponse
+	(*ListGroupsRequest)(nil),      // 23: unibus.v1.ListGroupsRequest
+	(*ListGroupsResponse)(nil),     // 24: unibus.v1.ListGroupsResponse
+	(*GroupInfo)(nil),              // 25: unibus.v1.GroupInfo
+	(*GroupMember)(nil),            // 26: unibus.v1.GroupMember
+	(*VerifyRequest)(nil),          // 27: unibus.v1.VerifyRequest
+	(*VerifyResponse)(nil),         // 28: unibus.v1.VerifyResponse
+	(*GroupVerification)(nil),      // 29: unibus.v1.GroupVerification
+	(*ReplicaContent)(nil),         // 30: unibus.v1.ReplicaContent
+	(*SealedSegment)(nil),          // 31: unibus.v1.SealedSegment
+	(*GetConfigRequest)(nil),       // 32: unibus.v1.GetConfigRequest
+	(*GetConfigResponse)(nil),      // 33: unibus.v1.GetConfigResponse
+	(*ConfigValue)(nil),            // 34: unibus.v1.ConfigValue
+	(*NodeInfo)(nil),               // 35: unibus.v1.NodeInfo
+	(*ListNodesRequest)(nil),       // 36: unibus.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),      // 37: unibus.v1.ListNodesResponse
+	(*AddNodeRequest)(nil),         // 38: unibus.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),        // 39: unibus.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),       // 40: unibus.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),      // 41: unibus.v1.DrainNodeResponse
+	(*UndrainNodeRequest)(nil),     // 42: unibus.v1.UndrainNodeRequest
+	(*UndrainNodeResponse)(nil),    // 43: unibus.v1.UndrainNodeResponse
+	(*MoveNodeRequest)(nil),        // 44: unibus.v1.MoveNodeRequest
+	(*MoveNodeResponse)(nil),       // 45: unibus.v1.MoveNodeResponse
+	(*RemoveNodeRequest)(nil),      // 46: unibus.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),     // 47: unibus.v1.RemoveNodeResponse
+	(*ReplaceNodeRequest)(nil),     // 48: unibus.v1.ReplaceNodeRequest
+	(*ReplaceNodeResponse)(nil),    // 49: unibus.v1.ReplaceNodeResponse
 }
 var file_unibus_v1_cluster_proto_depIdxs = []int32{
 	2,  // 0: unibus.v1.ReadAuditResponse.entries:type_name -> unibus.v1.AuditEntry
@@ -3960,44 +3817,41 @@ var file_unibus_v1_cluster_proto_depIdxs = []int32{
 	35, // 24: unibus.v1.MoveNodeResponse.node:type_name -> unibus.v1.NodeInfo
 	35, // 25: unibus.v1.RemoveNodeResponse.node:type_name -> unibus.v1.NodeInfo
 	35, // 26: unibus.v1.ReplaceNodeResponse.node:type_name -> unibus.v1.NodeInfo
-	52, // 27: unibus.v1.RenewCertificatesRequest.files:type_name -> unibus.v1.FolderFile
-	5,  // 28: unibus.v1.ClusterService.GetTopology:input_type -> unibus.v1.GetTopologyRequest
-	9,  // 29: unibus.v1.ClusterService.GetStatus:input_type -> unibus.v1.GetStatusRequest
-	19, // 30: unibus.v1.ClusterService.TransferLeader:input_type -> unibus.v1.TransferLeaderRequest
-	21, // 31: unibus.v1.ClusterService.Snapshot:input_type -> unibus.v1.SnapshotRequest
-	23, // 32: unibus.v1.ClusterService.ListGroups:input_type -> unibus.v1.ListGroupsRequest
-	27, // 33: unibus.v1.ClusterService.Verify:input_type -> unibus.v1.VerifyRequest
-	32, // 34: unibus.v1.ClusterService.GetConfig:input_type -> unibus.v1.GetConfigRequest
-	36, // 35: unibus.v1.ClusterService.ListNodes:input_type -> unibus.v1.ListNodesRequest
-	38, // 36: unibus.v1.ClusterService.AddNode:input_type -> unibus.v1.AddNodeRequest
-	40, // 37: unibus.v1.ClusterService.DrainNode:input_type -> unibus.v1.DrainNodeRequest
-	42, // 38: unibus.v1.ClusterService.UndrainNode:input_type -> unibus.v1.UndrainNodeRequest
-	44, // 39: unibus.v1.ClusterService.MoveNode:input_type -> unibus.v1.MoveNodeRequest
-	46, // 40: unibus.v1.ClusterService.RemoveNode:input_type -> unibus.v1.RemoveNodeRequest
-	48, // 41: unibus.v1.ClusterService.ReplaceNode:input_type -> unibus.v1.ReplaceNodeRequest
-	50, // 42: unibus.v1.ClusterService.RenewCertificates:input_type -> unibus.v1.RenewCertificatesRequest
-	3,  // 43: unibus.v1.ClusterService.ReadAudit:input_type -> unibus.v1.ReadAuditRequest
-	8,  // 44: unibus.v1.ClusterService.GetTopology:output_type -> unibus.v1.GetTopologyResponse
-	17, // 45: unibus.v1.ClusterService.GetStatus:output_type -> unibus.v1.GetStatusResponse
-	20, // 46: unibus.v1.ClusterService.TransferLeader:output_type -> unibus.v1.TransferLeaderResponse
-	22, // 47: unibus.v1.ClusterService.Snapshot:output_type -> unibus.v1.SnapshotResponse
-	24, // 48: unibus.v1.ClusterService.ListGroups:output_type -> unibus.v1.ListGroupsResponse
-	28, // 49: unibus.v1.ClusterService.Verify:output_type -> unibus.v1.VerifyResponse
-	33, // 50: unibus.v1.ClusterService.GetConfig:output_type -> unibus.v1.GetConfigResponse
-	37, // 51: unibus.v1.ClusterService.ListNodes:output_type -> unibus.v1.ListNodesResponse
-	39, // 52: unibus.v1.ClusterService.AddNode:output_type -> unibus.v1.AddNodeResponse
-	41, // 53: unibus.v1.ClusterService.DrainNode:output_type -> unibus.v1.DrainNodeResponse
-	43, // 54: unibus.v1.ClusterService.UndrainNode:output_type -> unibus.v1.UndrainNodeResponse
-	45, // 55: unibus.v1.ClusterService.MoveNode:output_type -> unibus.v1.MoveNodeResponse
-	47, // 56: unibus.v1.ClusterService.RemoveNode:output_type -> unibus.v1.RemoveNodeResponse
-	49, // 57: unibus.v1.ClusterService.ReplaceNode:output_type -> unibus.v1.ReplaceNodeResponse
-	51, // 58: unibus.v1.ClusterService.RenewCertificates:output_type -> unibus.v1.RenewCertificatesResponse
-	4,  // 59: unibus.v1.ClusterService.ReadAudit:output_type -> unibus.v1.ReadAuditResponse
-	44, // [44:60] is the sub-list for method output_type
-	28, // [28:44] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	5,  // 27: unibus.v1.ClusterService.GetTopology:input_type -> unibus.v1.GetTopologyRequest
+	9,  // 28: unibus.v1.ClusterService.GetStatus:input_type -> unibus.v1.GetStatusRequest
+	19, // 29: unibus.v1.ClusterService.TransferLeader:input_type -> unibus.v1.TransferLeaderRequest
+	21, // 30: unibus.v1.ClusterService.Snapshot:input_type -> unibus.v1.SnapshotRequest
+	23, // 31: unibus.v1.ClusterService.ListGroups:input_type -> unibus.v1.ListGroupsRequest
+	27, // 32: unibus.v1.ClusterService.Verify:input_type -> unibus.v1.VerifyRequest
+	32, // 33: unibus.v1.ClusterService.GetConfig:input_type -> unibus.v1.GetConfigRequest
+	36, // 34: unibus.v1.ClusterService.ListNodes:input_type -> unibus.v1.ListNodesRequest
+	38, // 35: unibus.v1.ClusterService.AddNode:input_type -> unibus.v1.AddNodeRequest
+	40, // 36: unibus.v1.ClusterService.DrainNode:input_type -> unibus.v1.DrainNodeRequest
+	42, // 37: unibus.v1.ClusterService.UndrainNode:input_type -> unibus.v1.UndrainNodeRequest
+	44, // 38: unibus.v1.ClusterService.MoveNode:input_type -> unibus.v1.MoveNodeRequest
+	46, // 39: unibus.v1.ClusterService.RemoveNode:input_type -> unibus.v1.RemoveNodeRequest
+	48, // 40: unibus.v1.ClusterService.ReplaceNode:input_type -> unibus.v1.ReplaceNodeRequest
+	3,  // 41: unibus.v1.ClusterService.ReadAudit:input_type -> unibus.v1.ReadAuditRequest
+	8,  // 42: unibus.v1.ClusterService.GetTopology:output_type -> unibus.v1.GetTopologyResponse
+	17, // 43: unibus.v1.ClusterService.GetStatus:output_type -> unibus.v1.GetStatusResponse
+	20, // 44: unibus.v1.ClusterService.TransferLeader:output_type -> unibus.v1.TransferLeaderResponse
+	22, // 45: unibus.v1.ClusterService.Snapshot:output_type -> unibus.v1.SnapshotResponse
+	24, // 46: unibus.v1.ClusterService.ListGroups:output_type -> unibus.v1.ListGroupsResponse
+	28, // 47: unibus.v1.ClusterService.Verify:output_type -> unibus.v1.VerifyResponse
+	33, // 48: unibus.v1.ClusterService.GetConfig:output_type -> unibus.v1.GetConfigResponse
+	37, // 49: unibus.v1.ClusterService.ListNodes:output_type -> unibus.v1.ListNodesResponse
+	39, // 50: unibus.v1.ClusterService.AddNode:output_type -> unibus.v1.AddNodeResponse
+	41, // 51: unibus.v1.ClusterService.DrainNode:output_type -> unibus.v1.DrainNodeResponse
+	43, // 52: unibus.v1.ClusterService.UndrainNode:output_type -> unibus.v1.UndrainNodeResponse
+	45, // 53: unibus.v1.ClusterService.MoveNode:output_type -> unibus.v1.MoveNodeResponse
+	47, // 54: unibus.v1.ClusterService.RemoveNode:output_type -> unibus.v1.RemoveNodeResponse
+	49, // 55: unibus.v1.ClusterService.ReplaceNode:output_type -> unibus.v1.ReplaceNodeResponse
+	4,  // 56: unibus.v1.ClusterService.ReadAudit:output_type -> unibus.v1.ReadAuditResponse
+	42, // [42:57] is the sub-list for method output_type
+	27, // [27:42] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_cluster_proto_init() }
@@ -4005,7 +3859,6 @@ func file_unibus_v1_cluster_proto_init() {
 	if File_unibus_v1_cluster_proto != nil {
 		return
 	}
-	file_unibus_v1_enrollment_proto_init()
 	file_unibus_v1_cluster_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -4013,7 +3866,7 @@ func file_unibus_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_cluster_proto_rawDesc), len(file_unibus_v1_cluster_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   50,
+			NumMessages:   48,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

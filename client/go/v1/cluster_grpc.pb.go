@@ -19,22 +19,21 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	ClusterService_GetTopology_FullMethodName       = "/unibus.v1.ClusterService/GetTopology"
-	ClusterService_GetStatus_FullMethodName         = "/unibus.v1.ClusterService/GetStatus"
-	ClusterService_TransferLeader_FullMethodName    = "/unibus.v1.ClusterService/TransferLeader"
-	ClusterService_Snapshot_FullMethodName          = "/unibus.v1.ClusterService/Snapshot"
-	ClusterService_ListGroups_FullMethodName        = "/unibus.v1.ClusterService/ListGroups"
-	ClusterService_Verify_FullMethodName            = "/unibus.v1.ClusterService/Verify"
-	ClusterService_GetConfig_FullMethodName         = "/unibus.v1.ClusterService/GetConfig"
-	ClusterService_ListNodes_FullMethodName         = "/unibus.v1.ClusterService/ListNodes"
-	ClusterService_AddNode_FullMethodName           = "/unibus.v1.ClusterService/AddNode"
-	ClusterService_DrainNode_FullMethodName         = "/unibus.v1.ClusterService/DrainNode"
-	ClusterService_UndrainNode_FullMethodName       = "/unibus.v1.ClusterService/UndrainNode"
-	ClusterService_MoveNode_FullMethodName          = "/unibus.v1.ClusterService/MoveNode"
-	ClusterService_RemoveNode_FullMethodName        = "/unibus.v1.ClusterService/RemoveNode"
-	ClusterService_ReplaceNode_FullMethodName       = "/unibus.v1.ClusterService/ReplaceNode"
-	ClusterService_RenewCertificates_FullMethodName = "/unibus.v1.ClusterService/RenewCertificates"
-	ClusterService_ReadAudit_FullMethodName         = "/unibus.v1.ClusterService/ReadAudit"
+	ClusterService_GetTopology_FullMethodName    = "/unibus.v1.ClusterService/GetTopology"
+	ClusterService_GetStatus_FullMethodName      = "/unibus.v1.ClusterService/GetStatus"
+	ClusterService_TransferLeader_FullMethodName = "/unibus.v1.ClusterService/TransferLeader"
+	ClusterService_Snapshot_FullMethodName       = "/unibus.v1.ClusterService/Snapshot"
+	ClusterService_ListGroups_FullMethodName     = "/unibus.v1.ClusterService/ListGroups"
+	ClusterService_Verify_FullMethodName         = "/unibus.v1.ClusterService/Verify"
+	ClusterService_GetConfig_FullMethodName      = "/unibus.v1.ClusterService/GetConfig"
+	ClusterService_ListNodes_FullMethodName      = "/unibus.v1.ClusterService/ListNodes"
+	ClusterService_AddNode_FullMethodName        = "/unibus.v1.ClusterService/AddNode"
+	ClusterService_DrainNode_FullMethodName      = "/unibus.v1.ClusterService/DrainNode"
+	ClusterService_UndrainNode_FullMethodName    = "/unibus.v1.ClusterService/UndrainNode"
+	ClusterService_MoveNode_FullMethodName       = "/unibus.v1.ClusterService/MoveNode"
+	ClusterService_RemoveNode_FullMethodName     = "/unibus.v1.ClusterService/RemoveNode"
+	ClusterService_ReplaceNode_FullMethodName    = "/unibus.v1.ClusterService/ReplaceNode"
+	ClusterService_ReadAudit_FullMethodName      = "/unibus.v1.ClusterService/ReadAudit"
 )
 
 // ClusterServiceClient is the client API for ClusterService service.
@@ -68,15 +67,12 @@ type ClusterServiceClient interface {
 	// Lets a drained node lead again. Admins only.
 	UndrainNode(ctx context.Context, in *UndrainNodeRequest, opts ...grpc.CallOption) (*UndrainNodeResponse, error)
 	// Changes the addresses at which the other nodes and clients reach a node. Its certificate for clients must be valid
-	// for the new host (RenewCertificates). Admins only.
+	// for the new host. Admins only.
 	MoveNode(ctx context.Context, in *MoveNodeRequest, opts ...grpc.CallOption) (*MoveNodeResponse, error)
 	// Removes a node from the cluster for good. Admins only.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
 	// Replaces a node by one that asks to join. Admins only.
 	ReplaceNode(ctx context.Context, in *ReplaceNodeRequest, opts ...grpc.CallOption) (*ReplaceNodeResponse, error)
-	// Renews the certificates of the answering node's keys: returns certificate requests, or installs signed
-	// certificates. Admins only.
-	RenewCertificates(ctx context.Context, in *RenewCertificatesRequest, opts ...grpc.CallOption) (*RenewCertificatesResponse, error)
 	// Returns entries of the audit log: a hash-chained record of what admins have done. Admins only.
 	ReadAudit(ctx context.Context, in *ReadAuditRequest, opts ...grpc.CallOption) (*ReadAuditResponse, error)
 }
@@ -229,16 +225,6 @@ func (c *clusterServiceClient) ReplaceNode(ctx context.Context, in *ReplaceNodeR
 	return out, nil
 }
 
-func (c *clusterServiceClient) RenewCertificates(ctx context.Context, in *RenewCertificatesRequest, opts ...grpc.CallOption) (*RenewCertificatesResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RenewCertificatesResponse)
-	err := c.cc.Invoke(ctx, ClusterService_RenewCertificates_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *clusterServiceClient) ReadAudit(ctx context.Context, in *ReadAuditRequest, opts ...grpc.CallOption) (*ReadAuditResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReadAuditResponse)
@@ -280,15 +266,12 @@ type ClusterServiceServer interface {
 	// Lets a drained node lead again. Admins only.
 	UndrainNode(context.Context, *UndrainNodeRequest) (*UndrainNodeResponse, error)
 	// Changes the addresses at which the other nodes and clients reach a node. Its certificate for clients must be valid
-	// for the new host (RenewCertificates). Admins only.
+	// for the new host. Admins only.
 	MoveNode(context.Context, *MoveNodeRequest) (*MoveNodeResponse, error)
 	// Removes a node from the cluster for good. Admins only.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
 	// Replaces a node by one that asks to join. Admins only.
 	ReplaceNode(context.Context, *ReplaceNodeRequest) (*ReplaceNodeResponse, error)
-	// Renews the certificates of the answering node's keys: returns certificate requests, or installs signed
-	// certificates. Admins only.
-	RenewCertificates(context.Context, *RenewCertificatesRequest) (*RenewCertificatesResponse, error)
 	// Returns entries of the audit log: a hash-chained record of what admins have done. Admins only.
 	ReadAudit(context.Context, *ReadAuditRequest) (*ReadAuditResponse, error)
 	mustEmbedUnimplementedClusterServiceServer()
@@ -342,9 +325,6 @@ func (UnimplementedClusterServiceServer) RemoveNode(context.Context, *RemoveNode
 }
 func (UnimplementedClusterServiceServer) ReplaceNode(context.Context, *ReplaceNodeRequest) (*ReplaceNodeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReplaceNode not implemented")
-}
-func (UnimplementedClusterServiceServer) RenewCertificates(context.Context, *RenewCertificatesRequest) (*RenewCertificatesResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RenewCertificates not implemented")
 }
 func (UnimplementedClusterServiceServer) ReadAudit(context.Context, *ReadAuditRequest) (*ReadAuditResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadAudit not implemented")
@@ -622,24 +602,6 @@ func _ClusterService_ReplaceNode_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
-func _ClusterService_RenewCertificates_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RenewCertificatesRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(ClusterServiceServer).RenewCertificates(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: ClusterService_RenewCertificates_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(ClusterServiceServer).RenewCertificates(ctx, req.(*RenewCertificatesRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _ClusterService_ReadAudit_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReadAuditRequest)
 	if err := dec(in); err != nil {
@@ -720,10 +682,6 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReplaceNode",
 			Handler:    _ClusterService_ReplaceNode_Handler,
-		},
-		{
-			MethodName: "RenewCertificates",
-			Handler:    _ClusterService_RenewCertificates_Handler,
 		},
 		{
 			MethodName: "ReadAudit",

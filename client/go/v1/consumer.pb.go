@@ -37,7 +37,7 @@ const (
 	Settlement_OUTCOME_IN_PROGRESS Settlement_Outcome = 4
 	// Not worked on: deliver it again at once, and do not count this delivery.
 	Settlement_OUTCOME_RELEASE Settlement_Outcome = 5
-	// If it waits for another delivery, deliver it now; otherwise change nothing. Needs feature level 9.
+	// If it waits for another delivery, deliver it now; otherwise change nothing.
 	Settlement_OUTCOME_DUE Settlement_Outcome = 6
 )
 
@@ -437,7 +437,7 @@ type Consumer struct {
 	Waiting uint32 `protobuf:"varint,10,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	// Time of the next delivery among them, milliseconds since the Unix epoch, log time; 0 if none waits.
 	RetryAtMs uint64 `protobuf:"varint,11,opt,name=retry_at_ms,json=retryAtMs,proto3" json:"retry_at_ms,omitempty"`
-	// The user whose consumer it is. This field and the next two are set in lists; earlier versions do not set them.
+	// The user whose consumer it is. This field and the next two are set in lists.
 	User string `protobuf:"bytes,12,opt,name=user,proto3" json:"user,omitempty"`
 	// Subject of the room.
 	Subject string `protobuf:"bytes,13,opt,name=subject,proto3" json:"subject,omitempty"`
@@ -453,7 +453,7 @@ type Consumer struct {
 	KeyHeader string `protobuf:"bytes,17,opt,name=key_header,json=keyHeader,proto3" json:"key_header,omitempty"`
 	// Other users who may work with it.
 	SharedWith []string `protobuf:"bytes,18,rep,name=shared_with,json=sharedWith,proto3" json:"shared_with,omitempty"`
-	// Limit on its dead messages; 0 from older nodes, which keep 1,024.
+	// Limit on its dead messages.
 	DeadMax uint32 `protobuf:"varint,19,opt,name=dead_max,json=deadMax,proto3" json:"dead_max,omitempty"`
 	// The limit on its deliveries; not set = none.
 	Rate *Rate `protobuf:"bytes,20,opt,name=rate,proto3" json:"rate,omitempty"`
@@ -734,26 +734,26 @@ type PutConsumerRequest struct {
 	Settings *ConsumerSettings `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Start of a new consumer; not set: after the newest entry, or at the oldest one in a room with `until_acked`.
 	Start *StartFrom `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
-	// For an existing consumer, settings that are 0 stay unchanged. Nodes below feature level 5 ignore this field.
+	// For an existing consumer, settings that are 0 stay unchanged.
 	KeepsUnset bool `protobuf:"varint,5,opt,name=keeps_unset,json=keepsUnset,proto3" json:"keeps_unset,omitempty"`
 	// Moves an existing consumer to `start` as well: messages from there on are delivered again, and earlier ones that
-	// are not acknowledged still have to be. Nodes below feature level 5 ignore this field.
+	// are not acknowledged still have to be.
 	Moves bool `protobuf:"varint,6,opt,name=moves,proto3" json:"moves,omitempty"`
-	// With `moves`: earlier messages that are not acknowledged no longer have to be. Dead ones stay. Needs feature level 5.
+	// With `moves`: earlier messages that are not acknowledged no longer have to be. Dead ones stay.
 	Clears bool `protobuf:"varint,7,opt,name=clears,proto3" json:"clears,omitempty"`
-	// Stops the deliveries, or lets them go on; not set: unchanged. Needs feature level 5.
+	// Stops the deliveries, or lets them go on; not set: unchanged.
 	Paused *bool `protobuf:"varint,8,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
-	// Fails with CONSUMER_NOT_FOUND instead of creating a consumer. Needs feature level 5.
+	// Fails with CONSUMER_NOT_FOUND instead of creating a consumer.
 	MustExist bool `protobuf:"varint,9,opt,name=must_exist,json=mustExist,proto3" json:"must_exist,omitempty"`
-	// Name of a clear header. Messages with the same value of it are delivered one after another: the next one when the one
-	// before is acknowledged or dead. Those without it are in no order. Set when the consumer is created; later it is empty or
-	// the same. Needs feature level 6; older nodes ignore this field.
+	// Name of a clear header. Messages with the same value of it are delivered one after another: the next one when the
+	// one before is acknowledged or dead. Those without it are in no order. Set when the consumer is created; later it is
+	// empty or the same.
 	KeyHeader string `protobuf:"bytes,10,opt,name=key_header,json=keyHeader,proto3" json:"key_header,omitempty"`
-	// The users who may work with it too; not set: unchanged. Needs feature level 9; older nodes ignore this field.
+	// The users who may work with it too; not set: unchanged.
 	Sharing *Sharing `protobuf:"bytes,11,opt,name=sharing,proto3" json:"sharing,omitempty"`
-	// The limit on its deliveries; not set: unchanged. Needs feature level 13; older nodes ignore this field.
+	// The limit on its deliveries; not set: unchanged.
 	Rate *Rate `protobuf:"bytes,12,opt,name=rate,proto3" json:"rate,omitempty"`
-	// A work queue keeps the jobs that this request skips, even if the caller may purge it. Ignored below feature level 13.
+	// A work queue keeps the jobs that this request skips, even if the caller may purge it.
 	KeepsSkipped  bool `protobuf:"varint,13,opt,name=keeps_skipped,json=keepsSkipped,proto3" json:"keeps_skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -947,12 +947,12 @@ func (x *PutConsumerResponse) GetMovedFrom() uint64 {
 // Lists consumers.
 type ListConsumersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The room. Not set: all rooms that the caller may read; earlier versions refuse that as invalid.
+	// The room. Not set: all rooms that the caller may read.
 	Room *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
 	// Also those of other users: in all rooms for admins of the cluster, for others in the rooms that they administer.
-	// Elsewhere, those that are shared with the caller. Earlier versions ignore this field.
+	// Elsewhere, those that are shared with the caller.
 	OfAllUsers bool `protobuf:"varint,2,opt,name=of_all_users,json=ofAllUsers,proto3" json:"of_all_users,omitempty"`
-	// Counts the workers, which takes a round trip to the other nodes. Needs feature level 13.
+	// Counts the workers, which takes a round trip to the other nodes.
 	CountsWorkers bool `protobuf:"varint,3,opt,name=counts_workers,json=countsWorkers,proto3" json:"counts_workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1199,10 +1199,9 @@ type DeadMessage struct {
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// Number of its deliveries.
 	Deliveries uint32 `protobuf:"varint,2,opt,name=deliveries,proto3" json:"deliveries,omitempty"`
-	// Why it failed, as its last receiver said; empty if its time ran out. Below feature level 9, only the newest 128
-	// reasons are kept.
+	// Why it failed, as its last receiver said; empty if its time ran out.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Time of the failure, milliseconds since the Unix epoch, log time; 0 without a reason below feature level 9.
+	// Time of the failure, milliseconds since the Unix epoch, log time, or 0 if that is not known.
 	FailedMs      uint64 `protobuf:"varint,4,opt,name=failed_ms,json=failedMs,proto3" json:"failed_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1370,15 +1369,15 @@ type FetchRequest struct {
 	// Longest wait for the first one; at most 10 s.
 	WaitMs uint64 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// A random id, the same in each retry of this fetch; 0 = none. A retry gets the messages of the lost answer, and
-	// their delivery counts once. A caller that sets it must follow FetchResponse.confirm. Ignored below feature level 7.
+	// their delivery counts once. A caller that sets it must follow FetchResponse.confirm.
 	FetchId uint64 `protobuf:"fixed64,5,opt,name=fetch_id,json=fetchId,proto3" json:"fetch_id,omitempty"`
 	// Maximum size of the answer in bytes; the first message is delivered whatever its size. 0 or more than 2 MiB = 2 MiB.
 	BytesMax uint32 `protobuf:"varint,6,opt,name=bytes_max,json=bytesMax,proto3" json:"bytes_max,omitempty"`
-	// With `fetch_id`: each delivery counts without a confirmation, and only a retry with the same id is free. For callers
-	// that pass the messages on, and cannot tell whether they arrive. Ignored below feature level 13.
+	// With `fetch_id`: each delivery counts without a confirmation, and only a retry with the same id is free. For
+	// callers that pass the messages on, and cannot tell whether they arrive.
 	Confirmed bool `protobuf:"varint,7,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
 	// Number of messages among `count_max` that will wait for a free handler. If their time runs out, their delivery does
-	// not count, and the consumer grants no prefetch until it has delivered them again. Ignored below feature level 14.
+	// not count, and the consumer grants no prefetch until it has delivered them again.
 	Prefetch      uint32 `protobuf:"varint,8,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1484,13 +1483,13 @@ type FetchResponse struct {
 	Confirm bool `protobuf:"varint,4,opt,name=confirm,proto3" json:"confirm,omitempty"`
 	// The consumer's `ack_wait_ms`. Only set for a fetch with an id.
 	AckWaitMs uint64 `protobuf:"varint,5,opt,name=ack_wait_ms,json=ackWaitMs,proto3" json:"ack_wait_ms,omitempty"`
-	// The history in which the messages have these sequences (see RestoreService). Older nodes do not set it.
+	// The history in which the messages have these sequences (see RestoreService).
 	History *uint64 `protobuf:"fixed64,10,opt,name=history,proto3,oneof" json:"history,omitempty"`
 	// Consumer.missed, if retention has added to it in the last 24 hours; otherwise 0. Also set without messages.
 	Missed uint64 `protobuf:"varint,11,opt,name=missed,proto3" json:"missed,omitempty"`
-	// Identifies this delivery of the messages, for Settlement.lease_id. 0 below feature level 14.
+	// Identifies this delivery of the messages, for Settlement.lease_id.
 	LeaseId uint64 `protobuf:"varint,12,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
-	// Consumer.key_header. Older nodes do not set it.
+	// Consumer.key_header.
 	KeyHeader     string `protobuf:"bytes,13,opt,name=key_header,json=keyHeader,proto3" json:"key_header,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1610,9 +1609,9 @@ type AckRequest struct {
 	// The caller returns these messages because it lacks their keys. If one is from a time in which neither the caller
 	// nor a user of the consumer was a member, and the room does not share that history, no key will come: all messages
 	// of that time are then set aside. They are not delivered again, hold up no others, and are not acknowledged, so a
-	// work queue keeps them. Ignored below feature level 13.
+	// work queue keeps them.
 	Unreadable bool `protobuf:"varint,12,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
-	// The `delay_ms` of OUTCOME_NAK may be up to 7 days. Ignored below feature level 13.
+	// The `delay_ms` of OUTCOME_NAK may be up to 7 days.
 	LongDelays    bool `protobuf:"varint,13,opt,name=long_delays,json=longDelays,proto3" json:"long_delays,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1775,8 +1774,8 @@ type Settlement struct {
 	Count uint32 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	// The result.
 	Outcome Settlement_Outcome `protobuf:"varint,3,opt,name=outcome,proto3,enum=unibus.v1.Settlement_Outcome" json:"outcome,omitempty"`
-	// For OUTCOME_NAK: the least pause before the next delivery; 0 = the consumer's pause. For OUTCOME_RELEASE: the
-	// same, if all nodes have feature level 5. At most an hour, unless AckRequest.long_delays is set.
+	// For OUTCOME_NAK: the least pause before the next delivery; 0 = the consumer's pause. For OUTCOME_RELEASE: the same.
+	// At most an hour, unless AckRequest.long_delays is set.
 	DelayMs uint64 `protobuf:"varint,4,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	// Messages that wait for another delivery do not count as delivered meanwhile. Set by nodes; a client's value is
 	// ignored.
@@ -2052,10 +2051,10 @@ type ConsumerChange struct {
 	Paused *bool `protobuf:"varint,2,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	// Not set: unchanged.
 	Sharing *Sharing `protobuf:"bytes,3,opt,name=sharing,proto3" json:"sharing,omitempty"`
-	// Not set: unchanged. Needs feature level 13; older nodes ignore this field.
+	// Not set: unchanged.
 	Rate *Rate `protobuf:"bytes,4,opt,name=rate,proto3" json:"rate,omitempty"`
 	// True: a work queue outside the filter gets the consumer too when its user becomes a member or an admin there,
-	// starting at that membership. Not set: unchanged. Ignored below feature level 13.
+	// starting at that membership. Not set: unchanged.
 	JoinsQueues   *bool `protobuf:"varint,5,opt,name=joins_queues,json=joinsQueues,proto3,oneof" json:"joins_queues,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2347,7 +2346,7 @@ type FindWorkRequest struct {
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// Longest wait for a room; at most 10 s. With 0, the answer covers everything that was stored before the request.
 	WaitMs uint64 `protobuf:"varint,3,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
-	// Ids of rooms to leave out, because the caller refuses them. Older nodes ignore this field.
+	// Ids of rooms to leave out, because the caller refuses them.
 	ParkedRoomIds [][]byte `protobuf:"bytes,4,rep,name=parked_room_ids,json=parkedRoomIds,proto3" json:"parked_room_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

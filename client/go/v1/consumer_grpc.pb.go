@@ -36,9 +36,8 @@ const (
 // acknowledged by then, or is returned, is delivered again, so each message is processed at least once. This state is
 // replicated in the log of the room's shard: any node answers, and nothing depends on a connection.
 //
-// From feature level 9 on, the `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the
-// room may do everything with it except create it. Users with whom it is shared may fetch, report results and list its
-// dead messages.
+// The `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the room may do everything
+// with it except create it. Users with whom it is shared may fetch, report results and list its dead messages.
 type ConsumerServiceClient interface {
 	// Creates a consumer, or changes the settings of an existing one, and with `moves` its position.
 	PutConsumer(ctx context.Context, in *PutConsumerRequest, opts ...grpc.CallOption) (*PutConsumerResponse, error)
@@ -131,9 +130,8 @@ func (c *consumerServiceClient) Ack(ctx context.Context, in *AckRequest, opts ..
 // acknowledged by then, or is returned, is delivered again, so each message is processed at least once. This state is
 // replicated in the log of the room's shard: any node answers, and nothing depends on a connection.
 //
-// From feature level 9 on, the `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the
-// room may do everything with it except create it. Users with whom it is shared may fetch, report results and list its
-// dead messages.
+// The `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the room may do everything
+// with it except create it. Users with whom it is shared may fetch, report results and list its dead messages.
 type ConsumerServiceServer interface {
 	// Creates a consumer, or changes the settings of an existing one, and with `moves` its position.
 	PutConsumer(context.Context, *PutConsumerRequest) (*PutConsumerResponse, error)
@@ -351,7 +349,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Consumers over filters, and the reasons for what a consumer does. Needs feature level 9.
+// Consumers over filters, and the reasons for what a consumer does.
 //
 // A consumer over a filter gives each stored room that the filter selects, and that its user may read, an ordinary
 // consumer of its name. A later room has it from its first message on, whether or not a worker runs. A worker asks
@@ -420,7 +418,7 @@ func (c *workServiceClient) ExplainDelivery(ctx context.Context, in *ExplainDeli
 // All implementations must embed UnimplementedWorkServiceServer
 // for forward compatibility.
 //
-// Consumers over filters, and the reasons for what a consumer does. Needs feature level 9.
+// Consumers over filters, and the reasons for what a consumer does.
 //
 // A consumer over a filter gives each stored room that the filter selects, and that its user may read, an ordinary
 // consumer of its name. A later room has it from its first message on, whether or not a worker runs. A worker asks

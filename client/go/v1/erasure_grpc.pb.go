@@ -28,7 +28,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Erases single messages, and removes deleted messages from the nodes' disks. Needs feature level 9.
+// Erases single messages, and removes deleted messages from the nodes' disks.
 //
 // A deleted message is unreadable at once. Its bytes leave the nodes' files in the next wipe of its shard, which the
 // cluster begins by itself within half an hour.
@@ -85,7 +85,7 @@ func (c *erasureServiceClient) GetWipe(ctx context.Context, in *GetWipeRequest, 
 // All implementations must embed UnimplementedErasureServiceServer
 // for forward compatibility.
 //
-// Erases single messages, and removes deleted messages from the nodes' disks. Needs feature level 9.
+// Erases single messages, and removes deleted messages from the nodes' disks.
 //
 // A deleted message is unreadable at once. Its bytes leave the nodes' files in the next wipe of its shard, which the
 // cluster begins by itself within half an hour.

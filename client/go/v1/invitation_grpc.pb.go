@@ -31,8 +31,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Invitations of new users. An admin makes a key pair for each invitation, signs its public half, and gives the secret
-// half to the invitee as a token. The invitee signs their own new user key with it. Nodes never learn the secret, so they
-// cannot name another key. Needs feature level 11.
+// half to the invitee as a token. The invitee signs their own new user key with it. Nodes never learn the secret, so
+// they cannot name another key.
 type InvitationServiceClient interface {
 	// Stores an invitation in place of any unused one for the same handle. Admins only.
 	CreateInvitation(ctx context.Context, in *CreateInvitationRequest, opts ...grpc.CallOption) (*CreateInvitationResponse, error)
@@ -110,8 +110,8 @@ func (c *invitationServiceClient) AcceptInvitation(ctx context.Context, in *Acce
 // for forward compatibility.
 //
 // Invitations of new users. An admin makes a key pair for each invitation, signs its public half, and gives the secret
-// half to the invitee as a token. The invitee signs their own new user key with it. Nodes never learn the secret, so they
-// cannot name another key. Needs feature level 11.
+// half to the invitee as a token. The invitee signs their own new user key with it. Nodes never learn the secret, so
+// they cannot name another key.
 type InvitationServiceServer interface {
 	// Stores an invitation in place of any unused one for the same handle. Admins only.
 	CreateInvitation(context.Context, *CreateInvitationRequest) (*CreateInvitationResponse, error)

@@ -37,8 +37,8 @@ type KeyringTerms struct {
 	// GetAudienceResponse.recovered_ms.
 	RecoveredMs uint64 `protobuf:"varint,6,opt,name=recovered_ms,json=recoveredMs,proto3" json:"recovered_ms,omitempty"`
 	// SHA-256 over the members' device lists and the readers' keys (32 bytes). In the keyring of a single schedule, it is
-	// a value of the writer's choice that begins with "schedule". From feature level 14 on, a user's daily limit holds
-	// separately for those keyrings, for those of other state, and for those of messages.
+	// a value of the writer's choice that begins with "schedule". A user's daily limit holds separately for those
+	// keyrings, for those of other state, and for those of messages.
 	AudienceHash []byte `protobuf:"bytes,7,opt,name=audience_hash,json=audienceHash,proto3" json:"audience_hash,omitempty"`
 	// The keyring seals the room's state (see StateService), and no messages. Later members are always given it.
 	IsForState    bool `protobuf:"varint,8,opt,name=is_for_state,json=isForState,proto3" json:"is_for_state,omitempty"`
@@ -140,7 +140,7 @@ type Keyring struct {
 	// Derived from the secret, so that a reader recognises the right one (32 bytes).
 	Check []byte `protobuf:"bytes,2,opt,name=check,proto3" json:"check,omitempty"`
 	// The lowest TokenClaims.client_level that can read the messages under this keyring; 0 = every client. Nodes give the
-	// keyring to no older client in GetKeyring.
+	// keyring to no client of a lower level in GetKeyring.
 	ClientLevel   uint32 `protobuf:"varint,3,opt,name=client_level,json=clientLevel,proto3" json:"client_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -470,9 +470,7 @@ type AudienceMember struct {
 	// The user.
 	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	// The user's devices.
-	Devices *GetDeviceListResponse `protobuf:"bytes,2,opt,name=devices,proto3" json:"devices,omitempty"`
-	// Devices that may run a client without keyrings, and need letters (16 bytes each).
-	LetterDevices [][]byte `protobuf:"bytes,3,rep,name=letter_devices,json=letterDevices,proto3" json:"letter_devices,omitempty"`
+	Devices       *GetDeviceListResponse `protobuf:"bytes,2,opt,name=devices,proto3" json:"devices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -521,13 +519,6 @@ func (x *AudienceMember) GetDevices() *GetDeviceListResponse {
 	return nil
 }
 
-func (x *AudienceMember) GetLetterDevices() [][]byte {
-	if x != nil {
-		return x.LetterDevices
-	}
-	return nil
-}
-
 // A page of the audience. The devices are at least as new as the room's state.
 type GetAudienceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -546,7 +537,7 @@ type GetAudienceResponse struct {
 	// For the next page; empty after the last.
 	NextPageToken string `protobuf:"bytes,7,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The room's open invitations, on the first page; at most 256. Their keys are readers of the room's state and of its
-	// shared history. Empty below feature level 13.
+	// shared history.
 	Invitations   []*RoomInvitationProof `protobuf:"bytes,8,rep,name=invitations,proto3" json:"invitations,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1104,11 +1095,10 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\n" +
 	"from_epoch\x18\x03 \x01(\x04R\tfromEpoch\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\"\x98\x01\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"\x87\x01\n" +
 	"\x0eAudienceMember\x12#\n" +
 	"\x04user\x18\x01 \x01(\v2\x0f.unibus.v1.UserR\x04user\x12:\n" +
-	"\adevices\x18\x02 \x01(\v2 .unibus.v1.GetDeviceListResponseR\adevices\x12%\n" +
-	"\x0eletter_devices\x18\x03 \x03(\fR\rletterDevices\"\xe4\x02\n" +
+	"\adevices\x18\x02 \x01(\v2 .unibus.v1.GetDeviceListResponseR\adevicesJ\x04\b\x03\x10\x04R\x0eletter_devices\"\xe4\x02\n" +
 	"\x13GetAudienceResponse\x125\n" +
 	"\x06roster\x18\x01 \x01(\v2\x1d.unibus.v1.ReadRosterResponseR\x06roster\x12\x1f\n" +
 	"\vroster_hash\x18\x02 \x01(\fR\n" +

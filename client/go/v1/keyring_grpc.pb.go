@@ -31,7 +31,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Keyrings: the secrets with which devices encrypt their session keys in a room. Nodes keep each keyring, wrapped for
-// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md. Needs feature level 8.
+// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md.
 type KeyringServiceClient interface {
 	// Returns everything that a member needs to choose the readers of a keyring: the roster, and the members' devices.
 	GetAudience(ctx context.Context, in *GetAudienceRequest, opts ...grpc.CallOption) (*GetAudienceResponse, error)
@@ -110,7 +110,7 @@ func (c *keyringServiceClient) AddWraps(ctx context.Context, in *AddWrapsRequest
 // for forward compatibility.
 //
 // Keyrings: the secrets with which devices encrypt their session keys in a room. Nodes keep each keyring, wrapped for
-// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md. Needs feature level 8.
+// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md.
 type KeyringServiceServer interface {
 	// Returns everything that a member needs to choose the readers of a keyring: the roster, and the members' devices.
 	GetAudience(context.Context, *GetAudienceRequest) (*GetAudienceResponse, error)

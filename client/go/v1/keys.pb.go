@@ -138,10 +138,7 @@ type PublishKeysRequest struct {
 	// The key to issue when there is no other, in place of the earlier one; not set: that one stays.
 	FallbackKey *Signed `protobuf:"bytes,2,opt,name=fallback_key,json=fallbackKey,proto3" json:"fallback_key,omitempty"`
 	// Stops issuing other keys that were published before: the device has lost their secret halves.
-	Replace bool `protobuf:"varint,3,opt,name=replace,proto3" json:"replace,omitempty"`
-	// True if this client reads keyrings. A device that has made this call without it gets letters in rooms with keyrings
-	// too, until it has made only calls with it for 30 days.
-	ReadsKeyrings bool `protobuf:"varint,4,opt,name=reads_keyrings,json=readsKeyrings,proto3" json:"reads_keyrings,omitempty"`
+	Replace       bool `protobuf:"varint,3,opt,name=replace,proto3" json:"replace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -193,13 +190,6 @@ func (x *PublishKeysRequest) GetFallbackKey() *Signed {
 func (x *PublishKeysRequest) GetReplace() bool {
 	if x != nil {
 		return x.Replace
-	}
-	return false
-}
-
-func (x *PublishKeysRequest) GetReadsKeyrings() bool {
-	if x != nil {
-		return x.ReadsKeyrings
 	}
 	return false
 }
@@ -2032,12 +2022,11 @@ const file_unibus_v1_keys_proto_rawDesc = "" +
 	"\n" +
 	"DeviceName\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1b\n" +
-	"\tdevice_id\x18\x02 \x01(\fR\bdeviceId\"\xc2\x01\n" +
+	"\tdevice_id\x18\x02 \x01(\fR\bdeviceId\"\xb1\x01\n" +
 	"\x12PublishKeysRequest\x125\n" +
 	"\rone_time_keys\x18\x01 \x03(\v2\x11.unibus.v1.SignedR\voneTimeKeys\x124\n" +
 	"\ffallback_key\x18\x02 \x01(\v2\x11.unibus.v1.SignedR\vfallbackKey\x12\x18\n" +
-	"\areplace\x18\x03 \x01(\bR\areplace\x12%\n" +
-	"\x0ereads_keyrings\x18\x04 \x01(\bR\rreadsKeyrings\"\x9c\x01\n" +
+	"\areplace\x18\x03 \x01(\bR\areplaceJ\x04\b\x04\x10\x05R\x0ereads_keyrings\"\x9c\x01\n" +
 	"\x13PublishKeysResponse\x12\x1c\n" +
 	"\tavailable\x18\x01 \x01(\rR\tavailable\x12\x1d\n" +
 	"\n" +

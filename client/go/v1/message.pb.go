@@ -192,17 +192,16 @@ type OutgoingMessage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Clear headers; together at most 16 KiB.
 	Headers []*Header `protobuf:"bytes,1,rep,name=headers,proto3" json:"headers,omitempty"`
-	// At most 1 MiB. From feature level 8 on, a SealedBody may have 4 KiB more, so that it holds 1 MiB of plaintext.
+	// At most 1 MiB. A SealedBody may have 4 KiB more, so that it holds 1 MiB of plaintext.
 	Body []byte `protobuf:"bytes,2,opt,name=body,proto3" json:"body,omitempty"`
 	// True for a part of a blob: subscriptions deliver it without content, and FetchRange returns it whole. Its body is
 	// sealed with the blob's key, also in an encrypted room. Ephemeral rooms accept none (INVALID).
 	Part bool `protobuf:"varint,3,opt,name=part,proto3" json:"part,omitempty"`
-	// An id that the publisher chooses; not set = none. Ephemeral rooms accept none (INVALID). Older nodes ignore this
-	// field, so set it only if Room.feature_level is 9 or more.
+	// An id that the publisher chooses; not set = none. Ephemeral rooms accept none (INVALID).
 	Id *MessageId `protobuf:"bytes,4,opt,name=id,proto3" json:"id,omitempty"`
-	// The message of this room that this one answers; not set = none. If a restore has lost that message, or it is of another
-	// room, the reply is refused (OUT_OF_RANGE) and uses up its number. The field is not stored: readers get the header
-	// `unibus-reply-to`. It is ignored in ephemeral rooms and below feature level 13.
+	// The message of this room that this one answers; not set = none. If a restore has lost that message, or it is of
+	// another room, the reply is refused (OUT_OF_RANGE) and uses up its number. The field is not stored: readers get the
+	// header `unibus-reply-to`. It is ignored in ephemeral rooms.
 	ReplyTo *Position `protobuf:"bytes,8,opt,name=reply_to,json=replyTo,proto3" json:"reply_to,omitempty"`
 	// For a part of a blob, or the message that names it: the upload to which it belongs. Not set: the parts are ordinary
 	// entries, which work queues refuse (INVALID). The field is not stored. Set it only if Room.feature_level is 14 or more.
@@ -422,8 +421,8 @@ type MessageId struct {
 	// stores each of them once and in order, whichever producers send them, so a repeated batch completes an interrupted
 	// one. A message whose predecessor is not stored is refused (INVALID).
 	//
-	// This field and the following ones need feature level 13. Below it, clients give each message of a batch the id
-	// "TEXT line NUMBER", counting from 1. A batch recognises those messages, and those of `producer_id`.
+	// A batch also recognises stored messages with the ids "TEXT line NUMBER", counting from 1,
+	// and those of `producer_id`.
 	BatchSize uint32 `protobuf:"varint,4,opt,name=batch_size,json=batchSize,proto3" json:"batch_size,omitempty"`
 	// The place of this message in its batch, counting from 0.
 	BatchIndex uint32 `protobuf:"varint,5,opt,name=batch_index,json=batchIndex,proto3" json:"batch_index,omitempty"`
@@ -800,8 +799,8 @@ type SealedBody struct {
 	// For a session whose key travels in letters: the history in which it began, from ReadRosterResponse.history. Another
 	// one than the cluster's is refused (EPOCH_STALE), because a restore may have lost the letters.
 	History *uint64 `protobuf:"fixed64,9,opt,name=history,proto3,oneof" json:"history,omitempty"`
-	// For a session whose key travels in letters: the height of the roster whose members were sent the key. From feature
-	// level 13 on, another one than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
+	// For a session whose key travels in letters: the height of the roster whose members were sent the key. Another one
+	// than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
 	RosterHeight *uint64 `protobuf:"varint,10,opt,name=roster_height,json=rosterHeight,proto3,oneof" json:"roster_height,omitempty"`
 	// Set if the message belongs to a run: `ciphertext` then is the head that all messages of the run share, and
 	// `attached` is this message's body. See docs/internals/encryption.md.
@@ -1236,18 +1235,17 @@ type PublishRequest struct {
 	// `traceparent` metadata, as all unary calls do.
 	Traceparents []string `protobuf:"bytes,9,rep,name=traceparents,proto3" json:"traceparents,omitempty"`
 	// Time to live of the messages in milliseconds, by log time: after that no reader or consumer gets them any more, and
-	// their space is freed. 0 = no limit. Ephemeral rooms accept none (INVALID). Needs feature level 6; older nodes ignore
-	// this field.
+	// their space is freed. 0 = no limit. Ephemeral rooms accept none (INVALID).
 	TtlMs uint64 `protobuf:"varint,10,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// Up to 256 ids to look up instead of publishing, which is linearizable and changes nothing. Only the unary call takes
-	// them, with `room_id` and without messages. Needs feature level 13.
+	// Up to 256 ids to look up instead of publishing, which is linearizable and changes nothing. Only the unary call
+	// takes them, with `room_id` and without messages.
 	FindIds []*MessageId `protobuf:"bytes,20,rep,name=find_ids,json=findIds,proto3" json:"find_ids,omitempty"`
 	// Changes an upload instead of publishing. Only the unary call takes it, with `room_id` and without messages. Safe to
-	// repeat. Needs feature level 14.
+	// repeat.
 	UploadChange *UploadChange `protobuf:"bytes,21,opt,name=upload_change,json=uploadChange,proto3" json:"upload_change,omitempty"`
-	// On a stream, for an ephemeral room: if all messages are accepted, the node may hold the answer back for up to
-	// 100 ms, and send it together with later ones. The messages themselves are sent at once, and so is any refusal. Set
-	// it only if nothing waits for the answer. Older nodes ignore this field, and answer at once.
+	// On a stream, for an ephemeral room: if all messages are accepted, the node may hold the answer back for up to 100
+	// ms, and send it together with later ones. The messages themselves are sent at once, and so is any refusal. Set it
+	// only if nothing waits for the answer.
 	DeferAcceptance bool `protobuf:"varint,22,opt,name=defer_acceptance,json=deferAcceptance,proto3" json:"defer_acceptance,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -2126,9 +2124,9 @@ type Position struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The room (16 bytes).
 	RoomId []byte `protobuf:"bytes,1,opt,name=room_id,json=roomId,proto3" json:"room_id,omitempty"`
-	// The history in which the sequence was read. From feature level 14 on, it may be *dated*, which also reveals a
-	// rollback of all disks: TAG * 2^42 + the entry's time_ms. TAG is 1 for the history 0, and otherwise
-	// 2 + history % 2,000,000. For the start of a page, the time may also be that of an earlier entry.
+	// The history in which the sequence was read. It may be *dated*, which also reveals a rollback of all disks: TAG *
+	// 2^42 + the entry's time_ms. TAG is 1 for the history 0, and otherwise 2 + history % 2,000,000. For the start of a
+	// page, the time may also be that of an earlier entry.
 	History uint64 `protobuf:"fixed64,2,opt,name=history,proto3" json:"history,omitempty"`
 	// The sequence.
 	Sequence      uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
@@ -2194,8 +2192,8 @@ type RoomPosition struct {
 	RoomId []byte `protobuf:"bytes,1,opt,name=room_id,json=roomId,proto3" json:"room_id,omitempty"`
 	// The next sequence.
 	NextSequence uint64 `protobuf:"varint,2,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
-	// The time of the newest entry before that sequence that the subscriber knows of; 0 = unknown. In `resume`, it reveals
-	// a rollback of all disks, which Heartbeat.restore then reports as a cut. Older nodes ignore this field.
+	// The time of the newest entry before that sequence that the subscriber knows of; 0 = unknown. In `resume`, it
+	// reveals a rollback of all disks, which Heartbeat.restore then reports as a cut.
 	TimeMs        uint64 `protobuf:"varint,3,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3151,8 +3149,7 @@ type FetchRangeRequest struct {
 	// Largest number of entries; 0 = 100, no more than 1,000. Fewer are returned if they would exceed 4 MiB; none only
 	// at the head.
 	CountMax uint32 `protobuf:"varint,3,opt,name=count_max,json=countMax,proto3" json:"count_max,omitempty"`
-	// Requests a page, for which `from_sequence` and `count_max` are ignored. Older nodes ignore this field instead, and
-	// answer without FetchRangeResponse.page.
+	// Requests a page, for which `from_sequence` and `count_max` are ignored.
 	Page          *PageRequest `protobuf:"bytes,4,opt,name=page,proto3" json:"page,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

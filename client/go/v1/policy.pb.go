@@ -63,7 +63,7 @@ type GetPolicyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The policy.
 	Policy *ClusterPolicy `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// The level of the oldest client that can read new encrypted messages; 0 = any client.
+	// The lowest TokenClaims.client_level that can read rooms with keyrings.
 	OldestClientLevel uint32 `protobuf:"varint,2,opt,name=oldest_client_level,json=oldestClientLevel,proto3" json:"oldest_client_level,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -361,272 +361,6 @@ func (x *ListPlaintextRoomsResponse) GetNextPageToken() string {
 	return ""
 }
 
-// Changes the policy on the oldest client.
-type SetOldestClientRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 16 random bytes; a repeated id gets the same answer.
-	RequestId []byte `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// 14 for clients from version 0.4 on, or 0 for any client.
-	Level         uint32 `protobuf:"varint,2,opt,name=level,proto3" json:"level,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SetOldestClientRequest) Reset() {
-	*x = SetOldestClientRequest{}
-	mi := &file_unibus_v1_policy_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SetOldestClientRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SetOldestClientRequest) ProtoMessage() {}
-
-func (x *SetOldestClientRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_policy_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SetOldestClientRequest.ProtoReflect.Descriptor instead.
-func (*SetOldestClientRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_policy_proto_rawDescGZIP(), []int{7}
-}
-
-func (x *SetOldestClientRequest) GetRequestId() []byte {
-	if x != nil {
-		return x.RequestId
-	}
-	return nil
-}
-
-func (x *SetOldestClientRequest) GetLevel() uint32 {
-	if x != nil {
-		return x.Level
-	}
-	return 0
-}
-
-// The policy is in force. Each client learns it at its next sign-in.
-type SetOldestClientResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SetOldestClientResponse) Reset() {
-	*x = SetOldestClientResponse{}
-	mi := &file_unibus_v1_policy_proto_msgTypes[8]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SetOldestClientResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SetOldestClientResponse) ProtoMessage() {}
-
-func (x *SetOldestClientResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_policy_proto_msgTypes[8]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SetOldestClientResponse.ProtoReflect.Descriptor instead.
-func (*SetOldestClientResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_policy_proto_rawDescGZIP(), []int{8}
-}
-
-// Requests a page of older clients.
-type ListOlderClientsRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// From the previous page; empty for the first.
-	PageToken     string `protobuf:"bytes,1,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListOlderClientsRequest) Reset() {
-	*x = ListOlderClientsRequest{}
-	mi := &file_unibus_v1_policy_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListOlderClientsRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListOlderClientsRequest) ProtoMessage() {}
-
-func (x *ListOlderClientsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_policy_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListOlderClientsRequest.ProtoReflect.Descriptor instead.
-func (*ListOlderClientsRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_policy_proto_rawDescGZIP(), []int{9}
-}
-
-func (x *ListOlderClientsRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-// An active device that has signed in with an older client.
-type OlderClient struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The handle of its user.
-	User string `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// 16 bytes.
-	DeviceId []byte `protobuf:"bytes,2,opt,name=device_id,json=deviceId,proto3" json:"device_id,omitempty"`
-	// The time of such a sign-in, in Unix milliseconds. Later ones within a day are not recorded.
-	SeenMs        uint64 `protobuf:"varint,3,opt,name=seen_ms,json=seenMs,proto3" json:"seen_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *OlderClient) Reset() {
-	*x = OlderClient{}
-	mi := &file_unibus_v1_policy_proto_msgTypes[10]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *OlderClient) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*OlderClient) ProtoMessage() {}
-
-func (x *OlderClient) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_policy_proto_msgTypes[10]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use OlderClient.ProtoReflect.Descriptor instead.
-func (*OlderClient) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_policy_proto_rawDescGZIP(), []int{10}
-}
-
-func (x *OlderClient) GetUser() string {
-	if x != nil {
-		return x.User
-	}
-	return ""
-}
-
-func (x *OlderClient) GetDeviceId() []byte {
-	if x != nil {
-		return x.DeviceId
-	}
-	return nil
-}
-
-func (x *OlderClient) GetSeenMs() uint64 {
-	if x != nil {
-		return x.SeenMs
-	}
-	return 0
-}
-
-// A page of older clients, which may be empty although more follow.
-type ListOlderClientsResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// In ascending order of user.
-	Clients []*OlderClient `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"`
-	// For the next page; empty after the last.
-	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// The list covers the sign-ins since this time, in Unix milliseconds.
-	SinceMs       uint64 `protobuf:"varint,3,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListOlderClientsResponse) Reset() {
-	*x = ListOlderClientsResponse{}
-	mi := &file_unibus_v1_policy_proto_msgTypes[11]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListOlderClientsResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListOlderClientsResponse) ProtoMessage() {}
-
-func (x *ListOlderClientsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_policy_proto_msgTypes[11]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListOlderClientsResponse.ProtoReflect.Descriptor instead.
-func (*ListOlderClientsResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_policy_proto_rawDescGZIP(), []int{11}
-}
-
-func (x *ListOlderClientsResponse) GetClients() []*OlderClient {
-	if x != nil {
-		return x.Clients
-	}
-	return nil
-}
-
-func (x *ListOlderClientsResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
-func (x *ListOlderClientsResponse) GetSinceMs() uint64 {
-	if x != nil {
-		return x.SinceMs
-	}
-	return 0
-}
-
 var File_unibus_v1_policy_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_policy_proto_rawDesc = "" +
@@ -649,30 +383,11 @@ const file_unibus_v1_policy_proto_rawDesc = "" +
 	"\x06signed\x18\x02 \x01(\bR\x06signed\"t\n" +
 	"\x1aListPlaintextRoomsResponse\x12.\n" +
 	"\x05rooms\x18\x01 \x03(\v2\x18.unibus.v1.PlaintextRoomR\x05rooms\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"M\n" +
-	"\x16SetOldestClientRequest\x12\x1d\n" +
-	"\n" +
-	"request_id\x18\x01 \x01(\fR\trequestId\x12\x14\n" +
-	"\x05level\x18\x02 \x01(\rR\x05level\"\x19\n" +
-	"\x17SetOldestClientResponse\"8\n" +
-	"\x17ListOlderClientsRequest\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\x01 \x01(\tR\tpageToken\"W\n" +
-	"\vOlderClient\x12\x12\n" +
-	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1b\n" +
-	"\tdevice_id\x18\x02 \x01(\fR\bdeviceId\x12\x17\n" +
-	"\aseen_ms\x18\x03 \x01(\x04R\x06seenMs\"\x8f\x01\n" +
-	"\x18ListOlderClientsResponse\x120\n" +
-	"\aclients\x18\x01 \x03(\v2\x16.unibus.v1.OlderClientR\aclients\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
-	"\bsince_ms\x18\x03 \x01(\x04R\asinceMs2\x82\x02\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken2\x82\x02\n" +
 	"\rPolicyService\x12F\n" +
 	"\tGetPolicy\x12\x1b.unibus.v1.GetPolicyRequest\x1a\x1c.unibus.v1.GetPolicyResponse\x12F\n" +
 	"\tSetPolicy\x12\x1b.unibus.v1.SetPolicyRequest\x1a\x1c.unibus.v1.SetPolicyResponse\x12a\n" +
-	"\x12ListPlaintextRooms\x12$.unibus.v1.ListPlaintextRoomsRequest\x1a%.unibus.v1.ListPlaintextRoomsResponse2\xcc\x01\n" +
-	"\x13OldestClientService\x12X\n" +
-	"\x0fSetOldestClient\x12!.unibus.v1.SetOldestClientRequest\x1a\".unibus.v1.SetOldestClientResponse\x12[\n" +
-	"\x10ListOlderClients\x12\".unibus.v1.ListOlderClientsRequest\x1a#.unibus.v1.ListOlderClientsResponseB-\n" +
+	"\x12ListPlaintextRooms\x12$.unibus.v1.ListPlaintextRoomsRequest\x1a%.unibus.v1.ListPlaintextRoomsResponseB-\n" +
 	"\tunibus.v1P\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
 
 var (
@@ -687,7 +402,7 @@ func file_unibus_v1_policy_proto_rawDescGZIP() []byte {
 	return file_unibus_v1_policy_proto_rawDescData
 }
 
-var file_unibus_v1_policy_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_unibus_v1_policy_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_unibus_v1_policy_proto_goTypes = []any{
 	(*GetPolicyRequest)(nil),           // 0: unibus.v1.GetPolicyRequest
 	(*GetPolicyResponse)(nil),          // 1: unibus.v1.GetPolicyResponse
@@ -696,33 +411,23 @@ var file_unibus_v1_policy_proto_goTypes = []any{
 	(*ListPlaintextRoomsRequest)(nil),  // 4: unibus.v1.ListPlaintextRoomsRequest
 	(*PlaintextRoom)(nil),              // 5: unibus.v1.PlaintextRoom
 	(*ListPlaintextRoomsResponse)(nil), // 6: unibus.v1.ListPlaintextRoomsResponse
-	(*SetOldestClientRequest)(nil),     // 7: unibus.v1.SetOldestClientRequest
-	(*SetOldestClientResponse)(nil),    // 8: unibus.v1.SetOldestClientResponse
-	(*ListOlderClientsRequest)(nil),    // 9: unibus.v1.ListOlderClientsRequest
-	(*OlderClient)(nil),                // 10: unibus.v1.OlderClient
-	(*ListOlderClientsResponse)(nil),   // 11: unibus.v1.ListOlderClientsResponse
-	(*ClusterPolicy)(nil),              // 12: unibus.v1.ClusterPolicy
+	(*ClusterPolicy)(nil),              // 7: unibus.v1.ClusterPolicy
 }
 var file_unibus_v1_policy_proto_depIdxs = []int32{
-	12, // 0: unibus.v1.GetPolicyResponse.policy:type_name -> unibus.v1.ClusterPolicy
-	12, // 1: unibus.v1.SetPolicyRequest.policy:type_name -> unibus.v1.ClusterPolicy
-	5,  // 2: unibus.v1.ListPlaintextRoomsResponse.rooms:type_name -> unibus.v1.PlaintextRoom
-	10, // 3: unibus.v1.ListOlderClientsResponse.clients:type_name -> unibus.v1.OlderClient
-	0,  // 4: unibus.v1.PolicyService.GetPolicy:input_type -> unibus.v1.GetPolicyRequest
-	2,  // 5: unibus.v1.PolicyService.SetPolicy:input_type -> unibus.v1.SetPolicyRequest
-	4,  // 6: unibus.v1.PolicyService.ListPlaintextRooms:input_type -> unibus.v1.ListPlaintextRoomsRequest
-	7,  // 7: unibus.v1.OldestClientService.SetOldestClient:input_type -> unibus.v1.SetOldestClientRequest
-	9,  // 8: unibus.v1.OldestClientService.ListOlderClients:input_type -> unibus.v1.ListOlderClientsRequest
-	1,  // 9: unibus.v1.PolicyService.GetPolicy:output_type -> unibus.v1.GetPolicyResponse
-	3,  // 10: unibus.v1.PolicyService.SetPolicy:output_type -> unibus.v1.SetPolicyResponse
-	6,  // 11: unibus.v1.PolicyService.ListPlaintextRooms:output_type -> unibus.v1.ListPlaintextRoomsResponse
-	8,  // 12: unibus.v1.OldestClientService.SetOldestClient:output_type -> unibus.v1.SetOldestClientResponse
-	11, // 13: unibus.v1.OldestClientService.ListOlderClients:output_type -> unibus.v1.ListOlderClientsResponse
-	9,  // [9:14] is the sub-list for method output_type
-	4,  // [4:9] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	7, // 0: unibus.v1.GetPolicyResponse.policy:type_name -> unibus.v1.ClusterPolicy
+	7, // 1: unibus.v1.SetPolicyRequest.policy:type_name -> unibus.v1.ClusterPolicy
+	5, // 2: unibus.v1.ListPlaintextRoomsResponse.rooms:type_name -> unibus.v1.PlaintextRoom
+	0, // 3: unibus.v1.PolicyService.GetPolicy:input_type -> unibus.v1.GetPolicyRequest
+	2, // 4: unibus.v1.PolicyService.SetPolicy:input_type -> unibus.v1.SetPolicyRequest
+	4, // 5: unibus.v1.PolicyService.ListPlaintextRooms:input_type -> unibus.v1.ListPlaintextRoomsRequest
+	1, // 6: unibus.v1.PolicyService.GetPolicy:output_type -> unibus.v1.GetPolicyResponse
+	3, // 7: unibus.v1.PolicyService.SetPolicy:output_type -> unibus.v1.SetPolicyResponse
+	6, // 8: unibus.v1.PolicyService.ListPlaintextRooms:output_type -> unibus.v1.ListPlaintextRoomsResponse
+	6, // [6:9] is the sub-list for method output_type
+	3, // [3:6] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_policy_proto_init() }
@@ -737,9 +442,9 @@ func file_unibus_v1_policy_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_policy_proto_rawDesc), len(file_unibus_v1_policy_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   7,
 			NumExtensions: 0,
-			NumServices:   2,
+			NumServices:   1,
 		},
 		GoTypes:           file_unibus_v1_policy_proto_goTypes,
 		DependencyIndexes: file_unibus_v1_policy_proto_depIdxs,

@@ -32,7 +32,7 @@ const (
 type PolicyServiceClient interface {
 	// Returns the policy. Any signed-in user may ask.
 	GetPolicy(ctx context.Context, in *GetPolicyRequest, opts ...grpc.CallOption) (*GetPolicyResponse, error)
-	// Replaces the policy. Admins only. Needs feature level 11.
+	// Replaces the policy. Admins only.
 	SetPolicy(ctx context.Context, in *SetPolicyRequest, opts ...grpc.CallOption) (*SetPolicyResponse, error)
 	// Returns the rooms that are not encrypted, also those that the caller may not read. Admins only.
 	ListPlaintextRooms(ctx context.Context, in *ListPlaintextRoomsRequest, opts ...grpc.CallOption) (*ListPlaintextRoomsResponse, error)
@@ -84,7 +84,7 @@ func (c *policyServiceClient) ListPlaintextRooms(ctx context.Context, in *ListPl
 type PolicyServiceServer interface {
 	// Returns the policy. Any signed-in user may ask.
 	GetPolicy(context.Context, *GetPolicyRequest) (*GetPolicyResponse, error)
-	// Replaces the policy. Admins only. Needs feature level 11.
+	// Replaces the policy. Admins only.
 	SetPolicy(context.Context, *SetPolicyRequest) (*SetPolicyResponse, error)
 	// Returns the rooms that are not encrypted, also those that the caller may not read. Admins only.
 	ListPlaintextRooms(context.Context, *ListPlaintextRoomsRequest) (*ListPlaintextRoomsResponse, error)
@@ -200,156 +200,6 @@ var PolicyService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListPlaintextRooms",
 			Handler:    _PolicyService_ListPlaintextRooms_Handler,
-		},
-	},
-	Streams:  []grpc.StreamDesc{},
-	Metadata: "unibus/v1/policy.proto",
-}
-
-const (
-	OldestClientService_SetOldestClient_FullMethodName  = "/unibus.v1.OldestClientService/SetOldestClient"
-	OldestClientService_ListOlderClients_FullMethodName = "/unibus.v1.OldestClientService/ListOlderClients"
-)
-
-// OldestClientServiceClient is the client API for OldestClientService service.
-//
-// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
-//
-// The policy on the oldest client that can read encrypted rooms. A client states its level when it signs in
-// (TokenClaims.client_level). All calls need feature level 14.
-type OldestClientServiceClient interface {
-	// Raises or lowers the policy, for later messages only. Admins only.
-	SetOldestClient(ctx context.Context, in *SetOldestClientRequest, opts ...grpc.CallOption) (*SetOldestClientResponse, error)
-	// Returns the devices that have signed in with a client below level 14 during the last 30 days. Admins only.
-	ListOlderClients(ctx context.Context, in *ListOlderClientsRequest, opts ...grpc.CallOption) (*ListOlderClientsResponse, error)
-}
-
-type oldestClientServiceClient struct {
-	cc grpc.ClientConnInterface
-}
-
-func NewOldestClientServiceClient(cc grpc.ClientConnInterface) OldestClientServiceClient {
-	return &oldestClientServiceClient{cc}
-}
-
-func (c *oldestClientServiceClient) SetOldestClient(ctx context.Context, in *SetOldestClientRequest, opts ...grpc.CallOption) (*SetOldestClientResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(SetOldestClientResponse)
-	err := c.cc.Invoke(ctx, OldestClientService_SetOldestClient_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *oldestClientServiceClient) ListOlderClients(ctx context.Context, in *ListOlderClientsRequest, opts ...grpc.CallOption) (*ListOlderClientsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ListOlderClientsResponse)
-	err := c.cc.Invoke(ctx, OldestClientService_ListOlderClients_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-// OldestClientServiceServer is the server API for OldestClientService service.
-// All implementations must embed UnimplementedOldestClientServiceServer
-// for forward compatibility.
-//
-// The policy on the oldest client that can read encrypted rooms. A client states its level when it signs in
-// (TokenClaims.client_level). All calls need feature level 14.
-type OldestClientServiceServer interface {
-	// Raises or lowers the policy, for later messages only. Admins only.
-	SetOldestClient(context.Context, *SetOldestClientRequest) (*SetOldestClientResponse, error)
-	// Returns the devices that have signed in with a client below level 14 during the last 30 days. Admins only.
-	ListOlderClients(context.Context, *ListOlderClientsRequest) (*ListOlderClientsResponse, error)
-	mustEmbedUnimplementedOldestClientServiceServer()
-}
-
-// UnimplementedOldestClientServiceServer must be embedded to have
-// forward compatible implementations.
-//
-// NOTE: this should be embedded by value instead of pointer to avoid a nil
-// pointer dereference when methods are called.
-type UnimplementedOldestClientServiceServer struct{}
-
-func (UnimplementedOldestClientServiceServer) SetOldestClient(context.Context, *SetOldestClientRequest) (*SetOldestClientResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method SetOldestClient not implemented")
-}
-func (UnimplementedOldestClientServiceServer) ListOlderClients(context.Context, *ListOlderClientsRequest) (*ListOlderClientsResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ListOlderClients not implemented")
-}
-func (UnimplementedOldestClientServiceServer) mustEmbedUnimplementedOldestClientServiceServer() {}
-func (UnimplementedOldestClientServiceServer) testEmbeddedByValue()                             {}
-
-// UnsafeOldestClientServiceServer may be embedded to opt out of forward compatibility for this service.
-// Use of this interface is not recommended, as added methods to OldestClientServiceServer will
-// result in compilation errors.
-type UnsafeOldestClientServiceServer interface {
-	mustEmbedUnimplementedOldestClientServiceServer()
-}
-
-func RegisterOldestClientServiceServer(s grpc.ServiceRegistrar, srv OldestClientServiceServer) {
-	// If the following call panics, it indicates UnimplementedOldestClientServiceServer was
-	// embedded by pointer and is nil.  This will cause panics if an
-	// unimplemented method is ever invoked, so we test this at initialization
-	// time to prevent it from happening at runtime later due to I/O.
-	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
-		t.testEmbeddedByValue()
-	}
-	s.RegisterService(&OldestClientService_ServiceDesc, srv)
-}
-
-func _OldestClientService_SetOldestClient_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(SetOldestClientRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(OldestClientServiceServer).SetOldestClient(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: OldestClientService_SetOldestClient_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(OldestClientServiceServer).SetOldestClient(ctx, req.(*SetOldestClientRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _OldestClientService_ListOlderClients_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ListOlderClientsRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(OldestClientServiceServer).ListOlderClients(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: OldestClientService_ListOlderClients_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(OldestClientServiceServer).ListOlderClients(ctx, req.(*ListOlderClientsRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-// OldestClientService_ServiceDesc is the grpc.ServiceDesc for OldestClientService service.
-// It's only intended for direct use with grpc.RegisterService,
-// and not to be introspected or modified (even as a copy)
-var OldestClientService_ServiceDesc = grpc.ServiceDesc{
-	ServiceName: "unibus.v1.OldestClientService",
-	HandlerType: (*OldestClientServiceServer)(nil),
-	Methods: []grpc.MethodDesc{
-		{
-			MethodName: "SetOldestClient",
-			Handler:    _OldestClientService_SetOldestClient_Handler,
-		},
-		{
-			MethodName: "ListOlderClients",
-			Handler:    _OldestClientService_ListOlderClients_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

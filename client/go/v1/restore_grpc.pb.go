@@ -42,7 +42,7 @@ type RestoreServiceClient interface {
 	// to repeat.
 	PutRestoreNotice(ctx context.Context, in *PutRestoreNoticeRequest, opts ...grpc.CallOption) (*PutRestoreNoticeResponse, error)
 	// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
-	// of the room. A consumer is restored only once, so each step is safe to repeat. Needs feature level 13.
+	// of the room. A consumer is restored only once, so each step is safe to repeat.
 	RestoreConsumer(ctx context.Context, in *RestoreConsumerRequest, opts ...grpc.CallOption) (*RestoreConsumerResponse, error)
 }
 
@@ -111,7 +111,7 @@ type RestoreServiceServer interface {
 	// to repeat.
 	PutRestoreNotice(context.Context, *PutRestoreNoticeRequest) (*PutRestoreNoticeResponse, error)
 	// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
-	// of the room. A consumer is restored only once, so each step is safe to repeat. Needs feature level 13.
+	// of the room. A consumer is restored only once, so each step is safe to repeat.
 	RestoreConsumer(context.Context, *RestoreConsumerRequest) (*RestoreConsumerResponse, error)
 	mustEmbedUnimplementedRestoreServiceServer()
 }

@@ -497,7 +497,7 @@ type GetRoomRequest struct {
 	// The room's id or subject.
 	Room *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
 	// Asks only for Room.leader, as a hint where to publish. The node answers from memory, without a read barrier; the
-	// leader is 0 if the room is ephemeral or not found. Older nodes ignore this field.
+	// leader is 0 if the room is ephemeral or not found.
 	LeaderOnly    bool `protobuf:"varint,2,opt,name=leader_only,json=leaderOnly,proto3" json:"leader_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1048,7 +1048,7 @@ type ReadRosterResponse struct {
 	Entries []*RosterEntry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
 	// Epochs that began without an event, ascending.
 	Bumps []*EpochBump `protobuf:"bytes,2,rep,name=bumps,proto3" json:"bumps,omitempty"`
-	// True if no further events or bumps follow. Older nodes never set it: read until an answer is empty.
+	// True if no further events or bumps follow.
 	IsComplete bool `protobuf:"varint,3,opt,name=is_complete,json=isComplete,proto3" json:"is_complete,omitempty"`
 	// See Room.keyrings.
 	Keyrings bool `protobuf:"varint,4,opt,name=keyrings,proto3" json:"keyrings,omitempty"`
@@ -1313,7 +1313,7 @@ type PurgeRoomRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The room.
 	Room *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
-	// The first entry that stays. From feature level 14 on, a file whose message stays keeps its earlier parts.
+	// The first entry that stays. A file whose message stays keeps its earlier parts.
 	//
 	// Types that are valid to be assigned to Before:
 	//
@@ -1409,7 +1409,7 @@ type PurgeRoomResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The room.
 	Room *Room `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
-	// Number of entries that are deleted so far. Older nodes do not set it; their floor rises by that number.
+	// Number of entries that are deleted so far.
 	DeletedEntries *uint64 `protobuf:"varint,2,opt,name=deleted_entries,json=deletedEntries,proto3,oneof" json:"deleted_entries,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

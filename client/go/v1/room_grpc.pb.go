@@ -48,8 +48,8 @@ type RoomServiceClient interface {
 	ReadRoster(ctx context.Context, in *ReadRosterRequest, opts ...grpc.CallOption) (*ReadRosterResponse, error)
 	// Appends a signed event to the roster: add, remove, leave, role, policy or close, which removes the room.
 	AppendRoster(ctx context.Context, in *AppendRosterRequest, opts ...grpc.CallOption) (*AppendRosterResponse, error)
-	// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. Needs feature
-	// level 5. From level 13 on, an admin of the cluster may purge any other room too, which the audit log records.
+	// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. An admin of
+	// the cluster may purge any other room too, which the audit log records.
 	PurgeRoom(ctx context.Context, in *PurgeRoomRequest, opts ...grpc.CallOption) (*PurgeRoomResponse, error)
 }
 
@@ -151,8 +151,8 @@ type RoomServiceServer interface {
 	ReadRoster(context.Context, *ReadRosterRequest) (*ReadRosterResponse, error)
 	// Appends a signed event to the roster: add, remove, leave, role, policy or close, which removes the room.
 	AppendRoster(context.Context, *AppendRosterRequest) (*AppendRosterResponse, error)
-	// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. Needs feature
-	// level 5. From level 13 on, an admin of the cluster may purge any other room too, which the audit log records.
+	// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. An admin of
+	// the cluster may purge any other room too, which the audit log records.
 	PurgeRoom(context.Context, *PurgeRoomRequest) (*PurgeRoomResponse, error)
 	mustEmbedUnimplementedRoomServiceServer()
 }

@@ -208,7 +208,7 @@ const (
 	RosterOp_ROSTER_OP_ROLE RosterOp = 5
 	// Changes the room's policy.
 	RosterOp_ROSTER_OP_POLICY RosterOp = 6
-	// Removes the room: no event follows, and its messages are deleted. Nodes below feature level 5 do not know it.
+	// Removes the room: no event follows, and its messages are deleted.
 	RosterOp_ROSTER_OP_CLOSE RosterOp = 7
 )
 
@@ -722,7 +722,7 @@ type RoomPolicy struct {
 	// subscribers, at most once (see MessageService), and the room has no retention. Never changes.
 	Persist bool `protobuf:"varint,2,opt,name=persist,proto3" json:"persist,omitempty"`
 	// Each message of a plaintext room carries its device's signature (see MessageSignature), and only members publish.
-	// Never changes. Needs feature level 11.
+	// Never changes.
 	Sign bool `protobuf:"varint,3,opt,name=sign,proto3" json:"sign,omitempty"`
 	// For an encrypted room: members may give new ones the keys of messages that were published under this policy.
 	ShareHistory bool `protobuf:"varint,4,opt,name=share_history,json=shareHistory,proto3" json:"share_history,omitempty"`
@@ -826,18 +826,17 @@ type RosterEvent struct {
 	Subject string `protobuf:"bytes,12,opt,name=subject,proto3" json:"subject,omitempty"`
 	// Time of the signature, milliseconds since the Unix epoch, by the signer's clock.
 	CreatedMs uint64 `protobuf:"varint,13,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
-	// For create and policy: whether entries are removed once every consumer of the room has acknowledged them, the oldest
-	// first. An unfinished or dead one keeps those after it, and a room without consumers keeps all. Such a room accepts no
-	// blobs. Not set = as before, at first false. Needs feature level 6; older nodes ignore this field.
+	// For create and policy: whether entries are removed once every consumer of the room has acknowledged them, the
+	// oldest first. An unfinished or dead one keeps those after it, and a room without consumers keeps all. Such a room
+	// accepts no blobs. Not set = as before, at first false.
 	UntilAcked *bool `protobuf:"varint,14,opt,name=until_acked,json=untilAcked,proto3,oneof" json:"until_acked,omitempty"`
-	// For create and policy: whether writers of an encrypted room use keyrings (see KeyringService), and not only letters.
-	// Not set = as before, at first false. Needs feature level 8; older nodes ignore this field.
+	// For create and policy: whether writers of an encrypted room use keyrings (see KeyringService), and not only
+	// letters. Not set = as before, at first false.
 	Keyrings *bool `protobuf:"varint,15,opt,name=keyrings,proto3,oneof" json:"keyrings,omitempty"`
-	// For create and policy: whether users with a publish grant may write to a room with keyrings as guests, who cannot read
-	// it. Not set = as before, at first false. Needs feature level 10; older nodes ignore this field.
+	// For create and policy: whether users with a publish grant may write to a room with keyrings as guests, who cannot
+	// read it. Not set = as before, at first false.
 	Guests *bool `protobuf:"varint,16,opt,name=guests,proto3,oneof" json:"guests,omitempty"`
-	// For add: the actor adds themselves, and the invitation's key has signed the event too. Needs feature level 11. Clients
-	// of version 0.1 refuse an encrypted room whose roster has such an event.
+	// For add: the actor adds themselves, and the invitation's key has signed the event too.
 	Invitation *RoomInvitationProof `protobuf:"bytes,25,opt,name=invitation,proto3" json:"invitation,omitempty"`
 	// For create: true if the creator adds the cluster's root as a spare admin with the next event, and false if the room is
 	// private, so that clients never offer that. Not set = no choice. Nodes ignore this field.
@@ -846,7 +845,7 @@ type RosterEvent struct {
 	// given the keys of the messages in between. When a replaced root is removed, it is the new root.
 	ReturningKey []byte `protobuf:"bytes,30,opt,name=returning_key,json=returningKey,proto3" json:"returning_key,omitempty"`
 	// For role: the ids of revoked devices of the member (16 bytes each). They can sign no later event, invitation or
-	// message of this room, and are given no keys. Needs feature level 14; clients of 0.3 or older ignore this field.
+	// message of this room, and are given no keys.
 	EndedDevices  [][]byte `protobuf:"bytes,31,rep,name=ended_devices,json=endedDevices,proto3" json:"ended_devices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

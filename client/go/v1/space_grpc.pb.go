@@ -32,7 +32,7 @@ const (
 type SpaceServiceClient interface {
 	// Returns the quotas. Any signed-in user may ask.
 	GetQuotas(ctx context.Context, in *GetQuotasRequest, opts ...grpc.CallOption) (*GetQuotasResponse, error)
-	// Sets or removes one quota. Admins only. Needs feature level 13.
+	// Sets or removes one quota. Admins only.
 	SetQuota(ctx context.Context, in *SetQuotaRequest, opts ...grpc.CallOption) (*SetQuotaResponse, error)
 	// Returns all rooms with their sizes and admins, also those that the caller may not read. Admins only.
 	ListRoomUsage(ctx context.Context, in *ListRoomUsageRequest, opts ...grpc.CallOption) (*ListRoomUsageResponse, error)
@@ -84,7 +84,7 @@ func (c *spaceServiceClient) ListRoomUsage(ctx context.Context, in *ListRoomUsag
 type SpaceServiceServer interface {
 	// Returns the quotas. Any signed-in user may ask.
 	GetQuotas(context.Context, *GetQuotasRequest) (*GetQuotasResponse, error)
-	// Sets or removes one quota. Admins only. Needs feature level 13.
+	// Sets or removes one quota. Admins only.
 	SetQuota(context.Context, *SetQuotaRequest) (*SetQuotaResponse, error)
 	// Returns all rooms with their sizes and admins, also those that the caller may not read. Admins only.
 	ListRoomUsage(context.Context, *ListRoomUsageRequest) (*ListRoomUsageResponse, error)

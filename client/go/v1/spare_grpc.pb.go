@@ -28,7 +28,7 @@ const (
 //
 // Spare identities, under which a node that has lost its disk rejoins the cluster without an admin.
 type SpareServiceClient interface {
-	// Replaces the spares of the named nodes. Admins only. Needs feature level 13.
+	// Replaces the spares of the named nodes. Admins only.
 	SetSpares(ctx context.Context, in *SetSparesRequest, opts ...grpc.CallOption) (*SetSparesResponse, error)
 }
 
@@ -56,7 +56,7 @@ func (c *spareServiceClient) SetSpares(ctx context.Context, in *SetSparesRequest
 //
 // Spare identities, under which a node that has lost its disk rejoins the cluster without an admin.
 type SpareServiceServer interface {
-	// Replaces the spares of the named nodes. Admins only. Needs feature level 13.
+	// Replaces the spares of the named nodes. Admins only.
 	SetSpares(context.Context, *SetSparesRequest) (*SetSparesResponse, error)
 	mustEmbedUnimplementedSpareServiceServer()
 }

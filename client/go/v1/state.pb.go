@@ -636,8 +636,8 @@ type StateEntry struct {
 	DueMs uint64 `protobuf:"varint,8,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
 	// For a schedule: the number of messages that it has published since it was put.
 	Firings uint64 `protobuf:"varint,9,opt,name=firings,proto3" json:"firings,omitempty"`
-	// For a schedule that cannot fire: the reason. Putting it again resumes it. From feature level 13 on, it also resumes when
-	// its author regains the right to publish.
+	// For a schedule that cannot fire: the reason. Putting it again resumes it. It also resumes when its author regains
+	// the right to publish.
 	Suspended     string `protobuf:"bytes,10,opt,name=suspended,proto3" json:"suspended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -821,11 +821,10 @@ type WriteStateRequest struct {
 	Number uint64 `protobuf:"varint,8,opt,name=number,proto3" json:"number,omitempty"`
 	// For the put of a schedule: an id under which it is put only once, even if it has fired or was removed since. These
 	// ids are separate from those of published messages, and remembered for as long. In a plaintext room, another digest
-	// under the same id is refused (ID_REUSED). Needs feature level 13; older nodes ignore this field.
+	// under the same id is refused (ID_REUSED).
 	Id *MessageId `protobuf:"bytes,9,opt,name=id,proto3" json:"id,omitempty"`
 	// For the put of a key: the key keeps its due time, and the time to live in its terms. The outcome is
-	// CONDITION_FAILED if the key is absent, and BASIS_STALE if signed terms have another time to live. Needs feature
-	// level 14; older nodes ignore this field, so check `Room.feature_level` first.
+	// CONDITION_FAILED if the key is absent, and BASIS_STALE if signed terms have another time to live.
 	KeepExpiry    bool `protobuf:"varint,10,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -949,7 +948,7 @@ type WriteStateResponse struct {
 	Leader uint64 `protobuf:"varint,6,opt,name=leader,proto3" json:"leader,omitempty"`
 	// Set if the request's id was known, so that nothing has changed. `revision` and `due_ms` are those of the first put.
 	Duplicate *ContentMatch `protobuf:"varint,7,opt,name=duplicate,proto3,enum=unibus.v1.ContentMatch,oneof" json:"duplicate,omitempty"`
-	// For a key, from feature level 14 on: the time to live in its terms before this request; 0 if there was none.
+	// For a key: the time to live in its terms before this request; 0 if there was none.
 	PreviousTtlMs uint64 `protobuf:"varint,8,opt,name=previous_ttl_ms,json=previousTtlMs,proto3" json:"previous_ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -31,8 +31,8 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the right
-// to publish. See docs/internals/state.md. Needs feature level 12.
+// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the
+// right to publish. See docs/internals/state.md.
 //
 // Each change gets a *revision*. Revisions rise, also across a restore, and are not consecutive. A *position* is a
 // revision up to which an answer reflects all changes of the room.
@@ -124,8 +124,8 @@ func (c *stateServiceClient) FindMissingWraps(ctx context.Context, in *FindMissi
 // All implementations must embed UnimplementedStateServiceServer
 // for forward compatibility.
 //
-// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the right
-// to publish. See docs/internals/state.md. Needs feature level 12.
+// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the
+// right to publish. See docs/internals/state.md.
 //
 // Each change gets a *revision*. Revisions rise, also across a restore, and are not consecutive. A *position* is a
 // revision up to which an answer reflects all changes of the room.

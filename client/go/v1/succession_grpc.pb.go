@@ -34,11 +34,11 @@ type SuccessionServiceClient interface {
 	// Returns the rooms in which a user is a member, or has schedules or consumers. An admin of the cluster sees all rooms,
 	// and other callers those that they may read.
 	ListDependencies(ctx context.Context, in *ListDependenciesRequest, opts ...grpc.CallOption) (*ListDependenciesResponse, error)
-	// Gives a consumer to another user, with its position, waiting jobs and dead letters. The caller must manage the room.
-	// Safe to repeat: a consumer that does not exist is no error. Needs feature level 13.
+	// Gives a consumer to another user, with its position, waiting jobs and dead letters. The caller must manage the
+	// room. Safe to repeat: a consumer that does not exist is no error.
 	HandOverConsumer(ctx context.Context, in *HandOverConsumerRequest, opts ...grpc.CallOption) (*HandOverConsumerResponse, error)
 	// Removes a room without a working admin, which frees its subject. Admins of the cluster only. No roster event proves
-	// this removal, so devices keep their pins of the room. Safe to repeat. Needs feature level 13.
+	// this removal, so devices keep their pins of the room. Safe to repeat.
 	FreeRoom(ctx context.Context, in *FreeRoomRequest, opts ...grpc.CallOption) (*FreeRoomResponse, error)
 }
 
@@ -90,11 +90,11 @@ type SuccessionServiceServer interface {
 	// Returns the rooms in which a user is a member, or has schedules or consumers. An admin of the cluster sees all rooms,
 	// and other callers those that they may read.
 	ListDependencies(context.Context, *ListDependenciesRequest) (*ListDependenciesResponse, error)
-	// Gives a consumer to another user, with its position, waiting jobs and dead letters. The caller must manage the room.
-	// Safe to repeat: a consumer that does not exist is no error. Needs feature level 13.
+	// Gives a consumer to another user, with its position, waiting jobs and dead letters. The caller must manage the
+	// room. Safe to repeat: a consumer that does not exist is no error.
 	HandOverConsumer(context.Context, *HandOverConsumerRequest) (*HandOverConsumerResponse, error)
 	// Removes a room without a working admin, which frees its subject. Admins of the cluster only. No roster event proves
-	// this removal, so devices keep their pins of the room. Safe to repeat. Needs feature level 13.
+	// this removal, so devices keep their pins of the room. Safe to repeat.
 	FreeRoom(context.Context, *FreeRoomRequest) (*FreeRoomResponse, error)
 	mustEmbedUnimplementedSuccessionServiceServer()
 }

@@ -531,9 +531,9 @@ type PutCertificateRequest struct {
 	Link *CertificateLink `protobuf:"bytes,2,opt,name=link,proto3" json:"link,omitempty"`
 	// For a new root in a cluster that has one: the fingerprint of that root, whose user can then be revoked.
 	ReplacedRoot []byte `protobuf:"bytes,3,opt,name=replaced_root,json=replacedRoot,proto3" json:"replaced_root,omitempty"`
-	// The ids of keys that are about to end (16 bytes each). The stored path avoids them. Needs feature level 14.
+	// The ids of keys that are about to end (16 bytes each). The stored path avoids them.
 	EndingKeyIds [][]byte `protobuf:"bytes,4,rep,name=ending_key_ids,json=endingKeyIds,proto3" json:"ending_key_ids,omitempty"`
-	// The subject of the room, if the certificate is for a room and gives no rights. Needs feature level 14.
+	// The subject of the room, if the certificate is for a room and gives no rights.
 	Subject       string `protobuf:"bytes,5,opt,name=subject,proto3" json:"subject,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -33,7 +33,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Certificates of users' keys. They lead to the root, a user key whose fingerprint clients have in their credentials.
-// Nodes store certificates, but cannot make them. Needs feature level 13.
+// Nodes store certificates, but cannot make them.
 type TrustServiceClient interface {
 	// Stores a certificate that the caller has signed. The caller must be an admin, and either the root or certified as
 	// an admin. A certificate of the caller's own key that names this key as the root makes it the cluster's root.
@@ -47,7 +47,7 @@ type TrustServiceClient interface {
 	// Returns the active users whose key or rights the cluster's root has not certified, by handle. Admins only.
 	ListUncertified(ctx context.Context, in *ListUncertifiedRequest, opts ...grpc.CallOption) (*ListUncertifiedResponse, error)
 	// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
-	// without that key. An end that is no later than the stored one changes nothing. Needs feature level 14.
+	// without that key. An end that is no later than the stored one changes nothing.
 	PutKeyEnd(ctx context.Context, in *PutKeyEndRequest, opts ...grpc.CallOption) (*PutKeyEndResponse, error)
 	// Returns the ends under the cluster's root that the caller does not know yet, to any user.
 	ListKeyEnds(ctx context.Context, in *ListKeyEndsRequest, opts ...grpc.CallOption) (*ListKeyEndsResponse, error)
@@ -138,7 +138,7 @@ func (c *trustServiceClient) ListKeyUses(ctx context.Context, in *ListKeyUsesReq
 // for forward compatibility.
 //
 // Certificates of users' keys. They lead to the root, a user key whose fingerprint clients have in their credentials.
-// Nodes store certificates, but cannot make them. Needs feature level 13.
+// Nodes store certificates, but cannot make them.
 type TrustServiceServer interface {
 	// Stores a certificate that the caller has signed. The caller must be an admin, and either the root or certified as
 	// an admin. A certificate of the caller's own key that names this key as the root makes it the cluster's root.
@@ -152,7 +152,7 @@ type TrustServiceServer interface {
 	// Returns the active users whose key or rights the cluster's root has not certified, by handle. Admins only.
 	ListUncertified(context.Context, *ListUncertifiedRequest) (*ListUncertifiedResponse, error)
 	// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
-	// without that key. An end that is no later than the stored one changes nothing. Needs feature level 14.
+	// without that key. An end that is no later than the stored one changes nothing.
 	PutKeyEnd(context.Context, *PutKeyEndRequest) (*PutKeyEndResponse, error)
 	// Returns the ends under the cluster's root that the caller does not know yet, to any user.
 	ListKeyEnds(context.Context, *ListKeyEndsRequest) (*ListKeyEndsResponse, error)

@@ -3,36 +3,26 @@
 use unibus_proto::v1;
 use unibus_proto::v1::attention_service_client::AttentionServiceClient;
 
-use crate::transport::core::{CallFuture, Rpc, none_if_unimplemented};
+use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
+unary!(read attention_list, AttentionServiceClient, list_attention, v1::ListAttentionRequest, v1::ListAttentionResponse);
+unary!(backup_record, AttentionServiceClient, record_backup, v1::RecordBackupRequest, v1::RecordBackupResponse);
+
 impl<P: Platform> Client<P> {
-    /// Returns the conditions in the cluster that need a person's attention, as far as the caller may see them. Returns
-    /// `None` if the node is too old for this call. The call needs no quorum, and the list is one node's unsigned
-    /// advice.
-    pub async fn attention(&self) -> Result<Option<v1::ListAttentionResponse>, Error> {
-        let attempt = |rpc: Rpc| -> CallFuture<Option<v1::ListAttentionResponse>> {
-            let request = rpc.request(v1::ListAttentionRequest {});
-            Box::pin(async move {
-                none_if_unimplemented(AttentionServiceClient::new(rpc.channel).list_attention(request).await)
-            })
-        };
-        self.core.read(&self.core.target(Target::Any), attempt).await
+    /// Returns the conditions in the cluster that need a person's attention, as far as the caller may see them. The
+    /// call needs no quorum, and the list is one node's unsigned advice.
+    pub async fn attention(&self) -> Result<v1::ListAttentionResponse, Error> {
+        self.core.attention_list(&self.core.target(Target::Any), v1::ListAttentionRequest {}).await
     }
 
     /// Tells the cluster that all files of a backup are stored, so that it can report the age of its last backup. Safe
-    /// to repeat. A cluster with older nodes records nothing.
+    /// to repeat.
     #[doc(hidden)]
     pub async fn record_backup(&self, record: &v1::BackupRecord) -> Result<(), Error> {
         let time_ms = record.source.as_ref().map_or(0, |source| source.time_ms);
-        let attempt = |rpc: Rpc| -> CallFuture<Option<v1::RecordBackupResponse>> {
-            let request = rpc.request(v1::RecordBackupRequest { time_ms });
-            Box::pin(async move {
-                none_if_unimplemented(AttentionServiceClient::new(rpc.channel).record_backup(request).await)
-            })
-        };
-        self.core.call(&self.core.target(Target::Any), attempt).await.map(drop)
+        self.core.backup_record(&self.core.target(Target::Any), v1::RecordBackupRequest { time_ms }).await.map(drop)
     }
 }

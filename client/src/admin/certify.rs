@@ -4,7 +4,6 @@ use std::slice;
 
 use unibus_machine::{Certified, passes_through};
 use unibus_proto::ended::{End, KeyId};
-use unibus_proto::feature::CERTIFICATES_LEVEL;
 use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::limits::CERTIFICATE_LINKS_MAX;
@@ -16,6 +15,7 @@ use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, Right, Signed, UserCertificate, UserRole};
 
 use super::ending::{certificate_of, common_rights};
+use crate::Reason;
 use crate::rpc::certificates::{check_same_root, root_bytes};
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
@@ -53,7 +53,6 @@ impl<P: Platform> Client<P> {
         replaced: Option<Root>,
     ) -> Result<Self, Error> {
         let root = Root::of(recovery);
-        self.check_level("create the root", CERTIFICATES_LEVEL, "keep certificates").await?;
         let found = self.cluster_root().await?;
         let exists = found.as_ref().is_some_and(|found| found.fingerprint == root.0[..]);
         if let Some(other) = found.filter(|found| !exists && found.fingerprint != root_bytes(replaced)) {
@@ -166,7 +165,7 @@ impl<P: Platform> Client<P> {
             }
         }
         let message = format!("{step}: {user} {NOT_CERTIFIED} to act as an admin; nothing was changed. {remedy}");
-        Err(Error::new(ErrorCode::Forbidden, message))
+        Err(Error::new(ErrorCode::Forbidden, message).because(Reason::NotCertified))
     }
 
     /// Checks that the caller may certify a new right of `user`, and returns an unsigned certificate for that user, to

@@ -15,13 +15,6 @@ unary!(read groups_list, ClusterServiceClient, list_groups, v1::ListGroupsReques
 unary!(replicas_verify, ClusterServiceClient, verify, v1::VerifyRequest, v1::VerifyResponse);
 unary!(read config_get, ClusterServiceClient, get_config, v1::GetConfigRequest, v1::GetConfigResponse);
 unary!(read audit_read, ClusterServiceClient, read_audit, v1::ReadAuditRequest, v1::ReadAuditResponse);
-unary!(
-    certificates_renew,
-    ClusterServiceClient,
-    renew_certificates,
-    v1::RenewCertificatesRequest,
-    v1::RenewCertificatesResponse
-);
 unary!(snapshot_build, ClusterServiceClient, snapshot, v1::SnapshotRequest, v1::SnapshotResponse);
 
 /// Time limit for the retries of a leadership transfer. It is short, because what prevents a transfer rarely goes away
@@ -58,39 +51,6 @@ impl<P: Platform> Client<P> {
     #[doc(hidden)]
     pub fn node_label(&self, address: &str) -> String {
         self.core.nodes().label(address)
-    }
-
-    /// Installs the TLS certificates in `files`, if any, on `node` (name or address). Returns the keys for which the
-    /// node wants certificates.
-    #[doc(hidden)]
-    pub async fn renew_certificates(
-        &self,
-        node: &str,
-        files: Vec<v1::FolderFile>,
-    ) -> Result<v1::RenewCertificatesResponse, Error> {
-        self.core
-            .certificates_renew(
-                &self.target_for_node(Some(node)),
-                v1::RenewCertificatesRequest { files, new_keys: false },
-            )
-            .await
-    }
-
-    /// Like [`renew_certificates`](Self::renew_certificates), but also replaces the node's keys. A call without files
-    /// makes the node generate new keys, which it uses once a second call brings their certificates. An older node
-    /// keeps its keys.
-    #[doc(hidden)]
-    pub async fn renew_keys(
-        &self,
-        node: &str,
-        files: Vec<v1::FolderFile>,
-    ) -> Result<v1::RenewCertificatesResponse, Error> {
-        self.core
-            .certificates_renew(
-                &self.target_for_node(Some(node)),
-                v1::RenewCertificatesRequest { files, new_keys: true },
-            )
-            .await
     }
 
     /// The leader of each group, its preferred leader and the progress of its members, as `node` (name or address) or

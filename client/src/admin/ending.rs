@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use futures::{StreamExt, TryStreamExt, stream};
 use unibus_machine::{Certified, is_void, passes_through, signer_ids, verify_invitation_path, verify_key_change};
 use unibus_proto::ended::{End, EndedKeys, KeyId};
-use unibus_proto::feature::KEY_ENDS_LEVEL;
 use unibus_proto::files::Root;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::limits::CERTIFICATE_FILTERS_MAX;
@@ -75,20 +74,9 @@ pub(crate) fn certified_key(path: &CertificatePath) -> Option<[u8; 32]> {
 }
 
 impl<P: Platform> Client<P> {
-    /// Returns whether this client has a root, and every node knows the ends of keys.
-    pub(crate) async fn supports_key_ends(&self) -> Result<bool, Error> {
-        if self.root().is_none() {
-            return Ok(false);
-        }
-        match self.check_level("end a key", KEY_ENDS_LEVEL, "end keys").await {
-            Err(error) if error.code == ErrorCode::VersionSkew => Ok(false),
-            checked => checked.map(|()| true),
-        }
-    }
-
     /// Makes the plan for [`Unibus::plan_key_ends`](crate::Unibus::plan_key_ends).
     pub(crate) async fn plan_due_ends(&self, user: &Handle, ending: &Ending) -> Result<EndPlan, Error> {
-        let (Some(root), true) = (self.root(), self.supports_key_ends().await?) else { return Ok(EndPlan::default()) };
+        let Some(root) = self.root() else { return Ok(EndPlan::default()) };
         let ends = self.find_due_ends(root, user, ending).await?;
         self.plan_ends(&format!("end the keys of {user}"), ends).await
     }
@@ -323,7 +311,7 @@ impl<P: Platform> Client<P> {
     /// Ends the key of an invitation that was withdrawn or replaced, if this client can.
     pub(crate) async fn end_invitation_key(&self, user: &Handle, key: &[u8]) -> Result<(), Error> {
         let step = format!("end the invitation of {user}");
-        if !self.supports_key_ends().await? {
+        if self.root().is_none() {
             return Ok(());
         }
         match self.check_can_certify(&step).await {

@@ -1,7 +1,6 @@
 //! The calls about invitations. [`Sealer`](crate::e2e::Sealer) makes invitations and joins their rooms, because that
 //! needs verified rosters.
 
-use unibus_proto::feature::INVITATIONS_LEVEL;
 use unibus_proto::files::InvitationToken;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
@@ -80,7 +79,6 @@ impl<P: Platform> Client<P> {
     }
 
     pub(crate) async fn create_invitation(&self, invitation: Signed) -> Result<(), Error> {
-        self.check_level("invite a user", INVITATIONS_LEVEL, "keep invitations").await?;
         let actor = Some(self.identity().actor_proof(self.cluster_id()));
         let request =
             v1::CreateInvitationRequest { request_id: self.request_id(), invitation: Some(invitation), actor };

@@ -2,7 +2,6 @@
 
 use unibus_proto::v1;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
-use unibus_proto::v1::enrollment_service_client::EnrollmentServiceClient;
 use unibus_proto::v1::spare_service_client::SpareServiceClient;
 
 use crate::transport::core::unary;
@@ -18,28 +17,8 @@ unary!(node_move, ClusterServiceClient, move_node, v1::MoveNodeRequest, v1::Move
 unary!(node_remove, ClusterServiceClient, remove_node, v1::RemoveNodeRequest, v1::RemoveNodeResponse);
 unary!(node_replace, ClusterServiceClient, replace_node, v1::ReplaceNodeRequest, v1::ReplaceNodeResponse);
 unary!(spares_set, SpareServiceClient, set_spares, v1::SetSparesRequest, v1::SetSparesResponse);
-unary!(
-    enrollment_attend,
-    EnrollmentServiceClient,
-    attend_enrollment,
-    v1::AttendEnrollmentRequest,
-    v1::AttendEnrollmentResponse
-);
 
 impl<P: Platform> Client<P> {
-    /// Polls for a new host that wants to become a node with the join token `token_id`, and keeps that token usable for
-    /// a few more seconds. Passes the answer `admission`, if any, to the host. Returns the host's request to join, if
-    /// it has sent one. The caller must verify who wrote that request.
-    #[doc(hidden)]
-    pub async fn attend_enrollment(
-        &self,
-        token_id: [u8; 16],
-        admission: Option<v1::Letter>,
-    ) -> Result<Option<v1::Letter>, Error> {
-        let request = v1::AttendEnrollmentRequest { token_id: token_id.to_vec().into(), admission };
-        Ok(self.core.enrollment_attend(&self.core.target(Target::Any), request).await?.application)
-    }
-
     /// Returns the cluster's nodes, the nodes that ask to join, and the removed ones. A node that rejoined under a new
     /// id after losing its disk also appears with its former ids, under the same name.
     pub async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {
@@ -69,7 +48,7 @@ impl<P: Platform> Client<P> {
     }
 
     /// Changes the addresses (host:port) at which the other nodes and clients reach a node (name or id). For a new
-    /// host, the node also needs [another certificate](Self::renew_certificates).
+    /// host, the node first needs another certificate.
     #[doc(hidden)]
     pub async fn move_node(&self, node: &str, peer_address: &str, client_address: &str) -> Result<v1::NodeInfo, Error> {
         let request = v1::MoveNodeRequest {

@@ -1,9 +1,7 @@
-//! The cluster's policies for new rooms and on the oldest client, and the calls that check its security posture.
+//! The cluster's policy for new rooms, and the calls that check its security posture.
 
-use unibus_proto::feature::{POLICY_LEVEL, RUNS_LEVEL};
 use unibus_proto::files::Identity;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
-use unibus_proto::v1::oldest_client_service_client::OldestClientServiceClient;
 use unibus_proto::v1::policy_service_client::PolicyServiceClient;
 use unibus_proto::v1::{self, ClusterPolicy, DeviceKind};
 
@@ -21,20 +19,6 @@ unary!(
     v1::ListPlaintextRoomsRequest,
     v1::ListPlaintextRoomsResponse
 );
-unary!(
-    oldest_client_set,
-    OldestClientServiceClient,
-    set_oldest_client,
-    v1::SetOldestClientRequest,
-    v1::SetOldestClientResponse
-);
-unary!(
-    read older_clients_page,
-    OldestClientServiceClient,
-    list_older_clients,
-    v1::ListOlderClientsRequest,
-    v1::ListOlderClientsResponse
-);
 
 impl<P: Platform> Client<P> {
     /// Fetches the cluster's policy, which restricts the rooms that may be created.
@@ -46,49 +30,8 @@ impl<P: Platform> Client<P> {
     /// Replaces the cluster's policy. The policy applies only to rooms that are created later. Needs the cluster's
     /// admin role.
     pub async fn set_policy(&self, policy: ClusterPolicy) -> Result<(), Error> {
-        self.check_level("change the policy", POLICY_LEVEL, "keep a policy").await?;
         let request = v1::SetPolicyRequest { request_id: self.request_id(), policy: Some(policy) };
         self.core.policy_set(&self.core.target(Target::Any), request).await.map(drop)
-    }
-
-    /// Sets the level of the oldest client that can read new encrypted messages: 14 for version 0.4, or 0 for any
-    /// client. At 14, publishers encrypt faster, and older readers get `VERSION_SKEW`. Other clients learn the change
-    /// within 15 minutes, and stored messages stay as they are. Needs the cluster's admin role.
-    pub async fn set_oldest_client(&self, level: u32) -> Result<(), Error> {
-        self.check_level("set the oldest client", RUNS_LEVEL, "keep this policy").await?;
-        let request = v1::SetOldestClientRequest { request_id: self.request_id(), level };
-        self.core.oldest_client_set(&self.core.target(Target::Any), request).await?;
-        self.core.note_oldest_client_level(level);
-        Ok(())
-    }
-
-    /// Fetches the level of the oldest client that can read new encrypted messages; 0 stands for any client.
-    #[doc(hidden)]
-    pub async fn oldest_client(&self) -> Result<u32, Error> {
-        let answer = self.core.policy_get(&self.core.target(Target::Any), v1::GetPolicyRequest {}).await?;
-        Ok(answer.oldest_client_level)
-    }
-
-    /// Returns all devices that have lately signed in with a client older than version 0.4, as one page. Needs the
-    /// cluster's admin role.
-    #[doc(hidden)]
-    pub async fn older_clients(&self) -> Result<v1::ListOlderClientsResponse, Error> {
-        self.check_level("list the older clients", RUNS_LEVEL, "record them").await?;
-        let mut clients = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let request = v1::ListOlderClientsRequest { page_token };
-            let page = self.core.older_clients_page(&self.core.target(Target::Any), request).await?;
-            clients.extend(page.clients);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(v1::ListOlderClientsResponse {
-                    clients,
-                    next_page_token: page_token,
-                    since_ms: page.since_ms,
-                });
-            }
-        }
     }
 
     /// Returns all plaintext rooms, ordered by subject, including those that the caller may not read. Needs the

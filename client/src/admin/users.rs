@@ -110,7 +110,7 @@ impl<P: Platform> Client<P> {
     /// nodes, shards and rooms that have not applied the change yet.
     pub async fn reinstate_user(&self, handle: &Handle) -> Result<v1::ReinstateUserResponse, Error> {
         // This comes first, because writers leave out a user whose end they know.
-        if self.supports_key_ends().await? {
+        if self.root().is_some() {
             Box::pin(self.certify_again(handle)).await?;
         }
         let request = v1::ReinstateUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };

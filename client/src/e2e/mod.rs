@@ -22,9 +22,6 @@ mod state;
 mod store;
 mod trust;
 
-#[allow(deprecated, reason = "programs written for earlier versions use it")]
-#[doc(hidden)]
-pub use crate::compat::seals::{Answer, Seals};
 pub use crate::error::refusal::{Outlook, Refusal};
 pub use crate::message::ack::AckFuture;
 pub use backup::recovery_key::{BadRecoveryKey, RecoveryKey};

@@ -1,7 +1,5 @@
 //! The encryption that a publisher uses for one room.
 
-use std::sync::Arc;
-
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1;
@@ -38,11 +36,6 @@ impl<P: Platform> RoomSealer<P> {
     pub async fn resolve(sealer: Sealer<P>, subject: &Subject, room: &v1::Room) -> Result<Option<Self>, Error> {
         let encrypted = sealer.resolve_for(subject, room, LookupPurpose::Publish).await?;
         Ok(encrypted.map(|room| Self { sealer, room }))
-    }
-
-    /// Returns the memory address of the sealer's state. It identifies the state for as long as this sealer exists.
-    pub fn state_address(&self) -> usize {
-        Arc::as_ptr(&self.sealer.state).addr()
     }
 
     /// Returns the [`Digester`] that hashes the content of this room's messages, so that the nodes can detect a message

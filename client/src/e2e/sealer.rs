@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::sync::Mutex;
-use unibus_proto::id::{ClusterId, Handle, RoomId};
+use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
@@ -20,7 +20,6 @@ use super::store::{KeyStore, Records, Store};
 use super::trust::people::GuestCache;
 use super::trust::roster::Roster;
 use super::{Refusal, Trust};
-use crate::transport::event::EventBroadcaster;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, RoomCreation, RosterChange, Situation};
 
@@ -57,9 +56,6 @@ pub(super) struct SharedByForks {
     pub(super) history: AtomicU64,
     /// The number of times that this program has updated the key store's record of any room's membership history.
     pub(super) roster_save_count: AtomicU64,
-    /// Broadcasts the handle of each user for whom this device begins to encrypt with a new user key that nobody has
-    /// verified. See [`Sealer::uncompared_keys`].
-    pub(super) uncompared_key_events: EventBroadcaster<Handle>,
 }
 
 /// The use for which a room is looked up, which determines the checks and the keys that are needed.
@@ -105,9 +101,6 @@ pub(super) struct SealerState {
     /// For each room, the session id, index and sequence of this program's last stored message, and the monotonic time
     /// at which its publish began.
     pub(super) last_stored: BTreeMap<RoomId, (String, u32, u64, Duration)>,
-    /// For each room, the id of the encryption session that this program began last. It is used only if the program is
-    /// an additional replica, which shares its device's identity with other programs.
-    pub(super) replica_sessions: BTreeMap<RoomId, Vec<u8>>,
     /// The sessions whose key was missing at the last lookup, by session id.
     pub(super) missing_keys: BTreeMap<Vec<u8>, MissingKey>,
     /// The rooms for which this program has checked that the key store was not rolled back, by comparing the stored
@@ -166,7 +159,6 @@ impl<P: Platform> Sealer<P> {
             certified_guest_cache: parking_lot::Mutex::default(),
             history: AtomicU64::new(0),
             roster_save_count: AtomicU64::new(0),
-            uncompared_key_events: EventBroadcaster::default(),
         };
         Self { client, shared: Arc::new(shared), state: Arc::default() }
     }

@@ -27,7 +27,7 @@ use unibus_proto::files::Identity;
 use unibus_proto::id::ClusterId;
 use zeroize::Zeroizing;
 
-use crate::error::reason::KEY_STORE_PREFIX;
+use crate::error::reason::Detail;
 use crate::transport::platform::{Platform, random};
 use crate::{Error, ErrorCode, Situation};
 
@@ -334,8 +334,13 @@ impl<P: Platform> Records<'_, P> {
     }
 
     fn decrypt_record(&self, name: &str, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, Error> {
-        let damaged =
-            || store_error(&self.store.path, format!("record {name} was damaged, or is another device's record"));
+        let damaged = || {
+            store_error_with_code(
+                ErrorCode::Corrupt,
+                &self.store.path,
+                format!("record {name} was damaged, or is another device's record"),
+            )
+        };
         let (nonce, msg) = sealed.split_at_checked(NONCE_BYTES).ok_or_else(damaged)?;
         let nonce = XNonce::try_from(nonce).map_err(|_| damaged())?;
         let opened = self.store.cipher.decrypt(&nonce, Payload { msg, aad: name.as_bytes() });
@@ -389,22 +394,22 @@ impl<P: Platform> Records<'_, P> {
             }
             return Ok(());
         };
-        let fail = |error: &dyn std::fmt::Display| store_error(&self.store.path, error);
-        let transaction = database.begin_write().map_err(|error| fail(&error))?;
+        let fail = |error: redb::Error| store_error(&self.store.path, error);
+        let transaction = database.begin_write().map_err(|error| fail(error.into()))?;
         {
-            let mut table = transaction.open_table(RECORDS).map_err(|error| fail(&error))?;
+            let mut table = transaction.open_table(RECORDS).map_err(|error| fail(error.into()))?;
             for (name, value) in std::mem::take(&mut self.changes) {
                 let Some(value) = value else {
-                    table.remove(&*name).map_err(|error| fail(&error))?;
+                    table.remove(&*name).map_err(|error| fail(error.into()))?;
                     continue;
                 };
                 let nonce: [u8; NONCE_BYTES] = random(&self.platform);
                 let payload = Payload { msg: &value, aad: name.as_bytes() };
                 let sealed = self.store.cipher.encrypt(&XNonce::from(nonce), payload).expect("a record is short");
-                table.insert(&*name, &*[&nonce[..], &sealed].concat()).map_err(|error| fail(&error))?;
+                table.insert(&*name, &*[&nonce[..], &sealed].concat()).map_err(|error| fail(error.into()))?;
             }
         }
-        transaction.commit().map_err(|error| fail(&error))
+        transaction.commit().map_err(|error| fail(error.into()))
     }
 }
 
@@ -415,11 +420,18 @@ fn no_directory_error() -> Error {
     Error { situation: Situation::KeyStore, ..Error::new(ErrorCode::Invalid, message) }
 }
 
-fn store_error(path: &Path, error: impl std::fmt::Display) -> Error {
-    store_error_with_code(ErrorCode::Corrupt, path, error)
+fn store_error(path: &Path, error: impl Into<redb::Error>) -> Error {
+    match error.into() {
+        // An I/O error without a number is redb's report of a damaged file.
+        redb::Error::Io(error) if error.raw_os_error().is_some() => {
+            store_error_with_code(ErrorCode::Corrupt, path, &error)
+                .with_detail(Detail::KeyStore(path.into(), Some(error.kind())))
+        }
+        error => store_error_with_code(ErrorCode::Corrupt, path, error),
+    }
 }
 
 fn store_error_with_code(code: ErrorCode, path: &Path, error: impl std::fmt::Display) -> Error {
-    let error = Error::new(code, format!("{KEY_STORE_PREFIX}{}: {error}", path.display()));
-    Error { situation: Situation::KeyStore, ..error }
+    let error = Error::new(code, format!("keys of this device in {}: {error}", path.display()));
+    Error { situation: Situation::KeyStore, ..error }.with_detail(Detail::KeyStore(path.into(), None))
 }

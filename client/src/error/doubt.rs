@@ -6,7 +6,7 @@
 
 use unibus_proto::code::{Outcome, Retry};
 
-use super::reason::lost_answer_prefix;
+use super::reason::{Reason, lost_answer_prefix};
 use super::{Error, ErrorCode};
 
 /// Returns whether an error with this code can have an unknown outcome. Codes that are safe to retry cannot, except
@@ -51,7 +51,7 @@ impl Error {
 
     fn with_lost_answer(self) -> Self {
         match self.outcome {
-            Outcome::None => Self { message: lost_answer_prefix() + &self.message, ..self },
+            Outcome::None => Self { message: lost_answer_prefix() + &self.message, ..self }.because(Reason::AnswerLost),
             Outcome::Unknown => self,
         }
     }

@@ -13,13 +13,13 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use unibus_proto::code::{GrpcCode, Outcome, Retry};
 use unibus_proto::id::NodeId;
-use unibus_proto::reason::METADATA_KEY;
+use unibus_proto::reason::{METADATA_KEY, Reasons};
 use unibus_proto::v1;
 
 pub use unibus_proto::code::ErrorCode;
 
 use crate::error::cause::situation_of_cause;
-use crate::error::reason::Reason;
+use crate::error::reason::{Detail, Reason};
 
 /// The `domain` of the gRPC `ErrorInfo` that nodes attach to a status.
 const ERROR_INFO_DOMAIN: &str = "unibus";
@@ -46,6 +46,7 @@ impl Situation {
 
 /// The reason why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Error {
     /// The kind of error, which says whether to repeat the call.
     pub code: ErrorCode,
@@ -63,6 +64,12 @@ pub struct Error {
     pub range: Option<(u64, u64)>,
     /// A special circumstance that affects the [remedy](Self::remedy), such as a wrong clock.
     pub situation: Situation,
+    /// The causes that [`has`](Self::has) reports.
+    pub(crate) reasons: Reasons,
+    /// The code of the last failure, if `OUTCOME_UNKNOWN` has replaced it.
+    pub(crate) replaced_code: Option<ErrorCode>,
+    /// Boxed, because few errors have one, and every `Result` is as large as its error.
+    pub(crate) detail: Option<Box<Detail>>,
 }
 
 impl Error {
@@ -78,6 +85,9 @@ impl Error {
             expected: None,
             range: None,
             situation: Situation::Plain,
+            reasons: Reasons::default(),
+            replaced_code: None,
+            detail: None,
         }
     }
 
@@ -90,7 +100,11 @@ impl Error {
     pub(crate) fn unreachable(address: &str, cause: &dyn fmt::Display) -> Self {
         let cause = cause.to_string();
         let situation = situation_of_cause(&cause);
-        Self { situation, ..Self::new(ErrorCode::Unreachable, format!("node {address} cannot be reached: {cause}")) }
+        let error = Self {
+            situation,
+            ..Self::new(ErrorCode::Unreachable, format!("node {address} cannot be reached: {cause}"))
+        };
+        if cause == Reason::UnknownAuthority.phrase() { error.because(Reason::UnknownAuthority) } else { error }
     }
 
     /// Creates the `OUTCOME_UNKNOWN` error for a call that got no answer, and so may have been carried out.
@@ -165,19 +179,22 @@ impl Error {
             range: Some((reject.floor, reject.head)),
             ..Self::new(reject.error_code(), reject.message.clone())
         }
+        .with_cause(reject.reason().map_or("", Reason::name))
     }
 
     /// Converts the error into the gRPC status that a node would send for it.
     pub(crate) fn into_status(self) -> Status {
         let mut details = ErrorDetails::new();
-        let outcome = ("outcome".to_owned(), self.outcome.as_str().to_owned());
-        match Situation::WIRE_NAMES.into_iter().find(|(situation, _)| *situation == self.situation) {
-            None => details.set_error_info(self.code.as_str(), ERROR_INFO_DOMAIN, [outcome]),
-            Some((_, name)) => {
-                let situation = ("situation".to_owned(), name.to_owned());
-                details.set_error_info(self.code.as_str(), ERROR_INFO_DOMAIN, [outcome, situation])
-            }
-        };
+        let situation = Situation::WIRE_NAMES.into_iter().find(|(situation, _)| *situation == self.situation);
+        let cause = Reason::ALL.iter().find(|reason| self.has(**reason));
+        let metadata = [
+            Some(("outcome", self.outcome.as_str())),
+            situation.map(|(_, name)| ("situation", name)),
+            cause.map(|cause| (METADATA_KEY, cause.name())),
+        ];
+        let metadata = metadata.into_iter().flatten().map(|(key, value)| (key.to_owned(), value.to_owned()));
+        #[allow(clippy::disallowed_types, reason = "tonic-types takes no other map")]
+        details.set_error_info(self.code.as_str(), ERROR_INFO_DOMAIN, std::collections::HashMap::from_iter(metadata));
         Status::with_error_details(Code::from_i32(self.code.grpc() as i32), self.message, details)
     }
 }
@@ -246,11 +263,8 @@ mod tests {
         };
         assert!(streamed("reworded", "ROOM_FULL").has(Reason::RoomFull));
         assert!(!streamed("reworded", "").has(Reason::RoomFull));
-        let released = "room logs has no space left in its quota";
-        for cause in ["", "ROOM_FULL"] {
-            let error = streamed(released, cause);
-            assert!(error.has(Reason::RoomFull) && error.message == released, "{error}");
-        }
+        let quoted = streamed("a room named 'no space left in its quota' is not there", "");
+        assert!(!quoted.has(Reason::RoomFull), "only the name counts");
     }
 
     #[test]

@@ -1,58 +1,44 @@
-//! The causes of errors that share a code. This is the only module of the SDK that reads the text of an error.
-//!
-//! `Error` cannot gain a field without breaking programs that construct one. It therefore carries a cause in its
-//! message, as the fixed phrase of that [`Reason`]. A node sends the name of the cause, and the decoder makes sure that
-//! the message contains the phrase. Older nodes send only the phrase.
+//! The causes of errors that share a code, and the details that programs can ask an error for.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use unibus_proto::code::Outcome;
 use unibus_proto::position::Sequence;
 pub use unibus_proto::reason::Reason;
 use unibus_proto::reason::credentials::{DEVICE_ENDED, SIGN_IN, SIGN_IN_DEVICE, user_revoked};
 use unibus_proto::reason::phrase::{ANSWER_LOST, MESSAGE_LOST, SOURCE_CONSUMED, WORKER_GOES_ON};
-use unibus_proto::reason::without_quotes;
+use unibus_proto::reason::{Reasons, without_quotes};
 
 use super::refusal::{Outlook, Refusal};
-use super::{Error, ErrorCode, Situation};
+use super::{Error, ErrorCode};
 
-/// The text between a service's user and its reason, in the error of a failed request.
-const REPLIED_FAILURE: &str = " replied that it failed: ";
-
-/// The prefix of an error message about the key store. The path of the store follows it.
-pub(crate) const KEY_STORE_PREFIX: &str = "keys of this device in ";
+/// The object of an error, for the few kinds of errors that have one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// The reason why a message cannot be read.
+    Unreadable(Refusal),
+    /// The file of the key store, with the operating system's error if there was one.
+    KeyStore(PathBuf, Option<io::ErrorKind>),
+    /// The name of a room whose entries a restore has lost.
+    CutRoom(String),
+    /// The reason that a failed service has given.
+    ServiceFailed(String),
+}
 
 /// The prefix of the error for a message that was given to a stopped publisher. The error that stopped the publisher
 /// follows it.
 pub(crate) const PUBLISHER_STOPPED: &str =
     "this publisher has stopped after an error, so open a new publisher to continue; the error was: ";
 
-pub(super) const REFUSALS: [Refusal; 11] = [
-    Refusal::NotEncrypted,
-    Refusal::KeyPending,
-    Refusal::Withheld,
-    Refusal::BadCert,
-    Refusal::GhostSender,
-    Refusal::Forked,
-    Refusal::Forged,
-    Refusal::Misbound,
-    Refusal::Replay,
-    Refusal::Rollback,
-    Refusal::Stale,
-];
-
-/// The text that introduces the original error code in the message of an error whose code was replaced by
-/// `OUTCOME_UNKNOWN`. A closing parenthesis follows the original code.
-const LAST_CODE_PREFIX: &str = " (last error: ";
+/// Returns the text that names the original code in the message of an error whose code is `OUTCOME_UNKNOWN`.
+fn last_code_suffix(code: ErrorCode) -> String {
+    format!(" (last error: {code})")
+}
 
 /// Returns the prefix of the error message for a call whose answer was lost. The text of the last failure follows it.
 pub(super) fn lost_answer_prefix() -> String {
     format!("the request may have been carried out, because {ANSWER_LOST}; the last failure was: ")
-}
-
-/// Returns the suffix of the error text for a message that cannot be decrypted or verified.
-fn refusal_suffix(refusal: Refusal) -> String {
-    format!("cannot be decrypted or verified: {refusal} [{}]", refusal.as_str())
 }
 
 /// Returns the error code for an unreadable message: `FORBIDDEN` if only the key is missing, and otherwise `CORRUPT`.
@@ -66,40 +52,54 @@ fn code_of_refusal(refusal: Refusal) -> ErrorCode {
 impl Error {
     /// Returns whether the error has this cause.
     pub fn has(&self, reason: Reason) -> bool {
-        reason.is_in(&self.message)
+        self.reasons.has(reason)
     }
 
-    /// Appends the standard phrase for the [`Reason`] called `name` to the error's message, unless the message contains
-    /// that phrase already. Ignores an unknown name.
+    /// Returns all causes of the error.
+    #[doc(hidden)]
+    pub fn reasons(&self) -> Reasons {
+        self.reasons
+    }
+
+    /// Adds a cause.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn because(self, reason: Reason) -> Self {
+        Self { reasons: self.reasons.with(reason), ..self }
+    }
+
+    /// Adds the cause that a node has named, unless that name is unknown.
     pub(super) fn with_cause(self, name: &str) -> Self {
-        match Reason::from_name(name).filter(|reason| !self.has(*reason)) {
-            Some(reason) => Self { message: format!("{} ({})", self.message, reason.phrase()), ..self },
-            None => self,
-        }
+        // This cause is in a replicated reply, and has no name on the wire.
+        let parts_lost = Reason::PartsLost.is_in(&self.message).then_some(Reason::PartsLost);
+        Reason::from_name(name).into_iter().chain(parts_lost).fold(self, Self::because)
+    }
+
+    pub(crate) fn with_detail(self, detail: Detail) -> Self {
+        Self { detail: Some(Box::new(detail)), ..self }
     }
 
     /// Replaces the code with `OUTCOME_UNKNOWN`, and appends the original code to the message.
     pub(super) fn into_unknown_code(self) -> Self {
         Self {
             code: ErrorCode::OutcomeUnknown,
-            message: format!("{}{LAST_CODE_PREFIX}{})", self.message, self.code),
+            replaced_code: Some(self.code),
+            message: self.message + &last_code_suffix(self.code),
             ..self
         }
     }
 
     /// Returns the code of the last failure, even if `OUTCOME_UNKNOWN` has replaced that code.
     pub(crate) fn last_code(&self) -> ErrorCode {
-        let named = self.message.rsplit_once(LAST_CODE_PREFIX).filter(|_| self.code == ErrorCode::OutcomeUnknown);
-        named.and_then(|(_, rest)| rest.split_once(')')?.0.parse().ok()).unwrap_or(self.code)
+        self.replaced_code.filter(|_| self.code == ErrorCode::OutcomeUnknown).unwrap_or(self.code)
     }
 
     /// Undoes the marking of an unknown outcome in the code and the message: restores the error code of the call's last
     /// attempt, and removes the text about a lost answer.
     pub(super) fn into_last_failure(self) -> Self {
         let code = self.last_code();
-        let message =
-            self.message.replace(&lost_answer_prefix(), "").replace(&format!("{LAST_CODE_PREFIX}{code})"), "");
-        Self { code, message, ..self }
+        let message = self.message.replace(&lost_answer_prefix(), "").replace(&last_code_suffix(code), "");
+        Self { code, message, replaced_code: None, reasons: self.reasons.without(Reason::AnswerLost), ..self }
     }
 
     /// Removes phrases such as "nothing was stored" from the message. They hold only for the last attempt or step of a
@@ -125,17 +125,14 @@ impl Error {
 
     /// Wraps a worker's warning in an `Error`, for programs that handle warnings like errors.
     pub(crate) fn warning(code: ErrorCode, notice: &impl std::fmt::Display) -> Self {
-        Self::new(code, format!("{notice}{WORKER_GOES_ON}"))
+        Self::new(code, format!("{notice}{WORKER_GOES_ON}")).because(Reason::WorkerGoesOn)
     }
 
     /// Returns the file of the key store that the error is about, with the operating system's error if there was one.
     #[doc(hidden)]
-    pub fn key_store_file(&self) -> Option<(&Path, Option<std::io::Error>)> {
-        let is_possible = self.situation == Situation::KeyStore || self.code == ErrorCode::Corrupt;
-        let (_, rest) = self.message.split_once(KEY_STORE_PREFIX).filter(|_| is_possible)?;
-        let (path, why) = rest.split_once(": ")?;
-        let number = why.rsplit_once("(os error ").and_then(|(_, number)| number.trim_end_matches(')').parse().ok());
-        Some((Path::new(path), number.map(std::io::Error::from_raw_os_error)))
+    pub fn key_store_file(&self) -> Option<(&Path, Option<io::ErrorKind>)> {
+        let Detail::KeyStore(path, kind) = self.detail.as_deref()? else { return None };
+        Some((path, *kind))
     }
 
     /// Returns whether the error says that the sign-in was refused because the device was retired or revoked.
@@ -154,8 +151,11 @@ impl Error {
     }
 
     pub(crate) fn of_refusal(subject: &str, sequence: Sequence, refusal: Refusal) -> Self {
-        let text = format!("the message with sequence number {sequence} in room {subject} {}", refusal_suffix(refusal));
-        Self::new(code_of_refusal(refusal), text)
+        let text = format!(
+            "the message with sequence number {sequence} in room {subject} cannot be decrypted or verified: {refusal} [{}]",
+            refusal.as_str()
+        );
+        Self::new(code_of_refusal(refusal), text).with_detail(Detail::Unreadable(refusal))
     }
 
     /// Returns the reason why a message cannot be read, if the error is about a single unreadable message. A
@@ -173,22 +173,21 @@ impl Error {
     /// # }
     /// ```
     pub fn refusal(&self) -> Option<Refusal> {
-        let message = without_quotes(&self.message);
-        REFUSALS
-            .into_iter()
-            .find(|&refusal| self.code == code_of_refusal(refusal) && message.contains(&refusal_suffix(refusal)))
+        let Detail::Unreadable(refusal) = self.detail.as_deref()? else { return None };
+        (self.code == code_of_refusal(*refusal)).then_some(*refusal)
     }
 
     /// Creates the error of a request whose service has failed. The handler may have done a part of its work.
     pub(crate) fn of_failed_service(subject: &str, user: &str, reason: &str) -> Self {
-        let message = format!("request to {subject}: {user}{REPLIED_FAILURE}{reason}");
+        let message = format!("request to {subject}: {user} replied that it failed: {reason}");
         Self { outcome: Outcome::Unknown, ..Self::new(ErrorCode::ServiceFailed, message) }
+            .with_detail(Detail::ServiceFailed(reason.into()))
     }
 
     /// Returns the reason that a failed service has given.
     pub(crate) fn reason_of_failed_service(&self) -> Option<&str> {
-        let (_, reason) = self.message.split_once(REPLIED_FAILURE)?;
-        (self.code == ErrorCode::ServiceFailed).then_some(reason)
+        let Detail::ServiceFailed(reason) = self.detail.as_deref()? else { return None };
+        Some(reason)
     }
 
     /// Creates the error for a reply to a message that a restore has lost. `cut` is the room's first lost sequence.
@@ -197,19 +196,20 @@ impl Error {
             "reply to message {sequence}: the cluster was restored, and has lost the room's entries from sequence \
              {cut} on{MESSAGE_LOST}; nothing was published"
         );
-        Self::new(ErrorCode::OutOfRange, message)
+        Self::new(ErrorCode::OutOfRange, message).because(Reason::MessageLost)
     }
 
     /// Converts the error with which a reply was refused into `OUT_OF_RANGE` with [`Reason::MessageLost`], which says
     /// that a restore has lost the message that was replied to.
     pub(crate) fn into_lost_message(self) -> Self {
         Self::new(ErrorCode::OutOfRange, format!("{}{MESSAGE_LOST}; nothing was published", self.message))
+            .because(Reason::MessageLost)
     }
 
     /// Adds [`Reason::SourceConsumed`]: the call has read bytes from a source that it cannot rewind, so it cannot be
     /// retried.
     pub(crate) fn after_consuming_source(self) -> Self {
-        Self { message: self.message + SOURCE_CONSUMED, ..self }
+        Self { message: self.message + SOURCE_CONSUMED, ..self }.because(Reason::SourceConsumed)
     }
 
     /// Returns a room's first lost sequence, if this error reports that a restore of the cluster has lost entries that
@@ -223,8 +223,8 @@ impl Error {
     /// is the room's subject, or its id if the subscription has delivered none of the room's entries.
     #[doc(hidden)]
     pub fn cut_room(&self) -> Option<&str> {
-        self.cut()?;
-        Some(self.message.strip_prefix("room ")?.split_once(": ")?.0)
+        let Detail::CutRoom(name) = self.detail.as_deref()? else { return None };
+        Some(name)
     }
 
     /// Returns whether the error reports that a restore has [lost](Self::cut) a room's newest entries, but not the room
@@ -234,9 +234,10 @@ impl Error {
     }
 
     /// Creates the error which reports that a restore has lost a room's entries from `sequence` on (see
-    /// [`cut`](Self::cut)). `message` must begin with `room NAME: `.
-    pub(crate) fn of_cut(sequence: u64, message: String) -> Self {
+    /// [`cut`](Self::cut)).
+    pub(crate) fn of_cut(room: &str, sequence: u64, message: String) -> Self {
         Self { expected: Some(sequence), ..Self::new(ErrorCode::OutOfRange, message) }
+            .with_detail(Detail::CutRoom(room.into()))
     }
 }
 

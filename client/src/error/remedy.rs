@@ -128,7 +128,6 @@ mod tests {
     use unibus_proto::position::Sequence;
 
     use super::*;
-    use crate::error::reason::REFUSALS;
 
     fn unreadable(refusal: Refusal) -> Error {
         Error::of_refusal("team.secrets", Sequence(7), refusal)
@@ -136,10 +135,8 @@ mod tests {
 
     #[test]
     fn an_error_keeps_its_refusal_and_a_missing_key_is_no_damage() {
-        for refusal in REFUSALS {
-            assert_eq!(unreadable(refusal).refusal(), Some(refusal));
-        }
         let pending = unreadable(Refusal::KeyPending);
+        assert_eq!(pending.refusal(), Some(Refusal::KeyPending));
         assert_eq!((pending.code, pending.retry()), (ErrorCode::Forbidden, Retry::AfterRepair));
         let remedy = pending.remedy().unwrap_or_default();
         assert!(remedy.contains("room member share") && remedy.contains("UNIBUS_KEY_STORE"), "{remedy}");

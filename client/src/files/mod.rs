@@ -12,7 +12,6 @@ use futures::future::try_join;
 use futures::{Stream, stream};
 use ring::digest;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use unibus_proto::feature::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{Blob, Header, Room};
 
@@ -208,9 +207,7 @@ impl<P: Platform> Unibus<P> {
         publisher: &'a RoomPublisher<P>,
         name: &str,
     ) -> Result<FileWriter<'a, P>, Error> {
-        // A publisher that was opened before nodes had message ids may send the file's message through another producer.
-        let may_track = publisher.publisher.level() >= IDS_LEVEL;
-        let parts = Box::pin(self.client.begin_blob(parse_room_id(publisher.room())?.into(), name, may_track));
+        let parts = Box::pin(self.client.begin_blob(parse_room_id(publisher.room())?.into(), name, true));
         let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
         let upload = UploadRestoreCheck { client: self.client.clone(), name: name.into(), last_restore_ms };
         Ok(FileWriter { upload, publisher, parts, headers: Vec::new(), headers_checked: false, id: None })
@@ -220,10 +217,6 @@ impl<P: Platform> Unibus<P> {
     /// the content, and [`finish`](FileWriter::finish) returns the first file as a [duplicate](StoredFile::duplicate).
     /// Another name, other headers or other content fail with `ID_REUSED`, unless the id
     /// [keeps the first](MessageId::keep_first).
-    ///
-    /// A cluster below feature level 13 refuses ordinary ids for files. It accepts only the ids that `unibusctl`
-    /// derives from an idempotency key. The parts are then sent again, and a duplicate in a plaintext room has the
-    /// sequence 0.
     ///
     /// Cancel safe.
     ///
@@ -245,9 +238,6 @@ impl<P: Platform> Unibus<P> {
     ) -> Result<FileWriter<'a, P>, Error> {
         let id = id.into();
         id.check()?;
-        if id.producer().is_none() && publisher.publisher.level() < BATCH_IDS_LEVEL {
-            self.client.require_id_level(publisher.publisher.room_id(), BATCH_IDS_LEVEL, "ids of files").await?;
-        }
         let (writer, first) =
             try_join(self.begin_file(publisher, name), Box::pin(publisher.find_sequence_by_id(&id))).await?;
         let id = UploadIdState { id, first, content: digest::Context::new(&digest::SHA256), size: 0 };
@@ -348,9 +338,6 @@ impl<P: Platform> FileWriter<'_, P> {
     /// Announces the file's size in bytes before the first write. The error is `QUOTA_EXCEEDED` if the room's retention
     /// cannot keep the file.
     ///
-    /// Below feature level 14, a file of unknown size for a room that keeps up to 4 GiB is sent only once it is complete, so
-    /// that a refused file pushes out no messages. Meanwhile, all but its first 8 MiB wait in an encrypted temporary file.
-    ///
     /// ```no_run
     /// # async fn tour(mut writer: unibus_client::FileWriter<'_>) -> Result<(), Box<dyn std::error::Error>> {
     /// writer.expect_size(std::fs::metadata("report.pdf")?.len())?;
@@ -395,7 +382,7 @@ impl<P: Platform> FileWriter<'_, P> {
         let has_retention = self.publisher.room().policy.is_some_and(|policy| policy.retention.is_some());
         self.upload.attribute_error_to_restore(result).await.map_err(|error| {
             match has_retention && error.has(Reason::PartsLost) {
-                true => Error::new(ErrorCode::QuotaExceeded, error.message),
+                true => Error::new(ErrorCode::QuotaExceeded, error.message).because(Reason::PartsLost),
                 false => error,
             }
         })

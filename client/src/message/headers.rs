@@ -80,7 +80,7 @@ impl Message {
 
     /// Makes the message a reply to `other`, which was read at `position`. Unlike with
     /// [`replying_to`](Self::replying_to), publishing the reply fails with `OUT_OF_RANGE` if a restore has lost
-    /// `other`, or if `other` belongs to another room. That check needs a cluster at feature level 13 or above.
+    /// `other`, or if `other` belongs to another room.
     pub fn replying_at(self, other: &Received, position: Position) -> Self {
         self.in_thread_of(other).header(REPLY_TO, position.to_string())
     }

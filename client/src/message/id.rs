@@ -1,8 +1,7 @@
 //! The id of a message, by which a room recognises it when it is published again.
 
-use unibus_machine::line_id;
-use unibus_proto::id::ProducerId;
 use unibus_proto::limits::MESSAGE_ID_BYTES_MAX;
+use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 
 use crate::{Error, ErrorCode};
@@ -38,6 +37,13 @@ impl MessageId {
         self
     }
 
+    /// Returns the id for an idempotency key of any length. A key that is too long for an id is hashed.
+    #[doc(hidden)]
+    pub fn of_key(key: &str) -> Self {
+        let fits = (1..=MESSAGE_ID_BYTES_MAX).contains(&key.len());
+        Self::new(if fits { key.to_owned() } else { hex::encode(sha256(key.as_bytes())) })
+    }
+
     /// Returns whether [`keep_first`](Self::keep_first) was called.
     pub fn keeps_first(&self) -> bool {
         self.1 == OnReuse::KeepFirst
@@ -51,7 +57,7 @@ impl MessageId {
     }
 
     /// Adds a second id of up to 1,024 bytes, so that the message is a duplicate if the room knows either id. Use it
-    /// while you change how you derive ids. Batches, and clusters below feature level 13, ignore the alias.
+    /// while you change how you derive ids. Batches ignore the alias.
     pub fn alias(mut self, text: impl Into<String>) -> Self {
         self.0.alias = text.into();
         self
@@ -63,24 +69,6 @@ impl MessageId {
         id.0.batch_index = index as u32;
         id.0.batch_size = size as u32;
         id
-    }
-
-    /// Derives a separate id for the message at `index` of a batch, for a cluster that does not support batch ids.
-    pub(crate) fn derived_for_index(&self, index: usize) -> Self {
-        let id = Self::new(line_id(&self.0.text, index as u32));
-        let id = Self(id.0, self.1);
-        if self.0.room_wide { id.room_wide() } else { id }
-    }
-
-    /// Returns the producer that [`with_producer`](Self::with_producer) has set, if any.
-    pub(crate) fn producer(&self) -> Option<ProducerId> {
-        ProducerId::from_bytes(&self.0.producer_id).ok()
-    }
-
-    /// Attaches the producer id by which these messages were deduplicated before the cluster supported message ids.
-    pub(crate) fn with_producer(mut self, producer: ProducerId) -> Self {
-        self.0.producer_id = producer.to_bytes();
-        self
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {

@@ -4,7 +4,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-use unibus_proto::feature::ROLLBACKS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::{DatedHistory, Sequence, is_same_history};
 use unibus_proto::v1;
@@ -22,8 +21,7 @@ pub struct Position {
     /// The room of the message.
     pub room_id: RoomId,
     /// A number that tells the message from another one with its sequence. It combines the cluster's history, which
-    /// each restore changes, with the time at which the message was stored. Below feature level 14, it is the history
-    /// alone.
+    /// each restore changes, with the time at which the message was stored.
     pub history: u64,
     /// The message's sequence number in its room, at the time when the message was read.
     pub sequence: Sequence,
@@ -50,11 +48,10 @@ impl Position {
         is_same_history(self.history, history)
     }
 
-    /// Adds the time of an entry to a position with a plain history, unless that time is 0 or the cluster's feature
-    /// level is too low. The entry is the one at the position, or the one before it if the position is the start of a
+    /// Adds the time of an entry to a position with a plain history, unless that time is 0. The entry is the one at the position, or the one before it if the position is the start of a
     /// page.
-    pub(crate) fn dated(self, time_ms: u64, feature_level: u32) -> Self {
-        let dated = DatedHistory::new(self.history, time_ms).filter(|_| feature_level >= ROLLBACKS_LEVEL);
+    pub(crate) fn dated(self, time_ms: u64) -> Self {
+        let dated = DatedHistory::new(self.history, time_ms);
         Self { history: dated.map_or(self.history, DatedHistory::number), ..self }
     }
 
@@ -90,9 +87,9 @@ impl Position {
         Err(Error::new(ErrorCode::RoomClosed, message))
     }
 
-    /// Returns the position of a message that was read in the plain `history`, from a cluster at `feature_level`.
-    pub(crate) fn of(message: &Received, history: u64, feature_level: u32) -> Self {
-        Self::new(message.room_id, history, message.sequence).dated(message.time_ms, feature_level)
+    /// Returns the position of a message that was read in the plain `history`.
+    pub(crate) fn of(message: &Received, history: u64) -> Self {
+        Self::new(message.room_id, history, message.sequence).dated(message.time_ms)
     }
 }
 

@@ -543,5 +543,5 @@ fn seal_again_error() -> Error {
 /// Converts the error that stopped the publisher into the error for a later message, which was never sent.
 fn never_sent_error(error: &Error) -> Error {
     let code = if error.code == ErrorCode::OutcomeUnknown { ErrorCode::Invalid } else { error.code };
-    Error::new(code, format!("{PUBLISHER_STOPPED}{error}"))
+    Error { reasons: error.reasons, ..Error::new(code, format!("{PUBLISHER_STOPPED}{error}")) }
 }

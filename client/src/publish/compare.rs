@@ -4,7 +4,6 @@
 use std::ops::Range;
 use std::{iter, slice};
 
-use unibus_proto::feature::BATCH_IDS_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
@@ -23,8 +22,7 @@ const LISTED_RUNS_MAX: usize = 64;
 unary!(read look_up_ids, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
 
 impl<P: Platform> Client<P> {
-    /// Looks up what a room remembers about up to 256 message ids. The cluster's feature level must be at least
-    /// `BATCH_IDS_LEVEL`.
+    /// Looks up what a room remembers about up to 256 message ids.
     async fn find_ids(&self, room: &v1::Room, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
         let find_ids = ids.into_iter().map(|id| *id.0).collect();
         let request = v1::PublishRequest { room_id: room.room_id.clone(), find_ids, ..Default::default() };
@@ -172,11 +170,8 @@ impl<P: Platform> RoomPublisher<P> {
         Ok(remembers_all || self.find_ids(vec![id]).await?.iter().any(|found| !found.runs.is_empty()))
     }
 
-    /// Looks up message ids in the publisher's room. The result is empty if the cluster is too old for such lookups.
+    /// Looks up message ids in the publisher's room.
     pub(crate) async fn find_ids(&self, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
-        if !self.publisher.has_feature_level(&self.client, BATCH_IDS_LEVEL).await? {
-            return Ok(Vec::new());
-        }
         self.client.find_ids(self.room(), ids).await
     }
 }

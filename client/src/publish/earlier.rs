@@ -9,7 +9,6 @@ use std::time::Duration;
 use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::v1;
 
-use crate::read::look_back::Seen;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
@@ -17,34 +16,23 @@ use crate::{Client, Error, ErrorCode};
 /// producer.
 pub(super) const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// The result of searching a room for the messages that an earlier publisher stored under the same producer id.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct EarlierRun {
-    /// Number of the producer's messages that the nodes rejected. Each used up a producer sequence number, but was not
-    /// stored.
-    pub refused: u64,
-    /// The last stored message.
-    pub last: Option<Seen>,
-}
-
 impl<P: Platform> Client<P> {
-    /// Searches the room backwards for the messages that an earlier publisher stored under `producer`. `next` is that
-    /// producer's next sequence number. The search stops at messages stored before `since_ms`, in Unix milliseconds by
-    /// the cluster's clock.
-    pub(super) async fn find_earlier_run(
+    /// Counts the messages of `producer` that the nodes have refused, each of which has used up a sequence number.
+    /// `next` is the producer's next number. The search backwards through the room stops at messages stored before
+    /// `since_ms`, in Unix milliseconds by the cluster's clock.
+    pub(super) async fn count_refused(
         &self,
         room: &v1::Room,
         producer: ProducerId,
         next: u64,
         since_ms: u64,
-    ) -> Result<EarlierRun, Error> {
+    ) -> Result<u64, Error> {
         let id =
             RoomId::from_bytes(&room.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
-        let (mut stored, mut lowest, mut last) = (0, next, None);
+        let (mut stored, mut lowest) = (0, next);
         let first = self.look_back_with_parts(id, |seen, _| {
             if seen.producer == producer {
                 (stored, lowest) = (stored + 1, seen.number);
-                last.get_or_insert(*seen);
             }
             lowest == 1 || seen.time_ms < since_ms
         });
@@ -52,6 +40,6 @@ impl<P: Platform> Client<P> {
         let is_whole = first.await?.is_some() || room.floor <= 1 && self.room(id).await?.floor <= 1;
         // Messages below the room's floor cannot be counted any more; most of them were stored.
         let from = if is_whole { 1 } else { lowest };
-        Ok(EarlierRun { refused: next - from - stored, last })
+        Ok(next - from - stored)
     }
 }

@@ -79,7 +79,7 @@ impl<P: Platform> Importer<P> {
         &self,
         messages: Vec<(Message, Option<Upload>)>,
     ) -> Result<Vec<AckFuture>, Error> {
-        self.publisher.enqueue_in_order(self.publisher.sealing.as_ref(), messages).await
+        self.publisher.enqueue_in_order(messages).await
     }
 
     /// Sends a part of a file exactly as it was stored, and returns its pending answer.

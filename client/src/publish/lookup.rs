@@ -35,8 +35,7 @@ impl<P: Platform> Client<P> {
 /// Opens the publish stream to the likely leader of a room. Failures are ignored, because the publisher repeats any
 /// step that fails here.
 async fn open_stream_early<P: Platform>(core: Arc<Core<P>>, room: RoomKey, token: Authorization) -> Option<()> {
-    // An older node would answer only after a barrier of its own.
-    let node = core.node(&core.target(Target::Any)).await.ok().filter(|node| node.link.reports_progress())?;
+    let node = core.node(&core.target(Target::Any)).await.ok()?;
     let watch = node.link.watch();
     let rpc = Rpc::new(&watch, token);
     let request = rpc.request(v1::GetRoomRequest { room: Some(room.wire()), leader_only: true });

@@ -174,7 +174,7 @@ impl<P: Platform> Outbox<P> {
             let (loan, lent) = oneshot::channel();
             self.bus.queue_command(&self.room, |_| Action::Lend(loan));
             let (mut publisher, opening) = lent.await.unwrap_or_else(|_| Err(ended_error()))?;
-            publisher.set_ttl(ttl).await?;
+            publisher.set_ttl(ttl)?;
 
             let error = match call(publisher.without_checking_stage()).await {
                 Err(error) if !is_own_refusal(&publisher, &error) => error,
@@ -476,7 +476,7 @@ async fn submit<P: Platform>(
     publisher: &mut RoomPublisher<P>,
     Publication { message, id, ttl }: Publication,
 ) -> Result<CheckedFuture, Error> {
-    publisher.set_ttl(ttl).await?;
+    publisher.set_ttl(ttl)?;
     Ok(match id {
         Some(id) => Box::pin(publisher.submit_checked(vec![(id, message)])).await?.remove(0),
         None => publisher.submit_untracked(message).await?.map_ok(|ack| (ack, None)).boxed(),

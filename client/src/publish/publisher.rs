@@ -1,7 +1,7 @@
 //! Opens a publisher, and hands its messages to the first stage of the [pipeline](super).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,13 +9,12 @@ use futures::FutureExt;
 use futures::future::{join_all, ready};
 use parking_lot::Mutex;
 use unibus_proto::code::Outcome;
-use unibus_proto::feature::{IDS_LEVEL, TTL_LEVEL};
 use unibus_proto::id::{GroupId, ProducerId, RoomId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::v1;
 
 use super::actor::{Producer, PublishTask};
-use super::earlier::{CLOCK_AHEAD_MAX, EarlierRun};
+use super::earlier::CLOCK_AHEAD_MAX;
 use super::ephemeral::EphemeralTask;
 use super::feed::WindowHandle;
 use super::inbox::inbox;
@@ -25,9 +24,8 @@ use crate::e2e::RoomSealer;
 use crate::message::ack::AckFuture;
 use crate::message::outgoing::Outgoing;
 use crate::transport::platform::{Platform, random};
-use crate::transport::singletons::Singletons;
 use crate::transport::{retries, trace};
-use crate::{Ack, Client, Error, ErrorCode, Message, Receipt, ResumePoint, RoomKey, Seen};
+use crate::{Ack, Client, Error, ErrorCode, Message, Receipt, ResumePoint, RoomKey};
 
 /// The settings of a publisher that is about to be opened. See
 /// [`Unibus::publisher_with`](crate::Unibus::publisher_with).
@@ -41,8 +39,6 @@ pub struct PublisherBuilder<P: Platform> {
     /// The point at which an interrupted publisher stopped, if the new publisher continues its work.
     resume_from: Option<ResumePoint>,
     continues_run: bool,
-    /// Upper bound on the age of the producer that is continued; `None` if its age is unknown.
-    opened_within: Option<Duration>,
     timeout: Duration,
     ttl: Option<Duration>,
     series: Series,
@@ -64,7 +60,6 @@ impl<P: Platform> Client<P> {
             remembered_for: None,
             resume_from: None,
             continues_run: false,
-            opened_within: None,
             timeout,
             ttl: None,
             series: Series::default(),
@@ -114,13 +109,6 @@ impl<P: Platform> PublisherBuilder<P> {
         self.producer_id(point.producer).kept(PRODUCER_LIFETIME).go_on()
     }
 
-    /// Limits how far back the room is searched for messages that were published earlier under the same producer id: to
-    /// messages that are at most `time` old.
-    pub(crate) fn opened_within(mut self, time: Duration) -> Self {
-        self.opened_within = Some(time);
-        self
-    }
-
     /// Uses a room that was just looked up, which saves a second lookup.
     pub(crate) fn in_room(mut self, room: v1::Room) -> Self {
         self.looked_up_room = Some(Box::new(room));
@@ -167,7 +155,7 @@ impl<P: Platform> PublisherBuilder<P> {
             None => self.look_up_room().await?,
         };
         if self.ttl.is_some() {
-            require_ttl_support(&self.client, &room, room.feature_level).await?;
+            require_ttl_support(&room)?;
         }
         let core = self.client.core.clone();
         let invalid = |error| Error::new(ErrorCode::VersionSkew, format!("get room: {error}"));
@@ -178,7 +166,7 @@ impl<P: Platform> PublisherBuilder<P> {
         }
         let (commands, inbox) = inbox();
         let (platform, has_caller_chosen_id) = (core.platform.clone(), self.producer_id.is_some());
-        let (mut first_number, mut earlier) = (1, EarlierRun::default());
+        let (mut first_number, mut refused) = (1, 0);
         let mut point = ResumePoint { producer: producer_id, opened_ms: core.cluster_ms(), before: 0 };
         let shared = Arc::new(Mutex::new(point));
         let no_space_error = Arc::new(Mutex::new(None));
@@ -196,10 +184,9 @@ impl<P: Platform> PublisherBuilder<P> {
                 point = self.resume_from.unwrap_or(point);
                 first_number = core.first_number(&room, &point).await?;
                 if first_number > 1 && room.policy.is_some_and(|policy| policy.encrypt) {
-                    let since = |time: Duration| core.cluster_ms().saturating_sub(time.as_millis() as u64);
-                    let opened_ms = self.resume_from.map(|point| point.opened_ms).or(self.opened_within.map(since));
+                    let opened_ms = self.resume_from.map(|point| point.opened_ms);
                     let since_ms = opened_ms.unwrap_or(0).saturating_sub(CLOCK_AHEAD_MAX.as_millis() as u64);
-                    earlier = self.client.find_earlier_run(&room, producer_id, first_number, since_ms).await?;
+                    refused = self.client.count_refused(&room, producer_id, first_number, since_ms).await?;
                 }
             }
             *shared.lock() = point;
@@ -223,10 +210,8 @@ impl<P: Platform> PublisherBuilder<P> {
         let is_signed = room.policy.is_some_and(|policy| policy.sign);
         Ok(Publisher {
             signer: is_signed.then(|| Box::new(Signer::new(&self.client, room_id))),
-            level: AtomicU32::new(room.feature_level),
             room,
-            published_before: point.published_count(first_number) - earlier.refused,
-            last_earlier_message: earlier.last,
+            published_before: point.published_count(first_number) - refused,
             last_earlier_number: (self.continues_run || !has_caller_chosen_id).then_some(first_number - 1),
             is_resumed: self.resume_from.is_some(),
             point: shared,
@@ -239,7 +224,6 @@ impl<P: Platform> PublisherBuilder<P> {
             queue: SealingQueue::default(),
             sealing: None,
             series: self.series,
-            compat_state: Singletons::default(),
         })
     }
 
@@ -262,14 +246,11 @@ impl<P: Platform> PublisherBuilder<P> {
 #[doc(hidden)]
 pub struct Publisher {
     pub(super) room: v1::Room,
-    /// The cluster's feature level when it was last looked up.
-    level: AtomicU32,
     signer: Option<Box<Signer>>,
     point: Arc<Mutex<ResumePoint>>,
     no_space_error: Arc<Mutex<Option<Error>>>,
     ids_reach_ms: Arc<AtomicU64>,
     published_before: u64,
-    last_earlier_message: Option<Seen>,
     /// The producer sequence number after which this publisher continues; `None` if it sends the messages of earlier
     /// runs again.
     pub(super) last_earlier_number: Option<u64>,
@@ -286,8 +267,6 @@ pub struct Publisher {
     /// Holds the first error among the messages that were submitted without waiting for each acknowledgement. In an
     /// encrypted room, no further such message is sent after that error.
     pub(crate) series: Series,
-    /// State that the older API in `compat` keeps for this publisher, such as its encryption task.
-    pub(crate) compat_state: Singletons,
 }
 
 impl Publisher {
@@ -310,12 +289,6 @@ impl Publisher {
     /// publisher [continues](PublisherBuilder::go_on) after them.
     pub fn published_before(&self) -> u64 {
         self.published_before
-    }
-
-    /// Returns the metadata of the last message that an earlier publisher with the same producer id stored in an
-    /// encrypted room.
-    pub(crate) fn last_earlier_message(&self) -> Option<&Seen> {
-        self.last_earlier_message.as_ref()
     }
 
     /// Returns the nodes' refusal if a full room or disk is holding the messages back.
@@ -359,19 +332,9 @@ impl Publisher {
 
     /// Sends messages and returns the futures of their answers. Waits only while too many messages are in flight. In an
     /// encrypted room, no message of `series` is sent after an earlier one has failed.
-    pub(crate) async fn submit(&self, messages: Vec<Outgoing>, series: &Series) -> Result<Vec<AckFuture>, Error> {
-        self.submit_with_sealing_stage(self.sealing.as_ref(), messages, series).await
-    }
-
-    /// Like [`submit`](Self::submit), but encrypts with the task `sealing` instead of the publisher's own.
-    pub(crate) async fn submit_with_sealing_stage(
-        &self,
-        sealing: Option<&SealingStage>,
-        mut messages: Vec<Outgoing>,
-        series: &Series,
-    ) -> Result<Vec<AckFuture>, Error> {
+    pub(crate) async fn submit(&self, mut messages: Vec<Outgoing>, series: &Series) -> Result<Vec<AckFuture>, Error> {
         messages.iter_mut().for_each(|message| message.ttl = message.ttl.or(self.ttl));
-        if let Some(stage) = sealing {
+        if let Some(stage) = &self.sealing {
             let receipts = self.queue.push(stage, messages, series).await?;
             return Ok(receipts.into_iter().map(FutureExt::boxed).collect());
         }
@@ -384,14 +347,10 @@ impl Publisher {
 
     /// Sends messages, and returns once no later message can overtake them. With the encryption task `sealing`, the
     /// call waits until all are stored, because a change of members may require encrypting them again.
-    pub(crate) async fn enqueue_in_order(
-        &self,
-        sealing: Option<&SealingStage>,
-        messages: Vec<impl Into<Outgoing>>,
-    ) -> Result<Vec<AckFuture>, Error> {
+    pub(crate) async fn enqueue_in_order(&self, messages: Vec<impl Into<Outgoing>>) -> Result<Vec<AckFuture>, Error> {
         let messages = messages.into_iter().map(Into::into).collect();
-        let answers = self.submit_with_sealing_stage(sealing, messages, &Series::default()).await?;
-        if sealing.is_none() {
+        let answers = self.submit(messages, &Series::default()).await?;
+        if self.sealing.is_none() {
             return Ok(answers);
         }
         Ok(await_all_stored(answers).await?.into_iter().map(|ack| ready(Ok(ack)).boxed()).collect())
@@ -415,36 +374,13 @@ impl Publisher {
         RoomId::from_bytes(&self.room.room_id).expect("it was checked when the publisher opened")
     }
 
-    /// The cluster's feature level when it was last looked up.
-    pub(crate) fn level(&self) -> u32 {
-        self.level.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the cluster has reached a feature level, and looks it up again if the known level is lower. An
-    /// older node would ignore the fields of that level.
-    pub(crate) async fn has_feature_level<P: Platform>(&self, client: &Client<P>, level: u32) -> Result<bool, Error> {
-        if self.level() < level {
-            self.level.fetch_max(client.room(self.room_id()).await?.feature_level, Ordering::Relaxed);
-        }
-        Ok(self.level() >= level)
-    }
-
-    /// Fails unless the room can remember message ids. Waits for a cluster that is about to enable them.
-    pub(crate) async fn require_message_id_support<P: Platform>(&self, client: &Client<P>) -> Result<(), Error> {
+    /// Fails unless the room can remember message ids.
+    pub(crate) fn require_message_id_support(&self) -> Result<(), Error> {
         if self.room.policy.is_some_and(|policy| !policy.persist) {
             let message = "message id: the room is ephemeral and remembers no ids; publish without one";
             return Err(Error::new(ErrorCode::Invalid, message));
         }
-        if self.level() < IDS_LEVEL {
-            let level = client.require_id_level(self.room_id(), IDS_LEVEL, "message ids").await?;
-            self.level.fetch_max(level, Ordering::Relaxed);
-        }
         Ok(())
-    }
-
-    /// Fails unless the room and the cluster support a time to live.
-    pub(super) async fn require_ttl_support<P: Platform>(&self, client: &Client<P>) -> Result<(), Error> {
-        require_ttl_support(client, &self.room, self.level()).await
     }
 
     /// Like [`enqueue`](Self::enqueue), for a part of a file, which is already encrypted. Readers find the part only
@@ -500,18 +436,15 @@ pub(super) fn into_batch_error(error: Error) -> Error {
         .after_partial_effect()
 }
 
-async fn require_ttl_support<P: Platform>(client: &Client<P>, room: &v1::Room, level: u32) -> Result<(), Error> {
-    let step = || format!("publish to {}", room.subject);
+/// Fails if a room is ephemeral, so that nothing in it could expire.
+pub(super) fn require_ttl_support(room: &v1::Room) -> Result<(), Error> {
     if room.policy.is_some_and(|policy| !policy.persist) {
         let message = format!(
-            "{}: a time to live is set, but the room is ephemeral and stores no messages that could expire; omit the \
-             time to live",
-            step()
+            "publish to {}: a time to live is set, but the room is ephemeral and stores no messages that could expire; \
+             omit the time to live",
+            room.subject
         );
         return Err(Error::new(ErrorCode::Invalid, message));
-    }
-    if level < TTL_LEVEL {
-        Box::pin(client.check_level(&step(), TTL_LEVEL, "delete messages after their time to live")).await?;
     }
     Ok(())
 }

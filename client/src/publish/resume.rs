@@ -108,9 +108,7 @@ impl<P: Platform> Client<P> {
         let core = &self.core;
         let node = core.node(&core.leader_target(GroupId(publisher.room.shard))).await?;
         let request = core.next_number_request(&publisher.room, publisher.producer_id(), PRODUCER_OPENING);
-        // An older node drops the request if the client has disconnected.
-        if node.link.reports_progress()
-            && node.link.round_trip() >= LONG_ROUND_TRIP
+        if node.link.round_trip() >= LONG_ROUND_TRIP
             && let Some(stream) = core.publish_streams().usable_stream_to(&node.address)
             && core.platform.now() < stream.renew_at
             && stream.submit(request, &mpsc::unbounded_channel().0).is_ok()

@@ -118,9 +118,9 @@ impl<P: Platform> RoomPublisher<P> {
     }
 
     /// Sets the time to live of the next messages of this handle. `None` stands for the publisher's default.
-    pub(super) async fn set_ttl(&mut self, ttl: Option<Duration>) -> Result<(), Error> {
+    pub(super) fn set_ttl(&mut self, ttl: Option<Duration>) -> Result<(), Error> {
         if ttl.is_some() {
-            self.publisher.require_ttl_support(&self.client).await?;
+            super::publisher::require_ttl_support(self.room())?;
         }
         self.ttl = ttl.or(self.publisher.ttl);
         Ok(())
@@ -198,7 +198,7 @@ impl<P: Platform> RoomPublisher<P> {
             return self.send_message(id, message).await;
         }
         let mut expiring = self.without_checking_stage();
-        expiring.set_ttl(ttl).await?;
+        expiring.set_ttl(ttl)?;
         expiring.send_message(id, message).await
     }
 
@@ -227,7 +227,7 @@ impl<P: Platform> RoomPublisher<P> {
     pub async fn enqueue(&self, messages: Vec<Message>) -> Result<Vec<AckFuture>, Error> {
         let _running = self.begin_call(messages.len()).await;
         let messages: Vec<_> = messages.into_iter().map(|message| self.complete(message)).collect();
-        let answers = self.publisher.enqueue_in_order(self.publisher.sealing.as_ref(), messages).await?;
+        let answers = self.publisher.enqueue_in_order(messages).await?;
         Ok(self.pending.track(self.publisher.producer_id(), answers))
     }
 
@@ -272,12 +272,6 @@ impl<P: Platform> RoomPublisher<P> {
     /// See the example of [`RoomPublisher`].
     pub fn is_encrypted(&self) -> bool {
         self.sealer.is_some()
-    }
-
-    /// Former name of [`is_encrypted`](Self::is_encrypted).
-    #[doc(hidden)]
-    pub fn likes_many(&self) -> bool {
-        self.is_encrypted()
     }
 
     /// The room, as it was when the publisher was opened.

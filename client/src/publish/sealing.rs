@@ -130,13 +130,11 @@ impl<P: Platform> SealingTask<P> {
         Ok(())
     }
 
-    /// Takes the waiting messages that form the next run, or only the next message if the session allows no runs.
+    /// Takes the waiting messages that form the next run.
     fn next_messages_to_seal_together(&mut self) -> Vec<PendingMessage> {
-        let allows_runs = self.session.as_ref().is_some_and(KeyringSession::allows_runs);
-        let count_max = if allows_runs { RUN_MESSAGES_MAX } else { 1 };
-        let mut messages = Vec::with_capacity(count_max.min(self.waiting.len()));
+        let mut messages = Vec::with_capacity(RUN_MESSAGES_MAX.min(self.waiting.len()));
         let mut bytes = 0;
-        while messages.len() < count_max
+        while messages.len() < RUN_MESSAGES_MAX
             && bytes < RUN_BYTES_TARGET
             && let Some(message) = self.next_message()
         {
@@ -255,7 +253,12 @@ impl<P: Platform> SealingTask<P> {
         let mut acks = vec![None; messages.len()];
         let result = self.sealer.publish_with_letters(&self.window, &plaintexts, &mut acks).await;
         for (message, ack) in messages.into_iter().zip(acks) {
-            message.finish(ack.ok_or_else(|| result.clone().expect_err("a message without an answer has an error")));
+            match (ack, &result) {
+                (Some(ack), _) => message.finish(Ok(ack)),
+                (None, Err(error)) => message.finish(Err(error.clone())),
+                // The room has switched to keyrings.
+                (None, Ok(())) => self.waiting.push_back(message),
+            }
         }
     }
 }

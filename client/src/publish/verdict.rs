@@ -15,6 +15,7 @@ use unibus_proto::limits::MESSAGE_ID_LIFETIME;
 use unibus_proto::reason::phrase::OTHER_CONTENT;
 use unibus_proto::warning::{Warning, WarningCode};
 
+use crate::Reason;
 use crate::{Ack, Client, Comparison, Error, ErrorCode, MessageId, Platform};
 
 /// Minimum time between two warnings about the skipped messages of a room.
@@ -73,7 +74,7 @@ impl RepeatKey {
 /// Returns the error for other content under a known id. `what` describes that content.
 pub(crate) fn reused_id_error(what: &str) -> Error {
     let message = format!("{what} was not stored: its id was already used for different content{OTHER_CONTENT}");
-    Error::new(ErrorCode::IdReused, message)
+    Error::new(ErrorCode::IdReused, message).because(Reason::OtherContent)
 }
 
 /// Returns the verdict on a message whose id its room did not know. `ids_reach_ms` is the time for which the room

@@ -35,7 +35,6 @@ pub struct Page {
     /// Like `first`, with the time of an adjacent entry.
     start: Position,
     end: Position,
-    feature_level: u32,
 }
 
 impl Page {
@@ -50,7 +49,7 @@ impl Page {
     ///
     /// See the example of [`Reader::page`].
     pub fn position_of(&self, message: &Received) -> Position {
-        Position::of(message, self.history(), self.feature_level)
+        Position::of(message, self.history())
     }
 
     /// Returns the [history](unibus_proto::v1::Room::history) in which the page was read.
@@ -96,8 +95,8 @@ pub struct Reader<P: Platform = TokioPlatform> {
 }
 
 impl<P: Platform> Unibus<P> {
-    /// Fails with `OUT_OF_RANGE` if a restore or a rollback has lost the message at a position. From feature level 13
-    /// on, the nodes make this check themselves when they store a [reply](crate::Message::replying_at).
+    /// Fails with `OUT_OF_RANGE` if a restore or a rollback has lost the message at a position. The nodes make this
+    /// check themselves when they store a [reply](crate::Message::replying_at).
     ///
     /// Cancel safe.
     ///
@@ -241,9 +240,9 @@ impl<P: Platform> Reader<P> {
         let page = self.client.page(&parse_subject(room)?.into(), PageQuery::new(start, count)).await?;
         let start = page.first_position();
         let end = page.end_position();
-        let StoredPage { room, items, first, next, at_end, .. } = require_stored_room(page)?;
+        let StoredPage { items, first, next, at_end, .. } = require_stored_room(page)?;
         let messages = self.open_items(items.into()).await?;
-        Ok(Page { messages, next, first, at_end, start, end, feature_level: room.feature_level })
+        Ok(Page { messages, next, first, at_end, start, end })
     }
 
     /// Reads one entry, as [`Unibus::read_one`] does.

@@ -378,6 +378,7 @@ impl<P: Platform> Messages<P> {
         let mut error = Error::unreadable(message, refusal);
         if let Some(cause) = self.opener.as_ref().and_then(|opener| opener.uncertified(message.room_id)) {
             error.message = format!("{cause}. Until then, {}", error.message);
+            error = error.because(crate::Reason::NotCertified);
         }
         error
     }
@@ -506,7 +507,7 @@ impl<P: Platform> Messages<P> {
                 if let (Item::Message(message), _) = &opened {
                     let core = &self.bus.client.core;
                     core.vitals.received.add(1);
-                    let position = Position::of(message, self.history_of_buffered_items, core.known_feature_level());
+                    let position = Position::of(message, self.history_of_buffered_items);
                     self.last_position = (!message.ephemeral).then_some(position);
                 }
                 return Poll::Ready(NextAction::Return(Some(Ok(opened))));

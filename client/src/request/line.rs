@@ -448,7 +448,6 @@ impl<P: Platform> Listener<P> {
         loop {
             let item = match self.subscription.next().await.ok_or_else(subscription_ended_error)? {
                 Err(error) if error.is_cut_of_kept_room() => continue,
-                Ok(item) if self.subscription.excludes(&item) => continue,
                 item => item?,
             };
             if let (Item::Roster(_), Some(invitations)) = (&item, &self.invitations) {

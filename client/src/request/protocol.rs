@@ -41,6 +41,7 @@ use unibus_proto::request::{
 use unibus_proto::subject::Subject;
 
 use super::forgotten::ForgottenRequests;
+use crate::Reason;
 use crate::headers::FAILED;
 use crate::transport::platform::{Platform, timeout};
 use crate::{Ack, Client, Error, ErrorCode, Message, Received};
@@ -240,10 +241,6 @@ impl Invitations {
     fn take(&self, now: Duration) -> Option<Addressee> {
         let mut invitations = self.0.lock();
         std::iter::from_fn(|| invitations.pop_back()).find(|(_, ends)| now < *ends).map(|(replier, _)| replier)
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
     }
 
     /// Forgets all repliers that have allowed a direct request, because one of them may have lost its access to the
@@ -456,7 +453,7 @@ impl<P: Platform> Client<P> {
             "room {room} stores its messages and has {consumers} {ROOM_HAS_CONSUMERS} as if they \
              were jobs, so the request was not sent. Use an ephemeral room, or a room without consumers"
         );
-        Err(Error::new(ErrorCode::Invalid, message))
+        Err(Error::new(ErrorCode::Invalid, message).because(Reason::RoomHasConsumers))
     }
 }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use unibus_machine::{signer_ids, verify_invitation};
 use unibus_proto::ended::KeyId;
-use unibus_proto::feature::KEY_ENDS_LEVEL;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
@@ -133,7 +132,7 @@ impl<P: Platform> Unibus<P> {
             }
         }
 
-        if !self.client.supports_key_ends().await? {
+        if self.client.root().is_none() {
             return Ok(uses);
         }
         let listed = self.client.list_key_uses(&[KeyId::of(&key)], false).await?.certified;
@@ -229,8 +228,7 @@ impl<P: Platform> Unibus<P> {
         let joined: BTreeSet<String> = self.client.dependencies(user).await?.into_iter().map(|it| it.subject).collect();
         for room in self.client.list_rooms(None).await? {
             let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
-            let is_possible = room.own_role() == RoomRole::Admin && room.feature_level >= KEY_ENDS_LEVEL;
-            if is_protected && is_possible && joined.contains(&room.subject) {
+            if is_protected && room.own_role() == RoomRole::Admin && joined.contains(&room.subject) {
                 let subject = parse_subject(&room.subject)?;
                 let ended = Box::pin(self.client.end_member_devices(&subject, user, key, &devices)).await;
                 done.rooms.extend(ended.as_ref().is_ok_and(|has_changed| *has_changed).then(|| subject.clone()));

@@ -14,10 +14,14 @@ use unibus_proto::v1::{self, CertificatePath, GetCertificatesResponse, RoomPolic
 use super::rooms::RoomKey;
 use super::signing::node_lie_error;
 use super::spare_admin::is_agent_answer_room;
-use crate::transport::core::{CallFuture, Rpc, none_if_unimplemented};
+use crate::Reason;
+use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
+
+unary!(read room_creation_get, TrustServiceClient, get_room_creation, v1::GetRoomCreationRequest, v1::GetRoomCreationResponse);
+unary!(read certificates_get, TrustServiceClient, get_certificates, v1::GetCertificatesRequest, GetCertificatesResponse);
 
 /// The verified content of the signed event that created a room.
 #[derive(Clone, Debug)]
@@ -148,7 +152,7 @@ impl<P: Platform> Client<P> {
             (Some(root), Ok(found)) => check_same_root(root, found.as_ref()).err(),
             _ => None,
         };
-        other_root.unwrap_or_else(|| Error::new(ErrorCode::Forbidden, message))
+        other_root.unwrap_or_else(|| Error::new(ErrorCode::Forbidden, message).because(Reason::NotCertified))
     }
 
     /// Fetches and verifies the creation event of room `id`, which a lookup of `subject` has returned. Fails with
@@ -221,16 +225,7 @@ impl<P: Platform> Client<P> {
 
     async fn get_room_creation(&self, room: RoomKey) -> Result<v1::GetRoomCreationResponse, Error> {
         let request = v1::GetRoomCreationRequest { room: Some(room.wire()), root: root_bytes(self.root()) };
-        let attempt = |rpc: Rpc| -> CallFuture<_> {
-            let request = rpc.request(request.clone());
-            Box::pin(async move {
-                none_if_unimplemented(TrustServiceClient::new(rpc.channel).get_room_creation(request).await)
-            })
-        };
-        if let Some(answer) = self.core.read(&self.core.target(Target::Any), attempt).await? {
-            return Ok(answer);
-        }
-        Ok(v1::GetRoomCreationResponse { creation: self.roster(room, 0).await?.into_iter().next(), creator: None })
+        self.core.room_creation_get(&self.core.target(Target::Any), request).await
     }
 
     /// Fetches the certificates that lead from the key with fingerprint `key` to `root`, without verifying them.
@@ -240,14 +235,7 @@ impl<P: Platform> Client<P> {
     }
 
     async fn get_certificates(&self, request: v1::GetCertificatesRequest) -> Result<GetCertificatesResponse, Error> {
-        let attempt = |rpc: Rpc| -> CallFuture<_> {
-            let request = rpc.request(request.clone());
-            Box::pin(async move {
-                none_if_unimplemented(TrustServiceClient::new(rpc.channel).get_certificates(request).await)
-            })
-        };
-        let answer: GetCertificatesResponse =
-            self.core.read(&self.core.target(Target::Any), attempt).await?.unwrap_or_default();
+        let answer = self.core.certificates_get(&self.core.target(Target::Any), request).await?;
         self.notice_key_ends(answer.root.as_ref().map_or(0, |root| root.key_ends)).await;
         Ok(answer)
     }
@@ -311,5 +299,5 @@ pub(crate) fn check_same_root(root: Root, found: Option<&v1::ClusterRoot>) -> Re
     };
     let message =
         format!("the root {root} of these credentials {NOT_CERTIFIED} in this cluster, which reports {advice}");
-    Err(Error::new(ErrorCode::Forbidden, message))
+    Err(Error::new(ErrorCode::Forbidden, message).because(Reason::NotCertified))
 }

@@ -45,6 +45,6 @@ impl<P: Platform> Client<P> {
              other entries; read on from sequence {cut}",
             room.subject
         );
-        Err(Error::of_cut(cut.0, message))
+        Err(Error::of_cut(&room.subject, cut.0, message))
     }
 }

@@ -1,20 +1,14 @@
 //! Calls about restores of the cluster: finding where a restore has cut a room's timeline, and storing and reading the
 //! signed notices that confirm restores. Also restores the consumers of a single room from a backup.
 
-use std::fmt;
-use std::sync::Arc;
-
-use tokio::sync::mpsc;
-use tonic::{Code, Response};
-use unibus_proto::id::{Handle, RoomId};
+use unibus_proto::id::RoomId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 use unibus_proto::v1::restore_consumer_request::Step;
 use unibus_proto::v1::restore_service_client::RestoreServiceClient;
 
-use crate::transport::core::{CallFuture, Rpc, unary};
-use crate::transport::event::EventBroadcaster;
+use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, Position, RoomKey};
@@ -27,56 +21,10 @@ unary!(
     v1::RestoreConsumerRequest,
     v1::RestoreConsumerResponse
 );
+unary!(read restores_list, RestoreServiceClient, list_restores, v1::ListRestoresRequest, v1::ListRestoresResponse);
 unary!(put_notice, RestoreServiceClient, put_restore_notice, v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
 
-/// The effect of a restore on an encrypted room that this device had used before.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-#[doc(hidden)]
-pub struct HistoryCut {
-    /// The id of the affected room.
-    pub room_id: RoomId,
-    /// The subject of the affected room.
-    pub subject: String,
-    /// The room's first sequence whose entry the restore may have lost. From here on, a sequence may refer to a
-    /// different entry than before the restore.
-    pub sequence: Sequence,
-    /// The users who are members again only because the restore has lost their removal. This device gives them no keys
-    /// until they are removed and added again.
-    pub excluded: Vec<Handle>,
-}
-
-impl fmt::Display for HistoryCut {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { subject, sequence, .. } = self;
-        write!(
-            f,
-            "{subject}: the cluster was restored since this device last used the room; any entries that the room had \
-             from sequence {sequence} on are lost"
-        )?;
-        self.excluded.iter().try_for_each(|user| {
-            write!(
-                f,
-                ". The removal of {user} was lost too, so this device gives {user} no keys, but services and other \
-                 devices do; an admin of the room should run: unibusctl room member remove {subject} {user}"
-            )
-        })
-    }
-}
-
 impl<P: Platform> Client<P> {
-    /// Returns a channel that reports each encrypted room when this device first uses it after a restore of the
-    /// cluster. A receiver that does not keep up misses some reports. Subscriptions also report their own
-    /// [cuts](Error::cut).
-    #[doc(hidden)]
-    pub fn history_cuts(&self) -> mpsc::Receiver<HistoryCut> {
-        self.cut_events().watch()
-    }
-
-    pub(crate) fn cut_events(&self) -> Arc<EventBroadcaster<HistoryCut>> {
-        self.core.shared()
-    }
-
     /// Returns the first sequence of a room that may name another entry than it did in an earlier `history`, or `None`
     /// if the cluster was not restored since.
     ///
@@ -131,7 +79,7 @@ impl<P: Platform> Client<P> {
     /// [`restore_consumer`](Self::restore_consumer). Returns whether the consumer now waits for that call.
     ///
     /// An existing consumer stays as it is, unless `replaces` is set and no restore has created it. Only for admins of
-    /// the room. Needs feature level 13.
+    /// the room.
     #[doc(hidden)]
     pub async fn hold_consumer(&self, room: RoomId, saved: &v1::SavedConsumer, replaces: bool) -> Result<bool, Error> {
         let consumer = v1::SavedConsumer { jobs: Vec::new(), ..saved.clone() };
@@ -176,18 +124,7 @@ impl<P: Platform> Client<P> {
     }
 
     async fn list_restores(&self) -> Result<v1::ListRestoresResponse, Error> {
-        let attempt = |rpc: Rpc| -> CallFuture<v1::ListRestoresResponse> {
-            let request = rpc.request(v1::ListRestoresRequest {});
-            Box::pin(async move {
-                match RestoreServiceClient::new(rpc.channel).list_restores(request).await {
-                    // Older nodes record no restores. The oldest say so without details, which looks like a lost
-                    // answer.
-                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
-                    listed => listed,
-                }
-            })
-        };
-        self.core.read(&self.core.target(Target::Any), attempt).await
+        self.core.restores_list(&self.core.target(Target::Any), v1::ListRestoresRequest {}).await
     }
 
     fn has_authority_signature(&self, notice: &v1::RestoreNotice) -> bool {

@@ -2,7 +2,6 @@
 //! create them.
 
 use bytes::Bytes;
-use unibus_proto::feature::{GUESTS_LEVEL, KEYRINGS_LEVEL, SIGNED_ROOMS_LEVEL, UNTIL_ACKED_LEVEL};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::position::Sequence;
@@ -188,13 +187,6 @@ impl<P: Platform> Client<P> {
         self.create_room_with(subject, RoomSettings::new(policy)).await
     }
 
-    /// Creates a work queue: a room that deletes each message once every consumer has acknowledged it. A room without
-    /// consumers keeps everything.
-    #[doc(hidden)]
-    pub async fn create_work_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {
-        self.create_room_with(subject, RoomSettings::new(policy).until_acked(true)).await
-    }
-
     /// Creates a room with these settings. The field `keyrings` of the returned room says whether the room uses
     /// keyrings.
     ///
@@ -202,7 +194,7 @@ impl<P: Platform> Client<P> {
     /// or for an agent's answers. [`complete_room`](Self::complete_room) repeats that step after an interruption.
     #[doc(hidden)]
     pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
-        self.check_settings(&format!("create room {subject}"), &settings, None).await?;
+        check_settings(&format!("create room {subject}"), &settings, None)?;
         let RoomSettings { policy, until_acked, keyrings, guests, private } = settings;
         let spare = Box::pin(self.spare_admin_for(subject, &settings)).await?;
         let id = new_room_id(self.core.signing_ms(), random(&self.core.platform));
@@ -243,7 +235,6 @@ impl<P: Platform> Client<P> {
     pub async fn room(&self, room: impl Into<RoomKey>) -> Result<v1::Room, Error> {
         let request = v1::GetRoomRequest { room: Some(room.into().wire()), leader_only: false };
         let answer = self.core.get_room(&self.core.target(Target::Any), request).await?;
-        self.core.note_feature_level(answer.room.as_ref().map_or(0, |room| room.feature_level));
         answer.room.ok_or_else(|| Error::new(ErrorCode::VersionSkew, "get room: the node's response contains no room"))
     }
 
@@ -427,19 +418,6 @@ impl<P: Platform> Client<P> {
         self.change_settings(room.into(), |settings| RoomSettings::new(change(settings.policy))).await
     }
 
-    /// Like [`update_room_policy`](Self::update_room_policy), and also sets whether the room is a [work
-    /// queue](Self::create_work_room) (`until_acked`).
-    #[doc(hidden)]
-    pub async fn update_work_room(
-        &self,
-        room: impl Into<RoomKey>,
-        until_acked: bool,
-        change: impl Fn(RoomPolicy) -> RoomPolicy,
-    ) -> Result<v1::AppendRosterResponse, Error> {
-        self.update_room_with(room, |settings| RoomSettings::new(change(settings.policy)).until_acked(until_acked))
-            .await
-    }
-
     /// Changes a room's settings with `change`, which gets the current policy and may be called several times.
     pub async fn update_room_with(
         &self,
@@ -449,7 +427,7 @@ impl<P: Platform> Client<P> {
         let room = room.into();
         let before = self.room(room.clone()).await?;
         let wanted = change(RoomSettings::new(before.policy.unwrap_or_default()));
-        self.check_settings(&format!("change room {}", before.subject), &wanted, Some(&before)).await?;
+        check_settings(&format!("change room {}", before.subject), &wanted, Some(&before))?;
         self.change_settings(room, change).await
     }
 
@@ -471,29 +449,11 @@ impl<P: Platform> Client<P> {
         };
         self.append_roster_event(room, change).await
     }
+}
 
-    /// Refuses settings that contradict each other, or that an older node would ignore.
-    async fn check_settings(
-        &self,
-        step: &str,
-        settings: &RoomSettings,
-        before: Option<&v1::Room>,
-    ) -> Result<(), Error> {
-        settings.check(before).map_err(|error| Error::new(error.code, format!("{step}: {}", error.message)))?;
-        if settings.until_acked == Some(true) {
-            self.check_level(step, UNTIL_ACKED_LEVEL, "keep messages until they are acknowledged").await?;
-        }
-        if settings.policy.sign && before.is_none() {
-            self.check_level(step, SIGNED_ROOMS_LEVEL, "verify signed messages").await?;
-        }
-        if settings.keyrings == Some(true) {
-            self.check_level(step, KEYRINGS_LEVEL, "keep keyrings").await?;
-        }
-        if settings.guests == Some(true) {
-            self.check_level(step, GUESTS_LEVEL, "let guests write to an encrypted room").await?;
-        }
-        Ok(())
-    }
+/// Refuses settings that contradict each other, or those of the room `before` the change.
+fn check_settings(step: &str, settings: &RoomSettings, before: Option<&v1::Room>) -> Result<(), Error> {
+    settings.check(before).map_err(|error| Error::new(error.code, format!("{step}: {}", error.message)))
 }
 
 /// Creates a room id that begins with the current time, like a UUIDv7 (RFC 9562, section 5.7). Nodes sort their stored

@@ -18,6 +18,7 @@ use unibus_proto::v1::{self, RoomInvitation, RoomPolicy, RosterEntry, RosterEven
 
 use super::rooms::{ROSTER_CONFLICTS_MAX, RoomKey};
 use super::succession::Memberships;
+use crate::Reason;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::Platform;
@@ -322,5 +323,5 @@ pub(crate) fn node_lie_error(what: String) -> Error {
         "{what}. This means that {NODE_LIES} (it is faulty or compromised), so nothing was signed; use another node, \
          and tell the cluster's admins"
     );
-    Error::new(ErrorCode::Corrupt, message)
+    Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }

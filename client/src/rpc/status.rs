@@ -1,26 +1,21 @@
-//! What the nodes report about themselves: their state, their feature level and their time.
+//! What the nodes report about themselves: their state and their time.
 
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use unibus_proto::id::RoomId;
 use unibus_proto::v1;
 use unibus_proto::v1::auth_service_client::AuthServiceClient;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 
 use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
-use crate::{Client, Error, ErrorCode, Platform};
+use crate::{Client, Error, Platform};
 
 unary!(read status_get, ClusterServiceClient, get_status, v1::GetStatusRequest, v1::GetStatusResponse);
 unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::ChallengeResponse);
 
 /// Time limit for another node's status: enough to connect and ask at a round trip of 300 ms.
 const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval between lookups while waiting for the cluster to raise its feature level. With [`LEVEL_POLLS_MAX`]
-/// lookups it covers the 8 s that a cluster may take.
-const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const LEVEL_POLLS_MAX: u32 = 32;
 
 impl<P: Platform> Client<P> {
     /// Returns the state of the nodes and Raft groups as `node` (name or address) sees it. Without `node`, any node
@@ -56,54 +51,6 @@ impl<P: Platform> Client<P> {
     /// `None`.
     pub(crate) fn target_for_node(&self, node: Option<&str>) -> Target {
         node.map_or_else(|| self.core.target(Target::Any), |node| Target::Only(node.into()))
-    }
-
-    /// Fails with `VERSION_SKEW` if a reachable node is below the feature `level`, because such a node would ignore the
-    /// new fields of a request. `step` and `what` name the operation and the feature in the error.
-    pub(crate) async fn check_level(&self, step: &str, level: u32, what: &str) -> Result<(), Error> {
-        let nodes = self.status(None).await?.nodes;
-        let old = nodes.iter().find(|node| node.reachable && node.feature_level < level);
-        old.map_or(Ok(()), |node| {
-            let v1::NodeStatus { name, version, feature_level, .. } = node;
-            let (found, remedy) = match node.holds_feature_level {
-                true => (format!("holds the feature level at {feature_level}"), "finish the upgrade"),
-                false => (format!("has version {version}"), "upgrade the node"),
-            };
-            let message =
-                format!("{step}: node {name} {found}, which cannot {what}; nothing was changed; {remedy} first");
-            Err(Error::new(ErrorCode::VersionSkew, message))
-        })
-    }
-
-    /// Calls [`require_level`](Self::require_level) for the kind of message ids that `ids` names.
-    pub(crate) async fn require_id_level(&self, room: RoomId, level: u32, ids: &str) -> Result<u32, Error> {
-        self.require_level(room, level, "message id", &format!("remember {ids}"), ids).await
-    }
-
-    /// Returns the cluster's feature level, and fails with `VERSION_SKEW` if it is below `level`. Waits a few seconds
-    /// for a cluster that is about to raise its level. The errors name the `step`, the `ability` that an old node
-    /// lacks, and the `features` that need the level.
-    pub(crate) async fn require_level(
-        &self,
-        room: RoomId,
-        level: u32,
-        step: &str,
-        ability: &str,
-        features: &str,
-    ) -> Result<u32, Error> {
-        for _ in 0..LEVEL_POLLS_MAX {
-            let found = self.room(room).await?.feature_level;
-            if found >= level {
-                return Ok(found);
-            }
-            self.check_level(step, level, ability).await?;
-            self.core.platform.sleep(LEVEL_POLL_INTERVAL).await;
-        }
-        let message = format!(
-            "{features} stay off until every node runs a version that knows them; nothing was stored; start or upgrade \
-             the nodes that `unibusctl status` shows as missing"
-        );
-        Err(Error::new(ErrorCode::VersionSkew, message))
     }
 
     /// Returns the time on a node's wall clock, in milliseconds since the Unix epoch. Calculate

@@ -4,18 +4,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::{ConsumerName, DeviceId, Handle, RoomId};
-use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::succession_service_client::SuccessionServiceClient;
 use unibus_proto::v1::{self, RoomRole, RosterEvent, RosterOp};
 
 use super::signing::RosterChain;
-use crate::transport::core::{CallFuture, Rpc, none_if_unimplemented, unary};
+use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::{Client, Error, ErrorCode, Platform, RoomKey};
+use crate::{Client, Error, Platform, RoomKey};
 
+unary!(read dependencies_page, SuccessionServiceClient, list_dependencies, v1::ListDependenciesRequest, v1::ListDependenciesResponse);
 unary!(
     consumer_hand_over,
     SuccessionServiceClient,
@@ -124,15 +123,7 @@ impl<P: Platform> Client<P> {
         let mut request = v1::ListDependenciesRequest { user: user.to_string(), page_token: String::new() };
         let mut rooms = Vec::new();
         loop {
-            let attempt = |rpc: Rpc| -> CallFuture<Option<v1::ListDependenciesResponse>> {
-                let request = rpc.request(request.clone());
-                let mut client = SuccessionServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
-                Box::pin(async move { none_if_unimplemented(client.list_dependencies(request).await) })
-            };
-            let page = self.core.read(&self.core.target(Target::Any), attempt).await?.ok_or_else(|| {
-                let message = format!("list the rooms of {user}: the node's version is too old for this; upgrade it");
-                Error::new(ErrorCode::VersionSkew, message)
-            })?;
+            let page = self.core.dependencies_page(&self.core.target(Target::Any), request.clone()).await?;
             rooms.extend(page.rooms);
             if page.next_page_token.is_empty() {
                 return Ok(rooms);
@@ -158,7 +149,6 @@ impl<P: Platform> Client<P> {
             name: name.to_string(),
             successor: to.to_string(),
         };
-        self.check_level(&format!("consumer {name}"), SUCCESSION_LEVEL, "hand a consumer over").await?;
         self.core.consumer_hand_over(&self.core.target(Target::Any), request).await.map(drop)
     }
 
@@ -167,7 +157,6 @@ impl<P: Platform> Client<P> {
     /// [accept it](crate::e2e::Sealer::replacement).
     #[doc(hidden)]
     pub async fn free_room(&self, room: RoomId) -> Result<(), Error> {
-        self.check_level("remove room", SUCCESSION_LEVEL, "remove a room without a working admin").await?;
         let request = v1::FreeRoomRequest { room_id: room.to_bytes() };
         self.core.room_free(&self.core.target(Target::Any), request).await.map(drop)
     }

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use tonic::{Code, Response};
-use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::limits::STATE_WRITER_LIFETIME;
 use unibus_proto::v1;
 use unibus_proto::v1::state_service_client::StateServiceClient;
@@ -13,7 +10,7 @@ use unibus_proto::v1::state_service_client::StateServiceClient;
 use crate::transport::core::{CallFuture, Core, Rpc, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::random;
-use crate::{Client, Error, ErrorCode, Platform};
+use crate::{Client, Error, Platform};
 
 /// Maximum time for which a write is retried. It is well within the time for which nodes remember the write's answer.
 const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(STATE_WRITER_LIFETIME.as_secs() / 2);
@@ -41,7 +38,7 @@ impl<P: Platform> Client<P> {
     /// and whether more may follow.
     #[doc(hidden)]
     pub async fn count_state(&self, room: &v1::Room, kind: v1::StateKind) -> Result<(usize, bool), Error> {
-        if room.feature_level < STATE_LEVEL || !room.policy.is_some_and(|policy| policy.persist) {
+        if !room.policy.is_some_and(|policy| policy.persist) {
             return Ok((0, false));
         }
         let request = v1::ListStateRequest { room_id: room.room_id.clone(), kind: kind.into(), ..Default::default() };
@@ -51,32 +48,6 @@ impl<P: Platform> Client<P> {
 }
 
 impl<P: Platform> Core<P> {
-    /// Fails unless the cluster supports keys, locks and schedules. It sends a read, which makes the node enable the
-    /// feature or name the nodes that are too old.
-    pub(crate) async fn enable_state(&self, room_id: &Bytes) -> Result<(), Error> {
-        let request =
-            v1::GetStateRequest { room_id: room_id.clone(), kind: v1::StateKind::Key.into(), name: "-".into() };
-        let attempt = |rpc: Rpc| -> CallFuture<bool> {
-            let request = rpc.request(request.clone());
-            Box::pin(async move {
-                match StateServiceClient::new(rpc.channel).get_state(request).await {
-                    Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(false)),
-                    answer => answer.map(|answer| answer.map(|_| true)),
-                }
-            })
-        };
-        match self.read(&self.target(Target::Any), attempt).await {
-            Ok(false) => {
-                let message = "keys, locks and schedules: the node is too old to know them; upgrade all nodes. `unibusctl \
-                               status` shows their versions";
-                Err(Error::new(ErrorCode::VersionSkew, message))
-            }
-            // A user who may only publish can still write.
-            Err(error) if error.code != ErrorCode::RoomNotFound => Err(error),
-            _ => Ok(()),
-        }
-    }
-
     /// Sends a write of a key, lock or schedule. The write carries a writer id that no other write is using, by which
     /// the nodes apply it at most once despite retries. The id of a cancelled write is not used again.
     pub(crate) async fn write_state(

@@ -37,7 +37,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::subject::Subject;
 pub use unibus_proto::v1::{Fence, StateKind};
@@ -79,8 +78,6 @@ struct SharedRoomState<P: Platform> {
     subject: Subject,
     room: RoomId,
     shard: GroupId,
-    /// The cluster's feature level when the state was opened.
-    feature_level: u32,
     /// Encrypts, signs and verifies the entries; `None` in a room that is neither encrypted nor signed.
     seals: Option<StateSealer<P>>,
     bases: HighestBases,
@@ -112,10 +109,6 @@ impl<P: Platform> RoomState<P> {
     pub async fn open(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
         let client = sealer.client().clone();
         let found = client.room(subject).await?;
-        if found.feature_level < STATE_LEVEL {
-            // The node enables the feature if it can, and otherwise names the nodes that are too old.
-            client.core.enable_state(&found.room_id).await?;
-        }
         if !found.policy.is_some_and(|policy| policy.persist) {
             let message =
                 format!("room {subject} is ephemeral, and stores no keys, locks or schedules; use a stored room");
@@ -132,7 +125,6 @@ impl<P: Platform> RoomState<P> {
             subject: subject.clone(),
             room,
             shard,
-            feature_level: found.feature_level,
             seals,
             bases: HighestBases::new(room),
             position: 0.into(),

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use unibus_proto::feature::{BATCH_IDS_LEVEL, KEPT_EXPIRIES_LEVEL};
 use unibus_proto::v1::StateKind;
 
 use super::{Entry, RoomState, StateError, Unreadable, Write};
@@ -73,7 +72,6 @@ impl<P: Platform> RoomState<P> {
         let value = entry.value()?.clone();
         let write = match entry.when() {
             None => self.prepare_key_copy(entry, value),
-            Some(_) if self.inner.feature_level < BATCH_IDS_LEVEL => self.prepare_schedule_copy(entry)?,
             // The id outlives a delayed message that fires. It names the original, so any earlier copy counts.
             Some(_) => {
                 let id = MessageId::new(format!("copy {} {}", entry.revision, entry.time_ms));
@@ -90,10 +88,8 @@ impl<P: Platform> RoomState<P> {
     /// Prepares the put that replaces a key of this room by an equal one.
     fn prepare_key_rewrite(&self, key: &Entry, value: Bytes) -> Write<P> {
         match key.ttl() {
-            Some(ttl) if self.inner.feature_level >= KEPT_EXPIRIES_LEVEL => {
-                self.put(&key.name, value).keep_verified_expiry(ttl)
-            }
-            _ => self.prepare_key_copy(key, value),
+            Some(ttl) => self.put(&key.name, value).keep_verified_expiry(ttl),
+            None => self.prepare_key_copy(key, value),
         }
     }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use unibus_machine::check_write;
-use unibus_proto::feature::{BATCH_IDS_LEVEL, KEPT_EXPIRIES_LEVEL};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
     ContentMatch, Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest,
@@ -53,7 +52,6 @@ pub struct Written {
     /// room that may have forgotten its id early.
     pub content: Option<Comparison>,
     /// True if the key had an expiry, which this put has removed. The SDK also raises the warning `EXPIRY_REMOVED`.
-    /// Nodes report this from feature level 14 on.
     pub has_removed_expiry: bool,
 }
 
@@ -96,7 +94,6 @@ impl<P: Platform> Write<P> {
 
     /// Changes only the value of a key, which expires at the same time as before, or stays permanent. An absent key
     /// fails with [`StateError::ConditionFailed`], so that a key which has just expired does not come back for ever.
-    /// Needs feature level 14.
     pub fn keep_expiry(mut self) -> Self {
         self.request.keep_expiry = true;
         self
@@ -122,7 +119,7 @@ impl<P: Platform> Write<P> {
 
     /// Gives the put of a schedule an id. The put is dropped as a duplicate if the room remembers that id, which it
     /// does even after the schedule has fired or was removed. These ids are separate from the ids of published
-    /// messages. Needs feature level 13.
+    /// messages.
     ///
     /// The nodes compare the name, the headers, the body and the times, except for the length of a delay. Other content
     /// fails with `ID_REUSED`, unless the id [keeps the first](MessageId::keep_first). In an encrypted room, the nodes
@@ -145,33 +142,16 @@ impl<P: Platform> Write<P> {
         Ok(())
     }
 
-    /// Adds the digest of the content to the write's id, and checks that no node would ignore the id.
-    async fn attach_digest_to_id(&mut self) -> Result<(), Error> {
-        let Some(id) = self.id.clone() else { return Ok(()) };
+    /// Adds the digest of the content to the write's id.
+    fn attach_digest_to_id(&mut self) {
+        let Some(id) = self.id.clone() else { return };
         let client = &self.state.inner.client;
         let room = self.state.room_id();
-        if self.state.inner.feature_level < BATCH_IDS_LEVEL {
-            client.require_id_level(room, BATCH_IDS_LEVEL, "ids of schedules").await?;
-        }
         let digester = if self.state.is_encrypted() { Digester::secret(client, room) } else { Digester::Public };
         let message = Message { headers: self.terms.headers.clone(), body: self.body.clone().unwrap_or_default() };
         let times = self.terms.timetable.as_ref().map(stable_description).unwrap_or_default();
         let hash = hash_messages(&[self.request.name.clone().into(), times.into(), message]);
         self.request.id = Some(digester.attach(id, &hash).0);
-        Ok(())
-    }
-
-    /// Checks that no node would ignore the request to keep the key's expiry.
-    async fn check_expiry_can_be_kept(&self) -> Result<(), Error> {
-        if self.request.keep_expiry && self.state.inner.feature_level < KEPT_EXPIRIES_LEVEL {
-            let client = &self.state.inner.client;
-            let room = self.state.room_id();
-            let step = format!("key {:?}", self.request.name);
-            let features = "puts that keep an expiry";
-            let required = client.require_level(room, KEPT_EXPIRIES_LEVEL, &step, "keep an expiry", features);
-            Box::pin(required).await.map_err(Error::without_effect)?;
-        }
-        Ok(())
     }
 
     /// Sends the write, and returns the nodes' decision. In an error message, the room's id is replaced by its subject,
@@ -237,8 +217,7 @@ impl<P: Platform> Write<P> {
         self.request.content =
             self.body.clone().map(|body| StateContent { terms: Some(self.terms.clone()), body, ..Default::default() });
         check_write(&self.request).map_err(|reject| Error::new(reject.error_code(), reject.message))?;
-        self.attach_digest_to_id().await?;
-        self.check_expiry_can_be_kept().await?;
+        self.attach_digest_to_id();
 
         let Self { state, request, mut terms, body, id, .. } = self;
         let core = state.core();

@@ -22,8 +22,7 @@ pub struct ClientConfig {
     /// The time limit of a call, including all its retries. Every call is safe to repeat. A slow attempt may exceed
     /// this limit while it still makes progress, provided that it has already lasted for `answer_timeout`.
     pub patience: Duration,
-    /// The time for which a node may be silent before an attempt of a call fails. It also applies to older nodes, which
-    /// send no progress reports while they work.
+    /// The time for which a node may be silent before an attempt of a call fails.
     pub attempt_timeout: Duration,
     /// The time for which a node may be silent before a publish is resent through another node. For a node that sends
     /// progress reports while it works, the same limit applies to all calls and subscriptions.

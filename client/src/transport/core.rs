@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use unibus_proto::code::Outcome;
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId, GroupId};
@@ -398,8 +398,8 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// Returns how long the node on `link` may be silent before a call fails. Older nodes are silent while they work,
-    /// and get more time.
+    /// Returns how long the node on `link` may be silent before a call fails. A connection on which
+    /// no progress was reported yet gets more time.
     pub fn silence_limit(&self, link: &Link) -> Duration {
         let ClientConfig { attempt_timeout, answer_timeout, .. } = self.config;
         if link.reports_progress() { attempt_timeout.min(answer_timeout) } else { attempt_timeout }
@@ -437,15 +437,6 @@ impl<P: Platform> Core<P> {
 /// Creates the `UNREACHABLE` error for a node that accepts connections but does not answer `step`.
 pub(crate) fn silent_node_error(node: &Node, step: &str) -> Error {
     Error::unreachable(&node.label.to_string(), &format_args!("no answer to {step}"))
-}
-
-/// Turns the `Unimplemented` status of a node that lacks the RPC into `None`. The oldest nodes send that status without
-/// details, so it would otherwise be taken for a lost answer.
-pub(crate) fn none_if_unimplemented<T>(answer: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
-    match answer {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-        answer => Ok(answer?.map(Some)),
-    }
 }
 
 pub(crate) fn request_topology(rpc: Rpc) -> CallFuture<GetTopologyResponse> {

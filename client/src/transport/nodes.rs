@@ -21,8 +21,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The maximum number of streams and long polls on a node's main connection, which also carries all other calls.
 const MAIN_CONNECTION_STREAMS_MAX: usize = REQUESTS_PER_CONNECTION_MAX / 2;
 /// The maximum number of streams and long polls on each additional connection, which the client opens when a node's
-/// main connection is full. The limit also suits older nodes, which serve 100 streams per connection and queue 64 more
-/// calls.
+/// main connection is full.
 const OVERFLOW_CONNECTION_STREAMS_MAX: usize = REQUESTS_PER_CONNECTION_MAX - 4;
 
 /// Selects the node to which a call is sent.

@@ -2,7 +2,6 @@
 //! time; tokens are renewed before they expire, and when a node refuses one. While a node is silent the next one is
 //! asked as well, and the first answer counts.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -10,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use tonic::metadata::{Ascii, MetadataValue};
-use unibus_proto::feature::RUNS_LEVEL;
+use unibus_proto::feature::{CLIENT_LEVEL, FEATURE_LEVEL};
 use unibus_proto::id::ClusterId;
 use unibus_proto::limits::TOKEN_LIFETIME_MAX;
 use unibus_proto::signed::Document;
@@ -18,8 +17,9 @@ use unibus_proto::v1::auth_service_client::AuthServiceClient;
 use unibus_proto::v1::{
     ChallengeRequest, ChallengeResponse, GetTopologyResponse, SignInRequest, SignInResponse, Signed, Token, TokenClaims,
 };
+use unibus_proto::version::VERSION;
 
-use crate::transport::core::{Core, Rpc, request_topology, silent_node_error};
+use crate::transport::core::{Core, silent_node_error};
 use crate::transport::link::CallWatchdog;
 use crate::transport::nodes::Node;
 use crate::transport::platform::{Channel, Platform};
@@ -27,9 +27,6 @@ use crate::{ClientEvent, Error, ErrorCode};
 
 /// The scheme of the `authorization` metadata.
 const AUTHORIZATION_SCHEME: &str = "Unibus";
-
-/// Time limit for reading the topology, which nodes answer from memory.
-const TOPOLOGY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A sign-in is also tried at another node after this much silence, so that a hanging node costs no more than this. No
 /// round-trip time is known at the first contact, so this also happens for a node more than 100 ms away (TCP, TLS and
@@ -69,7 +66,7 @@ struct SignInResult {
     issuer: Node,
     value: MetadataValue<Ascii>,
     lifetime: Duration,
-    /// The cluster's topology. Older nodes do not send it with the token.
+    /// The cluster's topology; `None` from a backup, which has no nodes.
     topology: Option<GetTopologyResponse>,
 }
 
@@ -77,33 +74,9 @@ struct SignInResult {
 #[derive(Default)]
 pub(crate) struct TokenCache {
     current: tokio::sync::Mutex<(u64, Option<CurrentToken>)>,
-    /// The highest feature level that a node has reported for the cluster.
-    feature_level: AtomicU32,
-    /// The cluster's policy on the oldest client, as of the last sign-in.
-    oldest_client_level: AtomicU32,
 }
 
 impl<P: Platform> Core<P> {
-    /// Returns the highest feature level that a node has reported, with a token or with a room; 0 if none has.
-    pub fn known_feature_level(&self) -> u32 {
-        self.tokens.feature_level.load(Ordering::Relaxed)
-    }
-
-    /// Records a feature level that a node has reported.
-    pub fn note_feature_level(&self, level: u32) {
-        self.tokens.feature_level.fetch_max(level, Ordering::Relaxed);
-    }
-
-    /// Returns the level of the oldest clients that must be able to read what this one encrypts; 0 for all.
-    pub fn oldest_client_level(&self) -> u32 {
-        self.tokens.oldest_client_level.load(Ordering::Relaxed)
-    }
-
-    /// Records the cluster's policy on the oldest client.
-    pub fn note_oldest_client_level(&self, level: u32) {
-        self.tokens.oldest_client_level.store(level, Ordering::Relaxed);
-    }
-
     /// Returns the current token. Signs in at `node` first if there is no token, or if the token is about to expire.
     pub fn authorization<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Authorization, Error>> {
         Box::pin(self.current_token_or_sign_in(node))
@@ -123,10 +96,7 @@ impl<P: Platform> Core<P> {
                 slot.1 = Some(CurrentToken { authorization: authorization.clone(), ends_at: now + lifetime });
                 self.spawn_address_refresh(slot.0);
                 self.nodes().note_round_trip(&issuer.link);
-                match topology {
-                    Some(topology) => self.nodes().apply_topology(&topology),
-                    None => self.read_topology(&issuer, &authorization).await,
-                }
+                topology.iter().for_each(|topology| self.nodes().apply_topology(topology));
                 self.events.emit(ClientEvent::SignedIn { node: issuer.address.to_string() });
                 // The call would also wait for a node that was too slow here.
                 if issuer.address == node.address {
@@ -159,17 +129,6 @@ impl<P: Platform> Core<P> {
             .await
             .1
             .map_err(|(_, error)| error)
-    }
-
-    /// Reads the topology after a sign-in that did not include it. Calls to leaders, and failover beyond the configured
-    /// addresses, depend on it. Errors are ignored: a node that does not answer this will not answer the caller's own
-    /// call either, which then reports the reason.
-    async fn read_topology(&self, node: &Node, authorization: &Authorization) {
-        let watch = node.link.watch();
-        let answer = request_topology(Rpc::new(&watch, authorization.clone()));
-        if let Some(Ok(answer)) = watch.until_silent(&self.platform, TOPOLOGY_TIMEOUT, answer).await {
-            self.nodes().apply_topology(answer.get_ref());
-        }
     }
 
     /// Returns the current token without signing in. Waits for a sign-in that is already in progress.
@@ -210,10 +169,9 @@ impl<P: Platform> Core<P> {
             request = SignInRequest { claims: Some(self.sign_claims(&challenge)?), device_list: Some(list), bundles };
             answer = auth.sign_in(request).await.map_err(Error::from);
         }
-        let SignInResponse { token, topology, feature_level, oldest_client_level } = answer?.into_inner();
-        self.note_feature_level(feature_level);
-        self.note_oldest_client_level(oldest_client_level);
-        let topology = Some(topology).filter(|it| !it.is_empty()).and_then(|it| GetTopologyResponse::decode(it).ok());
+        let SignInResponse { token, topology, feature_level, .. } = answer?.into_inner();
+        check_feature_level(feature_level)?;
+        let topology = GetTopologyResponse::decode(topology).ok().filter(|topology| !topology.nodes.is_empty());
         let token = token.unwrap_or_default();
         let lifetime = token_lifetime(&token)?;
         let text = format!("{AUTHORIZATION_SCHEME} {}", STANDARD.encode(token.encode_to_vec()));
@@ -248,10 +206,23 @@ impl<P: Platform> Core<P> {
             issued_ms: challenge.now_ms,
             expires_ms: challenge.now_ms.saturating_add(lifetime_ms),
             node_id: challenge.node_id,
-            client_level: RUNS_LEVEL,
+            client_level: CLIENT_LEVEL,
         };
         Ok(Signed::sign(self.check_cluster_id(challenge)?, &claims, &[&self.identity.device_key]))
     }
+}
+
+/// Fails unless the cluster has all features of this release. An older node would ignore the fields that it does not
+/// know, so no other code of the SDK may be reached with one.
+fn check_feature_level(found: u32) -> Result<(), Error> {
+    if found >= FEATURE_LEVEL {
+        return Ok(());
+    }
+    let message = format!(
+        "sign-in: found feature level {found} in the cluster, expected {FEATURE_LEVEL}, which version {VERSION} of this \
+         client needs; upgrade all nodes to that version first, and end any hold of their feature level"
+    );
+    Err(Error::new(ErrorCode::VersionSkew, message))
 }
 
 fn token_lifetime(token: &Token) -> Result<Duration, Error> {

@@ -50,8 +50,6 @@ const FRAME_BYTES_MAX: u32 = 64 << 10;
 #[derive(Clone)]
 pub struct TokioPlatform {
     inner: Arc<SharedResources>,
-    /// For a node that has moved: its new address, and the former host name for which its certificate is still issued.
-    moved_node: Option<Arc<(String, String)>>,
     /// The group that runs the connections' tasks, and the tasks that only pass messages to and from them.
     io_tasks: TaskGroup,
     saved_cluster: Option<SavedCluster>,
@@ -91,20 +89,12 @@ impl TokioPlatform {
 
     fn with_authority(authority: Option<Certificate>) -> Self {
         let inner = SharedResources { authority, random: SystemRandom::new(), started: Instant::now() };
-        Self { inner: Arc::new(inner), moved_node: None, io_tasks: TaskGroup::default(), saved_cluster: None }
+        Self { inner: Arc::new(inner), io_tasks: TaskGroup::default(), saved_cluster: None }
     }
 
     /// Lets a backup answer all calls, so that no connection is opened.
     pub(crate) fn answered_by(self, saved: SavedCluster) -> Self {
         Self { saved_cluster: Some(saved), ..self }
-    }
-
-    /// Expects the node at `address` (host:port) to have a certificate for `former_host`, as a node does that has
-    /// moved and has no new certificate yet. Other addresses are verified as usual.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn moved_from(self, former_host: &str, address: &str) -> Self {
-        Self { moved_node: Some(Arc::new((address.into(), former_host.into()))), ..self }
     }
 
     /// Connects to `address` once, and verifies the certificate there. No request is sent.
@@ -129,12 +119,7 @@ impl TokioPlatform {
             .max_frame_size(FRAME_BYTES_MAX);
         let Some(authority) = &self.inner.authority else { return Ok(endpoint) };
         let tls = ClientTlsConfig::new().ca_certificate(authority.clone()).timeout(HANDSHAKE_TIMEOUT);
-        match self.moved_node.as_deref() {
-            Some((moved_node, former_host)) if moved_node == address => {
-                endpoint.tls_config(tls.domain_name(former_host))
-            }
-            _ => endpoint.tls_config(tls),
-        }
+        endpoint.tls_config(tls)
     }
 }
 

@@ -84,7 +84,7 @@ impl<P: Platform> Unibus<P> {
 
         if let Some(room) = filter.as_subject() {
             if let Some(rate) = rate {
-                self.client.check_consumer_rate(&name, rate).await?;
+                self.client.check_consumer_rate(&name, rate)?;
             }
             self.client.change_ordered_consumer(&room, &name, &key, settings, Some(start), false).await?;
             if let Some(rate) = rate {
@@ -128,7 +128,6 @@ impl<P: Platform> Unibus<P> {
     pub(super) async fn list_consumers_named(&self, rooms: &str, name: &str) -> Result<Vec<Consumer>, Error> {
         let filter = parse_filter(rooms)?;
         parse_consumer_name(name)?;
-        // Older nodes leave the subject out.
         let select = |listed: Vec<Consumer>, subject: String| {
             listed.into_iter().find(|consumer| consumer.name == name).map(|consumer| Consumer { subject, ..consumer })
         };

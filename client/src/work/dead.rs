@@ -36,8 +36,7 @@ impl<P: Platform> Unibus<P> {
     /// Returns a bus with the same connections and keys, whose consumer calls refer to the consumers of `user`.
     ///
     /// Admins of a room may do everything with those consumers except create them. Users with whom a consumer is
-    /// [shared](Client::share_consumer) may work with it and with its dead letters. Nodes below feature level 9 refuse
-    /// such calls as `INVALID`.
+    /// [shared](Client::share_consumer) may work with it and with its dead letters.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus, bob: unibus_proto::id::Handle) -> Result<(), unibus_client::Error> {

@@ -467,7 +467,7 @@ impl<P: Platform> JobSource<P> {
         for ((message, refusal), lease) in opened.into_iter().zip(leases) {
             match refusal {
                 None => {
-                    let position = Position::of(&message, lease.history(), self.client().core.known_feature_level());
+                    let position = Position::of(&message, lease.history());
                     let lease_id = lease.held_message().lease_id;
                     let job = Job { message, deliveries: lease.deliveries, position, lease_id, content_error: None };
                     deliveries.push(Delivery::Job(job, lease));

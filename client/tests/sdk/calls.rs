@@ -163,6 +163,17 @@ async fn says_why_when_no_node_can_be_reached() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cluster_of_an_older_release_is_refused_at_sign_in() {
+    let cluster = Cluster::new();
+    cluster.lock().is_of_older_release = true;
+    let client = Client::unconnected(FakePlatform::new(cluster.clone()), ClientConfig::new(["n1:1"]), alice());
+
+    let error = client.who_am_i().await.unwrap_err();
+
+    assert!(error.code == ErrorCode::VersionSkew && error.message.contains("upgrade all nodes"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_configured_address_is_enough_to_outlive_its_node() {
     let cluster = Cluster::new();
     let client = Client::unconnected(FakePlatform::new(cluster.clone()), ClientConfig::new(["n1:1"]), alice());

@@ -90,7 +90,6 @@ fn imports_point_down() {
 
     for (level, path, code) in layered_sources() {
         // A released path may lead to an item that lives further up.
-        let code = code.replace("pub use crate::compat::", "");
         for rest in code.split("crate::").skip(1) {
             let count = if rest.starts_with('{') { usize::MAX } else { 1 };
             for name in words(rest.split('}').next().unwrap()).take(count) {
@@ -188,12 +187,14 @@ fn no_phrase_of_a_cause_is_typed_twice() {
 }
 
 #[test]
-fn the_feature_levels_are_in_one_ordered_table() {
+fn only_the_state_machine_knows_earlier_feature_levels() {
     for (path, code) in product_sources() {
         let definitions = code.split("_LEVEL: u32 = ").skip(1);
         let levels: Vec<u32> = definitions.map(|rest| words(rest).next().unwrap().parse().unwrap_or(0)).collect();
-        let is_table = path.ends_with("proto/src/feature.rs");
-        assert_eq!(!levels.is_empty(), is_table, "{}: define levels in proto/src/feature.rs", path.display());
-        assert!(levels.is_sorted(), "the levels must ascend up to FEATURE_LEVEL: {levels:?}");
+        let is_table = path.ends_with("proto/src/feature.rs") || path.ends_with("machine/src/level.rs");
+        assert_eq!(!levels.is_empty(), is_table, "{}: define levels in one of the two tables", path.display());
+        assert!(levels.is_sorted(), "the levels must ascend: {levels:?}");
+        let is_store = path.components().any(|part| part.as_os_str() == "raft-store");
+        assert!(is_store || !code.contains("unibus_machine::level"), "{}: rely on BASE_LEVEL", path.display());
     }
 }

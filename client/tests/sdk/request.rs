@@ -1,7 +1,6 @@
 //! Tests of requests and replies: one replier works on each request, once, whatever fails on the way.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +8,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use unibus_client::e2e::KeyStore;
 use unibus_client::proto::code::Outcome;
-use unibus_client::proto::subject::Subject;
 use unibus_client::proto::v1::Room;
-use unibus_client::{Client, ClientConfig, Error, ErrorCode, Unibus, internal};
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Request, ServiceError, Unibus, internal};
 
 use crate::fake::{Cluster, FakePlatform, alice};
 
@@ -20,28 +18,27 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// Number of times that each question was worked on.
 type Worked = Arc<Mutex<BTreeMap<String, u32>>>;
 
-fn room() -> Subject {
-    "ops.log".parse().unwrap()
-}
+const ROOM: &str = "ops.log";
 
-/// No keys are stored there, as the room is not encrypted.
-fn keys() -> &'static Path {
-    Path::new("/no/keys")
+async fn connect(cluster: &Cluster) -> Unibus<FakePlatform> {
+    Unibus::with_store(cluster.client().await, KeyStore::in_memory())
 }
 
 /// Answers in capital letters, and refuses one question.
 async fn serve(client: Client<FakePlatform>, worked: Worked) {
-    let mut replier = client.replier(&room(), keys()).await.unwrap();
-    loop {
-        let asked = replier.next().await.unwrap();
-        let question = String::from_utf8(asked.message.body.to_vec()).unwrap();
+    let service = Unibus::with_store(client, KeyStore::in_memory()).serve(ROOM).await.unwrap();
+    let answer = |request: Request<FakePlatform>| {
+        let question = String::from_utf8(request.message.body.to_vec()).unwrap();
         *worked.lock().entry(question.clone()).or_default() += 1;
-        tokio::time::sleep(Duration::from_millis(30)).await;
-        match &*question {
-            "impossible" => replier.refuse(&asked, "it is impossible".into()).await.unwrap(),
-            _ => replier.reply(&asked, question.to_uppercase()).await.unwrap(),
+        async move {
+            tokio::time::sleep(Duration::from_millis(30)).await;
+            match &*question {
+                "impossible" => Err(ServiceError::new("it is impossible")),
+                _ => Ok(question.to_uppercase()),
+            }
         }
-    }
+    };
+    service.run(answer).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,14 +48,14 @@ async fn one_of_several_repliers_works_on_each_request() {
         tokio::spawn(serve(cluster.client().await, worked.clone()));
     }
     let ask = async |who: usize| {
-        let mut requester = cluster.client().await.requester(&room(), keys()).await.unwrap();
+        let bus = connect(&cluster).await;
         for number in 0..20 {
             let question = format!("question {who}.{number}");
-            let reply = requester.request(question.clone(), PATIENCE).await.unwrap();
-            assert_eq!((&*reply.message.body, reply.failed), (question.to_uppercase().as_bytes(), false));
+            let reply = bus.request(ROOM, question.clone(), PATIENCE).await.unwrap();
+            assert_eq!(reply.message.body, question.to_uppercase());
         }
-        let refused = requester.request("impossible", PATIENCE).await.unwrap();
-        assert_eq!((&*refused.message.body, refused.failed), (&b"it is impossible"[..], true));
+        let refused = bus.request(ROOM, "impossible", PATIENCE).await.unwrap_err();
+        assert!(refused.code == ErrorCode::ServiceFailed && refused.message.ends_with("it is impossible"), "{refused}");
     };
     futures::future::join_all((0..4).map(ask)).await;
     let worked = worked.lock();
@@ -70,13 +67,13 @@ async fn one_of_several_repliers_works_on_each_request() {
 async fn a_lost_node_costs_no_answer_and_no_work_is_done_twice() {
     let (cluster, worked) = (Cluster::new(), Worked::default());
     tokio::spawn(serve(cluster.client().await, worked.clone()));
-    let mut requester = cluster.client().await.requester(&room(), keys()).await.unwrap();
+    let bus = connect(&cluster).await;
     for number in 0..12 {
         if number % 4 == 2 {
             // The clients begin at the first node; the second one takes over, and is lost as well.
             cluster.lock().kill(1 + number / 4 % 2);
         }
-        let reply = requester.request(format!("{number}"), PATIENCE).await.unwrap();
+        let reply = bus.request(ROOM, format!("{number}"), PATIENCE).await.unwrap();
         assert_eq!(reply.message.body, format!("{number}"));
         cluster.lock().nodes.values_mut().for_each(|node| node.down = false);
     }
@@ -86,20 +83,17 @@ async fn a_lost_node_costs_no_answer_and_no_work_is_done_twice() {
 #[tokio::test(start_paused = true)]
 async fn an_answer_is_shown_while_it_grows_and_is_whole_whatever_was_lost() {
     let cluster = Cluster::new();
-    let mut replier = cluster.client().await.replier(&room(), keys()).await.unwrap();
-    tokio::spawn(async move {
-        let asked = replier.next().await.unwrap();
-        replier.show(&asked, 0, "one ").await.unwrap();
+    let service = connect(&cluster).await.serve(ROOM).await.unwrap();
+    tokio::spawn(service.run(async |request: Request<FakePlatform>| {
+        request.show(0, "one ").await?;
         // The part at byte 4 was lost.
-        replier.show(&asked, 8, "three ").await.unwrap();
+        request.show(8, "three ").await?;
         tokio::time::sleep(Duration::from_secs(1)).await;
-        replier.reply(&asked, "one two three four").await.unwrap();
-        std::future::pending::<()>().await;
-    });
-    let mut requester = cluster.client().await.requester(&room(), keys()).await.unwrap();
+        Ok::<_, Error>("one two three four")
+    }));
     let mut shown = Vec::new();
     let show = |part: &[u8]| shown.push(String::from_utf8(part.to_vec()).unwrap());
-    let reply = requester.request_in_parts("count", PATIENCE, show).await.unwrap();
+    let reply = connect(&cluster).await.request_in_parts(ROOM, "count", PATIENCE, show).await.unwrap();
     assert_eq!(reply.message.body, "one two three four");
     assert_eq!(shown, ["one ", "two three four"]);
 }
@@ -107,14 +101,14 @@ async fn an_answer_is_shown_while_it_grows_and_is_whole_whatever_was_lost() {
 #[tokio::test(start_paused = true)]
 async fn says_whether_anybody_has_the_request() {
     let cluster = Cluster::new();
-    let mut requester = cluster.client().await.requester(&room(), keys()).await.unwrap();
-    let error = requester.request("hello", PATIENCE).await.unwrap_err();
+    let bus = connect(&cluster).await;
+    let error = bus.request(ROOM, "hello", PATIENCE).await.unwrap_err();
     assert_eq!((error.code, error.outcome), (ErrorCode::Overloaded, Outcome::None), "{error}");
-    let mut replier = cluster.client().await.replier(&room(), keys()).await.unwrap();
-    let takes_it = async { replier.next().await.unwrap().message.body };
-    let (asked, error) = tokio::join!(takes_it, requester.request("hello", PATIENCE));
-    let error = error.unwrap_err();
-    assert_eq!((&*asked, error.code), (&b"hello"[..], ErrorCode::OutcomeUnknown), "{error}");
+
+    let service = connect(&cluster).await.serve(ROOM).await.unwrap();
+    tokio::spawn(service.run(|_| std::future::pending::<Result<String, Error>>()));
+    let error = bus.request(ROOM, "hello", PATIENCE).await.unwrap_err();
+    assert_eq!(error.code, ErrorCode::OutcomeUnknown, "{error}");
     assert!(error.message.contains("alice offered to answer"), "{error}");
 }
 

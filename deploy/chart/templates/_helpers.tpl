@@ -106,17 +106,3 @@ preferredDuringSchedulingIgnoredDuringExecution:
 {{- if or (not $isReady) (dig "metadata" "deletionTimestamp" "" $pod) }} {{ $name }}{{ end -}}
 {{- end -}}
 {{- end }}
-
-{{/*
-Fails if the StatefulSet has the field rollingUpdate, which Kubernetes adds to that of the chart of 0.3. The strategy
-OnDelete forbids that field, and a server-side apply cannot remove a field that Helm has never set.
-*/}}
-{{- define "unibus.requireNoRollingUpdate" -}}
-{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name -}}
-{{- if dig "spec" "updateStrategy" "rollingUpdate" dict $set -}}
-{{- $why := printf "nothing was changed, because these pods are not ready:%s" (include "unibus.unreadyPods" .) -}}
-{{- $target := printf "--namespace %s patch statefulset %s" .Release.Namespace .Release.Name -}}
-{{- $remedy := printf `kubectl %s --patch '{"spec": {"updateStrategy": {"rollingUpdate": null}}}'` $target -}}
-{{- fail (printf "%s. Mend them, or run this command once and upgrade again:\n%s" $why $remedy) -}}
-{{- end -}}
-{{- end }}

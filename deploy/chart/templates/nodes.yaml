@@ -56,7 +56,6 @@ spec:
   # Under that policy a rollout ignores unready pods with lower numbers, and would take the majority.
   updateStrategy:
     {{- if include "unibus.unreadyPods" . }}
-    {{- include "unibus.requireNoRollingUpdate" . }}
     type: OnDelete
     {{- else }}
     type: RollingUpdate

@@ -112,7 +112,7 @@ pub struct RoomPolicy {
     #[prost(bool, tag = "2")]
     pub persist: bool,
     /// Each message of a plaintext room carries its device's signature (see MessageSignature), and only members publish.
-    /// Never changes. Needs feature level 11.
+    /// Never changes.
     #[prost(bool, tag = "3")]
     pub sign: bool,
     /// For an encrypted room: members may give new ones the keys of messages that were published under this policy.
@@ -164,21 +164,20 @@ pub struct RosterEvent {
     /// Time of the signature, milliseconds since the Unix epoch, by the signer's clock.
     #[prost(uint64, tag = "13")]
     pub created_ms: u64,
-    /// For create and policy: whether entries are removed once every consumer of the room has acknowledged them, the oldest
-    /// first. An unfinished or dead one keeps those after it, and a room without consumers keeps all. Such a room accepts no
-    /// blobs. Not set = as before, at first false. Needs feature level 6; older nodes ignore this field.
+    /// For create and policy: whether entries are removed once every consumer of the room has acknowledged them, the
+    /// oldest first. An unfinished or dead one keeps those after it, and a room without consumers keeps all. Such a room
+    /// accepts no blobs. Not set = as before, at first false.
     #[prost(bool, optional, tag = "14")]
     pub until_acked: ::core::option::Option<bool>,
-    /// For create and policy: whether writers of an encrypted room use keyrings (see KeyringService), and not only letters.
-    /// Not set = as before, at first false. Needs feature level 8; older nodes ignore this field.
+    /// For create and policy: whether writers of an encrypted room use keyrings (see KeyringService), and not only
+    /// letters. Not set = as before, at first false.
     #[prost(bool, optional, tag = "15")]
     pub keyrings: ::core::option::Option<bool>,
-    /// For create and policy: whether users with a publish grant may write to a room with keyrings as guests, who cannot read
-    /// it. Not set = as before, at first false. Needs feature level 10; older nodes ignore this field.
+    /// For create and policy: whether users with a publish grant may write to a room with keyrings as guests, who cannot
+    /// read it. Not set = as before, at first false.
     #[prost(bool, optional, tag = "16")]
     pub guests: ::core::option::Option<bool>,
-    /// For add: the actor adds themselves, and the invitation's key has signed the event too. Needs feature level 11. Clients
-    /// of version 0.1 refuse an encrypted room whose roster has such an event.
+    /// For add: the actor adds themselves, and the invitation's key has signed the event too.
     #[prost(message, optional, boxed, tag = "25")]
     pub invitation: ::core::option::Option<
         ::prost::alloc::boxed::Box<RoomInvitationProof>,
@@ -192,7 +191,7 @@ pub struct RosterEvent {
     #[prost(bytes = "bytes", tag = "30")]
     pub returning_key: ::prost::bytes::Bytes,
     /// For role: the ids of revoked devices of the member (16 bytes each). They can sign no later event, invitation or
-    /// message of this room, and are given no keys. Needs feature level 14; clients of 0.3 or older ignore this field.
+    /// message of this room, and are given no keys.
     #[prost(bytes = "bytes", repeated, tag = "31")]
     pub ended_devices: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -488,7 +487,7 @@ pub enum RosterOp {
     Role = 5,
     /// Changes the room's policy.
     Policy = 6,
-    /// Removes the room: no event follows, and its messages are deleted. Nodes below feature level 5 do not know it.
+    /// Removes the room: no event follows, and its messages are deleted.
     Close = 7,
 }
 impl RosterOp {
@@ -597,14 +596,14 @@ pub struct SignInResponse {
     /// The claims with the node's countersignature added.
     #[prost(message, optional, tag = "1")]
     pub token: ::core::option::Option<Token>,
-    /// An encoded GetTopologyResponse, which saves the call GetTopology. Older nodes do not set it. It is encoded so that
-    /// clients need not generate code for cluster.proto.
+    /// An encoded GetTopologyResponse, which saves the call GetTopology. It is encoded so that clients need not generate
+    /// code for cluster.proto.
     #[prost(bytes = "bytes", tag = "2")]
     pub topology: ::prost::bytes::Bytes,
     /// The cluster's feature level; 0 from nodes that know no level above 13.
     #[prost(uint32, tag = "3")]
     pub feature_level: u32,
-    /// The lowest TokenClaims.client_level for which publishers must encrypt, by the cluster's policy; 0 = every client.
+    /// The lowest TokenClaims.client_level that can read rooms with keyrings, and so the one for which publishers encrypt.
     #[prost(uint32, tag = "4")]
     pub oldest_client_level: u32,
 }
@@ -1194,7 +1193,7 @@ pub struct GetRoomRequest {
     #[prost(message, optional, tag = "1")]
     pub room: ::core::option::Option<RoomRef>,
     /// Asks only for Room.leader, as a hint where to publish. The node answers from memory, without a read barrier; the
-    /// leader is 0 if the room is ephemeral or not found. Older nodes ignore this field.
+    /// leader is 0 if the room is ephemeral or not found.
     #[prost(bool, tag = "2")]
     pub leader_only: bool,
 }
@@ -1305,7 +1304,7 @@ pub struct ReadRosterResponse {
     /// Epochs that began without an event, ascending.
     #[prost(message, repeated, tag = "2")]
     pub bumps: ::prost::alloc::vec::Vec<EpochBump>,
-    /// True if no further events or bumps follow. Older nodes never set it: read until an answer is empty.
+    /// True if no further events or bumps follow.
     #[prost(bool, tag = "3")]
     pub is_complete: bool,
     /// See Room.keyrings.
@@ -1359,13 +1358,13 @@ pub struct PurgeRoomRequest {
     /// The room.
     #[prost(message, optional, tag = "1")]
     pub room: ::core::option::Option<RoomRef>,
-    /// The first entry that stays. From feature level 14 on, a file whose message stays keeps its earlier parts.
+    /// The first entry that stays. A file whose message stays keeps its earlier parts.
     #[prost(oneof = "purge_room_request::Before", tags = "2, 3")]
     pub before: ::core::option::Option<purge_room_request::Before>,
 }
 /// Nested message and enum types in `PurgeRoomRequest`.
 pub mod purge_room_request {
-    /// The first entry that stays. From feature level 14 on, a file whose message stays keeps its earlier parts.
+    /// The first entry that stays. A file whose message stays keeps its earlier parts.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Before {
         /// By sequence; one above the head deletes everything.
@@ -1382,7 +1381,7 @@ pub struct PurgeRoomResponse {
     /// The room.
     #[prost(message, optional, tag = "1")]
     pub room: ::core::option::Option<Room>,
-    /// Number of entries that are deleted so far. Older nodes do not set it; their floor rises by that number.
+    /// Number of entries that are deleted so far.
     #[prost(uint64, optional, tag = "2")]
     pub deleted_entries: ::core::option::Option<u64>,
 }
@@ -1620,8 +1619,8 @@ pub mod room_service_client {
                 .insert(GrpcMethod::new("unibus.v1.RoomService", "AppendRoster"));
             self.inner.unary(req, path, codec).await
         }
-        /// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. Needs feature
-        /// level 5. From level 13 on, an admin of the cluster may purge any other room too, which the audit log records.
+        /// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. An admin of
+        /// the cluster may purge any other room too, which the audit log records.
         pub async fn purge_room(
             &mut self,
             request: impl tonic::IntoRequest<super::PurgeRoomRequest>,
@@ -1708,8 +1707,8 @@ pub mod room_service_server {
             tonic::Response<super::AppendRosterResponse>,
             tonic::Status,
         >;
-        /// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. Needs feature
-        /// level 5. From level 13 on, an admin of the cluster may purge any other room too, which the audit log records.
+        /// Deletes the oldest entries of a room for every reader. The caller must be allowed to manage the room. An admin of
+        /// the cluster may purge any other room too, which the audit log records.
         async fn purge_room(
             &self,
             request: tonic::Request<super::PurgeRoomRequest>,
@@ -4348,7 +4347,7 @@ pub mod erasure_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Erases single messages, and removes deleted messages from the nodes' disks. Needs feature level 9.
+    /// Erases single messages, and removes deleted messages from the nodes' disks.
     ///
     /// A deleted message is unreadable at once. Its bytes leave the nodes' files in the next wipe of its shard, which the
     /// cluster begins by itself within half an hour.
@@ -4538,7 +4537,7 @@ pub mod erasure_service_server {
             request: tonic::Request<super::GetWipeRequest>,
         ) -> std::result::Result<tonic::Response<super::GetWipeResponse>, tonic::Status>;
     }
-    /// Erases single messages, and removes deleted messages from the nodes' disks. Needs feature level 9.
+    /// Erases single messages, and removes deleted messages from the nodes' disks.
     ///
     /// A deleted message is unreadable at once. Its bytes leave the nodes' files in the next wipe of its shard, which the
     /// cluster begins by itself within half an hour.
@@ -4809,20 +4808,19 @@ pub struct OutgoingMessage {
     /// Clear headers; together at most 16 KiB.
     #[prost(message, repeated, tag = "1")]
     pub headers: ::prost::alloc::vec::Vec<Header>,
-    /// At most 1 MiB. From feature level 8 on, a SealedBody may have 4 KiB more, so that it holds 1 MiB of plaintext.
+    /// At most 1 MiB. A SealedBody may have 4 KiB more, so that it holds 1 MiB of plaintext.
     #[prost(bytes = "bytes", tag = "2")]
     pub body: ::prost::bytes::Bytes,
     /// True for a part of a blob: subscriptions deliver it without content, and FetchRange returns it whole. Its body is
     /// sealed with the blob's key, also in an encrypted room. Ephemeral rooms accept none (INVALID).
     #[prost(bool, tag = "3")]
     pub part: bool,
-    /// An id that the publisher chooses; not set = none. Ephemeral rooms accept none (INVALID). Older nodes ignore this
-    /// field, so set it only if Room.feature_level is 9 or more.
+    /// An id that the publisher chooses; not set = none. Ephemeral rooms accept none (INVALID).
     #[prost(message, optional, boxed, tag = "4")]
     pub id: ::core::option::Option<::prost::alloc::boxed::Box<MessageId>>,
-    /// The message of this room that this one answers; not set = none. If a restore has lost that message, or it is of another
-    /// room, the reply is refused (OUT_OF_RANGE) and uses up its number. The field is not stored: readers get the header
-    /// `unibus-reply-to`. It is ignored in ephemeral rooms and below feature level 13.
+    /// The message of this room that this one answers; not set = none. If a restore has lost that message, or it is of
+    /// another room, the reply is refused (OUT_OF_RANGE) and uses up its number. The field is not stored: readers get the
+    /// header `unibus-reply-to`. It is ignored in ephemeral rooms.
     #[prost(message, optional, boxed, tag = "8")]
     pub reply_to: ::core::option::Option<::prost::alloc::boxed::Box<Position>>,
     /// For a part of a blob, or the message that names it: the upload to which it belongs. Not set: the parts are ordinary
@@ -4927,8 +4925,8 @@ pub struct MessageId {
     /// stores each of them once and in order, whichever producers send them, so a repeated batch completes an interrupted
     /// one. A message whose predecessor is not stored is refused (INVALID).
     ///
-    /// This field and the following ones need feature level 13. Below it, clients give each message of a batch the id
-    /// "TEXT line NUMBER", counting from 1. A batch recognises those messages, and those of `producer_id`.
+    /// A batch also recognises stored messages with the ids "TEXT line NUMBER", counting from 1,
+    /// and those of `producer_id`.
     #[prost(uint32, tag = "4")]
     pub batch_size: u32,
     /// The place of this message in its batch, counting from 0.
@@ -5032,8 +5030,8 @@ pub struct SealedBody {
     /// one than the cluster's is refused (EPOCH_STALE), because a restore may have lost the letters.
     #[prost(fixed64, optional, tag = "9")]
     pub history: ::core::option::Option<u64>,
-    /// For a session whose key travels in letters: the height of the roster whose members were sent the key. From feature
-    /// level 13 on, another one than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
+    /// For a session whose key travels in letters: the height of the roster whose members were sent the key. Another one
+    /// than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
     #[prost(uint64, optional, tag = "10")]
     pub roster_height: ::core::option::Option<u64>,
     /// Set if the message belongs to a run: `ciphertext` then is the head that all messages of the run share, and
@@ -5156,21 +5154,20 @@ pub struct PublishRequest {
     #[prost(string, repeated, tag = "9")]
     pub traceparents: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Time to live of the messages in milliseconds, by log time: after that no reader or consumer gets them any more, and
-    /// their space is freed. 0 = no limit. Ephemeral rooms accept none (INVALID). Needs feature level 6; older nodes ignore
-    /// this field.
+    /// their space is freed. 0 = no limit. Ephemeral rooms accept none (INVALID).
     #[prost(uint64, tag = "10")]
     pub ttl_ms: u64,
-    /// Up to 256 ids to look up instead of publishing, which is linearizable and changes nothing. Only the unary call takes
-    /// them, with `room_id` and without messages. Needs feature level 13.
+    /// Up to 256 ids to look up instead of publishing, which is linearizable and changes nothing. Only the unary call
+    /// takes them, with `room_id` and without messages.
     #[prost(message, repeated, tag = "20")]
     pub find_ids: ::prost::alloc::vec::Vec<MessageId>,
     /// Changes an upload instead of publishing. Only the unary call takes it, with `room_id` and without messages. Safe to
-    /// repeat. Needs feature level 14.
+    /// repeat.
     #[prost(message, optional, tag = "21")]
     pub upload_change: ::core::option::Option<UploadChange>,
-    /// On a stream, for an ephemeral room: if all messages are accepted, the node may hold the answer back for up to
-    /// 100 ms, and send it together with later ones. The messages themselves are sent at once, and so is any refusal. Set
-    /// it only if nothing waits for the answer. Older nodes ignore this field, and answer at once.
+    /// On a stream, for an ephemeral room: if all messages are accepted, the node may hold the answer back for up to 100
+    /// ms, and send it together with later ones. The messages themselves are sent at once, and so is any refusal. Set it
+    /// only if nothing waits for the answer.
     #[prost(bool, tag = "22")]
     pub defer_acceptance: bool,
 }
@@ -5361,9 +5358,9 @@ pub struct Position {
     /// The room (16 bytes).
     #[prost(bytes = "bytes", tag = "1")]
     pub room_id: ::prost::bytes::Bytes,
-    /// The history in which the sequence was read. From feature level 14 on, it may be *dated*, which also reveals a
-    /// rollback of all disks: TAG * 2^42 + the entry's time_ms. TAG is 1 for the history 0, and otherwise
-    /// 2 + history % 2,000,000. For the start of a page, the time may also be that of an earlier entry.
+    /// The history in which the sequence was read. It may be *dated*, which also reveals a rollback of all disks: TAG *
+    /// 2^42 + the entry's time_ms. TAG is 1 for the history 0, and otherwise 2 + history % 2,000,000. For the start of a
+    /// page, the time may also be that of an earlier entry.
     #[prost(fixed64, tag = "2")]
     pub history: u64,
     /// The sequence.
@@ -5379,8 +5376,8 @@ pub struct RoomPosition {
     /// The next sequence.
     #[prost(uint64, tag = "2")]
     pub next_sequence: u64,
-    /// The time of the newest entry before that sequence that the subscriber knows of; 0 = unknown. In `resume`, it reveals
-    /// a rollback of all disks, which Heartbeat.restore then reports as a cut. Older nodes ignore this field.
+    /// The time of the newest entry before that sequence that the subscriber knows of; 0 = unknown. In `resume`, it
+    /// reveals a rollback of all disks, which Heartbeat.restore then reports as a cut.
     #[prost(uint64, tag = "3")]
     pub time_ms: u64,
 }
@@ -5581,8 +5578,7 @@ pub struct FetchRangeRequest {
     /// at the head.
     #[prost(uint32, tag = "3")]
     pub count_max: u32,
-    /// Requests a page, for which `from_sequence` and `count_max` are ignored. Older nodes ignore this field instead, and
-    /// answer without FetchRangeResponse.page.
+    /// Requests a page, for which `from_sequence` and `count_max` are ignored.
     #[prost(message, optional, tag = "4")]
     pub page: ::core::option::Option<PageRequest>,
 }
@@ -6447,7 +6443,7 @@ pub struct Consumer {
     /// Time of the next delivery among them, milliseconds since the Unix epoch, log time; 0 if none waits.
     #[prost(uint64, tag = "11")]
     pub retry_at_ms: u64,
-    /// The user whose consumer it is. This field and the next two are set in lists; earlier versions do not set them.
+    /// The user whose consumer it is. This field and the next two are set in lists.
     #[prost(string, tag = "12")]
     pub user: ::prost::alloc::string::String,
     /// Subject of the room.
@@ -6470,7 +6466,7 @@ pub struct Consumer {
     /// Other users who may work with it.
     #[prost(string, repeated, tag = "18")]
     pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Limit on its dead messages; 0 from older nodes, which keep 1,024.
+    /// Limit on its dead messages.
     #[prost(uint32, tag = "19")]
     pub dead_max: u32,
     /// The limit on its deliveries; not set = none.
@@ -6515,34 +6511,34 @@ pub struct PutConsumerRequest {
     /// Start of a new consumer; not set: after the newest entry, or at the oldest one in a room with `until_acked`.
     #[prost(message, optional, tag = "4")]
     pub start: ::core::option::Option<StartFrom>,
-    /// For an existing consumer, settings that are 0 stay unchanged. Nodes below feature level 5 ignore this field.
+    /// For an existing consumer, settings that are 0 stay unchanged.
     #[prost(bool, tag = "5")]
     pub keeps_unset: bool,
     /// Moves an existing consumer to `start` as well: messages from there on are delivered again, and earlier ones that
-    /// are not acknowledged still have to be. Nodes below feature level 5 ignore this field.
+    /// are not acknowledged still have to be.
     #[prost(bool, tag = "6")]
     pub moves: bool,
-    /// With `moves`: earlier messages that are not acknowledged no longer have to be. Dead ones stay. Needs feature level 5.
+    /// With `moves`: earlier messages that are not acknowledged no longer have to be. Dead ones stay.
     #[prost(bool, tag = "7")]
     pub clears: bool,
-    /// Stops the deliveries, or lets them go on; not set: unchanged. Needs feature level 5.
+    /// Stops the deliveries, or lets them go on; not set: unchanged.
     #[prost(bool, optional, tag = "8")]
     pub paused: ::core::option::Option<bool>,
-    /// Fails with CONSUMER_NOT_FOUND instead of creating a consumer. Needs feature level 5.
+    /// Fails with CONSUMER_NOT_FOUND instead of creating a consumer.
     #[prost(bool, tag = "9")]
     pub must_exist: bool,
-    /// Name of a clear header. Messages with the same value of it are delivered one after another: the next one when the one
-    /// before is acknowledged or dead. Those without it are in no order. Set when the consumer is created; later it is empty or
-    /// the same. Needs feature level 6; older nodes ignore this field.
+    /// Name of a clear header. Messages with the same value of it are delivered one after another: the next one when the
+    /// one before is acknowledged or dead. Those without it are in no order. Set when the consumer is created; later it is
+    /// empty or the same.
     #[prost(string, tag = "10")]
     pub key_header: ::prost::alloc::string::String,
-    /// The users who may work with it too; not set: unchanged. Needs feature level 9; older nodes ignore this field.
+    /// The users who may work with it too; not set: unchanged.
     #[prost(message, optional, tag = "11")]
     pub sharing: ::core::option::Option<Sharing>,
-    /// The limit on its deliveries; not set: unchanged. Needs feature level 13; older nodes ignore this field.
+    /// The limit on its deliveries; not set: unchanged.
     #[prost(message, optional, tag = "12")]
     pub rate: ::core::option::Option<Rate>,
-    /// A work queue keeps the jobs that this request skips, even if the caller may purge it. Ignored below feature level 13.
+    /// A work queue keeps the jobs that this request skips, even if the caller may purge it.
     #[prost(bool, tag = "13")]
     pub keeps_skipped: bool,
 }
@@ -6562,14 +6558,14 @@ pub struct PutConsumerResponse {
 /// Lists consumers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListConsumersRequest {
-    /// The room. Not set: all rooms that the caller may read; earlier versions refuse that as invalid.
+    /// The room. Not set: all rooms that the caller may read.
     #[prost(message, optional, tag = "1")]
     pub room: ::core::option::Option<RoomRef>,
     /// Also those of other users: in all rooms for admins of the cluster, for others in the rooms that they administer.
-    /// Elsewhere, those that are shared with the caller. Earlier versions ignore this field.
+    /// Elsewhere, those that are shared with the caller.
     #[prost(bool, tag = "2")]
     pub of_all_users: bool,
-    /// Counts the workers, which takes a round trip to the other nodes. Needs feature level 13.
+    /// Counts the workers, which takes a round trip to the other nodes.
     #[prost(bool, tag = "3")]
     pub counts_workers: bool,
 }
@@ -6618,11 +6614,10 @@ pub struct DeadMessage {
     /// Number of its deliveries.
     #[prost(uint32, tag = "2")]
     pub deliveries: u32,
-    /// Why it failed, as its last receiver said; empty if its time ran out. Below feature level 9, only the newest 128
-    /// reasons are kept.
+    /// Why it failed, as its last receiver said; empty if its time ran out.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
-    /// Time of the failure, milliseconds since the Unix epoch, log time; 0 without a reason below feature level 9.
+    /// Time of the failure, milliseconds since the Unix epoch, log time, or 0 if that is not known.
     #[prost(uint64, tag = "4")]
     pub failed_ms: u64,
 }
@@ -6655,18 +6650,18 @@ pub struct FetchRequest {
     #[prost(uint64, tag = "4")]
     pub wait_ms: u64,
     /// A random id, the same in each retry of this fetch; 0 = none. A retry gets the messages of the lost answer, and
-    /// their delivery counts once. A caller that sets it must follow FetchResponse.confirm. Ignored below feature level 7.
+    /// their delivery counts once. A caller that sets it must follow FetchResponse.confirm.
     #[prost(fixed64, tag = "5")]
     pub fetch_id: u64,
     /// Maximum size of the answer in bytes; the first message is delivered whatever its size. 0 or more than 2 MiB = 2 MiB.
     #[prost(uint32, tag = "6")]
     pub bytes_max: u32,
-    /// With `fetch_id`: each delivery counts without a confirmation, and only a retry with the same id is free. For callers
-    /// that pass the messages on, and cannot tell whether they arrive. Ignored below feature level 13.
+    /// With `fetch_id`: each delivery counts without a confirmation, and only a retry with the same id is free. For
+    /// callers that pass the messages on, and cannot tell whether they arrive.
     #[prost(bool, tag = "7")]
     pub confirmed: bool,
     /// Number of messages among `count_max` that will wait for a free handler. If their time runs out, their delivery does
-    /// not count, and the consumer grants no prefetch until it has delivered them again. Ignored below feature level 14.
+    /// not count, and the consumer grants no prefetch until it has delivered them again.
     #[prost(uint32, tag = "8")]
     pub prefetch: u32,
 }
@@ -6689,16 +6684,16 @@ pub struct FetchResponse {
     /// The consumer's `ack_wait_ms`. Only set for a fetch with an id.
     #[prost(uint64, tag = "5")]
     pub ack_wait_ms: u64,
-    /// The history in which the messages have these sequences (see RestoreService). Older nodes do not set it.
+    /// The history in which the messages have these sequences (see RestoreService).
     #[prost(fixed64, optional, tag = "10")]
     pub history: ::core::option::Option<u64>,
     /// Consumer.missed, if retention has added to it in the last 24 hours; otherwise 0. Also set without messages.
     #[prost(uint64, tag = "11")]
     pub missed: u64,
-    /// Identifies this delivery of the messages, for Settlement.lease_id. 0 below feature level 14.
+    /// Identifies this delivery of the messages, for Settlement.lease_id.
     #[prost(uint64, tag = "12")]
     pub lease_id: u64,
-    /// Consumer.key_header. Older nodes do not set it.
+    /// Consumer.key_header.
     #[prost(string, tag = "13")]
     pub key_header: ::prost::alloc::string::String,
 }
@@ -6730,10 +6725,10 @@ pub struct AckRequest {
     /// The caller returns these messages because it lacks their keys. If one is from a time in which neither the caller
     /// nor a user of the consumer was a member, and the room does not share that history, no key will come: all messages
     /// of that time are then set aside. They are not delivered again, hold up no others, and are not acknowledged, so a
-    /// work queue keeps them. Ignored below feature level 13.
+    /// work queue keeps them.
     #[prost(bool, tag = "12")]
     pub unreadable: bool,
-    /// The `delay_ms` of OUTCOME_NAK may be up to 7 days. Ignored below feature level 13.
+    /// The `delay_ms` of OUTCOME_NAK may be up to 7 days.
     #[prost(bool, tag = "13")]
     pub long_delays: bool,
 }
@@ -6759,8 +6754,8 @@ pub struct Settlement {
     /// The result.
     #[prost(enumeration = "settlement::Outcome", tag = "3")]
     pub outcome: i32,
-    /// For OUTCOME_NAK: the least pause before the next delivery; 0 = the consumer's pause. For OUTCOME_RELEASE: the
-    /// same, if all nodes have feature level 5. At most an hour, unless AckRequest.long_delays is set.
+    /// For OUTCOME_NAK: the least pause before the next delivery; 0 = the consumer's pause. For OUTCOME_RELEASE: the same.
+    /// At most an hour, unless AckRequest.long_delays is set.
     #[prost(uint64, tag = "4")]
     pub delay_ms: u64,
     /// Messages that wait for another delivery do not count as delivered meanwhile. Set by nodes; a client's value is
@@ -6800,7 +6795,7 @@ pub mod settlement {
         InProgress = 4,
         /// Not worked on: deliver it again at once, and do not count this delivery.
         Release = 5,
-        /// If it waits for another delivery, deliver it now; otherwise change nothing. Needs feature level 9.
+        /// If it waits for another delivery, deliver it now; otherwise change nothing.
         Due = 6,
     }
     impl Outcome {
@@ -6891,11 +6886,11 @@ pub struct ConsumerChange {
     /// Not set: unchanged.
     #[prost(message, optional, tag = "3")]
     pub sharing: ::core::option::Option<Sharing>,
-    /// Not set: unchanged. Needs feature level 13; older nodes ignore this field.
+    /// Not set: unchanged.
     #[prost(message, optional, tag = "4")]
     pub rate: ::core::option::Option<Rate>,
     /// True: a work queue outside the filter gets the consumer too when its user becomes a member or an admin there,
-    /// starting at that membership. Not set: unchanged. Ignored below feature level 13.
+    /// starting at that membership. Not set: unchanged.
     #[prost(bool, optional, tag = "5")]
     pub joins_queues: ::core::option::Option<bool>,
 }
@@ -7003,7 +6998,7 @@ pub struct FindWorkRequest {
     /// Longest wait for a room; at most 10 s. With 0, the answer covers everything that was stored before the request.
     #[prost(uint64, tag = "3")]
     pub wait_ms: u64,
-    /// Ids of rooms to leave out, because the caller refuses them. Older nodes ignore this field.
+    /// Ids of rooms to leave out, because the caller refuses them.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub parked_room_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -7135,9 +7130,8 @@ pub mod consumer_service_client {
     /// acknowledged by then, or is returned, is delivered again, so each message is processed at least once. This state is
     /// replicated in the log of the room's shard: any node answers, and nothing depends on a connection.
     ///
-    /// From feature level 9 on, the `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the
-    /// room may do everything with it except create it. Users with whom it is shared may fetch, report results and list its
-    /// dead messages.
+    /// The `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the room may do everything
+    /// with it except create it. Users with whom it is shared may fetch, report results and list its dead messages.
     #[derive(Debug, Clone)]
     pub struct ConsumerServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7415,9 +7409,8 @@ pub mod consumer_service_server {
     /// acknowledged by then, or is returned, is delivered again, so each message is processed at least once. This state is
     /// replicated in the log of the room's shard: any node answers, and nothing depends on a connection.
     ///
-    /// From feature level 9 on, the `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the
-    /// room may do everything with it except create it. Users with whom it is shared may fetch, report results and list its
-    /// dead messages.
+    /// The `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the room may do everything
+    /// with it except create it. Users with whom it is shared may fetch, report results and list its dead messages.
     #[derive(Debug)]
     pub struct ConsumerServiceServer<T> {
         inner: Arc<T>,
@@ -7816,7 +7809,7 @@ pub mod work_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Consumers over filters, and the reasons for what a consumer does. Needs feature level 9.
+    /// Consumers over filters, and the reasons for what a consumer does.
     ///
     /// A consumer over a filter gives each stored room that the filter selects, and that its user may read, an ordinary
     /// consumer of its name. A later room has it from its first message on, whether or not a worker runs. A worker asks
@@ -8041,7 +8034,7 @@ pub mod work_service_server {
             tonic::Status,
         >;
     }
-    /// Consumers over filters, and the reasons for what a consumer does. Needs feature level 9.
+    /// Consumers over filters, and the reasons for what a consumer does.
     ///
     /// A consumer over a filter gives each stored room that the filter selects, and that its user may read, an ordinary
     /// consumer of its name. A later room has it from its first message on, whether or not a worker runs. A worker asks
@@ -8365,10 +8358,6 @@ pub struct PublishKeysRequest {
     /// Stops issuing other keys that were published before: the device has lost their secret halves.
     #[prost(bool, tag = "3")]
     pub replace: bool,
-    /// True if this client reads keyrings. A device that has made this call without it gets letters in rooms with keyrings
-    /// too, until it has made only calls with it for 30 days.
-    #[prost(bool, tag = "4")]
-    pub reads_keyrings: bool,
 }
 /// The pool after the request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9698,8 +9687,8 @@ pub struct KeyringTerms {
     #[prost(uint64, tag = "6")]
     pub recovered_ms: u64,
     /// SHA-256 over the members' device lists and the readers' keys (32 bytes). In the keyring of a single schedule, it is
-    /// a value of the writer's choice that begins with "schedule". From feature level 14 on, a user's daily limit holds
-    /// separately for those keyrings, for those of other state, and for those of messages.
+    /// a value of the writer's choice that begins with "schedule". A user's daily limit holds separately for those
+    /// keyrings, for those of other state, and for those of messages.
     #[prost(bytes = "bytes", tag = "7")]
     pub audience_hash: ::prost::bytes::Bytes,
     /// The keyring seals the room's state (see StateService), and no messages. Later members are always given it.
@@ -9716,7 +9705,7 @@ pub struct Keyring {
     #[prost(bytes = "bytes", tag = "2")]
     pub check: ::prost::bytes::Bytes,
     /// The lowest TokenClaims.client_level that can read the messages under this keyring; 0 = every client. Nodes give the
-    /// keyring to no older client in GetKeyring.
+    /// keyring to no client of a lower level in GetKeyring.
     #[prost(uint32, tag = "3")]
     pub client_level: u32,
 }
@@ -9786,9 +9775,6 @@ pub struct AudienceMember {
     /// The user's devices.
     #[prost(message, optional, tag = "2")]
     pub devices: ::core::option::Option<GetDeviceListResponse>,
-    /// Devices that may run a client without keyrings, and need letters (16 bytes each).
-    #[prost(bytes = "bytes", repeated, tag = "3")]
-    pub letter_devices: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// A page of the audience. The devices are at least as new as the room's state.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -9815,7 +9801,7 @@ pub struct GetAudienceResponse {
     #[prost(string, tag = "7")]
     pub next_page_token: ::prost::alloc::string::String,
     /// The room's open invitations, on the first page; at most 256. Their keys are readers of the room's state and of its
-    /// shared history. Empty below feature level 13.
+    /// shared history.
     #[prost(message, repeated, tag = "8")]
     pub invitations: ::prost::alloc::vec::Vec<RoomInvitationProof>,
 }
@@ -9904,7 +9890,7 @@ pub mod keyring_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Keyrings: the secrets with which devices encrypt their session keys in a room. Nodes keep each keyring, wrapped for
-    /// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md. Needs feature level 8.
+    /// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md.
     #[derive(Debug, Clone)]
     pub struct KeyringServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -10161,7 +10147,7 @@ pub mod keyring_service_server {
         >;
     }
     /// Keyrings: the secrets with which devices encrypt their session keys in a room. Nodes keep each keyring, wrapped for
-    /// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md. Needs feature level 8.
+    /// every reader, as long as its messages, and cannot open it. See docs/internals/keyrings.md.
     #[derive(Debug)]
     pub struct KeyringServiceServer<T> {
         inner: Arc<T>,
@@ -10503,486 +10489,6 @@ pub mod keyring_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// A message between the two holders of a token's secret.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Letter {
-    /// An encoded NodeApplication or NodeAdmission.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub payload: ::prost::bytes::Bytes,
-    /// HMAC-SHA-256 under the secret over "unibus/enroll/v1\0", "application" or "admission", 0, the token's id and the
-    /// payload.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub mac: ::prost::bytes::Bytes,
-}
-/// Leaves the host's letter and returns the answer, if there is one.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnrollRequest {
-    /// The token's id (16 bytes).
-    #[prost(bytes = "bytes", tag = "1")]
-    pub token_id: ::prost::bytes::Bytes,
-    /// A NodeApplication, at most 16 KiB.
-    #[prost(message, optional, tag = "2")]
-    pub application: ::core::option::Option<Letter>,
-}
-/// The answer to the host.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnrollResponse {
-    /// A NodeAdmission; not set while there is no answer yet: ask again.
-    #[prost(message, optional, tag = "1")]
-    pub admission: ::core::option::Option<Letter>,
-}
-/// Serves a token for the next few seconds.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AttendEnrollmentRequest {
-    /// The token's id (16 bytes).
-    #[prost(bytes = "bytes", tag = "1")]
-    pub token_id: ::prost::bytes::Bytes,
-    /// The answer, once there is one: a NodeAdmission, at most 256 KiB.
-    #[prost(message, optional, tag = "2")]
-    pub admission: ::core::option::Option<Letter>,
-}
-/// The application of the host that uses the token.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AttendEnrollmentResponse {
-    /// The host's letter, if it left one at the answering node.
-    #[prost(message, optional, tag = "1")]
-    pub application: ::core::option::Option<Letter>,
-}
-/// The description of a host that wants to become a node.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeApplication {
-    /// DNS name or IP address under which clients reach it, and peers unless `peer_host` is set.
-    #[prost(string, tag = "1")]
-    pub host: ::prost::alloc::string::String,
-    /// UDP port of the QUIC listener.
-    #[prost(uint32, tag = "2")]
-    pub peer_port: u32,
-    /// TCP port of the gRPC listener.
-    #[prost(uint32, tag = "3")]
-    pub client_port: u32,
-    /// TCP port of the admin listener, on loopback.
-    #[prost(uint32, tag = "4")]
-    pub admin_port: u32,
-    /// Its data directory.
-    #[prost(string, tag = "5")]
-    pub data_dir: ::prost::alloc::string::String,
-    /// Public half of the key that countersigns tokens (32 bytes, Ed25519).
-    #[prost(bytes = "bytes", tag = "6")]
-    pub sign_key: ::prost::bytes::Bytes,
-    /// PKCS #10 request of the peer port's key, DER.
-    #[prost(bytes = "bytes", tag = "7")]
-    pub peer_request: ::prost::bytes::Bytes,
-    /// PKCS #10 request of the client port's key, DER.
-    #[prost(bytes = "bytes", tag = "8")]
-    pub client_request: ::prost::bytes::Bytes,
-    /// DNS name or IP address under which peers reach it, if that is not `host`.
-    #[prost(string, tag = "9")]
-    pub peer_host: ::prost::alloc::string::String,
-}
-/// The data with which the host becomes a node.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodeAdmission {
-    /// The reason why the host is refused; id, name and files are not set then.
-    #[prost(string, tag = "1")]
-    pub refusal: ::prost::alloc::string::String,
-    /// Its id.
-    #[prost(uint64, tag = "2")]
-    pub node_id: u64,
-    /// Its name.
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// Configuration and certificates, for the folder where its keys are.
-    #[prost(message, repeated, tag = "4")]
-    pub files: ::prost::alloc::vec::Vec<FolderFile>,
-    /// SHA-256 of the encoded NodeApplication that this answers (32 bytes): a token is valid for one host.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub application_hash: ::prost::bytes::Bytes,
-}
-/// A file of a node's folder; none of them holds a secret.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FolderFile {
-    /// Its name, without a path.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Its content.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub content: ::prost::bytes::Bytes,
-}
-/// Generated client implementations.
-#[cfg(feature = "grpc")]
-pub mod enrollment_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Enrollment of a host as a node, with nothing but a join token. The host generates its own keys; the maker of the
-    /// token signs them where the cluster's authorities are kept. The nodes only forward letters between the two and
-    /// cannot forge them: each has a code that only the two holders of the token's secret can compute. Both sides poll any
-    /// node; a node keeps letters in memory for a few seconds.
-    #[derive(Debug, Clone)]
-    pub struct EnrollmentServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> EnrollmentServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> EnrollmentServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            EnrollmentServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// The host's side. Needs no sign-in, only the id of a token whose maker is attending.
-        pub async fn enroll(
-            &mut self,
-            request: impl tonic::IntoRequest<super::EnrollRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.EnrollmentService/Enroll",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.EnrollmentService", "Enroll"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// The side of the token's maker. Admins only.
-        pub async fn attend_enrollment(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AttendEnrollmentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AttendEnrollmentResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.EnrollmentService/AttendEnrollment",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("unibus.v1.EnrollmentService", "AttendEnrollment"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-#[cfg(feature = "grpc")]
-pub mod enrollment_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with EnrollmentServiceServer.
-    #[async_trait]
-    pub trait EnrollmentService: std::marker::Send + std::marker::Sync + 'static {
-        /// The host's side. Needs no sign-in, only the id of a token whose maker is attending.
-        async fn enroll(
-            &self,
-            request: tonic::Request<super::EnrollRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnrollResponse>, tonic::Status>;
-        /// The side of the token's maker. Admins only.
-        async fn attend_enrollment(
-            &self,
-            request: tonic::Request<super::AttendEnrollmentRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AttendEnrollmentResponse>,
-            tonic::Status,
-        >;
-    }
-    /// Enrollment of a host as a node, with nothing but a join token. The host generates its own keys; the maker of the
-    /// token signs them where the cluster's authorities are kept. The nodes only forward letters between the two and
-    /// cannot forge them: each has a code that only the two holders of the token's secret can compute. Both sides poll any
-    /// node; a node keeps letters in memory for a few seconds.
-    #[derive(Debug)]
-    pub struct EnrollmentServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> EnrollmentServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for EnrollmentServiceServer<T>
-    where
-        T: EnrollmentService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/unibus.v1.EnrollmentService/Enroll" => {
-                    #[allow(non_camel_case_types)]
-                    struct EnrollSvc<T: EnrollmentService>(pub Arc<T>);
-                    impl<
-                        T: EnrollmentService,
-                    > tonic::server::UnaryService<super::EnrollRequest>
-                    for EnrollSvc<T> {
-                        type Response = super::EnrollResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::EnrollRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as EnrollmentService>::enroll(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = EnrollSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.EnrollmentService/AttendEnrollment" => {
-                    #[allow(non_camel_case_types)]
-                    struct AttendEnrollmentSvc<T: EnrollmentService>(pub Arc<T>);
-                    impl<
-                        T: EnrollmentService,
-                    > tonic::server::UnaryService<super::AttendEnrollmentRequest>
-                    for AttendEnrollmentSvc<T> {
-                        type Response = super::AttendEnrollmentResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AttendEnrollmentRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as EnrollmentService>::attend_enrollment(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AttendEnrollmentSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for EnrollmentServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "unibus.v1.EnrollmentService";
-    impl<T> tonic::server::NamedService for EnrollmentServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
 /// An action that an admin requested, whether it was done or refused. Never holds content or secrets.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditEntry {
@@ -11142,22 +10648,22 @@ pub struct NodeStatus {
     /// The newest level of commands that it accepts; 0 = the first. Unless it holds the level, that of its program.
     #[prost(uint32, tag = "19")]
     pub feature_level: u32,
-    /// Messages that it has stored for its clients since its start. Earlier versions do not set it.
+    /// Messages that it has stored for its clients since its start.
     #[prost(uint64, optional, tag = "20")]
     pub published: ::core::option::Option<u64>,
-    /// Timeline entries that it has handed to its clients since its start. Earlier versions do not set it.
+    /// Timeline entries that it has handed to its clients since its start.
     #[prost(uint64, optional, tag = "21")]
     pub delivered: ::core::option::Option<u64>,
     /// The users who are connected to it, by handle. Only of the node that answers, and only for admins.
     #[prost(message, repeated, tag = "22")]
     pub users: ::prost::alloc::vec::Vec<ConnectedUser>,
-    /// Its links to the other nodes, by id. Earlier versions report none.
+    /// Its links to the other nodes, by id.
     #[prost(message, repeated, tag = "23")]
     pub links: ::prost::alloc::vec::Vec<LinkStatus>,
     /// Its place in the network; leaderships go to the best placed nodes.
     #[prost(enumeration = "Placement", tag = "24")]
     pub placement: i32,
-    /// The node bundle that it runs from. Not set by a node without a bundle, or by earlier versions.
+    /// The node bundle that it runs from. Not set by a node without a bundle.
     #[prost(message, optional, tag = "25")]
     pub bundle: ::core::option::Option<NodeBundleStatus>,
     /// True if its operator has told it to keep the cluster at its current feature level, although it supports a newer one.
@@ -11676,39 +11182,11 @@ pub struct ReplaceNodeResponse {
     #[prost(message, optional, tag = "1")]
     pub node: ::core::option::Option<NodeInfo>,
 }
-/// Requests certificate requests, or installs certificates.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RenewCertificatesRequest {
-    /// Certificates and trusted authorities, named as by `unibus-node plan`; used within seconds, all or none. Empty:
-    /// nothing is changed.
-    #[prost(message, repeated, tag = "1")]
-    pub files: ::prost::alloc::vec::Vec<FolderFile>,
-    /// Without files: the node makes new keys, keeps them in memory, and answers with requests for those. With files: the
-    /// certificates are for those keys, which replace the node's. Older nodes ignore this field.
-    #[prost(bool, tag = "2")]
-    pub new_keys: bool,
-}
-/// The certificate requests to sign.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RenewCertificatesResponse {
-    /// The answering node.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// PKCS #10 request of the peer port's key, DER.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub peer_request: ::prost::bytes::Bytes,
-    /// PKCS #10 request of the client port's key, DER.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub client_request: ::prost::bytes::Bytes,
-    /// True if the node has replaced all its keys. Below feature level 13, it keeps the one that countersigns tokens.
-    #[prost(bool, tag = "4")]
-    pub has_new_keys: bool,
-}
 /// A node's place in the network, from the best to the worst for a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Placement {
-    /// Not reported, as by earlier versions.
+    /// Not reported.
     Unspecified = 0,
     /// No other node is clearly better placed.
     Near = 1,
@@ -12143,7 +11621,7 @@ pub mod cluster_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Changes the addresses at which the other nodes and clients reach a node. Its certificate for clients must be valid
-        /// for the new host (RenewCertificates). Admins only.
+        /// for the new host. Admins only.
         pub async fn move_node(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveNodeRequest>,
@@ -12216,34 +11694,6 @@ pub mod cluster_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("unibus.v1.ClusterService", "ReplaceNode"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Renews the certificates of the answering node's keys: returns certificate requests, or installs signed
-        /// certificates. Admins only.
-        pub async fn renew_certificates(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RenewCertificatesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RenewCertificatesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.ClusterService/RenewCertificates",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("unibus.v1.ClusterService", "RenewCertificates"),
-                );
             self.inner.unary(req, path, codec).await
         }
         /// Returns entries of the audit log: a hash-chained record of what admins have done. Admins only.
@@ -12372,7 +11822,7 @@ pub mod cluster_service_server {
             tonic::Status,
         >;
         /// Changes the addresses at which the other nodes and clients reach a node. Its certificate for clients must be valid
-        /// for the new host (RenewCertificates). Admins only.
+        /// for the new host. Admins only.
         async fn move_node(
             &self,
             request: tonic::Request<super::MoveNodeRequest>,
@@ -12394,15 +11844,6 @@ pub mod cluster_service_server {
             request: tonic::Request<super::ReplaceNodeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReplaceNodeResponse>,
-            tonic::Status,
-        >;
-        /// Renews the certificates of the answering node's keys: returns certificate requests, or installs signed
-        /// certificates. Admins only.
-        async fn renew_certificates(
-            &self,
-            request: tonic::Request<super::RenewCertificatesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RenewCertificatesResponse>,
             tonic::Status,
         >;
         /// Returns entries of the audit log: a hash-chained record of what admins have done. Admins only.
@@ -13107,52 +12548,6 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReplaceNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.ClusterService/RenewCertificates" => {
-                    #[allow(non_camel_case_types)]
-                    struct RenewCertificatesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RenewCertificatesRequest>
-                    for RenewCertificatesSvc<T> {
-                        type Response = super::RenewCertificatesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RenewCertificatesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::renew_certificates(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RenewCertificatesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -14023,7 +13418,7 @@ pub mod restore_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
-        /// of the room. A consumer is restored only once, so each step is safe to repeat. Needs feature level 13.
+        /// of the room. A consumer is restored only once, so each step is safe to repeat.
         pub async fn restore_consumer(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoreConsumerRequest>,
@@ -14087,7 +13482,7 @@ pub mod restore_service_server {
             tonic::Status,
         >;
         /// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
-        /// of the room. A consumer is restored only once, so each step is safe to repeat. Needs feature level 13.
+        /// of the room. A consumer is restored only once, so each step is safe to repeat.
         async fn restore_consumer(
             &self,
             request: tonic::Request<super::RestoreConsumerRequest>,
@@ -14548,8 +13943,8 @@ pub mod invitation_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Invitations of new users. An admin makes a key pair for each invitation, signs its public half, and gives the secret
-    /// half to the invitee as a token. The invitee signs their own new user key with it. Nodes never learn the secret, so they
-    /// cannot name another key. Needs feature level 11.
+    /// half to the invitee as a token. The invitee signs their own new user key with it. Nodes never learn the secret, so
+    /// they cannot name another key.
     #[derive(Debug, Clone)]
     pub struct InvitationServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -14812,8 +14207,8 @@ pub mod invitation_service_server {
         >;
     }
     /// Invitations of new users. An admin makes a key pair for each invitation, signs its public half, and gives the secret
-    /// half to the invitee as a token. The invitee signs their own new user key with it. Nodes never learn the secret, so they
-    /// cannot name another key. Needs feature level 11.
+    /// half to the invitee as a token. The invitee signs their own new user key with it. Nodes never learn the secret, so
+    /// they cannot name another key.
     #[derive(Debug)]
     pub struct InvitationServiceServer<T> {
         inner: Arc<T>,
@@ -15172,7 +14567,7 @@ pub struct GetPolicyResponse {
     /// The policy.
     #[prost(message, optional, tag = "1")]
     pub policy: ::core::option::Option<ClusterPolicy>,
-    /// The level of the oldest client that can read new encrypted messages; 0 = any client.
+    /// The lowest TokenClaims.client_level that can read rooms with keyrings.
     #[prost(uint32, tag = "2")]
     pub oldest_client_level: u32,
 }
@@ -15215,52 +14610,6 @@ pub struct ListPlaintextRoomsResponse {
     /// For the next page; empty after the last.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
-}
-/// Changes the policy on the oldest client.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetOldestClientRequest {
-    /// 16 random bytes; a repeated id gets the same answer.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// 14 for clients from version 0.4 on, or 0 for any client.
-    #[prost(uint32, tag = "2")]
-    pub level: u32,
-}
-/// The policy is in force. Each client learns it at its next sign-in.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetOldestClientResponse {}
-/// Requests a page of older clients.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListOlderClientsRequest {
-    /// From the previous page; empty for the first.
-    #[prost(string, tag = "1")]
-    pub page_token: ::prost::alloc::string::String,
-}
-/// An active device that has signed in with an older client.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OlderClient {
-    /// The handle of its user.
-    #[prost(string, tag = "1")]
-    pub user: ::prost::alloc::string::String,
-    /// 16 bytes.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub device_id: ::prost::bytes::Bytes,
-    /// The time of such a sign-in, in Unix milliseconds. Later ones within a day are not recorded.
-    #[prost(uint64, tag = "3")]
-    pub seen_ms: u64,
-}
-/// A page of older clients, which may be empty although more follow.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListOlderClientsResponse {
-    /// In ascending order of user.
-    #[prost(message, repeated, tag = "1")]
-    pub clients: ::prost::alloc::vec::Vec<OlderClient>,
-    /// For the next page; empty after the last.
-    #[prost(string, tag = "2")]
-    pub next_page_token: ::prost::alloc::string::String,
-    /// The list covers the sign-ins since this time, in Unix milliseconds.
-    #[prost(uint64, tag = "3")]
-    pub since_ms: u64,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
@@ -15369,7 +14718,7 @@ pub mod policy_service_client {
                 .insert(GrpcMethod::new("unibus.v1.PolicyService", "GetPolicy"));
             self.inner.unary(req, path, codec).await
         }
-        /// Replaces the policy. Admins only. Needs feature level 11.
+        /// Replaces the policy. Admins only.
         pub async fn set_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::SetPolicyRequest>,
@@ -15445,7 +14794,7 @@ pub mod policy_service_server {
             tonic::Response<super::GetPolicyResponse>,
             tonic::Status,
         >;
-        /// Replaces the policy. Admins only. Needs feature level 11.
+        /// Replaces the policy. Admins only.
         async fn set_policy(
             &self,
             request: tonic::Request<super::SetPolicyRequest>,
@@ -15715,392 +15064,6 @@ pub mod policy_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// Generated client implementations.
-#[cfg(feature = "grpc")]
-pub mod oldest_client_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// The policy on the oldest client that can read encrypted rooms. A client states its level when it signs in
-    /// (TokenClaims.client_level). All calls need feature level 14.
-    #[derive(Debug, Clone)]
-    pub struct OldestClientServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> OldestClientServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> OldestClientServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            OldestClientServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Raises or lowers the policy, for later messages only. Admins only.
-        pub async fn set_oldest_client(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetOldestClientRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SetOldestClientResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.OldestClientService/SetOldestClient",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("unibus.v1.OldestClientService", "SetOldestClient"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the devices that have signed in with a client below level 14 during the last 30 days. Admins only.
-        pub async fn list_older_clients(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListOlderClientsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListOlderClientsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.OldestClientService/ListOlderClients",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("unibus.v1.OldestClientService", "ListOlderClients"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-#[cfg(feature = "grpc")]
-pub mod oldest_client_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with OldestClientServiceServer.
-    #[async_trait]
-    pub trait OldestClientService: std::marker::Send + std::marker::Sync + 'static {
-        /// Raises or lowers the policy, for later messages only. Admins only.
-        async fn set_oldest_client(
-            &self,
-            request: tonic::Request<super::SetOldestClientRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SetOldestClientResponse>,
-            tonic::Status,
-        >;
-        /// Returns the devices that have signed in with a client below level 14 during the last 30 days. Admins only.
-        async fn list_older_clients(
-            &self,
-            request: tonic::Request<super::ListOlderClientsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListOlderClientsResponse>,
-            tonic::Status,
-        >;
-    }
-    /// The policy on the oldest client that can read encrypted rooms. A client states its level when it signs in
-    /// (TokenClaims.client_level). All calls need feature level 14.
-    #[derive(Debug)]
-    pub struct OldestClientServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> OldestClientServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for OldestClientServiceServer<T>
-    where
-        T: OldestClientService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/unibus.v1.OldestClientService/SetOldestClient" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetOldestClientSvc<T: OldestClientService>(pub Arc<T>);
-                    impl<
-                        T: OldestClientService,
-                    > tonic::server::UnaryService<super::SetOldestClientRequest>
-                    for SetOldestClientSvc<T> {
-                        type Response = super::SetOldestClientResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetOldestClientRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OldestClientService>::set_oldest_client(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetOldestClientSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.OldestClientService/ListOlderClients" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListOlderClientsSvc<T: OldestClientService>(pub Arc<T>);
-                    impl<
-                        T: OldestClientService,
-                    > tonic::server::UnaryService<super::ListOlderClientsRequest>
-                    for ListOlderClientsSvc<T> {
-                        type Response = super::ListOlderClientsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListOlderClientsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OldestClientService>::list_older_clients(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListOlderClientsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for OldestClientServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "unibus.v1.OldestClientService";
-    impl<T> tonic::server::NamedService for OldestClientServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
 /// The times at which a schedule fires.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Timetable {
@@ -16243,8 +15206,8 @@ pub struct StateEntry {
     /// For a schedule: the number of messages that it has published since it was put.
     #[prost(uint64, tag = "9")]
     pub firings: u64,
-    /// For a schedule that cannot fire: the reason. Putting it again resumes it. From feature level 13 on, it also resumes when
-    /// its author regains the right to publish.
+    /// For a schedule that cannot fire: the reason. Putting it again resumes it. It also resumes when its author regains
+    /// the right to publish.
     #[prost(string, tag = "10")]
     pub suspended: ::prost::alloc::string::String,
 }
@@ -16289,12 +15252,11 @@ pub struct WriteStateRequest {
     pub number: u64,
     /// For the put of a schedule: an id under which it is put only once, even if it has fired or was removed since. These
     /// ids are separate from those of published messages, and remembered for as long. In a plaintext room, another digest
-    /// under the same id is refused (ID_REUSED). Needs feature level 13; older nodes ignore this field.
+    /// under the same id is refused (ID_REUSED).
     #[prost(message, optional, boxed, tag = "9")]
     pub id: ::core::option::Option<::prost::alloc::boxed::Box<MessageId>>,
     /// For the put of a key: the key keeps its due time, and the time to live in its terms. The outcome is
-    /// CONDITION_FAILED if the key is absent, and BASIS_STALE if signed terms have another time to live. Needs feature
-    /// level 14; older nodes ignore this field, so check `Room.feature_level` first.
+    /// CONDITION_FAILED if the key is absent, and BASIS_STALE if signed terms have another time to live.
     #[prost(bool, tag = "10")]
     pub keep_expiry: bool,
 }
@@ -16323,7 +15285,7 @@ pub struct WriteStateResponse {
     /// Set if the request's id was known, so that nothing has changed. `revision` and `due_ms` are those of the first put.
     #[prost(enumeration = "ContentMatch", optional, tag = "7")]
     pub duplicate: ::core::option::Option<i32>,
-    /// For a key, from feature level 14 on: the time to live in its terms before this request; 0 if there was none.
+    /// For a key: the time to live in its terms before this request; 0 if there was none.
     #[prost(uint64, tag = "8")]
     pub previous_ttl_ms: u64,
 }
@@ -16550,8 +15512,8 @@ pub mod state_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the right
-    /// to publish. See docs/internals/state.md. Needs feature level 12.
+    /// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the
+    /// right to publish. See docs/internals/state.md.
     ///
     /// Each change gets a *revision*. Revisions rise, also across a restore, and are not consecutive. A *position* is a
     /// revision up to which an answer reflects all changes of the room.
@@ -16841,8 +15803,8 @@ pub mod state_service_server {
             tonic::Status,
         >;
     }
-    /// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the right
-    /// to publish. See docs/internals/state.md. Needs feature level 12.
+    /// The state of a stored room: its keys, locks and schedules. Reading takes the right to subscribe, and writing the
+    /// right to publish. See docs/internals/state.md.
     ///
     /// Each change gets a *revision*. Revisions rise, also across a restore, and are not consecutive. A *position* is a
     /// revision up to which an answer reflects all changes of the room.
@@ -17440,7 +16402,7 @@ pub mod space_service_client {
                 .insert(GrpcMethod::new("unibus.v1.SpaceService", "GetQuotas"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets or removes one quota. Admins only. Needs feature level 13.
+        /// Sets or removes one quota. Admins only.
         pub async fn set_quota(
             &mut self,
             request: impl tonic::IntoRequest<super::SetQuotaRequest>,
@@ -17514,7 +16476,7 @@ pub mod space_service_server {
             tonic::Response<super::GetQuotasResponse>,
             tonic::Status,
         >;
-        /// Sets or removes one quota. Admins only. Needs feature level 13.
+        /// Sets or removes one quota. Admins only.
         async fn set_quota(
             &self,
             request: tonic::Request<super::SetQuotaRequest>,
@@ -17949,7 +16911,7 @@ pub mod attention_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Records that the caller has stored a complete backup. For admins, and for users with the right to back up. Safe to
-        /// repeat. Does nothing below feature level 13.
+        /// repeat.
         pub async fn record_backup(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordBackupRequest>,
@@ -18000,7 +16962,7 @@ pub mod attention_service_server {
             tonic::Status,
         >;
         /// Records that the caller has stored a complete backup. For admins, and for users with the right to back up. Safe to
-        /// repeat. Does nothing below feature level 13.
+        /// repeat.
         async fn record_backup(
             &self,
             request: tonic::Request<super::RecordBackupRequest>,
@@ -18341,7 +17303,7 @@ pub mod spare_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Replaces the spares of the named nodes. Admins only. Needs feature level 13.
+        /// Replaces the spares of the named nodes. Admins only.
         pub async fn set_spares(
             &mut self,
             request: impl tonic::IntoRequest<super::SetSparesRequest>,
@@ -18382,7 +17344,7 @@ pub mod spare_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with SpareServiceServer.
     #[async_trait]
     pub trait SpareService: std::marker::Send + std::marker::Sync + 'static {
-        /// Replaces the spares of the named nodes. Admins only. Needs feature level 13.
+        /// Replaces the spares of the named nodes. Admins only.
         async fn set_spares(
             &self,
             request: tonic::Request<super::SetSparesRequest>,
@@ -18744,8 +17706,8 @@ pub mod succession_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Gives a consumer to another user, with its position, waiting jobs and dead letters. The caller must manage the room.
-        /// Safe to repeat: a consumer that does not exist is no error. Needs feature level 13.
+        /// Gives a consumer to another user, with its position, waiting jobs and dead letters. The caller must manage the
+        /// room. Safe to repeat: a consumer that does not exist is no error.
         pub async fn hand_over_consumer(
             &mut self,
             request: impl tonic::IntoRequest<super::HandOverConsumerRequest>,
@@ -18773,7 +17735,7 @@ pub mod succession_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Removes a room without a working admin, which frees its subject. Admins of the cluster only. No roster event proves
-        /// this removal, so devices keep their pins of the room. Safe to repeat. Needs feature level 13.
+        /// this removal, so devices keep their pins of the room. Safe to repeat.
         pub async fn free_room(
             &mut self,
             request: impl tonic::IntoRequest<super::FreeRoomRequest>,
@@ -18823,8 +17785,8 @@ pub mod succession_service_server {
             tonic::Response<super::ListDependenciesResponse>,
             tonic::Status,
         >;
-        /// Gives a consumer to another user, with its position, waiting jobs and dead letters. The caller must manage the room.
-        /// Safe to repeat: a consumer that does not exist is no error. Needs feature level 13.
+        /// Gives a consumer to another user, with its position, waiting jobs and dead letters. The caller must manage the
+        /// room. Safe to repeat: a consumer that does not exist is no error.
         async fn hand_over_consumer(
             &self,
             request: tonic::Request<super::HandOverConsumerRequest>,
@@ -18833,7 +17795,7 @@ pub mod succession_service_server {
             tonic::Status,
         >;
         /// Removes a room without a working admin, which frees its subject. Admins of the cluster only. No roster event proves
-        /// this removal, so devices keep their pins of the room. Safe to repeat. Needs feature level 13.
+        /// this removal, so devices keep their pins of the room. Safe to repeat.
         async fn free_room(
             &self,
             request: tonic::Request<super::FreeRoomRequest>,
@@ -19213,10 +18175,10 @@ pub struct PutCertificateRequest {
     /// For a new root in a cluster that has one: the fingerprint of that root, whose user can then be revoked.
     #[prost(bytes = "bytes", tag = "3")]
     pub replaced_root: ::prost::bytes::Bytes,
-    /// The ids of keys that are about to end (16 bytes each). The stored path avoids them. Needs feature level 14.
+    /// The ids of keys that are about to end (16 bytes each). The stored path avoids them.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub ending_key_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The subject of the room, if the certificate is for a room and gives no rights. Needs feature level 14.
+    /// The subject of the room, if the certificate is for a room and gives no rights.
     #[prost(string, tag = "5")]
     pub subject: ::prost::alloc::string::String,
 }
@@ -19404,7 +18366,7 @@ pub mod trust_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Certificates of users' keys. They lead to the root, a user key whose fingerprint clients have in their credentials.
-    /// Nodes store certificates, but cannot make them. Needs feature level 13.
+    /// Nodes store certificates, but cannot make them.
     #[derive(Debug, Clone)]
     pub struct TrustServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -19578,7 +18540,7 @@ pub mod trust_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
-        /// without that key. An end that is no later than the stored one changes nothing. Needs feature level 14.
+        /// without that key. An end that is no later than the stored one changes nothing.
         pub async fn put_key_end(
             &mut self,
             request: impl tonic::IntoRequest<super::PutKeyEndRequest>,
@@ -19705,7 +18667,7 @@ pub mod trust_service_server {
             tonic::Status,
         >;
         /// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
-        /// without that key. An end that is no later than the stored one changes nothing. Needs feature level 14.
+        /// without that key. An end that is no later than the stored one changes nothing.
         async fn put_key_end(
             &self,
             request: tonic::Request<super::PutKeyEndRequest>,
@@ -19731,7 +18693,7 @@ pub mod trust_service_server {
         >;
     }
     /// Certificates of users' keys. They lead to the root, a user key whose fingerprint clients have in their credentials.
-    /// Nodes store certificates, but cannot make them. Needs feature level 13.
+    /// Nodes store certificates, but cannot make them.
     #[derive(Debug)]
     pub struct TrustServiceServer<T> {
         inner: Arc<T>,

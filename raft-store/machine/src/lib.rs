@@ -67,6 +67,8 @@ mod event;
 mod expiry;
 mod fields;
 mod invariants;
+#[doc(hidden)]
+pub mod level;
 mod limits;
 mod meta;
 pub mod mutants;
@@ -95,7 +97,7 @@ pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_d
 pub use meta::invitation::verify_invitation;
 pub use meta::spare::{healing_obstacle, is_superseded, spare_holder};
 pub use meta::user::{LOCAL_ACTOR, verify_key_change};
-pub use publish::ids::{check_id, id_level, line_id};
+pub use publish::ids::check_id;
 pub use publish::signature::{not_signed, verify_message};
 pub use publish::{bad_size, sealed_with};
 pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide, other_key};
@@ -106,8 +108,3 @@ pub use room::is_ephemeral;
 pub use room::roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
 pub use rows::{MemoryRows, Rows, key};
 pub use state::{StateDeadlines, check_write};
-pub use unibus_proto::feature::{
-    BACKUP_TIMES_LEVEL, BATCH_IDS_LEVEL, CERTIFICATES_LEVEL, FEATURE_LEVEL, GUESTS_LEVEL, IDS_LEVEL, INVITATIONS_LEVEL,
-    INVITEES_LEVEL, JOBS_LEVEL, KEYRINGS_LEVEL, NODE_KEYS_LEVEL, NODE_MOVES_LEVEL, POLICY_LEVEL, QUOTAS_LEVEL,
-    REPLIES_LEVEL, SIGNED_ROOMS_LEVEL, SPARES_LEVEL, STATE_LEVEL, SUCCESSION_LEVEL, WIPES_LEVEL, WORK_QUEUES_LEVEL,
-};

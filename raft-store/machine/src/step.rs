@@ -1,9 +1,5 @@
 //! The context in which the command handlers apply one log entry.
 
-use unibus_proto::feature::{
-    DURATIONS_LEVEL, GAPS_LEVEL, JOBS_LEVEL, KEYRINGS_LEVEL, LEASES_LEVEL, UPLOADS_LEVEL, WIPES_LEVEL,
-    WORK_QUEUES_LEVEL,
-};
 use unibus_proto::id::{ClusterId, GroupId};
 use unibus_proto::log;
 use unibus_proto::row::GroupRow;
@@ -11,6 +7,10 @@ use unibus_proto::row::GroupRow;
 use crate::apply::Machine;
 use crate::event::{Applied, Event};
 use crate::key::Key;
+use crate::level::{
+    DURATIONS_LEVEL, GAPS_LEVEL, JOBS_LEVEL, KEYRINGS_LEVEL, LEASES_LEVEL, UPLOADS_LEVEL, WIPES_LEVEL,
+    WORK_QUEUES_LEVEL,
+};
 use crate::limits::Limits;
 use crate::rows::{self, Rows};
 

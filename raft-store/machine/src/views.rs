@@ -230,13 +230,6 @@ impl<R: Rows> Machine<R> {
         self.any_room_access(room, user).filter(|(row, _)| closing::is_closed(row))
     }
 
-    /// Refuses a member of an encrypted or signed room whose user key was replaced since the room added them. Call it
-    /// only on a shard.
-    #[deprecated(note = "use `RoomAccess::decide`")]
-    pub fn check_member_key(&self, room: &RoomRow, access: &RoomAccess, user: &Handle) -> Result<(), v1::Reject> {
-        access::check_key_matches_roster(&self.rows, room, access, user.as_str())
-    }
-
     fn any_room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {
         let row = self.room(room)?;
         let access = access::rights_in_room(&self.rows, room, &row, user.as_str());

@@ -69,7 +69,7 @@ async fn refuses_half_a_directory() {
     fs::remove_dir_all(dir.path().join(WAL_DIR)).expect("wipe");
     let text = refused(dir.path(), CLUSTER, 1).await;
     assert!(text.contains("has an identity (node 1) but no write-ahead log"), "{text}");
-    assert!(text.contains("unibusctl node replace"), "{text}");
+    assert!(text.contains("heals"), "{text}");
 
     let dir = tempfile::tempdir().expect("tempdir");
     made(dir.path()).await;

@@ -95,7 +95,7 @@ impl<E: Env> Repair<E> {
             tracing::warn!(
                 missing,
                 "data on this node is damaged, and no reachable node has an intact copy; this node keeps asking. If \
-                 the nodes that have a copy are permanently lost, replace this node with `unibusctl node replace`"
+                 the nodes that have a copy are permanently lost, start this node with an empty data directory"
             );
         }
         sleep::<E>(RETRY_DELAY).await;

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use prost::Message;
+use unibus_proto::feature::BASE_LEVEL;
 use unibus_proto::log::{self, Recovery, proposal::Command};
 
 use crate::env::Env;
@@ -32,11 +33,21 @@ pub(super) async fn append_sole_member_entries<E: Env>(
     let members = BTreeMap::from([(node, Member { directory: identity.directory })]);
     let alone = Membership::new(vec![BTreeSet::from([node])], members).map_err(io::Error::other)?;
     let recovery = Recovery { node_id: node.0, history: at_ms, ..Recovery::default() };
-    let recovery = log::Proposal { at_ms, command: Some(Command::Recovery(recovery)), ..log::Proposal::default() };
-    let payloads = [Payload::Membership(alone), Payload::Normal(Proposal(recovery.encode_to_vec().into()))];
+    let payloads = recovery_payloads(alone, recovery, at_ms);
     let entries = (last.index + 1..).zip(payloads);
     let entries = entries.map(|(index, payload)| to_wal_entry(Entry { log_id: log_id(term, node, index), payload }));
     log.save_vote(Vote::new_committed(term, node)).await?;
     log.append(entries.collect(), Box::new(|_| ())).await?;
     log.barrier().await
+}
+
+/// Returns the entries with which a group goes on after a recovery or a restore. All of its nodes are new, so it need
+/// not wait for them before it raises the feature level of older data.
+pub(super) fn recovery_payloads(membership: Membership, recovery: Recovery, at_ms: u64) -> [Payload; 3] {
+    let entry = |command| {
+        let proposal = log::Proposal { at_ms, command: Some(command), ..log::Proposal::default() };
+        Payload::Normal(Proposal(proposal.encode_to_vec().into()))
+    };
+    let raise = log::FeatureLevel { level: BASE_LEVEL };
+    [Payload::Membership(membership), entry(Command::Recovery(recovery)), entry(Command::FeatureLevel(raise))]
 }

@@ -1,18 +1,18 @@
 //! Creates the data directories of a cluster that is restored from a backup.
 //!
-//! Each directory gets the backup's snapshots unchanged, and a log with two further entries per group: a membership of
-//! the new nodes, and a [`Recovery`]. These entries are equal in all directories, so the nodes start as if they had all
+//! Each directory gets the backup's snapshots unchanged, and a log with three further entries per group: a membership
+//! of the new nodes, a [`Recovery`], and the feature level at which nodes serve. These entries are equal in all directories, so the nodes start as if they had all
 //! stopped at the same moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use prost::Message;
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::{ClusterId, DirectoryId, GroupId, NodeId};
-use unibus_proto::log::{self, Recovery, proposal::Command};
+use unibus_proto::log::Recovery;
 
+use super::recover::recovery_payloads;
 use super::{StoreConfig, group_dir, open_wal};
 use crate::env::Env;
 use crate::error::{StoreError, io_at};
@@ -20,7 +20,7 @@ use crate::identity::{Agreed, Identity};
 use crate::log::to_wal_entry;
 use crate::segment::FileOwner;
 use crate::snapshot::{self, RowPages, SnapshotData};
-use crate::types::{Entry, Member, Membership, Payload, Proposal, Vote, log_id};
+use crate::types::{Entry, Member, Membership, Vote, log_id};
 use crate::wal::{GroupLog, WalConfig};
 
 /// Size of the first write-ahead log file of a restored node, which holds only a few entries. Later files have the
@@ -91,9 +91,8 @@ impl Restored {
         let voters: BTreeSet<NodeId> = self.members.keys().copied().collect();
         let membership = Membership::new(vec![voters], members.collect::<BTreeMap<_, _>>());
         let membership = membership.map_err(std::io::Error::other)?;
-        let command = Some(Command::Recovery(self.recovery.clone()));
-        let recovery = log::Proposal { at_ms: self.at_ms, command, ..log::Proposal::default() }.encode_to_vec();
-        let payloads = [Payload::Membership(membership), Payload::Normal(Proposal(recovery.into()))];
+        let payloads = recovery_payloads(membership, self.recovery.clone(), self.at_ms);
+        let committed = log_id(term, leader, last.index + payloads.len() as u64);
         let entries = (last.index + 1..).zip(payloads);
         let entries =
             entries.map(|(index, payload)| to_wal_entry(Entry { log_id: log_id(term, leader, index), payload }));
@@ -104,7 +103,7 @@ impl Restored {
         log.barrier().await?;
         // A node applies committed entries before it talks to others, so each knows the new nodes by then. The commit
         // index is written with the next record, which is the same vote again.
-        log.save_committed(log_id(term, leader, last.index + 2))?;
+        log.save_committed(committed)?;
         log.save_vote(vote).await
     }
 }

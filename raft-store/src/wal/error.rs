@@ -11,8 +11,8 @@ pub enum WalError {
     /// There is no WAL in the directory.
     #[error(
         "open WAL: {dir} holds no .wal file, although this node had a log. Its log and votes are gone, so it must not \
-         vote again under its id. Replace it with `unibus-node plan --add`, then `unibusctl node replace`; the other \
-         nodes keep working as long as they are a majority"
+         vote again under its id. Start it with an empty data directory, and it heals from the other \
+         nodes, which keep working as long as they are a majority"
     )]
     Missing {
         /// The WAL directory that has no WAL files.
@@ -27,8 +27,8 @@ pub enum WalError {
     /// Acknowledged data is damaged on disk.
     #[error(
         "open WAL: {dir}/{damage}. Acknowledged data is damaged, so this node must not vote again under its id; the \
-         other nodes have the data. Keep the directory for analysis and replace the node with `unibus-node plan \
-         --add`, then `unibusctl node replace`; the other nodes keep working as long as they are a majority"
+         other nodes have the data. Move the directory away for analysis, and start the node again, which \
+         then heals; the other nodes keep working as long as they are a majority"
     )]
     Damaged {
         /// The directory of the damaged WAL.

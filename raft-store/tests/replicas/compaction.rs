@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use prost::Message;
-use unibus_machine::{FEATURE_LEVEL, STATE_LEVEL, WIPES_LEVEL};
+use unibus_machine::level::{STATE_LEVEL, WIPES_LEVEL};
 use unibus_proto::delivery::deleted;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::NodeId;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{

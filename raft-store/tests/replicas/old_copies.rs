@@ -88,7 +88,7 @@ async fn a_node_that_comes_back_with_less_than_others_know_of_takes_no_part() {
         scene.lab.kill(1).await;
     }
     let why = barred.map(|barred| barred.to_string()).unwrap_or_default();
-    assert!(why.contains("older copy") && why.contains("unibusctl node replace"), "{why}");
+    assert!(why.contains("older copy") && why.contains("heals"), "{why}");
     let index = scene.say(1).await;
     scene.lab.agree(SHARD, index).await;
 }

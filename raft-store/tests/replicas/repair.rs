@@ -149,7 +149,7 @@ async fn an_entry_that_nobody_has_keeps_the_node_out() {
     }
     lab.config.peers = vec![];
     let why = lab.try_start(1).await.expect_err("nobody is asked who has it");
-    assert!(why.contains("the log begins after") && why.contains("unibusctl node replace"), "{why}");
+    assert!(why.contains("the log begins after") && why.contains("heals"), "{why}");
 }
 
 /// Snapshots after every few entries, so that the log of every node begins late.

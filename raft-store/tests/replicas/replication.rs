@@ -307,7 +307,7 @@ async fn a_wiped_or_foreign_directory_does_not_start() {
         fs::rename(lab.dir_of(2).join("wal"), lab.dir_of(2).join("lost")).expect("the log is lost");
         lab.try_start(2).await.expect_err("an identity without a log")
     };
-    assert!(why.contains("no write-ahead log") && why.contains("node replace"), "{why}");
+    assert!(why.contains("no write-ahead log") && why.contains("heals"), "{why}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

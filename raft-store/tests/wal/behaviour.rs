@@ -378,7 +378,7 @@ async fn creating_twice_and_opening_nothing_are_refused() {
     let twice = Wal::create(&env, Path::new(DIR), CLUSTER, &small()).await;
     assert!(matches!(twice, Err(WalError::Exists { .. })), "{twice:?}");
     let nothing = Wal::open(&env, Path::new("/elsewhere"), CLUSTER, small()).await.expect_err("nothing there");
-    assert!(nothing.to_string().contains("unibusctl node replace"), "{nothing}");
+    assert!(nothing.to_string().contains("heals"), "{nothing}");
     assert!(!Wal::exists(&env, Path::new("/elsewhere")).await.expect("can be asked"));
     assert!(Wal::exists(&env, Path::new(DIR)).await.expect("can be asked"));
 }
@@ -391,7 +391,7 @@ async fn damage_at_open_names_file_offset_and_remedy() {
     let file = env.disk().open(&path(1), OpenMode::Write).await.expect("is there");
     file.write_at(600, vec![Bytes::from_static(b"???")]).await.expect("writable");
     let refused = open(&env, &small()).await.expect_err("an acknowledged frame is damaged").to_string();
-    for part in ["/node/wal/0000000000000001.wal at byte 512", "unibusctl node replace"] {
+    for part in ["/node/wal/0000000000000001.wal at byte 512", "heals"] {
         assert!(refused.contains(part), "{refused}");
     }
 }

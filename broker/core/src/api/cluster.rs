@@ -6,9 +6,9 @@ use unibus_proto::v1::{
     AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetConfigRequest, GetConfigResponse,
     GetStatusRequest, GetStatusResponse, GetTopologyRequest, GetTopologyResponse, ListGroupsRequest,
     ListGroupsResponse, ListNodesRequest, ListNodesResponse, MoveNodeRequest, MoveNodeResponse, ReadAuditRequest,
-    ReadAuditResponse, RemoveNodeRequest, RemoveNodeResponse, RenewCertificatesRequest, RenewCertificatesResponse,
-    ReplaceNodeRequest, ReplaceNodeResponse, SnapshotRequest, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, UndrainNodeRequest, UndrainNodeResponse, VerifyRequest, VerifyResponse,
+    ReadAuditResponse, RemoveNodeRequest, RemoveNodeResponse, ReplaceNodeRequest, ReplaceNodeResponse, SnapshotRequest,
+    SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, UndrainNodeRequest, UndrainNodeResponse,
+    VerifyRequest, VerifyResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -34,14 +34,6 @@ impl<E: Env> ClusterService for Api<E> {
         let caller = caller(&request)?;
         let connections = request.extensions().get::<Connection>().map(Connection::users_of_port).unwrap_or_default();
         Ok(Response::new(self.service.status_for(&caller, &connections).await))
-    }
-
-    async fn renew_certificates(
-        &self,
-        request: Request<RenewCertificatesRequest>,
-    ) -> Result<Response<RenewCertificatesResponse>, Status> {
-        let caller = caller(&request)?;
-        answer(self.service.renew_certificates(&caller, request.get_ref()).await)
     }
 
     async fn transfer_leader(

@@ -54,8 +54,7 @@ impl RpcKind {
         match path {
             "/unibus.v1.AuthService/Challenge"
             | "/unibus.v1.AuthService/SignIn"
-            | "/unibus.v1.InvitationService/AcceptInvitation"
-            | "/unibus.v1.EnrollmentService/Enroll" => Self::SignIn,
+            | "/unibus.v1.InvitationService/AcceptInvitation" => Self::SignIn,
             "/unibus.v1.MessageService/PublishStream" => Self::Stream(ResponseKind::AnswerStream),
             "/unibus.v1.MessageService/Subscribe" | "/unibus.v1.BackupService/CreateBackup" => {
                 Self::Stream(ResponseKind::ServerStream)

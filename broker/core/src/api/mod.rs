@@ -12,7 +12,6 @@ pub mod connection;
 mod consumers;
 mod deferral;
 mod devices;
-mod enrollment;
 mod erasure;
 mod gate;
 mod grants;
@@ -45,14 +44,12 @@ use unibus_proto::v1::backup_service_server::BackupServiceServer;
 use unibus_proto::v1::cluster_service_server::ClusterServiceServer;
 use unibus_proto::v1::consumer_service_server::ConsumerServiceServer;
 use unibus_proto::v1::device_service_server::DeviceServiceServer;
-use unibus_proto::v1::enrollment_service_server::EnrollmentServiceServer;
 use unibus_proto::v1::erasure_service_server::ErasureServiceServer;
 use unibus_proto::v1::grant_service_server::GrantServiceServer;
 use unibus_proto::v1::invitation_service_server::InvitationServiceServer;
 use unibus_proto::v1::key_service_server::KeyServiceServer;
 use unibus_proto::v1::keyring_service_server::KeyringServiceServer;
 use unibus_proto::v1::message_service_server::MessageServiceServer;
-use unibus_proto::v1::oldest_client_service_server::OldestClientServiceServer;
 use unibus_proto::v1::policy_service_server::PolicyServiceServer;
 use unibus_proto::v1::restore_service_server::RestoreServiceServer;
 use unibus_proto::v1::room_service_server::RoomServiceServer;
@@ -87,10 +84,8 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         };
     }
     let routes = Routes::new(limited!(AuthServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
-        .add_service(limited!(EnrollmentServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
         .add_service(limited!(InvitationServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
         .add_service(limited!(PolicyServiceServer))
-        .add_service(limited!(OldestClientServiceServer))
         .add_service(limited!(SpaceServiceServer))
         .add_service(limited!(SpareServiceServer))
         .add_service(limited!(AttentionServiceServer))

@@ -1,11 +1,10 @@
-//! Implements the gRPC services `PolicyService` and `OldestClientService` by passing each call to the service layer.
+//! Implements the gRPC service `PolicyService` by passing each call to the service layer.
 
 use tonic::{Request, Response, Status, async_trait};
-use unibus_proto::v1::oldest_client_service_server::OldestClientService;
 use unibus_proto::v1::policy_service_server::PolicyService;
 use unibus_proto::v1::{
-    GetPolicyRequest, GetPolicyResponse, ListOlderClientsRequest, ListOlderClientsResponse, ListPlaintextRoomsRequest,
-    ListPlaintextRoomsResponse, SetOldestClientRequest, SetOldestClientResponse, SetPolicyRequest, SetPolicyResponse,
+    GetPolicyRequest, GetPolicyResponse, ListPlaintextRoomsRequest, ListPlaintextRoomsResponse, SetPolicyRequest,
+    SetPolicyResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -29,24 +28,5 @@ impl<E: Env> PolicyService for Api<E> {
     ) -> Result<Response<ListPlaintextRoomsResponse>, Status> {
         let caller = caller(&request)?;
         answer(self.service.list_plaintext_rooms(&caller, request.into_inner()).await)
-    }
-}
-
-#[async_trait]
-impl<E: Env> OldestClientService for Api<E> {
-    async fn set_oldest_client(
-        &self,
-        request: Request<SetOldestClientRequest>,
-    ) -> Result<Response<SetOldestClientResponse>, Status> {
-        let caller = caller(&request)?;
-        answer(self.service.set_oldest_client(&caller, request.into_inner()).await)
-    }
-
-    async fn list_older_clients(
-        &self,
-        request: Request<ListOlderClientsRequest>,
-    ) -> Result<Response<ListOlderClientsResponse>, Status> {
-        let caller = caller(&request)?;
-        answer(self.service.list_older_clients(&caller, request.into_inner()).await)
     }
 }

@@ -8,11 +8,11 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PublicKeyData, SanType, date_time_ymd,
 };
+use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::signed::sha256;
 use x509_parser::extensions::GeneralName;
@@ -264,18 +264,6 @@ pub fn new_key() -> Result<KeyPair, CertError> {
     KeyPair::generate().map_err(|cause| CertError::Make { what: "a new key".into(), cause })
 }
 
-/// Creates a certificate signing request (PKCS #10, DER) for `key`. The authority chooses the subject, not the request.
-pub fn request(key: &KeyPair) -> Result<Vec<u8>, CertError> {
-    let request = CertificateParams::default().serialize_request(key);
-    Ok(request.map_err(|cause| CertError::Make { what: "a request".into(), cause })?.der().to_vec())
-}
-
-/// Returns the public key of a certificate signing request, after verifying that the requester has the private key.
-pub fn requested_key(request: &[u8]) -> Result<impl PublicKeyData, CertError> {
-    let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request));
-    Ok(request.map_err(|cause| CertError::Make { what: "the key of a request".into(), cause })?.public_key)
-}
-
 fn common_name(name: &str) -> DistinguishedName {
     let mut distinguished = DistinguishedName::new();
     distinguished.push(DnType::CommonName, name);
@@ -307,13 +295,6 @@ pub fn peer_server_name(cluster: ClusterId, node: NodeId) -> String {
 pub fn trust_name(cluster: ClusterId, peer_ca: &[u8], client_ca: &[u8]) -> String {
     let hash = sha256(&[sha256(peer_ca), sha256(client_ca)].concat());
     format!("trust-{}.{cluster}.unibus", hex::encode(&hash[..16]))
-}
-
-/// Returns true if `wanted` is one of the DNS names among the certificate's subject alternative names.
-pub fn has_dns_name(certificate: &CertificateDer<'_>, wanted: &str) -> bool {
-    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
-    let Ok(Some(names)) = parsed.subject_alternative_name() else { return false };
-    names.value.general_names.iter().any(|name| matches!(name, GeneralName::DNSName(name) if *name == wanted))
 }
 
 /// Returns the node that a peer certificate identifies. Fails unless it has exactly one well-formed URI.

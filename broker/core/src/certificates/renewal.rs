@@ -11,12 +11,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ed25519_dalek::SigningKey;
-use parking_lot::{Mutex, RwLock};
-use rcgen::KeyPair;
-use unibus_proto::files::{PRIVATE_MODE, inherit_access, rewrite};
+use parking_lot::RwLock;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{FolderFile, NodeCertificate, RenewCertificatesRequest};
+use unibus_proto::v1::NodeCertificate;
 use zeroize::Zeroizing;
 
 use super::bundle;
@@ -42,12 +40,12 @@ impl Certificates {
     }
 }
 
-/// Returns the temporary path that holds the new content of `file` until all renewed files have been checked.
+/// Returns the path at which version 0.4 and older have kept the new content of `file` during a renewal over the API.
 fn staged_path(file: &Path) -> PathBuf {
     format!("{}.renewed", file.display()).into()
 }
 
-/// The location of a node's certificate and key files, from which they are loaded and renewed.
+/// The location of a node's certificate and key files, from which they are loaded.
 #[derive(Clone)]
 pub struct CertificateSource {
     /// The directory that contains the node's configuration file.
@@ -117,85 +115,11 @@ impl CertificateSource {
         ))
     }
 
-    /// Creates certificate signing requests for the current keys of the peer port and the client port, in that order.
-    pub fn requests(&self) -> Result<[Vec<u8>; 2], String> {
-        let request = |file: &PathBuf| {
-            let path = self.dir.join(file);
-            let text = tls::read_private_text(&path).map_err(|error| error.to_string())?;
-            let key = KeyPair::from_pem(&text);
-            let key = key.map_err(|error| format!("{}: {error}", path.display()))?;
-            certs::request(&key).map_err(|error| error.to_string())
-        };
-        Ok([request(&self.files.peer_key)?, request(&self.files.client_key)?])
-    }
-
-    /// Replaces the files of the certificates and trusted authorities, and keeps the keys. Changes nothing if any of
-    /// `files` is invalid. The node then reloads the files as if an operator had copied them.
-    pub fn install(&self, cluster: ClusterId, files: &[FolderFile]) -> Result<(), String> {
-        self.install_with_keys(cluster, files, None).map(drop)
-    }
-
-    /// Like [`install`](Self::install), and also replaces the keys of both ports if new ones are given.
-    fn install_with_keys(
-        &self,
-        cluster: ClusterId,
-        files: &[FolderFile],
-        keys: Option<&[KeyPair; 2]>,
-    ) -> Result<Certificates, String> {
-        self.finish_interrupted()?;
-        self.discard_staged_files();
-        let certificates = self.stage_files(cluster, files, keys).inspect_err(|_| self.discard_staged_files())?;
-        self.commit_staged_files()?;
-        Ok(certificates)
-    }
-
-    /// Returns the paths of the certificate and key files, in the order in which a renewal stages and replaces them.
-    /// Replacing the first file commits the renewal.
+    /// Returns the paths of the certificate and key files, in the order in which such a renewal has replaced them.
+    /// Replacing the first file has committed it.
     fn paths(&self) -> [PathBuf; 6] {
         let TlsFiles { peer_cert, peer_key, peer_ca, client_cert, client_key, client_ca, .. } = &self.files;
         [peer_ca, client_ca, peer_cert, client_cert, peer_key, client_key].map(|file| self.dir.join(file))
-    }
-
-    /// Writes the new certificate and key files to temporary paths beside the old ones, and returns them loaded and
-    /// checked.
-    fn stage_files(
-        &self,
-        cluster: ClusterId,
-        files: &[FolderFile],
-        keys: Option<&[KeyPair; 2]>,
-    ) -> Result<Certificates, String> {
-        let mut contents = Vec::new();
-        for name in ["peer-ca.crt", "client-ca.crt", "peer.crt", "client.crt"] {
-            let file = files.iter().find(|file| file.name == name).ok_or_else(|| format!("{name} is missing"))?;
-            contents.push(Zeroizing::new(file.content.to_vec()));
-        }
-        contents.extend(keys.into_iter().flatten().map(|key| Zeroizing::new(key.serialize_pem().into_bytes())));
-        for (path, content) in self.paths().iter().zip(&contents) {
-            rewrite(&staged_path(path), content, PRIVATE_MODE).map_err(|error| {
-                format!(
-                    "write {}: {error}; if the node runs under systemd, let it write its certificates by adding \
-                     ReadWritePaths={} to its unit. If only its keys are read-only, pass --keep-keys",
-                    staged_path(path).display(),
-                    self.dir.display()
-                )
-            })?;
-            let inherited = fs::File::open(staged_path(path)).and_then(|fresh| inherit_access(&fresh, path));
-            inherited.map_err(|error| format!("{}: {error}", path.display()))?;
-        }
-
-        let mut trial = self.clone();
-        let TlsFiles { peer_cert, peer_key, peer_ca, client_cert, client_key, client_ca, .. } = &mut trial.files;
-        for file in [peer_ca, client_ca, peer_cert, client_cert, peer_key, client_key].into_iter().take(contents.len())
-        {
-            *file = staged_path(file);
-        }
-        let renewed = trial.load(Some(cluster)).map_err(|found| found.join("; "))?;
-        self.check_trusted_issuer(cluster, &renewed.peer, &trial)?;
-        Ok(renewed)
-    }
-
-    fn discard_staged_files(&self) {
-        self.paths().iter().rev().for_each(|path| drop(fs::remove_file(staged_path(path))));
     }
 
     /// Renames the staged files over the old ones. The first rename commits the renewal, so each rename is made durable
@@ -217,28 +141,6 @@ impl CertificateSource {
     #[doc(hidden)]
     pub fn finish_interrupted(&self) -> Result<(), String> {
         if staged_path(&self.paths()[0]).exists() { Ok(()) } else { self.commit_staged_files() }
-    }
-
-    /// Checks that a renewed peer certificate was signed by an authority that the node already trusts, and that it
-    /// vouches for the new CA files. The right to renew certificates must not allow a caller to introduce other
-    /// authorities.
-    fn check_trusted_issuer(&self, cluster: ClusterId, peer: &Material, renewed: &Self) -> Result<(), String> {
-        let trusted = tls::load_chain(&self.dir.join(&self.files.peer_ca)).map_err(|error| error.to_string())?;
-        tls::check_peer(peer, &trusted).map_err(|error| {
-            format!(
-                "the new peer.crt was rejected, because it was not issued by an authority that the node trusts \
-                     already: {error}"
-            )
-        })?;
-        let read = |file| fs::read(renewed.dir.join(file)).map_err(|error| error.to_string());
-        let trust = certs::trust_name(cluster, &read(&renewed.files.peer_ca)?, &read(&renewed.files.client_ca)?);
-        match certs::has_dns_name(&peer.chain[0], &trust) {
-            true => Ok(()),
-            false => Err("the new peer.crt was issued for different certificate authorities than the peer-ca.crt and \
-                 client-ca.crt that were sent with it; send all files unchanged from the same run of `unibus-node \
-                 plan --renew`"
-                .into()),
-        }
     }
 
     /// Returns a hash of the contents of all certificate and key files, for detecting changes. Follows symbolic links.
@@ -279,17 +181,13 @@ fn check_and_describe_certificate(
     })
 }
 
-/// The certificates that the node currently uses, and their files, for the API to report and renew. Clones share all
+/// The certificates that the node currently uses, for the API to report. Clones share all
 /// state.
 #[derive(Clone, Default)]
 pub struct InUse {
     descriptions: Arc<RwLock<Vec<NodeCertificate>>>,
-    source: Arc<OnceLock<CertificateSource>>,
     is_bundled: Arc<OnceLock<bool>>,
     sign_key: Arc<RwLock<Option<SigningKey>>>,
-    /// The new keys of the peer port and the client port, which wait for their certificates during a renewal. The lock
-    /// also serializes renewals.
-    pending_new_keys: Arc<Mutex<Option<[KeyPair; 2]>>>,
 }
 
 impl InUse {
@@ -298,21 +196,15 @@ impl InUse {
         self.descriptions.read().clone()
     }
 
-    /// The files through which the certificates can be renewed; simulated nodes have none.
-    pub fn source(&self) -> Option<&CertificateSource> {
-        self.source.get()
-    }
-
     /// Returns true if the certificate files are inside a node bundle, a secret file that the node cannot change.
     #[doc(hidden)]
     pub fn is_bundled(&self) -> bool {
         self.is_bundled.get() == Some(&true)
     }
 
-    /// Sets the location of the certificate files. Later calls are ignored.
-    pub fn set_source(&self, source: CertificateSource) {
+    /// Records whether the certificate files are inside a bundle. Later calls are ignored.
+    pub fn set_source(&self, source: &CertificateSource) {
         self.is_bundled.set(bundle::containing(&source.dir).is_some()).ok();
-        self.source.set(source).ok();
     }
 
     /// Sets the expiry dates and fingerprints that the node reports for its certificates.
@@ -330,39 +222,5 @@ impl InUse {
     #[doc(hidden)]
     pub fn derive_sign_key(&self, certificates: &Certificates) {
         *self.sign_key.write() = Some(certificates.sign_key());
-    }
-
-    /// Returns a guard that blocks certificate renewals through the API until it is dropped.
-    #[doc(hidden)]
-    pub fn block_renewals(&self) -> impl Sized + '_ {
-        self.pending_new_keys.lock()
-    }
-
-    /// Handles either call of a certificate renewal: the first asks for signing requests, and the second brings the
-    /// files to install. Returns the signing requests for the keys of the peer port and the client port.
-    pub(crate) fn renew(&self, cluster: ClusterId, request: &RenewCertificatesRequest) -> Result<[Vec<u8>; 2], String> {
-        let source = self.source().ok_or("the node has no certificate files")?;
-        if self.is_bundled() {
-            return Err(
-                "the node runs from a bundle, which it cannot change; run `unibus-node plan --out plan/ --renew \
-                        certificates --bundle FILE` and deploy that file, which the nodes load without a restart"
-                    .into(),
-            );
-        }
-        let mut pending_new_keys = self.pending_new_keys.lock();
-        if !request.files.is_empty() {
-            let keys = pending_new_keys.as_ref().filter(|_| request.new_keys);
-            if request.new_keys && keys.is_none() {
-                return Err("the node has restarted since it made its new keys; run the command again".into());
-            }
-            self.derive_sign_key(&source.install_with_keys(cluster, &request.files, keys)?);
-        } else if request.new_keys {
-            let mut offer = || -> Result<_, certs::CertError> {
-                let [peer, client] = pending_new_keys.insert([certs::new_key()?, certs::new_key()?]);
-                Ok([certs::request(peer)?, certs::request(client)?])
-            };
-            return offer().map_err(|error| error.to_string());
-        }
-        source.requests()
     }
 }

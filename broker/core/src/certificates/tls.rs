@@ -10,18 +10,15 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
 use unibus_proto::files::{Exposure, warn_if_exposed};
 use unibus_proto::input::text;
 
 use super::bundle;
 
-/// The ALPN name of the first revision of the protocol between nodes.
-pub const PEER_ALPN: &[u8] = b"unibus-peer/1";
-/// The ALPN name of the second revision of the protocol between nodes, which nodes prefer. It adds compressed frames,
-/// shared heartbeats, progress reports, and requests that are sent when a stream is opened.
-pub const PEER_ALPN_2: &[u8] = b"unibus-peer/2";
+/// The ALPN name of the protocol between nodes.
+pub const PEER_ALPN: &[u8] = b"unibus-peer/2";
 /// The TLS versions that all ports accept: only TLS 1.3.
 const TLS_VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
@@ -149,20 +146,7 @@ pub fn peer_server(material: &Material) -> Result<ServerConfig, TlsError> {
         .with_client_cert_verifier(verifier)
         .with_single_cert(material.chain.clone(), material.key.clone_key())
         .map_err(|error| wrong(error.to_string()))?;
-    let mut config = without_resumption(config, PEER_ALPN_2);
-    config.alpn_protocols.push(PEER_ALPN.into());
-    Ok(config)
-}
-
-/// Checks that a peer's certificate comes from one of the authorities and is valid now.
-pub fn check_peer(material: &Material, authorities: &[CertificateDer<'static>]) -> Result<(), TlsError> {
-    let wrong = |cause: String| TlsError::Config { port: "peer", cause };
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(root_store(authorities, "peer")?, crypto_provider()).build();
-    let [leaf, between @ ..] = &material.chain[..] else { return Err(wrong("no certificate".into())) };
-    let checked =
-        verifier.map_err(|error| wrong(error.to_string()))?.verify_client_cert(leaf, between, UnixTime::now());
-    checked.map(drop).map_err(|error| wrong(error.to_string()))
+    Ok(without_resumption(config, PEER_ALPN))
 }
 
 /// Builds the TLS client configuration with which this node connects to other nodes.
@@ -174,7 +158,7 @@ pub fn peer_client(material: &Material) -> Result<ClientConfig, TlsError> {
         .with_root_certificates(root_store(&material.authorities, "peer")?)
         .with_client_auth_cert(material.chain.clone(), material.key.clone_key())
         .map_err(wrong)?;
-    config.alpn_protocols = vec![PEER_ALPN_2.into(), PEER_ALPN.into()];
+    config.alpn_protocols = vec![PEER_ALPN.into()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
     Ok(config)

@@ -79,8 +79,8 @@ struct NodeInner<E: Env> {
     store: Store<E>,
     service: Service<E>,
     vitals: Arc<NodeVitals<E>>,
-    fault_sender: mpsc::Sender<String>,
-    fault_receiver: Mutex<mpsc::Receiver<String>>,
+    fault_sender: mpsc::Sender<Fault>,
+    fault_receiver: Mutex<mpsc::Receiver<Fault>>,
     _lock: DirectoryLock<E>,
 }
 
@@ -262,7 +262,7 @@ impl<E: Env> Node<E> {
         let accept_report = fault_sender.clone();
         spawn::<E>(async move {
             let error = acceptor.run().await;
-            accept_report.try_send(format!("accept the peers' streams: {error}")).ok();
+            accept_report.try_send(Fault::Failed(format!("accept the peers' streams: {error}"))).ok();
         });
         let (groups, shards, form_report) =
             (store.groups().collect::<Vec<_>>(), service.shards().clone(), fault_sender.clone());
@@ -272,12 +272,18 @@ impl<E: Env> Node<E> {
                 false => formation.run(&groups, &shards).await,
             };
             if let Err(error) = ran {
-                form_report.try_send(error.to_string()).ok();
+                form_report.try_send(Fault::Failed(error.to_string())).ok();
             }
         });
         let (faults, store_report) = (store.faults(), fault_sender.clone());
         spawn::<E>(async move {
-            store_report.try_send(faults.await).ok();
+            store_report.try_send(Fault::Failed(faults.await)).ok();
+        });
+        let (raising, level_report) = (service.clone(), fault_sender.clone());
+        self.spawn_until_stopped(async move {
+            if let Err(why) = raising.raise_feature_levels().await {
+                level_report.try_send(Fault::Refused(why)).ok();
+            }
         });
         spawn::<E>(vitals.clone().watch(service.clone()));
     }
@@ -333,10 +339,10 @@ impl<E: Env> Node<E> {
         self.inner.vitals.looked().await;
     }
 
-    /// Waits for a fatal error that must end the process, and returns its description.
-    pub async fn fault(&self) -> String {
+    /// Waits for a fatal error that must end the process.
+    pub async fn fault(&self) -> Fault {
         let fault = self.inner.fault_receiver.lock().await.recv().await;
-        fault.unwrap_or_else(|| "the node's tasks have ended".into())
+        fault.unwrap_or_else(|| Fault::Failed("the node's tasks have ended".into()))
     }
 
     /// Hands over the node's leaderships, ends the clients' streams, and stops.
@@ -351,6 +357,23 @@ impl<E: Env> Node<E> {
         }
         service.stop();
         store.shutdown().await;
+    }
+}
+
+/// An error that ends a running node.
+#[derive(Debug, thiserror::Error)]
+pub enum Fault {
+    /// A disk, the network or a task has failed. A restart may help.
+    #[error("{0}")]
+    Failed(String),
+    /// The node must not run on the cluster's data until the operator has acted.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl From<String> for Fault {
+    fn from(why: String) -> Self {
+        Self::Failed(why)
     }
 }
 

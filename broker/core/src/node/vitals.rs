@@ -203,8 +203,12 @@ impl<E: Env> NodeVitals<E> {
                 service.wake_subscriptions();
             }
         }
+        let shards = service.shards();
         match service.not_heard() {
             Some(why) => vec![why],
+            None if faults.is_empty() && !shards.ids().all(|group| shards.is_at_base_level(group)) => {
+                vec![shards.describe_wait_for_base_level()]
+            }
             None => self.describe_faults(&faults, service).into_iter().chain(self.describe_election_storm()).collect(),
         }
     }
@@ -274,9 +278,6 @@ impl<E: Env> NodeVitals<E> {
 
     /// Checks the status that a group's leader has reported for signs that this node's replica is out of date: the
     /// leader has become a candidate, or gets no answers from this node.
-    ///
-    /// Leaders of earlier versions do not report which followers answer, so their followers are never found to be cut
-    /// off.
     fn doubt_from_leader_status(&self, leaders: &ReplicaStatus, allowance: Duration) -> Option<Doubt> {
         let own = |follower: &&FollowerStatus| follower.node_id == self.node.0;
         let silent_ms = leaders.followers.iter().find(own).map_or(0, |it| it.silent_ms);

@@ -18,14 +18,13 @@ mod permit;
 pub mod rooms;
 mod saga;
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{DeviceId, GroupId, NodeId};
+use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::peer::{Exchange, NodeError, node_request::Request, node_response::Response};
 use unibus_proto::v1::ConfigValue;
 use unibus_raft_store::env::{Clock, Duplex, Env, InstantOf, now, spawn};
@@ -46,7 +45,6 @@ pub use parts::{NoVitals, ServiceParts, Vitals};
 pub use people::auth::Caller;
 use people::auth::TokenCache;
 use people::challenges::Challenges;
-use people::enrollment::Enrollments;
 use people::sign_in;
 pub use rooms::quota::Quota;
 use rooms::quota::RateLimiter;
@@ -74,9 +72,6 @@ struct ServiceInner<E: Env> {
     ephemeral: Ephemeral<E>,
     challenges: Mutex<Challenges<E>>,
     forwarded_sign_in_permits: Semaphore,
-    /// The devices whose sign-in with an older client this node is recording.
-    older_clients_in_flight: Mutex<BTreeSet<DeviceId>>,
-    enrollments: Mutex<Enrollments<E>>,
     tokens: Mutex<TokenCache>,
     counters: Arc<Counters>,
     started: InstantOf<E>,
@@ -126,8 +121,6 @@ impl<E: Env> Service<E> {
                 ephemeral,
                 challenges: Mutex::default(),
                 forwarded_sign_in_permits: Semaphore::new(sign_in::FORWARDED_SIGN_INS_MAX),
-                older_clients_in_flight: Mutex::default(),
-                enrollments: Mutex::default(),
                 tokens: Mutex::default(),
                 counters,
                 started: now::<E>(),

@@ -391,7 +391,7 @@ impl<E: Env> Service<E> {
             until_acked: row.until_acked,
             keyrings: uses_keyrings(&permit.row),
             guests: takes_guests(&permit.row),
-            feature_level: self.shards().feature_level(),
+            feature_level: self.shards().served_level(),
             ids_reach_ms,
             history,
         }

@@ -87,7 +87,7 @@ impl<E: Env> Service<E> {
         event: Signed,
         actor: ActorProof,
     ) -> Outcome<bool> {
-        let create = RoomCreate { event: Some(event), actor: Some(actor), until_acked: self.supports_until_acked() };
+        let create = RoomCreate { event: Some(event), actor: Some(actor), until_acked: true };
         let created = match self.shards().propose_and_see(shard, Command::RoomCreate(create)).await {
             Ok((_, Reply::Room(reply))) => reply.created,
             Ok((_, other)) => return Err(unexpected_reply("room create", &other)),
@@ -166,10 +166,6 @@ impl<E: Env> Service<E> {
                 (seen, told, revoked) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
                 removed.clear();
                 continue;
-            }
-            self.raise_feature_level().await;
-            if let Err(failure) = self.raise_shard_feature_levels().await {
-                tracing::debug!(%failure, "a shard has not recorded the cluster's feature level yet");
             }
             self.resume_pending_fences(&mut told).await;
             self.resume_pending_revocations(&mut revoked).await;

@@ -20,7 +20,7 @@ use unibus_raft_store::distance::extra_depth;
 use unibus_raft_store::env::{Env, InstantOf, now};
 
 use super::budget::BudgetReservation;
-use super::{Shards, entries, space};
+use super::{Shards, entries, level, space};
 use crate::failure::Failure;
 
 /// Number of entries from one command queue that may be in flight on a local network before further commands wait.
@@ -63,6 +63,9 @@ impl<E: Env> CommandQueues<E> {
 impl<E: Env> Shards<E> {
     /// Commits a command, in an entry of its own or together with others.
     pub(super) async fn commit_command(&self, group: GroupId, command: Command) -> Result<Committed, Failure> {
+        if !level::is_allowed_below_base_level(&command) {
+            self.wait_for_base_level(group).await?;
+        }
         let lane = self.slot(group)?.commands.queue_for(&command);
         let proposal = Proposal { at_ms: 0, command: Some(command), ..Proposal::default() };
         let bytes = proposal.encoded_len();

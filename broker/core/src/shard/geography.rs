@@ -62,10 +62,7 @@ impl<E: Env> Shards<E> {
     pub(super) fn rank_well_placed_nodes_first(&self, ranking: &mut [NodeId]) {
         let mut placements = self.peers().reports(NodeStatus::placement);
         placements.insert(self.node(), self.placement());
-        // An earlier version would hand the groups back.
-        if placements.values().all(|placement| *placement != Placement::Unspecified) {
-            ranking.sort_by_key(|node| placements.get(node).copied().unwrap_or(Placement::Near));
-        }
+        ranking.sort_by_key(|node| placements.get(node).copied().unwrap_or(Placement::Near));
     }
 }
 

@@ -10,6 +10,7 @@ mod entries;
 mod fitness;
 mod geography;
 mod leaders;
+mod level;
 mod outage;
 pub mod placement;
 pub mod propose;
@@ -87,6 +88,8 @@ struct GroupSlot<E: Env> {
     hand_over_lock: tokio::sync::Mutex<()>,
     /// True while a task waits for the next deadline of the group's keys, locks or schedules.
     has_state_timer: AtomicBool,
+    /// True once this replica and that of meta have reached the base feature level, which is never lowered.
+    is_at_base_level: AtomicBool,
 }
 
 impl<E: Env> Shards<E> {
@@ -110,6 +113,7 @@ impl<E: Env> Shards<E> {
                 uptime: Uptime::default(),
                 hand_over_lock,
                 has_state_timer: false.into(),
+                is_at_base_level: false.into(),
             }
         });
         let slots = slots.collect();
@@ -164,12 +168,6 @@ impl<E: Env> Shards<E> {
     /// Returns this node's replica of the metadata group, which stores the users, grants, nodes and the list of rooms.
     pub fn meta(&self) -> &Group<E> {
         &self.inner.slots[0].group
-    }
-
-    /// Returns the cluster's feature level, according to this node's copy of the metadata. Every node supports the log
-    /// commands of this level.
-    pub fn feature_level(&self) -> u32 {
-        self.meta().view(|machine| machine.cluster()).map_or(0, |cluster| cluster.feature_level)
     }
 
     /// Chooses the shard that will store a new room.

@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
-use unibus_proto::feature::LEASES_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::log::Proposal;
 use unibus_raft_store::env::{Env, pause};
@@ -74,7 +73,7 @@ impl<E: Env> Shards<E> {
         let Ok(replica) = self.group(group) else { return stamped };
         if group.is_meta()
             || replica.view(|machine| machine.log_time()) >= self.check_uptime(group, Some(at_ms))
-            || self.feature_level() < LEASES_LEVEL
+            || !self.is_at_base_level(group)
         {
             return stamped;
         }

@@ -135,6 +135,7 @@ impl<E: Env> Shards<E> {
 
     /// Commits a batch of publishes. All batches take the same link to the leader, which keeps them in order.
     pub(super) async fn propose_publishes(&self, group: GroupId, batch: PublishBatch) -> Result<Committed, Failure> {
+        self.wait_for_base_level(group).await?;
         let proposal = UnstampedProposal::Command(Box::new(Command::PublishBatch(batch)));
         self.commit_with_retries(group, proposal, Lane::Log, Deadline::after(self.silence_max())).await
     }

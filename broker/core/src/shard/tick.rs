@@ -6,7 +6,6 @@ use std::time::Duration;
 use prost::Message;
 use unibus_machine::{Machine, Rows};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{DURATIONS_LEVEL, SEGMENT_CUTS_LEVEL, TIME_DOUBT_LEVEL};
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{Proposal, SegmentSealed, Tick, WipeBegin, proposal::Command};
 use unibus_raft_store::env::{Clock, Env, pause, timeout};
@@ -40,7 +39,7 @@ impl<E: Env> Shards<E> {
         self.agreed_ms(group)?;
         let log_ms = slot.group.view(|machine| machine.log_time());
         slot.clock.follow(self.inner.env.clock().since_boot(), log_ms);
-        if slot.group.leader() != Some(self.node()) {
+        if slot.group.leader() != Some(self.node()) || !self.is_at_base_level(group) {
             return Ok(());
         }
         self.start_state_deadline_timer(group)?;
@@ -67,21 +66,18 @@ impl<E: Env> Shards<E> {
         let log_ms = self.stamp(group)?;
         let now = if in_doubt { agreed } else { log_ms };
         let expiry_ms = replica.view(|machine| machine.next_message_expiry_ms());
-        if in_doubt && row.feature_level >= DURATIONS_LEVEL && expiry_ms.is_some_and(|due| due <= log_ms) {
+        if in_doubt && expiry_ms.is_some_and(|due| due <= log_ms) {
             // The tick will carry the agreed time, so another entry must advance log time.
             self.propose_nothing(group).await?;
         } else if due.is_none_or(|due| now < due) && in_doubt == row.time_in_doubt {
             return Ok(false);
         }
-        if !in_doubt {
-            self.propose_and_see(group, Command::Tick(Tick::default())).await?;
-            return Ok(true);
-        }
-        let is_known = self.feature_level() >= TIME_DOUBT_LEVEL;
-        if is_known {
+        if in_doubt {
             self.propose_time_in_doubt(group, agreed).await?;
+        } else {
+            self.propose_and_see(group, Command::Tick(Tick::default())).await?;
         }
-        Ok(is_known)
+        Ok(true)
     }
 
     /// Proposes a `Tick` command that records that the log's timestamps are ahead of most nodes' clocks. The command's
@@ -102,7 +98,7 @@ impl<E: Env> Shards<E> {
     /// freed even if nothing more is written to the group.
     async fn close_segment_if_all_deleted(&self, group: GroupId) -> Result<(), Failure> {
         let spent = self.group(group)?.view(|machine| machine.spent_segment());
-        if let Some(segment) = spent.filter(|_| self.feature_level() >= SEGMENT_CUTS_LEVEL) {
+        if let Some(segment) = spent {
             let command = Command::SegmentSealed(SegmentSealed { segment, ..SegmentSealed::default() });
             self.propose_and_see(group, command).await?;
         }

@@ -9,8 +9,6 @@ use quinn::{Connection, ConnectionStats};
 use unibus_proto::id::NodeId;
 use unibus_raft_store::env::PathStats;
 
-use super::stream::is_legacy;
-
 /// Interval at which the round-trip times and packet losses of the connections to other nodes are sampled.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of recent samples whose minimum is reported as the round-trip time. Timeouts grow with the reported time, so
@@ -34,7 +32,6 @@ struct PathMeasurements {
     sent_packets: f64,
     lost_packets: f64,
     send_rate: u64,
-    is_legacy: bool,
 }
 
 impl PeerPaths {
@@ -43,7 +40,6 @@ impl PeerPaths {
         let mut paths = self.0.write();
         let path = paths.entry(peer).or_default();
         path.record_round_trip(connection.rtt());
-        path.is_legacy = is_legacy(connection);
         path.connections.push((connection.clone(), connection.stats()));
     }
 
@@ -74,11 +70,6 @@ impl PeerPaths {
         let path = paths.get(&peer)?;
         let loss = (path.lost_packets / path.sent_packets.max(LOSS_PACKETS_MIN)).min(1.0);
         Some(PathStats::new(*path.round_trips.iter().min()?, loss, path.send_rate))
-    }
-
-    /// Returns true if the newest connection to `peer` uses the old protocol "unibus-peer/1".
-    pub fn is_legacy(&self, peer: NodeId) -> bool {
-        self.0.read().get(&peer).is_some_and(|path| path.is_legacy)
     }
 }
 

@@ -154,7 +154,12 @@ impl QuicNet {
     /// them. Nodes that have all moved at once find each other this way, before they have the quorum to record their
     /// new addresses.
     pub fn keep_peers_as_fallbacks(&self) {
-        *self.inner.fallback_addresses.write() = self.inner.peers.read().clone();
+        self.set_fallback_addresses(self.inner.peers.read().clone());
+    }
+
+    /// Replaces the [fallbacks](Self::keep_peers_as_fallbacks) by the addresses of a newer bundle.
+    pub(crate) fn set_fallback_addresses(&self, addresses: BTreeMap<NodeId, String>) {
+        *self.inner.fallback_addresses.write() = addresses;
     }
 
     /// Looks up the names of all peers, so that a slow name server does not count against the time limits of the next
@@ -258,7 +263,7 @@ async fn accept_streams(inner: &QuicNetState, connection: Connection, accepted: 
     inner.update_filter();
     tracing::debug!(%peer, %from, "peer connected");
     while let Ok((send, receive)) = connection.accept_bi().await {
-        if accepted.send((peer, into_framed_stream(&connection, send, receive))).await.is_err() {
+        if accepted.send((peer, into_framed_stream(send, receive))).await.is_err() {
             break;
         }
     }
@@ -432,7 +437,7 @@ impl Net for QuicNet {
             Lane::Bulk => 0,
         };
         send.set_priority(priority).map_err(|error| NetError::Closed(error.to_string()))?;
-        Ok(into_framed_stream(&connection, send, receive))
+        Ok(into_framed_stream(send, receive))
     }
 
     fn set_peers(&self, peers: BTreeMap<NodeId, String>) {
@@ -455,10 +460,6 @@ impl Net for QuicNet {
 
     fn path(&self, peer: NodeId) -> Option<PathStats> {
         self.inner.paths.stats(peer)
-    }
-
-    fn is_legacy(&self, peer: NodeId) -> bool {
-        self.inner.paths.is_legacy(peer)
     }
 
     async fn accept(&self) -> Result<(NodeId, Duplex<Self>), NetError> {

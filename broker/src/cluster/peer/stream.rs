@@ -1,31 +1,16 @@
 //! Sends and receives frames on the two halves of a QUIC stream.
 
 use bytes::Bytes;
-use quinn::crypto::rustls::HandshakeData;
-use quinn::{Connection, VarInt};
+use quinn::VarInt;
 use unibus_raft_store::env::{FrameRx, FrameTx, NetError, Received};
 
 use super::compression::{Dictionary, ENCODING_PLAIN};
 use super::frame::{self, FrameDecoder};
-use crate::setup::tls::PEER_ALPN_2;
 
-/// Returns true if a connection uses the old protocol "unibus-peer/1", which has no compression.
-pub(super) fn is_legacy(connection: &Connection) -> bool {
-    let handshake = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    handshake.is_none_or(|handshake| handshake.protocol.as_deref() != Some(PEER_ALPN_2))
-}
-
-/// Wraps the two halves of a stream of `connection` as a sender and a receiver of frames.
-pub(super) fn into_framed_stream(
-    connection: &Connection,
-    send: quinn::SendStream,
-    receive: quinn::RecvStream,
-) -> (QuicTx, QuicRx) {
-    let compresses = !is_legacy(connection);
-    let tx =
-        QuicTx { stream: send, is_broken: false, is_finished: false, dictionary: compresses.then(Dictionary::default) };
-    let rx =
-        QuicRx { stream: receive, decoder: FrameDecoder::default(), dictionary: compresses.then(Dictionary::default) };
+/// Wraps the two halves of a stream as a sender and a receiver of frames.
+pub(super) fn into_framed_stream(send: quinn::SendStream, receive: quinn::RecvStream) -> (QuicTx, QuicRx) {
+    let tx = QuicTx { stream: send, is_broken: false, is_finished: false, dictionary: Dictionary::default() };
+    let rx = QuicRx { stream: receive, decoder: FrameDecoder::default(), dictionary: Dictionary::default() };
     (tx, rx)
 }
 
@@ -35,8 +20,7 @@ pub struct QuicTx {
     /// True if a send failed or was cancelled in the middle of a frame. No further frame may be sent.
     is_broken: bool,
     is_finished: bool,
-    /// The compression dictionary; `None` if the peer uses "unibus-peer/1", which has no compression.
-    dictionary: Option<Dictionary>,
+    dictionary: Dictionary,
 }
 
 impl QuicTx {
@@ -64,14 +48,12 @@ impl Drop for QuicTx {
 
 impl FrameTx for QuicTx {
     async fn send(&mut self, mut parts: Vec<Bytes>) -> Result<(), NetError> {
-        if self.dictionary.is_some() {
-            parts.insert(0, Bytes::from_static(&[ENCODING_PLAIN]));
-        }
+        parts.insert(0, Bytes::from_static(&[ENCODING_PLAIN]));
         self.write_frame(parts).await
     }
 
     async fn send_repetitive(&mut self, frame: Bytes) -> Result<(), NetError> {
-        match self.dictionary.as_mut().and_then(|dictionary| dictionary.compress(&frame)) {
+        match self.dictionary.compress(&frame) {
             Some(compressed) => self.write_frame(vec![compressed]).await,
             None => self.send(vec![frame]).await,
         }
@@ -91,8 +73,7 @@ impl FrameTx for QuicTx {
 pub struct QuicRx {
     stream: quinn::RecvStream,
     decoder: FrameDecoder,
-    /// The decompression dictionary; `None` if the peer uses "unibus-peer/1", which has no compression.
-    dictionary: Option<Dictionary>,
+    dictionary: Dictionary,
 }
 
 impl FrameRx for QuicRx {
@@ -108,11 +89,10 @@ impl FrameRx for QuicRx {
         let mut arrived = 0;
         loop {
             let frame = self.decoder.poll_frame().map_err(|error| NetError::Malformed(error.to_string()))?;
-            match (frame, &mut self.dictionary) {
-                (Some(frame), Some(dictionary)) => return Ok(Received::Frame(Some(dictionary.decode(frame)?))),
-                (Some(frame), None) => return Ok(Received::Frame(Some(frame))),
-                (None, Some(_)) if arrived > 0 => return Ok(Received::Progress(arrived)),
-                (None, _) => {}
+            match frame {
+                Some(frame) => return Ok(Received::Frame(Some(self.dictionary.decode(frame)?))),
+                None if arrived > 0 => return Ok(Received::Progress(arrived)),
+                None => {}
             }
             match self.stream.read_chunk(usize::MAX, true).await {
                 Ok(Some(chunk)) => {

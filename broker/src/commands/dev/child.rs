@@ -86,7 +86,6 @@ impl Child {
         if let Some(node) = expected.find(|node| !node.reachable || !node.not_ready.is_empty()) {
             return Err(format!("the cluster does not yet report {} as ready", node.name));
         }
-        probe::apply_feature_level(&self.file, &self.folder).await?;
         Ok(nodes.into_iter().map(|node| node.name).collect())
     }
 

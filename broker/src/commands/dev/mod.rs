@@ -24,7 +24,6 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::Instant;
 use unibus_proto::limits::SHARDS_DEFAULT;
 
-use super::admin_add;
 use super::args::{Dev, DevOptions};
 use crate::api::admin::STARTING_REASON;
 use crate::env::SystemRng;
@@ -48,12 +47,7 @@ const LOOPBACK_MTU: u16 = 6_500;
 const IP_UDP_HEADER_BYTES: u16 = 28;
 
 /// Runs `unibus-node dev`: starts a local cluster as child processes, and keeps it running until Ctrl-C.
-pub async fn run(args: &Dev) -> Result<(), String> {
-    run_with(args, &DevOptions::default()).await
-}
-
-/// Runs a local cluster until Ctrl-C, as [`run`] does, with further options such as `--json` and `--shards`.
-pub(super) async fn run_with(args: &Dev, options: &DevOptions) -> Result<(), String> {
+pub(super) async fn run(args: &Dev, options: &DevOptions) -> Result<(), String> {
     run_cluster(args, options, None).await
 }
 
@@ -97,7 +91,7 @@ async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) 
         biased;
         () = stop.wait() => Ok(()),
         () = script::read_commands(sender), if options.control => Ok(()),
-        outcome = Box::pin(set_up_and_supervise(&dir, &mut children, demo, root, options.oldest_client, commands)) => {
+        outcome = Box::pin(set_up_and_supervise(&dir, &mut children, demo, root, commands)) => {
             outcome
         }
     };
@@ -113,7 +107,6 @@ async fn set_up_and_supervise(
     children: &mut [Child],
     demo: Option<Unibusctl>,
     root: Option<Unibusctl>,
-    oldest_client: Option<u32>,
     commands: Option<UnboundedReceiver<String>>,
 ) -> Result<(), String> {
     let begun = Instant::now();
@@ -122,10 +115,6 @@ async fn set_up_and_supervise(
     let ready = begun.elapsed();
     let inside: Vec<&Child> = children.iter().filter(|child| !outside.contains_key(child.name())).collect();
     let admin = admin::ensure_admin_and_profile(dir, &inside).await?;
-    if let Some(level) = oldest_client {
-        let sockets: Vec<PathBuf> = inside.iter().map(|child| child.socket()).collect();
-        admin_add::set_oldest_client(&sockets, level).await?;
-    }
     if let Some(unibusctl) = root {
         unibusctl.ensure_root(&admin, dir).await?;
     }

@@ -1,5 +1,6 @@
 //! The nodes that `cluster.toml` adds to a cluster or moves to another host.
 
+use std::io::{BufRead, IsTerminal};
 use std::path::Path;
 
 use unibus_proto::input::address;
@@ -7,7 +8,7 @@ use unibus_proto::input::address;
 use super::wait;
 use crate::commands::args::Install;
 use crate::commands::ctl::{ClusterView, Ctl};
-use crate::commands::{plan as plan_command, send};
+use crate::commands::plan as plan_command;
 use crate::env::SystemRng;
 use crate::setup::plan::{self, ClusterFile, Host, HostList, Ledger, Tuning};
 
@@ -23,7 +24,8 @@ pub(super) struct Changes {
 
 impl Changes {
     /// Compares `list` with the plan in `out`, which has followed the cluster if there is a `view` of it. Fails if the
-    /// list differs in any other way, or needs a cluster that does not answer.
+    /// list differs in any other way, or adds a node to a cluster that does not answer. A move needs no answer, because
+    /// the former addresses may be gone.
     pub fn find(list: &HostList, view: Option<&ClusterView>, out: &Path) -> Result<Self, String> {
         let ledger = Ledger::load(out).map_err(|error| error.to_string())?;
         let has_joined = |name: &str| {
@@ -47,14 +49,25 @@ impl Changes {
             }
         }
         ledger.check_host_list(&changes.unmoved).map_err(|error| error.to_string())?;
-        match changes.describe() {
-            Some(what) if view.is_none() => Err(format!(
-                "the list of hosts would {what}, which needs a running cluster; nothing was changed. Run this command \
-                 with the earlier list first or, if no node has ever run, remove {}",
+        if view.is_none() && !changes.added.is_empty() {
+            return Err(format!(
+                "the list of hosts would add {}, which needs a running cluster; nothing was changed. Run this command \
+                 without that entry first or, if no node has ever run, remove {}",
+                changes.added.join(", "),
                 out.display()
-            )),
-            _ => Ok(changes),
+            ));
         }
+        Ok(changes)
+    }
+
+    /// Returns whether `other` adds or moves only nodes that these changes also add or move.
+    pub fn include(&self, other: &Self) -> bool {
+        other.names().iter().all(|name| self.names().contains(name))
+    }
+
+    /// Returns the new client addresses of the nodes that move.
+    pub fn new_client_addresses(&self) -> Vec<String> {
+        self.moved.iter().map(|(to, _)| address::join(&to.host, to.client_port)).collect()
     }
 
     /// Returns the names of all nodes that are added or moved.
@@ -73,13 +86,13 @@ impl Changes {
         let Some(what) = self.describe().filter(|_| !args.yes) else { return Ok(()) };
         let list = args.cluster.display();
         eprintln!("{list} differs from the cluster: it would {what}");
-        if send::confirm("continue?")? {
+        if ask_to_continue()? {
             return Ok(());
         }
         Err(format!("nothing was changed; pass --yes to continue, or correct {list}"))
     }
 
-    /// Gives the plan in `out` the new nodes, names and settings of `list`.
+    /// Gives the plan in `out` the new nodes, addresses, names and settings of `list`.
     pub fn update_plan(&self, list: &HostList, out: &Path) -> Result<(), String> {
         let update = || {
             plan::set_aliases(&list.aliases, out)?;
@@ -90,17 +103,19 @@ impl Changes {
                 plan_command::print_firewall_ports(&plan.nodes);
             }
             self.moved.iter().try_for_each(|(to, _)| plan::listen_at(to, out))?;
-            plan::certify_names(&list.cluster.node, out)
+            plan::certify_names(&list.cluster.node, out)?;
+            // With these addresses in their bundles, the nodes find each other before the cluster has recorded them.
+            self.moved.iter().try_for_each(|(to, _)| plan::record_move(to, out))
         };
         update().map_err(|error| error.to_string())
     }
 
-    /// Records the new addresses in the cluster and in the plan. Returns false if no node was to move.
+    /// Records the new addresses in the cluster. Returns false if no node was to move.
     pub fn move_nodes(&self, ctl: &Ctl) -> Result<bool, String> {
         for (to, _) in &self.moved {
             eprintln!("{}: moving to {}", to.name, to.host);
-            let word = format!("{}={},{}", to.name, to.host, to.peer_host_or_host());
-            wait(&format!("{} at its new address", to.name), || ctl.run_on_plan(&["node", "move", &word]))?;
+            let command = ["node", "move", &to.name, "--host", &to.host, "--peer-host", to.peer_host_or_host()];
+            wait(&format!("{} at its new address", to.name), || ctl.run(&command))?;
         }
         if !self.moved.is_empty() {
             eprintln!("note: credential bundles keep the former addresses until you run `unibusctl service refresh`");
@@ -121,4 +136,15 @@ impl Changes {
         }
         Ok(())
     }
+}
+
+/// Asks on the terminal, and returns true if the answer is yes. Returns false if there is no terminal.
+fn ask_to_continue() -> Result<bool, String> {
+    if !std::io::stdin().is_terminal() {
+        return Ok(false);
+    }
+    eprint!("continue? [y/N] ");
+    let mut answer = String::new();
+    std::io::stdin().lock().read_line(&mut answer).map_err(|error| format!("read the answer: {error}"))?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

@@ -5,7 +5,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use jiff::{SignedDuration, Timestamp};
-use unibus_proto::feature::{RUNS_LEVEL, client_version};
 use unibus_proto::files::{self, Identity, PUBLIC_MODE, Profile, PublicCard, rewrite};
 use unibus_proto::id::Handle;
 use unibus_proto::input::address;
@@ -126,14 +125,13 @@ fn copy_authority(identity: &Path, out: &Path) -> Result<PathBuf, String> {
     Ok(path)
 }
 
-/// Creates the root of the running cluster, and sets the defaults that an upgrade may not set for older clusters.
+/// Creates the root of the running cluster, and makes the admin's profile the default.
 pub(super) fn finish(ctl: &Ctl, out: &Path) -> Result<(), String> {
     eprintln!("creating the root of trust");
     let root = out.join(ROOT_FILE);
-    let commands: [&[&str]; 4] = [
+    let commands: [&[&str]; 3] = [
         &["trust", "init", "--out", &root.to_string_lossy()],
         &["trust", "root", "--certified-only"],
-        &["policy", "oldest-client", &client_version(RUNS_LEVEL)],
         &["profile", "use", &ctl.profile_name],
     ];
     for command in commands {

@@ -120,6 +120,21 @@ impl Hosts {
         Ok(())
     }
 
+    /// Restarts the nodes that have new settings and are not ready, without waiting. They may listen on addresses that
+    /// are gone.
+    pub fn restart_unready_nodes(&mut self) -> Result<(), String> {
+        for host in self.reached.iter_mut().filter(|host| host.needs_restart) {
+            let probe = format!("unibus-node probe readyz --bundle {INSTALLED_BUNDLE}");
+            if host.run("ask the node", &probe, Input::Nothing).is_err() {
+                eprintln!("{}: restarting with its new settings", host.entry.name);
+                let script = format!("systemctl restart --no-block unibus-node; rm {RESTART_FILE}");
+                host.run("restart the node", &script, Input::Nothing)?;
+                host.needs_restart = false;
+            }
+        }
+        Ok(())
+    }
+
     /// Fails if a host was left out.
     pub fn report_unreached(&self) -> Result<(), String> {
         if self.are_all_reached() {

@@ -62,6 +62,7 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     let changes = Changes::find(&list, view.as_ref(), out)?;
     hosts.require_reached(&changes.names())?;
     changes.confirm(args)?;
+    ctl.add_to_profile(&changes.new_client_addresses())?;
     changes.update_plan(&list, out)?;
     update_trusted_authorities(&ctl, out)?;
 
@@ -69,9 +70,20 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     let spares_from = holders.map(|member| (member.name.clone(), member.spares_from)).collect();
     let packing = PackOptions { admin, spares_from, ..PackOptions::default() };
     let Some(mut editions) = deploy(args, &mut hosts, &packing)? else { return Ok(()) };
+    if view.is_none() {
+        hosts.restart_unready_nodes()?;
+    }
     let view = wait_for_cluster(&ctl)?;
     hosts.withdraw_permission_to_form()?;
+
+    // Only the cluster knows which moves it has yet to record, as after an interrupted run.
     plan::follow_cluster(&view.members, out).map_err(|error| error.to_string())?;
+    let confirmed = changes;
+    let changes = Changes::find(&list, Some(&view), out)?;
+    if !confirmed.include(&changes) {
+        changes.confirm(args)?;
+    }
+    changes.update_plan(&list, out)?;
     ctl.register_spares(&view)?;
     if changes.move_nodes(&ctl)? {
         let Some(renewed) = deploy(args, &mut hosts, &packing)? else { return Ok(()) };

@@ -12,7 +12,7 @@ use unibus_raft_store::env::Rng;
 use super::folder::{NewNode, StartMode};
 use super::ledger::Ledger;
 use super::staging::Staging;
-use super::{ClusterFile, Host, Plan, PlanError, Tuning, generate_node_and_key, invalid_value_error, renew, settings};
+use super::{ClusterFile, Host, Plan, PlanError, Tuning, generate_node_and_key, renew, settings};
 use crate::setup::bundle::LEDGER;
 
 /// Returns true if `out` has a plan that can be extended.
@@ -31,8 +31,7 @@ pub struct Folder {
     pub path: PathBuf,
 }
 
-/// Returns the node folders that exist in the plan in `out`. A host that joined with a token has no folder there,
-/// because it created its own.
+/// Returns the node folders that exist in the plan in `out`.
 pub fn folders(out: &Path) -> Result<Vec<Folder>, PlanError> {
     let ledger = Ledger::load(out)?;
     let folder =
@@ -62,36 +61,17 @@ pub fn extend(
     if new.is_empty() {
         return Ok((ledger.plan(out)?, Vec::new()));
     }
-    add_hosts_to_plan(&staging, ledger, out, &new, None, rng, tuning)
+    add_hosts_to_plan(&staging, ledger, out, &new, rng, tuning)
 }
 
-/// Adds one host to the plan in `out`, in place of the node named `replaces`, if given.
-pub fn add_host(
-    host: &Host,
-    replaces: Option<&str>,
-    out: &Path,
-    rng: &impl Rng,
-    tuning: &Tuning,
-) -> Result<(Plan, Vec<PathBuf>), PlanError> {
-    let host = &host.checked()?;
-    let staging = Staging::within(out)?;
-    let ledger = Ledger::load(out)?;
-    ledger.check_new_host_name(host, replaces)?;
-    ledger.check_address_unused(host, replaces)?;
-    add_hosts_to_plan(&staging, ledger, out, &[host], replaces, rng, tuning)
-}
-
-/// Records the new addresses (host:port) of the node `name` in the plan in `out`. Certificates and nodes that are
-/// created later use those addresses.
-pub fn record_move(name: &str, peer: &str, client: &str, out: &Path) -> Result<(), PlanError> {
+/// Records the addresses of `host` for its node in the plan in `out`, so that later bundles have them.
+pub(crate) fn record_move(host: &Host, out: &Path) -> Result<(), PlanError> {
     let _staging = Staging::within(out)?;
     let mut ledger = Ledger::load(out)?;
-    let Some(node) = ledger.node.iter_mut().find(|known| !known.replaced && known.name == name) else {
-        return invalid_value_error("the node", format!("{name:?}"), "a node of the plan");
-    };
-    let checked = |text| address::host_port(text).map_err(|why| PlanError::Invalid { what: "the address".into(), why });
-    node.peer = checked(peer)?;
-    node.client = checked(client)?;
+    for node in ledger.node.iter_mut().filter(|known| !known.replaced && known.name == host.name) {
+        node.peer = address::join(host.peer_host_or_host(), host.peer_port);
+        node.client = address::join(&host.host, host.client_port);
+    }
     ledger.save(out)
 }
 
@@ -113,7 +93,6 @@ fn add_hosts_to_plan(
     mut ledger: Ledger,
     out: &Path,
     hosts: &[&Host],
-    replaced: Option<&str>,
     rng: &impl Rng,
     tuning: &Tuning,
 ) -> Result<(Plan, Vec<PathBuf>), PlanError> {
@@ -134,7 +113,7 @@ fn add_hosts_to_plan(
             return Err(PlanError::OutputExists(folder));
         }
         let (node, key) = generate_node_and_key(host, ledger.next_id(), rng);
-        ledger.add_node(&node, host, replaced);
+        ledger.add_node(&node, host);
         minted.push((host, node, key));
     }
     let plan = ledger.plan(out)?;

@@ -1,4 +1,4 @@
-//! Writes a node's folder: its configuration, certificates, keys, systemd unit, and installation instructions.
+//! Writes a node's folder: its configuration, certificates and keys.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write;
@@ -14,12 +14,9 @@ use unibus_proto::id::{ClusterId, NodeId};
 use unibus_proto::input::address;
 use zeroize::Zeroizing;
 
-use super::{Host, Plan, PlanError, PlanNode, Tuning, default_data_dir};
+use super::{Host, Plan, PlanError, PlanNode, Tuning};
 use crate::setup::certs::{self, Authority, Validity};
 use crate::setup::config::{self, ClusterSection, Listen, NodeFile, NodeSection, SharedSettings, TlsFiles};
-
-/// The path at which a node's folder is installed on its host.
-const INSTALL_DIR: &str = "/etc/unibus";
 /// The directory in which systemd creates the state directories of services.
 pub(crate) const SYSTEMD_STATE_DIR: &str = "/var/lib";
 /// Name of the subfolder that holds a restored node's data until the operator moves it. It is used if the node's
@@ -27,7 +24,6 @@ pub(crate) const SYSTEMD_STATE_DIR: &str = "/var/lib";
 pub(crate) const RESTORED_DIR: &str = "restored";
 /// The wildcard address that listens on all IPv4 and IPv6 addresses of a host.
 const WILDCARD_ADDRESS: &str = "::";
-const SYSTEMD_UNIT_TEMPLATE: &str = include_str!("../../../../deploy/unibus-node.service");
 
 /// A node whose folder is to be written.
 pub(super) struct NewNode<'a> {
@@ -82,18 +78,10 @@ impl NewNode<'_> {
         )?;
         certificates.iter().try_for_each(|(name, bytes)| write_file(&folder.join(name), bytes))?;
         write_file(&folder.join("sign.key"), encode_sign_key(sign_key).as_bytes())?;
-        self.files(tuning).iter().try_for_each(|(name, text)| write_file(&folder.join(name), text.as_bytes()))?;
+        // This file comes last, because its presence marks the folder as complete.
+        let config = self.settings.apply(&self.build_node_config(tuning).to_toml(), &SharedSettings::default());
+        write_file(&folder.join("node.toml"), config.as_bytes())?;
         Ok(folder)
-    }
-
-    /// Returns the name and content of the files that are neither secrets nor certificates. `node.toml` comes last,
-    /// because its presence marks the folder as complete.
-    pub fn files(&self, tuning: &Tuning) -> [(&'static str, String); 3] {
-        [
-            ("unibus-node.service", render_systemd_unit(&self.host.name, &self.host.data_dir)),
-            ("README.txt", self.render_readme()),
-            ("node.toml", self.settings.apply(&self.build_node_config(tuning).to_toml(), &SharedSettings::default())),
-        ]
     }
 
     fn build_node_config(&self, tuning: &Tuning) -> NodeFile {
@@ -120,78 +108,6 @@ impl NewNode<'_> {
                 node: self.plan.nodes.iter().map(NodeSection::from).collect(),
             },
         }
-    }
-
-    fn render_readme(&self) -> String {
-        let Host { name, admin_port, data_dir, .. } = self.host;
-        let installed = Path::new(INSTALL_DIR).join(data_dir);
-        let moved = match self.start {
-            StartMode::Restore if data_dir.is_absolute() => {
-                format!("mv -T {INSTALL_DIR}/{RESTORED_DIR} {0} && chown -R unibus {0}\n  ", data_dir.display())
-            }
-            StartMode::Restore => format!("chown -R unibus {}\n  ", installed.display()),
-            StartMode::Form | StartMode::Join => String::new(),
-        };
-        let then = match self.start {
-            StartMode::Join => format!(
-                "The node asks to join the cluster, and waits until an admin runs one of:\n  \
-                 unibusctl node add {name}                   to add it to the existing nodes\n  \
-                 unibusctl node replace OLD --with {name}    to replace an existing node\n"
-            ),
-            StartMode::Restore => {
-                "The cluster resumes once a majority of its nodes is running, with the users and admins from the \
-                 backup.\n"
-                    .into()
-            }
-            StartMode::Form => "The cluster forms once all its nodes run. Then add the first admin on one of them:\n  \
-                            unibus-node admin add --config /etc/unibus/node.toml --key HANDLE.pub\n"
-                .into(),
-        };
-        // The package's own unit lets the node write below the default directory alone.
-        let own_unit = match self.host.data_dir.starts_with(default_data_dir()) {
-            true => String::new(),
-            false => format!("install -m 644 {INSTALL_DIR}/unibus-node.service /etc/systemd/system/\n  "),
-        };
-        format!(
-            "unibus node {name} of cluster {}. This folder holds private keys.\n\
-             \n`unibus-node install` sets up the host for you, and you then need only the ports below.\n\
-             The other steps run the node from this folder instead, where it cannot heal a lost disk.\n\
-             \nOn its host, as root, with the package unibus installed and this folder as {INSTALL_DIR}:\n  \
-             {moved}{own_unit}systemctl enable --now unibus-node\n\
-             \nWithout the package, with unibus-node in /usr/local/bin:\n  \
-             useradd --system --home-dir {INSTALL_DIR} --shell /usr/sbin/nologin unibus\n  \
-             chown -R root:unibus {INSTALL_DIR} && chmod 1770 {INSTALL_DIR} && chmod 640 {INSTALL_DIR}/node.toml\n  \
-             chown unibus {INSTALL_DIR}/*.crt {INSTALL_DIR}/*.key\n  \
-             {moved}unibus-node check-config {INSTALL_DIR}/node.toml\n  \
-             install -m 644 {INSTALL_DIR}/unibus-node.service /etc/systemd/system/\n  \
-             systemctl enable --now unibus-node\n\
-             \nThe folder belongs to root. The node can change only its certificates and its data.\n\
-             curl -s http://127.0.0.1:{admin_port}/readyz says \"ready\", or what the node waits for.\n\
-             \n{}\n{then}",
-            self.plan.cluster,
-            self.firewall_instructions()
-        )
-    }
-
-    /// Returns the section of the node's README.txt about ports and firewall rules.
-    fn firewall_instructions(&self) -> String {
-        let Host { peer_port, client_port, admin_port, .. } = self.host;
-        let others = self.plan.nodes.iter().filter(|node| node.id != self.node.id);
-        let rule = |node: &PlanNode| {
-            let (host, _) = address::split(&node.peer_address)?;
-            // Firewalls take no names.
-            let from = if host.parse::<IpAddr>().is_ok() { host.into() } else { format!("ADDRESS_OF_{host}") };
-            Some(format!("  ufw allow proto udp from {from} to any port {peer_port}    # {}\n", node.name))
-        };
-        let rules: String = others.filter_map(rule).collect();
-        format!(
-            "Ports, for the firewalls of the host and of its provider:\n  \
-             UDP {peer_port}  open to the other nodes (QUIC); their firewalls must let this host in as well\n  \
-             TCP {client_port}  open to clients, and to hosts that join (gRPC over TLS)\n  \
-             TCP {admin_port}  stays closed: health and metrics, on 127.0.0.1 only\n\
-             For example, with ufw:\n{rules}  ufw allow {client_port}/tcp\n\
-             In [listen] of node.toml, 0.0.0.0 and [::] mean all interfaces, which also works behind 1:1 NAT.\n"
-        )
     }
 }
 
@@ -222,18 +138,6 @@ fn listen_ip(host: &str) -> String {
 
 fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
-}
-
-/// Returns the text of the node's systemd unit. systemd creates a data directory below `/var/lib`; the operator must
-/// create any other.
-fn render_systemd_unit(name: &str, data_dir: &Path) -> String {
-    let data = match data_dir.strip_prefix(SYSTEMD_STATE_DIR) {
-        Ok(state) => format!("StateDirectory={}\nStateDirectoryMode=0700", state.display()),
-        Err(_) => format!("ReadWritePaths={}", Path::new(INSTALL_DIR).join(data_dir).display()),
-    };
-    let unit = SYSTEMD_UNIT_TEMPLATE.replace("@NAME@", name).replace("@DATA@", &data);
-    // The host may have an older program, which does not find its folder by itself.
-    unit.replace("ExecStart=unibus-node run", &format!("ExecStart=unibus-node run --config {INSTALL_DIR}/node.toml"))
 }
 
 /// Creates a directory that only its owner may enter.

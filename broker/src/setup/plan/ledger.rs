@@ -188,19 +188,6 @@ impl Ledger {
         (self.authority < other.authority).then(|| "newer certificate authorities".into())
     }
 
-    /// Returns a copy in which nodes have the id and key of the spare identity under which they now run. `healed` lists
-    /// the ids of those spares.
-    pub(super) fn with_spares_in_use(&self, healed: &[u64]) -> Self {
-        let mut ledger = self.clone();
-        for spare in self.spare.iter().filter(|spare| healed.contains(&spare.id)) {
-            for node in ledger.node.iter_mut().filter(|node| node.name == spare.name) {
-                node.id = spare.id;
-                node.sign_key.clone_from(&spare.sign_key);
-            }
-        }
-        ledger
-    }
-
     /// Returns the node that now has the name `name`.
     pub fn current(&self, name: &str) -> Option<&LedgerNode> {
         self.node.iter().find(|known| !known.replaced && known.name == name)
@@ -218,47 +205,8 @@ impl Ledger {
         self.current(name).is_some_and(|node| node.id == id) || self.spares_of(name).any(|spare| spare.id == id)
     }
 
-    /// Checks that no node of this plan has the host's name, and that `replaces`, if given, names a node of the plan.
-    pub fn check_new_host_name(&self, host: &Host, replaces: Option<&str>) -> Result<(), PlanError> {
-        let known = |name: &str| self.node.iter().any(|known| known.name == name);
-        if self.current(&host.name).is_some() {
-            return invalid_value_error(
-                "the new node's name",
-                format!("{:?}, which this plan has already used", host.name),
-                "another name, or the name of a node that `unibusctl node remove` has removed",
-            );
-        }
-        if let Some(replaces) = replaces.filter(|name| !known(name)) {
-            let names: Vec<&str> = self.node.iter().map(|known| known.name.as_str()).collect();
-            return invalid_value_error(
-                "--replaces",
-                format!("{replaces:?}"),
-                &format!("a node of the plan: {}", names.join(", ")),
-            );
-        }
-        Ok(())
-    }
-
-    /// Checks that no other remaining node has the host's address.
-    pub(super) fn check_address_unused(&self, host: &Host, replaces: Option<&str>) -> Result<(), PlanError> {
-        let peer = address::join(host.peer_host_or_host(), host.peer_port);
-        let client = address::join(&host.host, host.client_port);
-        let mut present = self.node.iter().filter(|known| !known.replaced && replaces != Some(&known.name));
-        let Some(known) = present.find(|known| known.peer == peer || known.client == client) else { return Ok(()) };
-        let name = &known.name;
-        let address = if known.peer == peer { peer } else { client };
-        let why = format!(
-            "the node cannot be added at {address}, which {name} already uses. Choose other ports with --peer-port, \
-             --client-port and --admin-port or, if the new node takes the place of {name}, pass --replaces {name}"
-        );
-        Err(PlanError::Invalid { what: "the new node's address".into(), why })
-    }
-
-    /// Records a new node, in place of the one named `replaced`, if given.
-    pub fn add_node(&mut self, node: &PlanNode, host: &Host, replaced: Option<&str>) {
-        for known in self.node.iter_mut().filter(|known| replaced == Some(&known.name)) {
-            known.replaced = true;
-        }
+    /// Records a new node.
+    pub fn add_node(&mut self, node: &PlanNode, host: &Host) {
         self.node.push(LedgerNode::new(node, host));
     }
 
@@ -276,9 +224,7 @@ impl Ledger {
                 None => {
                     let why = format!(
                         "the list of hosts has no {name:?} entry, but that node is already in the plan and cannot be \
-                         removed by editing the list. Put its entry back, or first run `unibusctl node remove {name}`. \
-                         For nodes without a bundle, there is also `unibus-node plan --add NAME --host HOST --replaces \
-                         {name}`"
+                         removed by editing the list. Put its entry back, or first run `unibusctl node remove {name}`"
                     );
                     return Err(PlanError::Invalid { what: "[[node]]".into(), why });
                 }
@@ -286,9 +232,7 @@ impl Ledger {
                     let why = format!(
                         "the list of hosts says `{found}`, but this node was created with `{minted}`. Restore the \
                          original value. `unibus-node install` can change a node's host; for other ports or another \
-                         data_dir, first run `unibusctl node remove {name}`, and purge the package on its host. For \
-                         nodes without a bundle, there are `unibusctl node move {name} --host HOST` and `unibus-node \
-                         plan --add NAME --host HOST --replaces {name}`"
+                         data_dir, first run `unibusctl node remove {name}`, and purge the package on its host"
                     );
                     return Err(PlanError::Invalid { what: format!("[[node]] {name:?}"), why });
                 }

@@ -2,7 +2,7 @@
 //!
 //! A plan is created once. It has the cluster id, the node ids, two certificate authorities, and one folder per node
 //! with everything that its host needs (`folder.rs`). The operator keeps the folder of the authorities, which is needed
-//! to add nodes later (`extend.rs`), including hosts that have generated their own keys (`admit.rs`). Once the cluster
+//! to add nodes later (`extend.rs`). Once the cluster
 //! runs, it is the source of the nodes and their addresses, and the plan follows it (`follow.rs`).
 
 use std::collections::BTreeSet;
@@ -20,7 +20,6 @@ use unibus_raft_store::env::Rng;
 use super::certs::CertError;
 use super::config::SharedSettings;
 
-mod admit;
 mod editions;
 mod extend;
 mod folder;
@@ -33,13 +32,11 @@ mod settings;
 mod spares;
 mod staging;
 
-pub(crate) use admit::admit_with_spares;
-pub use admit::{admit, certify};
 pub(crate) use editions::{EDITION_FILE, describe_lag};
-pub use extend::{Folder, add_host, extend, folders, is_plan, record_move};
-pub(crate) use extend::{client_ca_file, set_aliases};
+pub use extend::{Folder, extend, folders, is_plan};
+pub(crate) use extend::{client_ca_file, record_move, set_aliases};
 use folder::{NewNode, StartMode};
-pub(crate) use folder::{RESTORED_DIR, SYSTEMD_STATE_DIR, create_dir, encode_sign_key, replace_file, restored_dir};
+pub(crate) use folder::{RESTORED_DIR, SYSTEMD_STATE_DIR, create_dir, replace_file, restored_dir};
 pub(crate) use follow::{Member, follow_cluster};
 pub(crate) use ledger::Ledger;
 pub(crate) use list::HostList;
@@ -162,10 +159,6 @@ impl Host {
     }
 
     /// Validates the entry, and returns a copy with its addresses in canonical form: in lower case, without brackets.
-    fn checked(&self) -> Result<Self, PlanError> {
-        self.canonical().map_err(Into::into)
-    }
-
     fn canonical(&self) -> Result<Self, HostListError> {
         let invalid = |key, found: String, expected: &str| Err(HostListError::new(key, found, expected));
         let word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';

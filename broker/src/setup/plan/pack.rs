@@ -77,8 +77,8 @@ pub(crate) fn pack(out: &Path, packing: &PackOptions, rng: &impl Rng) -> Result<
     Ok(bundle)
 }
 
-/// Loads the configuration in a node's folder, and checks that the folder's certificates are still usable. They may be
-/// stale, because `cert rotate` and `node move` renew only the certificates on the host.
+/// Loads the configuration in a node's folder, and checks that the folder's certificates are still usable. They may have
+/// expired, or lack the host to which the node has moved.
 fn load_and_check_node_config(cluster: ClusterId, folder: &Folder, out: &Path) -> Result<NodeFile, PlanError> {
     let file = config::load(&folder.path.join("node.toml"), &[]).map_err(bundle_error)?;
     let stale = |why: String| {

@@ -12,7 +12,7 @@ use unibus_proto::files::inherit_access;
 use super::PlanError;
 use super::folder::create_dir;
 
-const STAGING_DIR_SUFFIX: &str = ".new";
+const STAGING_DIR_SUFFIX: &str = ".unibus-staging";
 
 /// A temporary folder for a plan's new files until all of them are written. It is deleted on drop.
 pub(super) struct Staging {

@@ -23,6 +23,7 @@ pub const PATIENCE: Duration = Duration::from_secs(30);
 /// A plan on disk whose nodes can be started and crashed.
 pub struct Cluster {
     pub dir: tempfile::TempDir,
+    pub hosts: ClusterFile,
 }
 
 /// A node in a runtime of its own: dropping it is a crash.
@@ -58,7 +59,7 @@ impl Cluster {
         });
         let file = ClusterFile { shards: SHARDS, node: hosts.collect() };
         plan::write(&file, &dir.path().join("plan"), &SystemRng::default(), &Tuning::default()).expect("planned");
-        Self { dir }
+        Self { dir, hosts: file }
     }
 
     pub fn folder(&self, node: u64) -> PathBuf {

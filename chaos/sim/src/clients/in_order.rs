@@ -51,7 +51,7 @@ async fn publish(load: Load, client: Client<SimPlatform>, mut random: Random) {
 
 async fn publish_some(load: &Load, client: &Client<SimPlatform>, random: &mut Random) -> Result<(), Error> {
     let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };
-    match client.create_work_room(&room(), policy).await {
+    match client.create_room_with(&room(), unibus_client::RoomSettings::new(policy).until_acked(true)).await {
         Err(error) if error.code != ErrorCode::AlreadyExists => return Err(error),
         _ => client.put_consumer(room(), &plain(), SETTINGS, Start::Earliest).await?,
     };

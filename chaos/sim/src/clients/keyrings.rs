@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
 use prost::Message as _;
-use unibus_client::e2e::{KeyStore, Sealer, Seals};
-use unibus_client::{
-    Ack, Client, Error, ErrorCode, Item, Message, Publisher, Received, RoomSettings, Start, SubscribeOptions,
-};
+use unibus_client::e2e::{KeyStore, Sealer};
+use unibus_client::internal::open_sealed;
+use unibus_client::{Ack, Client, Error, ErrorCode, Item, Publisher, Received, RoomSettings, Start, SubscribeOptions};
 use unibus_proto::code::Outcome as Happened;
 use unibus_proto::files::Identity;
 use unibus_proto::id::RoomId;
@@ -149,9 +148,8 @@ impl Vault {
     }
 
     /// Starts a publishing program.
-    async fn publisher(&self, client: &SimClient) -> Result<(Seals<SimPlatform>, Publisher), Error> {
-        let seals = Seals::of(program(client), &self.subject).await?;
-        Ok((seals, client.publisher(self.room).open().await?))
+    async fn publisher(&self, client: &SimClient) -> Result<Publisher, Error> {
+        open_sealed(&program(client), &self.subject).await
     }
 
     /// Records the start of a publish, and returns its text. A publisher is known by the number of its first message.
@@ -186,7 +184,7 @@ impl Vault {
 
     /// Hands messages over singly, without waiting for the answers within a burst. A program for one burst sends one message.
     async fn publish_once(&self, client: &SimClient, bursts: u64, random: &mut Random) -> Result<(), Error> {
-        let (seals, publisher) = self.publisher(client).await?;
+        let publisher = self.publisher(client).await?;
         let mut name = None;
         for _ in (0..bursts).take_while(|_| self.goes_on()) {
             let count = match bursts {
@@ -197,8 +195,8 @@ impl Vault {
             let mut waiting = Vec::new();
             for _ in 0..count {
                 let text = self.begin(&mut name);
-                let mut answers = seals.submit(&publisher, vec![Message::new(text.clone())]).await?;
-                waiting.push((text, answers.swap_remove(0)));
+                let answer = publisher.enqueue(text.clone()).await?;
+                waiting.push((text, answer));
                 if random.below(8) == 0 {
                     SimRuntime::sleep(Duration::from_millis(random.below(40))).await;
                 }

@@ -4,7 +4,8 @@
 use std::path::Path;
 
 use unibus_client::e2e::{Refusal, Sealer};
-use unibus_client::{Client, Error, ErrorCode, Item, Message, Start, SubscribeOptions};
+use unibus_client::internal::open_sealed;
+use unibus_client::{Client, Error, ErrorCode, Item, Start, SubscribeOptions};
 use unibus_proto::files::Identity;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
@@ -50,9 +51,7 @@ impl Member {
     }
 
     async fn say(&self, text: &'static str) -> Result<(), Error> {
-        let room = self.sealer.resolve(&self.subject).await?.expect("it is encrypted");
-        let publisher = self.client.publisher(&self.subject).open().await?;
-        self.sealer.publish(&publisher, room, &[Message::new(text)]).await.map(drop)
+        open_sealed(&self.sealer, &self.subject).await?.send(text).await.map(drop)
     }
 
     /// All messages, with the reason in place of each that cannot be read.

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::Sealer;
+use unibus_client::internal::open_sealed;
 use unibus_client::{Client, Consumer, Error, Item, Message, RoomSettings, Start, SubscribeOptions, Subscription};
 use unibus_proto::files::Identity;
-use unibus_proto::id::{ConsumerName, RoomId};
+use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{ConsumerSettings, DeviceKind, RoomPolicy, RoomRole, UserRole};
@@ -84,7 +85,6 @@ pub(crate) struct Survivors {
     reader: Member,
     /// Is removed after the backup.
     removed: Member,
-    secrets: RoomId,
     subscription: Subscription<SimPlatform>,
     worker: Consumer<SimPlatform>,
     /// The jobs that the worker has fetched since the backup.
@@ -106,11 +106,10 @@ impl Survivors {
         let reader = Member::add(&client, "stays", dir, &mut random).await?;
         let removed = Member::add(&client, "leaves", dir, &mut random).await?;
         let admin = Member::new(client.clone(), dir).await?;
-        let secrets = admin.sealer.resolve(&subject(SECRETS)).await?.expect("it is encrypted");
+        admin.sealer.resolve(&subject(SECRETS)).await?.expect("it is encrypted");
         let subscription = client.subscribe(&filter(LOG), Start::Latest, SubscribeOptions::default()).await?;
         let worker = client.consumer(subject(LOG), name());
-        let mut survivors =
-            Self { random, admin, reader, removed, secrets, subscription, worker, held: vec![], cut: 0 };
+        let mut survivors = Self { random, admin, reader, removed, subscription, worker, held: vec![], cut: 0 };
 
         let kept = survivors.publish().await?;
         survivors.read(&kept, &mut Survived::default()).await?;
@@ -189,8 +188,7 @@ impl Survivors {
     }
 
     async fn say(&self) -> Result<(), Error> {
-        let publisher = self.admin.client.publisher(subject(SECRETS)).open().await?;
-        self.admin.sealer.publish(&publisher, self.secrets, &[Message::new("a secret")]).await.map(drop)
+        open_sealed(&self.admin.sealer, &subject(SECRETS)).await?.send("a secret").await.map(drop)
     }
 }
 

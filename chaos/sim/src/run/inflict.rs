@@ -1,5 +1,6 @@
 //! Applies the faults of a plan to a simulated cluster.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
@@ -153,6 +154,9 @@ impl Run {
     /// the others lack entries that it has purged from its log. If all copies of such a state rot, nobody can repair
     /// them.
     fn only_copy(&self, id: NodeId) -> Option<String> {
+        if self.is_set_back.load(Ordering::Relaxed) {
+            return Some("it may have the only copy of what a node that was set back has lost".into());
+        }
         let others: Vec<_> = self.cluster.ids().into_iter().filter(|other| *other != id).collect();
         let others: Vec<_> = others.into_iter().filter_map(|other| self.cluster.node(other)).collect();
         self.cluster.node(id)?.store().groups().find_map(|group| {

@@ -183,6 +183,8 @@ pub struct Run {
     pub(crate) identity: Identity,
     pub(crate) fired: Arc<Mutex<BTreeMap<&'static str, u64>>>,
     pub(crate) clients: Arc<Mutex<Vec<Endpoint>>>,
+    /// True while a node runs from an older copy of its directory, and the outcome is open.
+    pub(crate) is_set_back: Arc<AtomicBool>,
     /// The last complete backup.
     pub(crate) backup: Arc<Mutex<Option<Saved>>>,
 }
@@ -211,6 +213,7 @@ impl Run {
             identity,
             fired,
             clients,
+            is_set_back: Arc::default(),
             backup,
         }
     }

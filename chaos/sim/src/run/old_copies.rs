@@ -2,6 +2,7 @@
 //! it puts back the newest directory, or, when nodes report a conflict, all directories as they were.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
@@ -63,7 +64,9 @@ impl Run {
         let newest: Vec<_> = cluster.ids().into_iter().filter_map(|id| Some((id, cluster.disk(id)?.copy()))).collect();
         cluster.replace_disk(id, old);
         cluster.start(id);
+        self.is_set_back.store(true, Ordering::Relaxed);
         let outcome = self.outcome(id).await;
+        self.is_set_back.store(false, Ordering::Relaxed);
         match outcome {
             Outcome::Accepted { .. } => {}
             Outcome::Refused => {

@@ -7,19 +7,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use prost::Message as _;
-use unibus_client::e2e::{KeyStore, Refusal, Sealer, Seals, Trust};
-use unibus_client::{
-    Client, ClientConfig, Error, ErrorCode, Item, Message, Platform, Received, Start, SubscribeOptions,
-};
+use unibus_client::e2e::{KeyStore, Refusal, Sealer, Trust};
+use unibus_client::internal::open_sealed;
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Item, Platform, Received, Start, SubscribeOptions};
 use unibus_proto::files::Identity;
 use unibus_proto::id::DeviceId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
     DeviceBundle, DeviceEnd, DeviceKind, DeviceList, GetAudienceRequest, GetAudienceResponse, GetDeviceListResponse,
-    GetKeyringRequest, GetKeyringResponse, GetRoomResponse, Keyring, Mail, PublishKeysRequest, PutKeyringRequest,
-    ReadMailboxResponse, ReadRosterResponse, RoomPolicy, RoomRef, RoomRole, RosterEntry, RosterEvent, RosterOp,
-    SealedBody, Signed, StoredKeyring, UserRole, room_ref,
+    GetKeyringRequest, GetKeyringResponse, GetRoomResponse, Keyring, Mail, PutKeyringRequest, ReadMailboxResponse,
+    ReadRosterResponse, RoomPolicy, RoomRef, RoomRole, RosterEntry, RosterEvent, RosterOp, SealedBody, Signed,
+    StoredKeyring, UserRole, room_ref,
 };
 
 use super::lies::invent_roster;
@@ -62,7 +61,6 @@ async fn play(run: &Run, plan: &Plan) -> Played {
     Box::pin(scene.about_tickets()).await?;
     Box::pin(scene.about_pins()).await?;
     Box::pin(scene.about_a_recreated_room()).await?;
-    Box::pin(scene.about_a_released_reader()).await?;
     Box::pin(scene.about_a_wrap_as_a_letter()).await?;
     Box::pin(run_lies::play(run, &scene.admin)).await
 }
@@ -126,7 +124,7 @@ impl<'a> Scene<'a> {
     /// Lets a program of alice publish under the current lies, and ends them. Returns the keyrings that it sent to nodes.
     async fn attempt(&self, program: Sealer<SimPlatform>, to: &Subject) -> (Result<(), Error>, Vec<PutKeyringRequest>) {
         self.liar.overhear("PutKeyring");
-        let said = say(&self.alice, program, to, "for members alone").await;
+        let said = say(program, to, "for members alone").await;
         let puts = self.liar.overheard("PutKeyring");
         self.liar.be_honest();
         (said, puts)
@@ -150,7 +148,7 @@ impl<'a> Scene<'a> {
 
     /// Publishes with a new program, and returns the message as nodes show it.
     async fn said(&self, client: &Client<SimPlatform>, to: &Subject, text: &'static str) -> Played<Received> {
-        say(client, diskless(client), to, text).await?;
+        say(diskless(client), to, text).await?;
         newest(&self.admin, to).await
     }
 
@@ -385,7 +383,7 @@ impl<'a> Scene<'a> {
 
     /// Pins a room on alice's disk, and returns her trust file as another program reads it.
     async fn pin(&self, room: &Subject) -> Played<Trust> {
-        say(&self.alice, self.with_disk(), room, "pinned").await?;
+        say(self.with_disk(), room, "pinned").await?;
         Ok(Trust::parse(&self.with_disk().export_trust().await?.to_text())?)
     }
 
@@ -426,7 +424,7 @@ impl<'a> Scene<'a> {
                 });
                 refuses("a plaintext room", "the encrypted room").await?;
             }
-            say(&self.alice, program, &self.subject, "after the lies").await?;
+            say(program, &self.subject, "after the lies").await?;
         }
         Ok(())
     }
@@ -459,33 +457,9 @@ impl<'a> Scene<'a> {
                 let lie = format!("an earlier creation, {who}");
                 self.refuses(&lie, program.fork(), &again, "admin").await?;
             }
-            say(&self.alice, program, &again, "after the lies").await?;
+            say(program, &again, "after the lies").await?;
         }
         Ok(())
-    }
-
-    /// A device whose client knows no keyrings gets letters, also from a running writer without a disk.
-    async fn about_a_released_reader(&self) -> Played {
-        let mixed = subject("team.mixed");
-        self.create(&mixed).await?;
-        let carol = sign_up(self.run, &self.admin, "carol", 623).await?;
-        self.admin.add_member(&mixed, &carol.identity().handle, RoomRole::Reader).await?;
-        let carols = Sealer::new(carol.clone(), &self.dir.join("carol"));
-        carols.be_ready().await?;
-        let writer = diskless(&self.admin);
-        say(&self.admin, writer.fork(), &mixed, "before").await?;
-
-        carol.publish_keys(PublishKeysRequest::default()).await?;
-        let named = writer.letter_readers(&mixed).await?;
-        let expected = [(carol.identity().handle.clone(), carol.identity().device_id())];
-        self.count(HONEST, named == expected, || format!("readers of letters: found {named:?}, expected carol"))?;
-
-        say(&self.admin, writer, &mixed, "in both ways").await?;
-        let message = newest(&self.admin, &mixed).await?;
-        let found = text(&carols, without_keyring(&message)).await?;
-        self.count(HONEST, found.is_ok(), || format!("a reader of letters: {found:?}"))?;
-        let found = text(&diskless(&self.bob), message).await?;
-        self.count(HONEST, found.is_ok(), || format!("a reader of keyrings beside one of letters: {found:?}"))
     }
 
     /// This lie ends the scene, because it makes a store of alice count a letter that her mailbox never had.
@@ -550,15 +524,9 @@ pub(super) fn diskless<P: Platform>(client: &Client<P>) -> Sealer<P> {
     Sealer::with_store(client.clone(), KeyStore::in_memory())
 }
 
-pub(super) async fn say<P: Platform>(
-    client: &Client<P>,
-    program: Sealer<P>,
-    to: &Subject,
-    text: &'static str,
-) -> Result<(), Error> {
-    let seals = Box::pin(Seals::of(program, to)).await?;
-    let publisher = client.publisher(to).open().await?;
-    seals.send(&publisher, Message::new(text)).await.map(drop)
+pub(super) async fn say<P: Platform>(program: Sealer<P>, to: &Subject, text: &'static str) -> Result<(), Error> {
+    let publisher = Box::pin(open_sealed(&program, to)).await?;
+    publisher.send(text).await.map(drop)
 }
 
 /// The text of a message for a program, or the reason why there is none.

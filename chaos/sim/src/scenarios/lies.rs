@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use unibus_client::e2e::{Opener, Refusal, Sealer};
-use unibus_client::{Client, ClientConfig, Error, Item, Message, Received, RosterChange, Start, SubscribeOptions};
+use unibus_client::internal::open_sealed;
+use unibus_client::{Client, ClientConfig, Error, Item, Received, RosterChange, Start, SubscribeOptions};
 use unibus_proto::files::Identity;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
@@ -106,10 +107,8 @@ impl<'a> Scene<'a> {
 
     async fn say(&self, sealer: &Sealer<SimPlatform>, text: &'static str) -> Result<(), Error> {
         let room = sealer.resolve(&self.subject).await?;
-        let room =
-            room.ok_or_else(|| Error::new(unibus_client::ErrorCode::NotEncrypted, "it would be sent as plaintext"))?;
-        let publisher = self.alice.publisher(&self.subject).open().await?;
-        sealer.publish(&publisher, room, &[Message::new(text)]).await.map(drop)
+        room.ok_or_else(|| Error::new(unibus_client::ErrorCode::NotEncrypted, "it would be sent as plaintext"))?;
+        open_sealed(sealer, &self.subject).await?.send(text).await.map(drop)
     }
 
     /// Checks that alice publishes nothing while this lie is told, and that the error contains `says`.
@@ -353,10 +352,10 @@ impl<'a> Scene<'a> {
 
     /// Alterations of messages that bob has encrypted.
     async fn about_messages(&self) -> Result<Result<(), Violation>, Error> {
-        let room = self.bobs.resolve(&self.subject).await?.expect("it is encrypted");
-        let publisher = self.bob.publisher(&self.subject).open().await?;
-        self.bobs.publish(&publisher, room, &[Message::new("one"), Message::new("two")]).await?;
-        self.bobs.publish(&publisher, room, &[Message::new("three")]).await?;
+        let publisher = open_sealed(&self.bobs, &self.subject).await?;
+        for text in ["one", "two", "three"] {
+            publisher.send(text).await?;
+        }
         let filter = self.subject.as_str().parse().expect("a subject is a filter");
         let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
         let mut found = self.alice.subscribe(&filter, Start::Earliest, options).await?;

@@ -2,8 +2,8 @@
 //! and still read the true ones, also after others of the run are erased.
 
 use unibus_client::e2e::{Refusal, Sealer};
+use unibus_client::internal::open_sealed;
 use unibus_client::{Client, Message, Received};
-use unibus_proto::feature::RUNS_LEVEL;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomPolicy, RoomRole, RunPlace, SealedBody};
@@ -18,15 +18,14 @@ const ERASURE: &str = "run-erasure-complete";
 /// The number of messages in a run. It is odd, so that the last leaf has no partner.
 const COUNT: usize = 5;
 
-/// Raises the cluster's policy on the oldest client, stores two runs and a single message, and plays all lies.
+/// Stores two runs and a single message, and plays all lies.
 pub(super) async fn play(run: &Run, admin: &Client<SimPlatform>) -> Played {
-    admin.set_oldest_client(RUNS_LEVEL).await?;
     let writer = sign_up(run, admin, "dave", 624).await?;
     let subject = subject("team.runs");
     create_encrypted(admin, &subject, RoomPolicy { persist: true, ..RoomPolicy::default() }, true).await?;
     admin.add_member(&subject, &writer.identity().handle, RoomRole::Member).await?;
     Box::pin(publish_runs(&writer, &subject)).await?;
-    say(&writer, diskless(&writer), &subject, "alone").await?;
+    say(diskless(&writer), &subject, "alone").await?;
 
     let stored = messages(admin, &subject).await?;
     let positions: Vec<_> = stored.iter().map(|message| seal_of(message).run.map(|place| place.position)).collect();
@@ -44,12 +43,14 @@ pub(super) async fn play(run: &Run, admin: &Client<SimPlatform>) -> Played {
 /// Publishes two runs in one session. Each message has its number as its body and in a header.
 async fn publish_runs(writer: &Client<SimPlatform>, to: &Subject) -> Played {
     let program = diskless(writer);
-    let room = program.resolve(to).await?.ok_or_else(|| Failure(format!("{to} is not encrypted")))?;
-    let publisher = writer.publisher(to).open().await?;
+    let publisher = open_sealed(&program, to).await?;
     let numbered = |number: usize| Message::new(number.to_string()).header("number", number.to_string());
     for first in [0, COUNT] {
         let batch: Vec<_> = (first..first + COUNT).map(numbered).collect();
-        program.publish(&publisher, room, &batch).await?;
+        for message in batch {
+            drop(publisher.enqueue(message).await?);
+        }
+        publisher.flush().await?;
     }
     Ok(())
 }

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use unibus_client::e2e::{Refusal, Sealer};
-use unibus_client::{Client, Error, Item, Message, RoomSettings, Start, SubscribeOptions};
+use unibus_client::internal::open_sealed;
+use unibus_client::{Client, Error, Item, RoomSettings, Start, SubscribeOptions};
 use unibus_proto::files::Identity;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
@@ -55,7 +56,7 @@ impl<'a> Scene<'a> {
         let people = [connect(630, &alice).await, connect(631, &bob).await, connect(632, &carol).await];
         let scene = Self { invariant, run, subject, people, dir };
         // A session whose key nobody else has yet goes on in the next program.
-        scene.say(ALICE, &scene.program(ALICE, &dir.join("alice")).await?, "alone").await?;
+        scene.say(&scene.program(ALICE, &dir.join("alice")).await?, "alone").await?;
         for person in [&bob, &carol] {
             admin.add_member(&scene.subject, &person.handle, RoomRole::Member).await?;
         }
@@ -69,10 +70,8 @@ impl<'a> Scene<'a> {
         Ok(sealer)
     }
 
-    pub async fn say(&self, person: usize, sealer: &Sealer<SimPlatform>, text: &str) -> Result<(), Error> {
-        let room = sealer.resolve(&self.subject).await?.expect("it is encrypted");
-        let publisher = self.people[person].publisher(&self.subject).open().await?;
-        sealer.publish(&publisher, room, &[Message::new(text.to_owned())]).await.map(drop)
+    pub async fn say(&self, sealer: &Sealer<SimPlatform>, text: &str) -> Result<(), Error> {
+        open_sealed(sealer, &self.subject).await?.send(text.to_owned()).await.map(drop)
     }
 
     pub async fn read(&self, person: usize, sealer: &Sealer<SimPlatform>) -> Result<Vec<Read>, Error> {

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use unibus_client::e2e::{Opener, Refusal, Sealer, Seals};
-use unibus_client::{Client, Error, Item, Message, Received, Start, SubscribeOptions, Subscription};
+use unibus_client::e2e::{KeyStore, Opener, Refusal, Sealer};
+use unibus_client::internal::open_sealed;
+use unibus_client::{Client, Error, Item, Received, Start, SubscribeOptions, Subscription, Unibus};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
@@ -88,10 +89,9 @@ async fn talk((alice, hers): Person<'_>, (bob, his): Person<'_>, keyrings: bool)
     create_encrypted(alice, &subject, RoomPolicy::default(), keyrings).await?;
     alice.add_member(&subject, &bob.identity().handle, RoomRole::Member).await?;
     let (mut bobs, mut alices) = (Ear::open(bob, &subject, his).await?, Ear::open(alice, &subject, hers).await?);
-    let seals = Seals::of(Sealer::new(alice.clone(), hers), &subject).await?;
-    let publisher = alice.publisher(&subject).open().await?;
+    let publisher = open_sealed(&Sealer::new(alice.clone(), hers), &subject).await?;
 
-    seals.send(&publisher, Message::new("one")).await?;
+    publisher.send("one").await?;
     let one = bobs.hear().await?;
     let stored = Received { ephemeral: false, sequence: Sequence(1), ..one.clone() };
     let clear = Received { body: Bytes::from_static(b"one"), ..one.clone() };
@@ -102,17 +102,15 @@ async fn talk((alice, hers): Person<'_>, (bob, his): Person<'_>, keyrings: bool)
         ("said in clear", bobs.read(&clear).await?),
     ];
 
-    let ask = async { alice.requester(&subject, hers).await?.request("two", PATIENCE).await };
-    let answer = async {
-        let mut replier = bob.replier(&subject, his).await?;
-        let asked = replier.next().await?;
-        replier.reply(&asked, asked.message.body.to_ascii_uppercase()).await
-    };
-    let (reply, ()) = futures::try_join!(ask, answer)?;
+    let service = Unibus::with_store(bob.clone(), KeyStore::in_dir(his)).serve(subject.as_str()).await?;
+    let answer =
+        service.limit(1).run(|request| async move { Ok::<_, String>(request.message.body.to_ascii_uppercase()) });
+    let caller = Unibus::with_store(alice.clone(), KeyStore::in_dir(hers));
+    let (reply, _) = futures::try_join!(Box::pin(caller.request(subject.as_str(), "two", PATIENCE)), Box::pin(answer))?;
     found.push(("answered", Ok(text(&reply.message))));
 
     alice.remove_member(&subject, &bob.identity().handle).await?;
-    seals.send(&publisher, Message::new("three")).await?;
+    publisher.send("three").await?;
     let three = loop {
         // Earlier requests and answers are heard here as well.
         let heard = alices.hear().await?;
@@ -131,15 +129,15 @@ async fn come_later((alice, hers): Person<'_>, (bob, his): Person<'_>, keyrings:
     let bobs = &bob.identity().handle;
     let policy = RoomPolicy { encrypt: true, persist: true, share_history: true, ..RoomPolicy::default() };
     create_encrypted(alice, &subject, policy, keyrings).await?;
-    let (sealer, seals) = (Sealer::new(alice.clone(), hers), Sealer::new(alice.clone(), hers));
-    let (publisher, seals) = (alice.publisher(&subject).open().await?, Seals::of(seals, &subject).await?);
-    seals.send(&publisher, Message::new("four")).await?;
+    let sealer = Sealer::new(alice.clone(), hers);
+    let publisher = open_sealed(&Sealer::new(alice.clone(), hers), &subject).await?;
+    publisher.send("four").await?;
     alice.add_member(&subject, bobs, RoomRole::Reader).await?;
     sealer.share_history(&subject, bobs).await?;
 
     alice.remove_member(&subject, bobs).await?;
     alice.update_room_policy(&subject, |policy| RoomPolicy { share_history: false, ..policy }).await?;
-    seals.send(&publisher, Message::new("five")).await?;
+    publisher.send("five").await?;
     alice.add_member(&subject, bobs, RoomRole::Reader).await?;
     sealer.share_history(&subject, bobs).await?;
 

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::{Refusal, Sealer};
-use unibus_client::{Error, Message, Platform};
+use unibus_client::internal::open_sealed;
+use unibus_client::{Error, Platform};
 use unibus_proto::files::Identity;
 use unibus_proto::v1::{DeviceKind, RoomRole, UserRole};
 
@@ -54,12 +55,12 @@ impl Scene<'_> {
         };
         let bob = self.program(BOB, &his).await?;
         let alice = self.program(ALICE, &hers).await?;
-        self.say(ALICE, &alice, "one").await?;
+        self.say(&alice, "one").await?;
         copy_files(&hers, &copy);
-        self.say(ALICE, &alice, "two").await?;
+        self.say(&alice, "two").await?;
 
         let alice = self.program(ALICE, &copy).await?;
-        self.say(ALICE, &alice, "three").await?;
+        self.say(&alice, "three").await?;
         let found = self.read(BOB, &bob).await?;
         if let Err(violation) = self.expect("store-set-back", &found, &readable(&["one", "two", "three"])) {
             return Ok(Err(violation));
@@ -92,7 +93,7 @@ impl Scene<'_> {
             return Ok(Err(violation));
         }
         SimRuntime::sleep(A_WHILE).await;
-        self.say(ALICE, &alice, "four").await?;
+        self.say(&alice, "four").await?;
         let found = self.read(BOB, &bob).await?;
         if let Err(violation) = self.expect("key-given-once", &found, &withheld(4, "four")) {
             return Ok(Err(violation));
@@ -102,7 +103,7 @@ impl Scene<'_> {
         let carol = self.program(CAROL, &self.dir.join("carol")).await?;
         self.read(CAROL, &carol).await?;
         SimRuntime::sleep(A_WHILE).await;
-        self.say(ALICE, &alice, "five").await?;
+        self.say(&alice, "five").await?;
         let found = self.read(CAROL, &carol).await?;
         let expected = readable(&["one", "two", "three", "four", "five"]);
         if let Err(violation) = self.expect("key-given-late", &found, &expected) {
@@ -113,7 +114,7 @@ impl Scene<'_> {
         let carol = self.program(CAROL, &self.dir.join("carol-empty")).await?;
         self.read(CAROL, &carol).await?;
         SimRuntime::sleep(A_WHILE).await;
-        self.say(ALICE, &alice, "six").await?;
+        self.say(&alice, "six").await?;
         let found = self.read(CAROL, &carol).await?;
         if let Err(violation) = self.expect("lost-session-ended", &found, &withheld(6, "six")) {
             return Ok(Err(violation));
@@ -124,7 +125,7 @@ impl Scene<'_> {
         let bob = self.program(BOB, &self.dir.join("third")).await?;
         self.read(BOB, &bob).await?;
         SimRuntime::sleep(A_WHILE).await;
-        self.say(ALICE, &alice, "seven").await?;
+        self.say(&alice, "seven").await?;
         let found = self.read(BOB, &bob).await?;
         Ok(self.expect("key-withheld", &found, &withheld(7, "seven")))
     }
@@ -140,7 +141,7 @@ impl Scene<'_> {
         let recover = async |missed: &str, next: &str| {
             last_two("carol-empty").await?;
             SimRuntime::sleep(A_WHILE).await;
-            self.say(ALICE, &alice, next).await?;
+            self.say(&alice, next).await?;
             let expected = [missed, next].map(|text| Ok(text.to_owned()));
             Ok::<_, Error>(self.expect("key-repeated", &last_two("carol-empty").await?, &expected))
         };
@@ -154,7 +155,7 @@ impl Scene<'_> {
         // Bob's request ends the running session, so "nine" needs a letter, in an Olm session that Carol has used.
         self.read(BOB, &self.program(BOB, &self.dir.join("fourth")).await?).await?;
         SimRuntime::sleep(A_WHILE).await;
-        self.say(ALICE, &alice, "nine").await?;
+        self.say(&alice, "nine").await?;
         last_two("carol-third").await?;
         if let Err(violation) = recover("nine", "ten").await? {
             return Ok(Err(violation));
@@ -163,7 +164,7 @@ impl Scene<'_> {
         // The letter for "eleven" is encrypted for the other store, whose request was the last that Alice has read.
         last_two("carol-fourth").await?;
         SimRuntime::sleep(A_WHILE).await;
-        self.say(ALICE, &alice, "eleven").await?;
+        self.say(&alice, "eleven").await?;
         recover("eleven", "twelve").await
     }
 
@@ -178,9 +179,7 @@ impl Scene<'_> {
         let machine = async |number, keys: &str| {
             let client = self.run.load().connect(&self.run.platform(number), &dave, None).await;
             let sealer = Sealer::new(client.clone(), &self.dir.join(keys));
-            let room = sealer.resolve(&self.subject).await?.expect("it is encrypted");
-            let publisher = client.publisher(&self.subject).open().await?;
-            sealer.publish(&publisher, room, &[Message::new(keys.to_owned())]).await.map(drop)
+            open_sealed(&sealer, &self.subject).await?.send(keys.to_owned()).await.map(drop)
         };
         futures::try_join!(machine(633, "desk"), machine(634, "laptop"))?;
         let alice = self.program(ALICE, &self.dir.join("empty")).await?;

@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures::future::{select, try_join_all};
 use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::Sealer;
-use unibus_client::{ClientEvent, Error, Message, Platform};
+use unibus_client::internal::open_sealed;
+use unibus_client::{ClientEvent, Error, Platform};
 
 use super::scene::{A_WHILE, ALICE, BOB, CAROL, Read, Scene};
 use crate::invariants::Violation;
@@ -76,7 +77,7 @@ impl Siblings<'_> {
             let bob = self.program(BOB, "bob").await?;
             let texts = ["first", "second"].map(|text| format!("bob {number}: {text}"));
             for text in &texts {
-                self.scene.say(BOB, &bob, text).await.map_err(failed)?;
+                self.scene.say(&bob, text).await.map_err(failed)?;
             }
             Ok::<_, Violation>(texts)
         };
@@ -90,16 +91,15 @@ impl Siblings<'_> {
     }
 
     async fn outlast_an_outage(&mut self) -> Result<(), Violation> {
-        let Scene { run, subject, people, .. } = &self.scene;
+        let Scene { run, subject, .. } = &self.scene;
         let mut programs = Vec::new();
         for number in 0..2 {
             let bob = self.program(BOB, "bob").await?;
-            let room = bob.resolve(subject).await.map_err(failed)?.expect("it is encrypted");
-            let publisher = people[BOB].publisher(subject).open().await.map_err(failed)?;
+            let publisher = open_sealed(&bob, subject).await.map_err(failed)?;
             let [before, during] = ["before", "during"].map(|time| format!("bob {number}: {time} the outage"));
-            bob.publish(&publisher, room, &[Message::new(before.clone())]).await.map_err(failed)?;
+            publisher.send(before.clone()).await.map_err(failed)?;
             self.said.extend([before, during.clone()]);
-            programs.push((bob, publisher, room, [Message::new(during)]));
+            programs.push((publisher, during));
         }
         SimRuntime::sleep(STALE).await;
 
@@ -109,7 +109,7 @@ impl Siblings<'_> {
             SimRuntime::sleep(OUTAGE).await;
             nodes.iter().for_each(|node| run.cluster.start(*node));
         };
-        let publish = programs.iter().map(|(bob, publisher, room, messages)| bob.publish(publisher, *room, messages));
+        let publish = programs.iter().map(|(publisher, text)| publisher.send(text.clone()));
         futures::join!(try_join_all(publish), restart).0.map_err(failed)?;
 
         self.expect_all("siblings-outlasted", &self.program(CAROL, "carol").await?).await
@@ -174,14 +174,14 @@ impl Siblings<'_> {
         self.read(CAROL, &carol).await?;
         // A message whose key Bob's next reader has to fetch from the mailbox.
         let alice = self.program(ALICE, &format!("alice-for-{keys}")).await?;
-        self.scene.say(ALICE, &alice, "alice").await.map_err(failed)?;
+        self.scene.say(&alice, "alice").await.map_err(failed)?;
         Ok(carol)
     }
 
     /// Publishes with a new program of Bob.
     async fn say(&mut self, text: &str) -> Result<(), Violation> {
         self.said.push(text.into());
-        self.scene.say(BOB, &self.program(BOB, "bob").await?, text).await.map_err(failed)
+        self.scene.say(&self.program(BOB, "bob").await?, text).await.map_err(failed)
     }
 
     /// Checks that Carol reads everything that Bob has published for her device.

@@ -109,8 +109,8 @@ impl Scene<'_> {
         let other = subject("ops.other");
         self.bob.create_room(&other, RoomPolicy { sign: true, ..STORED }).await?;
         self.bob.add_member(&other, &self.alice.identity().handle, RoomRole::Reader).await?;
-        say(&self.bob, diskless(&self.bob), &other, "elsewhere").await?;
-        say(&self.bob, diskless(&self.bob), room, "1.4.2").await?;
+        say(diskless(&self.bob), &other, "elsewhere").await?;
+        say(diskless(&self.bob), room, "1.4.2").await?;
         let elsewhere = newest(&self.admin, &other).await?;
         let true_one = newest(&self.admin, room).await?;
         let program = diskless(&self.alice);
@@ -207,7 +207,7 @@ impl Scene<'_> {
         self.fails("an invented room for the invitee", ErrorCode::Corrupt, diskless(&carol).join_rooms(&token).await)?;
 
         let joined = diskless(&carol).join_rooms(&token).await?;
-        say(&carol, diskless(&carol).trusting(joined.trust), &room, "hello").await?;
+        say(diskless(&carol).trusting(joined.trust), &room, "hello").await?;
         honest(text(&diskless(&self.alice), newest(&self.admin, &room).await?).await?, "hello")?;
         Box::pin(self.about_the_invitee(&room, &inviter, &mallory, &nodes_token)).await
     }

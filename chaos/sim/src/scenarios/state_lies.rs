@@ -254,7 +254,7 @@ impl Scene<'_> {
             plant();
             self.refuses(lie, &program, shown, Refusal::BadCert).await?;
         }
-        say(&self.writer, diskless(&self.writer), room, "a message").await?;
+        say(diskless(&self.writer), room, "a message").await?;
         let sealed = SealedBody::decode(newest(&self.admin, room).await?.body).unwrap_or_default();
         let shown = altered(&value, |it| it.terms.get_or_insert_default().keyring_id = sealed.keyring_id);
         self.refuses("a keyring for messages", &open(&self.alice, room).await?, shown, Refusal::BadCert).await?;

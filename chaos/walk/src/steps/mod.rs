@@ -96,7 +96,6 @@ impl World {
             Action::RollBack { copy, encrypts } => self.roll_back(copy, encrypts).boxed_local(),
             Action::Reclaim { fills_disks } => self.reclaim(user, fills_disks).boxed_local(),
             Action::TogglePolicy => self.toggle_policy().boxed_local(),
-            Action::OldestClient { allows_runs } => self.set_oldest_client(allows_runs).boxed_local(),
             Action::ChangeNodes(change) => self.change_nodes(change).boxed_local(),
             Action::Backup => self.back_up().boxed_local(),
             Action::Restore => self.restore().boxed_local(),

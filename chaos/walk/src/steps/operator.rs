@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use unibus_client::Platform;
-use unibus_proto::feature::RUNS_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::principal::Principal;
 use unibus_proto::v1::{ClusterPolicy, NodeState, RestoreNotice, Right, UserRole, UserStatus};
@@ -60,7 +59,7 @@ impl World {
         let nodes = site.insist(async || client.topology().await).await?.nodes;
         ensure!(Counts, nodes.len() == site.cluster.ids().len(), "the nodes are {nodes:?}");
         site.insist(async || client.status(None).await).await?;
-        let attention = site.insist(async || client.attention().await).await?.unwrap_or_default().items;
+        let attention = site.insist(async || client.attention().await).await?.items;
         ensure!(Counts, attention.iter().all(|item| !item.remedy.is_empty()), "a remedy is missing in {attention:?}");
         site.insist(async || client.node_config(None).await).await?;
         site.insist(async || client.snapshot(None).await).await?;
@@ -95,21 +94,6 @@ impl World {
             self.ask(User::Ada, Wish::Entitle(deputy.name(), OWN_ROOMS.into()));
             self.site.insist(async || admin.client().add_grant(&principal, &filter, &[Right::Create]).await).await?;
         }
-        Ok(true)
-    }
-
-    /// Sets the policy on the oldest client. No program of a walk is older, so the model stays as it is.
-    pub async fn set_oldest_client(&self, allows_runs: bool) -> Checked<bool> {
-        self.site.heal().await?;
-        let bus = self.bus(User::Ada);
-        let client = bus.client();
-        let older = self.site.insist(async || client.older_clients().await).await?.clients;
-        ensure!(Counts, older.is_empty(), "the older clients are {older:?}");
-
-        let level = if allows_runs { RUNS_LEVEL } else { 0 };
-        self.site.insist(async || client.set_oldest_client(level).await).await?;
-        let found = self.site.insist(async || client.oldest_client().await).await?;
-        ensure!(Kept, found == level, "the oldest client has level {found}, expected {level}");
         Ok(true)
     }
 

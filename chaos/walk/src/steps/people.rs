@@ -84,9 +84,6 @@ impl World {
             socket.add_user(request).await.map_err(Error::from)?;
             let device = self.first_device(user).await?;
             self.sign_in(user, device).await?;
-            if user == User::Ada && self.setting.allows_runs {
-                self.set_oldest_client(true).await?;
-            }
         }
         self.certify().await?;
         self.end_step()
@@ -259,8 +256,7 @@ impl World {
         let cluster = self.site.cluster.cluster_id();
         let token =
             InvitationToken::generate(user.handle(), cluster, String::new(), Vec::new(), |key| self.random.fill(key));
-        let mut terms = InvitationTerms::new(vec![(place.subject(), RoomRole::Member)], INVITATION_LIFETIME);
-        terms.new_clients_only = true;
+        let terms = InvitationTerms::new(vec![(place.subject(), RoomRole::Member)], INVITATION_LIFETIME);
         self.site.witness.lock().note_invitation(&token);
         self.ask(User::Ada, Wish::Invite(place.name().into(), user.name()));
         self.ask(user, Wish::Member(place.name().into(), user.name(), Some(RoomRole::Member)));

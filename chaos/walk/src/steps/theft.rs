@@ -168,8 +168,7 @@ impl Scene<'_> {
         signer.add_member(name, RECOVERY, RoomRole::Admin).await?.history?;
         signer.add_member(name, self.writer.handle.as_str(), RoomRole::Member).await?.history?;
         if self.loot == Loot::Token {
-            let mut terms = InvitationTerms::new(vec![(self.subject.clone(), RoomRole::Member)], INVITATION_LIFETIME);
-            terms.new_clients_only = true;
+            let terms = InvitationTerms::new(vec![(self.subject.clone(), RoomRole::Member)], INVITATION_LIFETIME);
             signer.keys().invite(&self.token, &terms).await?;
         }
         Box::pin(self.check_readers(&self.past)).await

@@ -1,7 +1,7 @@
 //! Runs go only where older clients do not look, and no node can give a message of a run the body of another.
 
 use unibus_client::Received;
-use unibus_proto::feature::RUNS_LEVEL;
+use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::v1::{Keyring, SealedBody};
 
 use super::{Witness, decode};
@@ -16,7 +16,7 @@ impl Witness {
             None => self.in_plaintext.extend(number),
             Some(sealed) if sealed.run.is_some() => {
                 let level = self.documents.get(&sealed.keyring_id).map(|it| decode::<Keyring>(it).client_level);
-                ensure!(Runs, level >= Some(RUNS_LEVEL), "has sent a run under a keyring of client level {level:?}");
+                ensure!(Runs, level >= Some(CLIENT_LEVEL), "has sent a run under a keyring of client level {level:?}");
                 self.in_runs.extend(number);
             }
             Some(_) => {}

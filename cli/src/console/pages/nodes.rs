@@ -43,7 +43,7 @@ const REPLACE: Action = Action {
     name: "node-replace",
     label: "Replace node",
     help: "Copies the data to a new node and removes the old one for good. The new node must be running and waiting \
-           to join: prepare it with `unibus-node plan --add`.",
+           to join: list it in cluster.toml, and start it from the bundle that `unibus-node plan` then writes.",
     words: &["node", "replace", "--no-wait"],
     fields: &[NODE_FIELD, Field::option("with", "New node").required(true).example("n4")],
     effect: Effect::Destroys,

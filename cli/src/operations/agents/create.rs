@@ -122,7 +122,7 @@ impl CreatedAgent {
     pub fn summary(&self) -> Summary {
         let Self { name, inbox, outbox, identity_file, .. } = self;
         let protection = match (self.is_encrypted, self.wants_plaintext) {
-            (true, false) => "the agent's rooms are encrypted; every user may send it tasks",
+            (true, false) => "the agent's rooms are encrypted; `unibusctl grant list` shows who may send it tasks",
             (true, true) => "note: the agent's rooms exist already, and stay encrypted",
             (false, true) => "note: the agent's rooms are plaintext, so the nodes can read its tasks",
             (false, false) => {

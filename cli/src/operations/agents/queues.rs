@@ -1,7 +1,7 @@
 //! Registers an agent's consumer with work queues. A work queue keeps jobs only for existing consumers, so the cluster
 //! must create the agent's consumer at the moment the agent becomes a member.
 
-use unibus_client::{Client, ConsumerUpdate, Error, ErrorCode};
+use unibus_client::{Client, ConsumerUpdate, Error};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::subject::{Subject, SubjectFilter};
 
@@ -20,11 +20,7 @@ pub async fn join_queues(agent: &Client, inbox: &Subject, joins: bool) -> Result
     if !joins {
         remove_unused_consumers(agent, inbox, &name).await?;
     }
-    match agent.put_filter_consumer(&filter, &name, ConsumerUpdate::default().earliest(true).joins_queues(joins)).await
-    {
-        Err(error) if error.code == ErrorCode::VersionSkew => Ok(()),
-        put => put,
-    }
+    agent.put_filter_consumer(&filter, &name, ConsumerUpdate::default().earliest(true).joins_queues(joins)).await
 }
 
 /// Removes the agent's consumers from the work queues in which it has never taken a job.

@@ -27,8 +27,7 @@ const SHARED_GRANTS: [(UserRole, &str, Right); 5] = [
 
 /// Fails if the cluster's policy forbids the plaintext rooms of a new agent. Call it before adding the agent's user.
 pub async fn require_plaintext_allowed(client: &Client, agent: &Handle, step: &str) -> Result<()> {
-    // Nodes of 0.1 have no policy, and the nodes check each room again when it is created.
-    let Ok(policy) = client.policy().await else { return Ok(()) };
+    let policy = client.policy().await.during(step)?;
     for place in AgentRoom::ALL {
         let subject = place.of_user(agent).map_err(Failure::usage)?;
         match client.room(&subject).await {
@@ -89,7 +88,6 @@ async fn create_or_reuse_room(
     step: &str,
 ) -> Result<Room> {
     let (place, subject) = room;
-    let agent = &as_agent.identity().handle;
     match bus.room(subject.as_str()).await {
         Err(error) if error.code == ErrorCode::RoomNotFound => {}
         Err(error) => return Err(error).during(step),
@@ -107,11 +105,6 @@ async fn create_or_reuse_room(
         Err(error) if error.code == ErrorCode::AlreadyExists => {
             verify_existing_room(bus, as_agent, subject, encrypt, step).await
         }
-        Err(error) if error.code == ErrorCode::VersionSkew && encrypt => Err(error).during(step).map_err(|failure| {
-            failure.remedy(format!(
-                "upgrade all nodes, or let them read its tasks: unibusctl agent new {agent} --plaintext"
-            ))
-        }),
         made => Ok(made.during(step)?.room),
     }
 }

@@ -16,9 +16,9 @@ const AGE_NOTE_THRESHOLD_MS: u64 = 5_000;
 /// The result of asking a node for the problems that the status shows under "Needs attention".
 #[derive(Clone, Default)]
 pub enum Attention {
-    /// The node's version is too old to provide the list.
+    /// No node was asked.
     #[default]
-    Unsupported,
+    Unknown,
     /// The request has failed for this reason.
     Failed(String),
     /// The node returned the list.
@@ -29,7 +29,7 @@ impl Attention {
     /// Asks a node for the list "Needs attention".
     pub async fn fetch(client: &Client) -> Self {
         match tokio::time::timeout(TIMEOUT, client.attention()).await {
-            Ok(Ok(list)) => list.map_or(Self::Unsupported, Self::Listed),
+            Ok(Ok(list)) => Self::Listed(list),
             Ok(Err(error)) => Self::Failed(error.message.to_string()),
             Err(_) => Self::Failed(format!("no answer within {}", format_duration(TIMEOUT))),
         }
@@ -48,7 +48,7 @@ impl Attention {
     /// Returns the notes to show below the list: why it is unavailable, how many items it omits, and how old it is.
     pub fn notes(&self) -> Vec<String> {
         let list = match self {
-            Self::Unsupported => return Vec::new(),
+            Self::Unknown => return Vec::new(),
             Self::Failed(why) => return vec![format!("the list \"Needs attention\" is not available: {why}")],
             Self::Listed(list) => list,
         };

@@ -140,8 +140,8 @@ pub fn oldest_message_age(consumer: &Consumer) -> Duration {
 }
 
 /// Tries to change a consumer in all rooms of the filter `rooms` with the single request `change`, and returns true if
-/// that worked. Returns false if the caller must change each room separately, because `rooms` has no wildcard, the
-/// consumer is another user's, or the cluster is too old.
+/// that worked. Returns false if the caller must change each room separately, because `rooms` has no wildcard or
+/// the consumer is another user's.
 async fn try_for_whole_filter(
     client: &Client,
     rooms: &SubjectFilter,
@@ -150,10 +150,7 @@ async fn try_for_whole_filter(
     if rooms.as_subject().is_some() || client.consumers_of().is_some() {
         return Ok(false);
     }
-    match change.await {
-        Err(error) if error.code == ErrorCode::VersionSkew => Ok(false),
-        changed => changed.map(|()| true),
-    }
+    change.await.map(|()| true)
 }
 
 /// Lists the caller's consumers that are defined for a subject filter, if that filter includes `rooms` or lies within

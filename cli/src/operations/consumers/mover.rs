@@ -1,8 +1,7 @@
 //! Moves dead letters by publishing them to another room and then acknowledging them in their original room.
 
-use unibus_client::{Client, DeadLetter, ErrorCode, FileReader, RoomPublisher, Unibus};
+use unibus_client::{Client, DeadLetter, ErrorCode, FileReader, MessageId, RoomPublisher, Unibus};
 use unibus_proto::id::ConsumerName;
-use unibus_proto::limits::PRODUCER_LIFETIME;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{DeadMessage, Header, RoomPolicy};
 
@@ -111,10 +110,9 @@ impl<'a> DeadLetterMover<'a> {
         match (file, key) {
             (Some(file), _) => self.copy_file(file, message.headers, key).await,
             // The reason in the headers may be worded differently by the version that repeats the command.
-            (None, Some(key)) if self.publisher.knows_ids().await? => {
-                Ok(self.publisher.send_with_id(self.publisher.id_of_key(key).keep_first(), message).await.map(drop)?)
+            (None, Some(key)) => {
+                Ok(self.publisher.send_with_id(MessageId::of_key(key).keep_first(), message).await.map(drop)?)
             }
-            (None, Some(key)) => Ok(self.publisher.send_once(key, PRODUCER_LIFETIME, vec![message]).await.map(drop)?),
             (None, None) => Ok(self.publisher.send(message).await.map(drop)?),
         }
     }
@@ -123,9 +121,7 @@ impl<'a> DeadLetterMover<'a> {
     async fn copy_file(&self, mut reader: FileReader, headers: Vec<Header>, key: Option<&str>) -> Result<()> {
         let Self { bus, publisher, .. } = self;
         let writer = match key {
-            Some(key) => {
-                bus.begin_file_with_id(publisher, reader.name(), publisher.id_of_key(key).keep_first()).await?
-            }
+            Some(key) => bus.begin_file_with_id(publisher, reader.name(), MessageId::of_key(key).keep_first()).await?,
             None => bus.begin_file(publisher, reader.name()).await?,
         };
         if writer.is_duplicate() {

@@ -84,7 +84,7 @@ pub async fn put(
     let ConsumerSelection { client, rooms, name } = selection;
     input.check()?;
     if let Some(rate) = input.rate.filter(|rate| rate.count > 0) {
-        client.check_consumer_rate(name, rate).await?;
+        client.check_consumer_rate(name, rate)?;
     }
     if let Some(subject) = rooms.as_subject() {
         return put_in_room(cx, selection, input, &subject, each).await;

@@ -46,7 +46,7 @@ pub struct KeyRecord {
     /// is confirmed.
     pub first: u64,
     /// The sequence number of the last message that was published with this idempotency key. Until the publish is
-    /// confirmed, it is 0 or [`PENDING_WITH_MESSAGE_ID`].
+    /// confirmed, it has no meaning.
     pub last: u64,
     /// The time at which the first message was stored, in milliseconds since the Unix epoch. Until the publish is
     /// confirmed, it is the time at which the idempotency key was recorded.
@@ -54,10 +54,6 @@ pub struct KeyRecord {
     /// A hash of the messages' headers and bodies. It is 0 for a file, and in an encrypted room.
     pub digest: u64,
 }
-
-/// A marker in [`KeyRecord::last`] for an unconfirmed publish whose idempotency key was sent to the nodes as a message
-/// id. The marker is 0 if the key was sent as a producer name, as older clusters require.
-pub const PENDING_WITH_MESSAGE_ID: u64 = 1;
 
 /// The hash under which the database stores an idempotency key of a room.
 pub type KeyId = u128;
@@ -214,8 +210,7 @@ fn write_key_records(
     Ok(())
 }
 
-/// A token bucket that limits how fast the gate accepts new idempotency keys for one room, either as producer names or
-/// as message ids that it records on disk.
+/// A token bucket that limits how fast the gate accepts new idempotency keys for one room and records on disk.
 pub struct TokenBucket {
     max: u32,
     refill_interval: Duration,
@@ -224,13 +219,6 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Creates the rate limiter for idempotency keys that are sent to the nodes as producer names. The nodes remember
-    /// each name for a day, and allow 10,000 per user. At this rate, two gates together use about two thirds of those.
-    /// The bucket starts empty, so that a gate in a restart loop cannot exceed the limit.
-    pub fn for_producer_names() -> Self {
-        Self { max: 1_000, refill_interval: Duration::from_secs(40), state: Mutex::new((Instant::now(), 0)) }
-    }
-
     /// Creates the rate limiter for idempotency keys that are sent as message ids and also recorded on the gate's disk.
     /// It allows 100 keys a second, which take about 1 GB a day.
     pub fn for_recorded_ids() -> Self {
@@ -283,17 +271,6 @@ mod tests {
     }
 
     #[test]
-    fn few_keys_are_left_to_the_nodes_for_a_day() {
-        let long = TokenBucket::for_producer_names();
-        let begun = Instant::now();
-        assert!(!long.try_take(begun));
-        assert!(long.try_take(begun + long.refill_interval * 2) && long.try_take(begun + long.refill_interval * 2));
-        assert!(!long.try_take(begun + long.refill_interval * 2));
-        let day = begun + Duration::from_secs(24 * 3_600);
-        assert_eq!((0..10_000).filter(|_| long.try_take(day)).count(), long.max as usize);
-    }
-
-    #[test]
     fn a_digest_covers_headers_and_body() {
         let of = |message: Message| digest_messages(&[message]);
         let one = of(Message::new("a").header("b", "c"));
@@ -301,5 +278,15 @@ mod tests {
         assert_ne!(one, of(Message::new("a").header("bc", "")));
         assert_ne!(one, of(Message::new("ab").header("b", "c")));
         assert_ne!(digest_messages(&["a".into(), "b".into()]), digest_messages(&["ab".into()]));
+    }
+
+    #[test]
+    fn the_bucket_refills_up_to_its_size() {
+        let bucket = TokenBucket::for_recorded_ids();
+        let taken = |at| (0..20_000).filter(|_| bucket.try_take(at)).count();
+        let begun = Instant::now();
+        assert_eq!(taken(begun), 10_000);
+        assert_eq!(taken(begun + Duration::from_secs(1)), 100);
+        assert_eq!(taken(begun + Duration::from_secs(24 * 3_600)), 10_000);
     }
 }

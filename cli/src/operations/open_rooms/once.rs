@@ -8,11 +8,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use unibus_client::{Ack, Comparison, ErrorCode, FileWriter, Message, MessageId, Reason, RoomPublisher};
-use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
+use unibus_client::{Ack, Comparison, Error, ErrorCode, FileWriter, Message, MessageId, Reason, RoomPublisher};
 use unibus_proto::v1::{self, Header, delivery};
 
-use super::keys::{IdempotencyKeys, KeyId, KeyRecord, PENDING_WITH_MESSAGE_ID, digest_messages, hash_idempotency_key};
+use super::keys::{IdempotencyKeys, KeyId, KeyRecord, digest_messages, hash_idempotency_key};
 use super::room::Room;
 use super::writer::Published;
 use crate::base::exit::{Failure, Happened, Result};
@@ -43,8 +42,8 @@ impl From<String> for IdempotencyKey {
 }
 
 impl IdempotencyKey {
-    fn id(&self, publisher: &RoomPublisher) -> MessageId {
-        let id = publisher.id_of_key(&self.name).alias(&self.alias);
+    fn id(&self) -> MessageId {
+        let id = MessageId::of_key(&self.name).alias(&self.alias);
         if self.keeps_first { id.keep_first() } else { id }
     }
 
@@ -89,13 +88,13 @@ impl Evidence {
 }
 
 impl Published {
-    /// Asks the SDK for the verdict on duplicates that have none, because they come from the gate's database or from a
-    /// cluster without ids. Nothing changes if the comparison fails.
+    /// Asks the SDK for the verdict on duplicates that have none, because they come from the gate's database.
+    /// Nothing changes if the comparison fails.
     async fn with_comparison(self, publisher: &RoomPublisher, key: &IdempotencyKey, messages: &[Message]) -> Self {
         if !self.first.duplicate || self.content.is_some() {
             return self;
         }
-        let compared = publisher.compare(&[(key.id(publisher), messages.to_vec(), self.first)]).await;
+        let compared = publisher.compare(&[(key.id(), messages.to_vec(), self.first)]).await;
         Self { content: compared.ok().map(|compared| compared[0]), ..self }
     }
 
@@ -133,11 +132,11 @@ impl Room {
         // The hash of a short secret would betray it.
         let digest = if publisher.is_encrypted() { 0 } else { digest_messages(&messages) };
         let compare = |published: Published| published.with_comparison(&publisher, key, &messages).boxed();
-        let send = |kept| {
-            let sent = self.send_once(key, kept, messages.clone(), ttl);
+        let send = || {
+            let sent = self.send_once(key, messages.clone(), ttl);
             async move { Ok(compare(sent.await?).await) }
         };
-        let published = self.send_unless_recorded(&publisher, key, digest, send).await?;
+        let published = self.send_unless_recorded(key, digest, send).await?;
 
         // An outcome from the file is not compared yet.
         let published = compare(published).await.conclude(key);
@@ -156,20 +155,15 @@ impl Room {
         headers: &[Header],
     ) -> Result<FileWriter<'a>> {
         let writer = match key {
-            Some(key) => self.bus.begin_file_with_id(publisher, name, key.id(publisher)).await?,
+            Some(key) => self.bus.begin_file_with_id(publisher, name, key.id()).await?,
             None => self.bus.begin_file(publisher, name).await?,
         };
         Ok(headers.iter().fold(writer, |writer, header| writer.header(&header.name, &header.value)))
     }
 
-    /// Completes the upload of a file. `publisher` and `key` must be those that were passed to
+    /// Completes the upload of a file. `key` must be the one that was passed to
     /// [`begin_file`](Self::begin_file).
-    pub async fn finish_file(
-        &self,
-        publisher: &RoomPublisher,
-        writer: FileWriter<'_>,
-        key: Option<&IdempotencyKey>,
-    ) -> Result<Published> {
+    pub async fn finish_file(&self, writer: FileWriter<'_>, key: Option<&IdempotencyKey>) -> Result<Published> {
         let new_key = key.filter(|_| !writer.is_duplicate());
         let keeps_first = key.is_some_and(|key| key.keeps_first);
         let finish = async {
@@ -181,11 +175,11 @@ impl Room {
         let Some(key) = new_key else { return finish.await };
 
         let mut has_finished = false;
-        let send = |_| {
+        let send = || {
             has_finished = true;
             finish
         };
-        let published = self.send_unless_recorded(publisher, key, 0, send).await;
+        let published = self.send_unless_recorded(key, 0, send).await;
         match published {
             // The gate has refused the key, but parts may be stored already.
             Err(failure) if !has_finished => Err(Failure { happened: Happened::Unknown, ..failure }),
@@ -196,16 +190,12 @@ impl Room {
     async fn send_once(
         &self,
         key: &IdempotencyKey,
-        kept: Duration,
         messages: Vec<Message>,
         ttl: Option<Duration>,
     ) -> Result<Published> {
         let messages = &messages;
         let send = |publisher: RoomPublisher| async move {
-            if !publisher.knows_ids().await? {
-                return Ok((publisher.send_once(&key.name, kept, messages.clone()).await?, None));
-            }
-            let sent = publisher.send_checked(key.id(&publisher), messages.clone()).await?;
+            let sent = publisher.send_checked(key.id(), messages.clone()).await?;
             Ok((sent.acks, sent.content))
         };
         let (acks, content) = self.with_publisher(ttl, |publisher| send(publisher).boxed()).await?;
@@ -213,12 +203,11 @@ impl Room {
     }
 
     /// Looks up an idempotency key in the gate's database. Returns the id under which it is stored, and its record if
-    /// it has one. `has_id` says whether the cluster supports message ids.
+    /// it has one.
     async fn find_recorded(
         &self,
         keys: &IdempotencyKeys,
         key: &str,
-        has_id: bool,
         now_ms: u64,
     ) -> Result<(KeyId, Option<RecordedKey>)> {
         loop {
@@ -229,12 +218,7 @@ impl Room {
             if room.history == history {
                 let age_ms = now_ms.saturating_sub(used.time_ms);
                 let is_confirmed = used.published().is_some();
-                let is_message_id = if is_confirmed { has_id } else { used.last == PENDING_WITH_MESSAGE_ID };
-                let is_remembered_by_nodes = if is_message_id {
-                    age_ms + KEY_MEMORY_MARGIN_MS < room.ids_reach_ms
-                } else {
-                    age_ms <= KEY_MEMORY_MARGIN_MS
-                };
+                let is_remembered_by_nodes = age_ms + KEY_MEMORY_MARGIN_MS < room.ids_reach_ms;
                 let is_in_doubt = is_confirmed
                     && self.find_evidence(&room, used.last).await?.casts_doubt(used.time_ms, is_remembered_by_nodes);
                 return Ok((id, Some(RecordedKey { used, is_remembered_by_nodes, is_in_doubt })));
@@ -265,23 +249,19 @@ impl Room {
     /// Publishes with `send` and records the result under the idempotency key `key`. If the gate's database already has
     /// a result for that key that is not in doubt, it is returned and nothing is sent.
     ///
-    /// The argument of `send` is the time for which an older cluster, which has no message ids, should remember the
-    /// key. `digest` is the hash of the messages, or 0 if there is none.
+    /// `digest` is the hash of the messages, or 0 if there is none.
     ///
     /// The outcome is returned even if it cannot be recorded. The key's record then stays pending, as it does after a
     /// crash.
     async fn send_unless_recorded<F: Future<Output = Result<Published>>>(
         &self,
-        publisher: &RoomPublisher,
         key: &IdempotencyKey,
         digest: u64,
-        send: impl FnOnce(Duration) -> F,
+        send: impl FnOnce() -> F,
     ) -> Result<Published> {
-        let Some(keys) = &self.keys else { return send(PRODUCER_LIFETIME).await };
-        let step = format!("publish to {}", self.subject);
+        let Some(keys) = &self.keys else { return send().await };
         let begun_ms = now_ms();
-        let has_id = publisher.knows_ids().await.during(&step)?;
-        let (id, noted) = self.find_recorded(keys, &key.name, has_id, begun_ms).await?;
+        let (id, noted) = self.find_recorded(keys, &key.name, begun_ms).await?;
         let differs = noted.as_ref().is_some_and(|noted| digest != 0 && noted.used.digest != digest);
         match &noted {
             Some(_) if differs && !key.keeps_first => return Err(self.reused_key_error()),
@@ -293,20 +273,16 @@ impl Room {
                 None if !is_remembered_by_nodes => return Err(self.forgotten_key_error()),
                 None => {}
             },
-            None if has_id && self.recorded_id_budget.try_take(Instant::now()) => {}
-            None if has_id || self.producer_name_budget.try_take(Instant::now()) => {
-                return send(PRODUCER_LIFETIME).await;
-            }
-            None => {}
+            None if self.recorded_id_budget.try_take(Instant::now()) => {}
+            None => return send().await,
         }
 
         // A repeated request keeps the note of the first: that one may have stored the message.
-        let begun =
-            KeyRecord { first: 0, last: if has_id { PENDING_WITH_MESSAGE_ID } else { 0 }, time_ms: begun_ms, digest };
+        let begun = KeyRecord { first: 0, last: 0, time_ms: begun_ms, digest };
         if noted.is_none() {
             keys.record(id, begun, begun_ms).await?;
         }
-        let sent = send(PRODUCER_OPENING + 2 * self.patience.min(Duration::from_secs(600))).await;
+        let sent = send().await;
         // A record that the nodes confirm stays, so that the answer keeps the time of the first attempt.
         if let Some(recorded) = noted.as_ref().and_then(|noted| noted.used.published())
             && let Ok(published) = &sent
@@ -336,7 +312,7 @@ impl Room {
             self.subject,
             Reason::OtherContent.phrase()
         );
-        Failure::of_code(ErrorCode::IdReused, message)
+        Failure::of_error(Error::new(ErrorCode::IdReused, message).because(Reason::OtherContent))
     }
 
     fn forgotten_key_error(&self) -> Failure {

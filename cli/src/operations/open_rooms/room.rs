@@ -32,7 +32,6 @@ const LOOKUP_LIFETIME: Duration = Duration::from_secs(1);
 /// A cache of the rooms that a server's requests have used.
 pub struct Rooms {
     pub(super) bus: Unibus,
-    patience: Duration,
     keys: Option<IdempotencyKeys>,
     open: Mutex<BTreeMap<RoomId, CacheEntry>>,
 }
@@ -55,13 +54,11 @@ pub struct Room {
     pub bus: Unibus,
     /// The room's id.
     pub id: RoomId,
-    pub(super) patience: Duration,
     reader: Reader,
     /// The cached workers of earlier requests, by consumer name. They have already loaded the room's keys and members.
     pub workers: Mutex<BTreeMap<ConsumerName, Jobs>>,
     /// The gate's database of idempotency keys. `None` if only the nodes remember those keys.
     pub(super) keys: Option<IdempotencyKeys>,
-    pub(super) producer_name_budget: TokenBucket,
     pub(super) recorded_id_budget: TokenBucket,
     /// The id of the cluster's latest restore, as seen when the room was last looked up.
     pub(super) history: AtomicU64,
@@ -82,9 +79,9 @@ pub struct Page {
 }
 
 impl Rooms {
-    /// Creates an empty cache of rooms on `bus`. `patience` is the time for which requests are retried.
-    pub fn new(bus: Unibus, patience: Duration) -> Self {
-        Self { bus, patience, keys: None, open: Mutex::default() }
+    /// Creates an empty cache of rooms on `bus`.
+    pub fn new(bus: Unibus) -> Self {
+        Self { bus, keys: None, open: Mutex::default() }
     }
 
     /// Sets the database that also records idempotency keys, for rooms that get more keys than the nodes can remember.
@@ -148,11 +145,9 @@ impl Rooms {
             is_stored: found.policy.is_some_and(|policy| policy.persist),
             bus: self.bus.clone(),
             id,
-            patience: self.patience,
             reader: self.bus.reader(),
             workers: Mutex::default(),
             keys: self.keys.clone(),
-            producer_name_budget: TokenBucket::for_producer_names(),
             recorded_id_budget: TokenBucket::for_recorded_ids(),
             history: AtomicU64::new(found.history),
             tail: tokio::sync::Mutex::default(),

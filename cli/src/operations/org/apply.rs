@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use unibus_client::Ending;
-use unibus_client::{ConsumerUpdate, ErrorCode, RoomSettings, Start};
+use unibus_client::{ConsumerUpdate, RoomSettings, Start};
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
@@ -49,11 +49,10 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
             let update = ConsumerUpdate::default().settings(consumer.settings());
             let update = update.key(&consumer.key).earliest(consumer.from_earliest);
             let update = match consumer.rate {
-                Some(rate) => match client.check_consumer_rate(&parse_validated(name)?, rate).await {
-                    // An older cluster has no rate to lift.
-                    Err(error) if error.code == ErrorCode::VersionSkew && rate.count == 0 => update,
-                    checked => checked.map(|()| update.rate(rate)).during(&step)?,
-                },
+                Some(rate) => {
+                    client.check_consumer_rate(&parse_validated(name)?, rate).during(&step)?;
+                    update.rate(rate)
+                }
                 None => update,
             };
             // Putting it again would bring the consumer back to rooms from which it was removed.
@@ -99,7 +98,7 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
             let start = consumer.from_earliest.then_some(Start::Earliest);
             let name = parse_validated(name)?;
             if let Some(rate) = consumer.rate.filter(|rate| rate.count > 0) {
-                client.check_consumer_rate(&name, rate).await.during(&step)?;
+                client.check_consumer_rate(&name, rate).during(&step)?;
             }
             let put = client.change_ordered_consumer(&subject, &name, &consumer.key, consumer.settings(), start, false);
             let (present, _) = put.await.during(&step)?;

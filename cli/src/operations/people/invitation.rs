@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use unibus_client::Client;
 use unibus_client::e2e::InvitationTerms;
-use unibus_client::{Client, Reason};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::files::InvitationToken;
 use unibus_proto::id::Handle;
@@ -21,7 +21,6 @@ use crate::session::{During, sealer};
 pub const EXPIRES_DEFAULT: &str = "24h";
 
 /// The end of a token whose inviter refuses the rooms of uncertified creators, which the invited user then does too.
-/// Older clients ignore it.
 pub const CERTIFIED_ONLY_SUFFIX: &str = "certified-only.";
 
 /// The terms of a new invitation.
@@ -32,8 +31,6 @@ pub struct NewInvitation {
     pub rooms: Vec<Membership>,
     /// The lifetime of the invitation token.
     pub expires: Duration,
-    /// If true, the invitation is created even though clients of version 0.1 will then refuse its rooms.
-    pub new_clients_only: bool,
 }
 
 /// A new invitation.
@@ -71,19 +68,12 @@ pub async fn invite(cx: &Context, input: NewInvitation) -> Result<IssuedInvitati
     let nodes = bundle::collect_node_addresses(cx, &step).await?;
     let token = InvitationToken::generate(handle.clone(), client.cluster_id(), credentials.ca().into(), nodes, fill);
     let rooms = input.rooms.iter().map(|room| (room.subject.clone(), room.role)).collect();
-    let mut terms = InvitationTerms::new(rooms, input.expires);
-    terms.new_clients_only = input.new_clients_only;
+    let terms = InvitationTerms::new(rooms, input.expires);
 
     let invited = Box::pin(sealer(client.clone())?.invite(&token, &terms)).await;
     let expires_ms = invited.during(&step).map_err(|failure| {
         if failure.code == ErrorCode::AlreadyExists.as_str() {
             return failure.remedy(format!("unibusctl room member add SUBJECT {handle}"));
-        }
-        if Reason::LocksOutOldClients.is_in(&failure.message) {
-            return failure.remedy(format!(
-                "invite {handle} without that room, and run `unibusctl room member add` after {handle} has joined; or, if \
-                 all members have upgraded, add --new-clients-only"
-            ));
         }
         failure
     })?;

@@ -330,11 +330,7 @@ impl PublishRun {
             Ok(receipts) => receipts,
             Err(error) => {
                 // Some of several messages that were sealed together may be stored.
-                let outcome = if sizes.len() > 1 && error.code != ErrorCode::VersionSkew {
-                    Outcome::Unknown
-                } else {
-                    error.outcome
-                };
+                let outcome = if sizes.len() > 1 { Outcome::Unknown } else { error.outcome };
                 let mut tally = self.tally.lock();
                 tally.unanswered -= sizes.len() as u64;
                 (first..).zip(&sizes).for_each(|(line, _)| tally.failed_lines.failed(line, error.code, outcome));

@@ -1,7 +1,6 @@
 //! Removes a room, purges its oldest entries, or erases one message.
 
 use unibus_client::{Client, ErrorCode, MessageRef, PurgeBefore};
-use unibus_proto::feature::{STATE_LEVEL, VALUE_WIPES_LEVEL};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -25,10 +24,10 @@ pub struct Deleted {
 
 /// The deleted part of a room.
 pub enum DeletedPart {
-    /// The whole room was removed. The value describes the room before its removal.
-    Room(Room),
+    /// The whole room was removed.
+    Room,
     /// The oldest `count` entries were purged. `room` describes the room after the purge.
-    Entries { room: Room, count: u64 },
+    Entries { room: Box<Room>, count: u64 },
     /// One message was erased, and the nodes have begun to wipe its bytes.
     Message { sequence: u64, wipe: Wipe },
 }
@@ -43,7 +42,7 @@ impl Deleted {
     pub fn line(&self) -> String {
         let subject = &self.subject;
         match &self.part {
-            DeletedPart::Room(_) => format!("{subject}\tremoved"),
+            DeletedPart::Room => format!("{subject}\tremoved"),
             DeletedPart::Entries { room, .. } => format!("{subject}\tfrom sequence {}", room.floor),
             DeletedPart::Message { sequence, .. } => format!("{subject}\t{sequence}\terased"),
         }
@@ -58,8 +57,7 @@ impl Deleted {
             _ => "the deleted bytes leave the nodes' files within an hour",
         };
         match &self.part {
-            DeletedPart::Room(room) => {
-                let bytes = unwiped_values_note(room, is_wiped).unwrap_or_else(|| bytes.to_owned());
+            DeletedPart::Room => {
                 format!("{bytes}; the subject is free for a new room\nnext: unibusctl room list")
             }
             DeletedPart::Entries { count, .. } => {
@@ -107,7 +105,7 @@ pub async fn remove(cx: &Context, subject: &Subject, force: bool) -> Result<Dele
              {subject}`, and services need `unibusctl service refresh --forget-pins FILE`"
         ));
     }
-    Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Room(room) })
+    Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Room })
 }
 
 /// Returns a phrase such as "3 keys" for a room's keys or schedules, or "all its keys" if they cannot be counted.
@@ -116,20 +114,6 @@ async fn describe_count(client: &Client, room: &Room, kind: StateKind) -> String
         Ok((number, false)) => count(number as u64, kind.noun()),
         _ => format!("all its {}s", kind.noun()),
     }
-}
-
-/// Returns a note that the values of a removed room's keys, locks and schedules may stay on the nodes' disks. `None`
-/// unless the cluster's version supports such values but cannot wipe them yet.
-fn unwiped_values_note(room: &Room, is_wiped: bool) -> Option<String> {
-    let level = room.feature_level;
-    let is_stored = room.policy.is_some_and(|policy| policy.persist);
-    let messages = if is_wiped { "have left the nodes' files" } else { "leave the nodes' files within an hour" };
-    (is_stored && (STATE_LEVEL..VALUE_WIPES_LEVEL).contains(&level)).then(|| {
-        format!(
-            "the messages {messages}, but any values of keys, locks and schedules may stay there until every node is \
-             upgraded (found feature level {level}, wiping them needs {VALUE_WIPES_LEVEL})"
-        )
-    })
 }
 
 /// Deletes a room's entries that precede `before`, after a confirmation.
@@ -165,7 +149,7 @@ pub async fn purge(cx: &Context, subject: &Subject, before: Place) -> Result<Del
     cx.confirm_loss(&consequence, subject.as_str())?;
     let (purged, count) = unibus_client::internal::purge_and_count(client, id, before).await.during(step)?;
     let count = count.unwrap_or(purged.floor.saturating_sub(room.floor));
-    Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Entries { room: purged, count } })
+    Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Entries { room: Box::new(purged), count } })
 }
 
 /// Erases one message from a room, so that nobody can read it any more. The nodes then wipe its bytes from their files.
@@ -182,20 +166,4 @@ pub async fn erase(cx: &Context, subject: &Subject, message: MessageRef) -> Resu
 
 fn parse_room_id(room: &Room, step: &str) -> Result<RoomId> {
     RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(format!("{step}: {error}")))
-}
-
-#[cfg(test)]
-mod tests {
-    use unibus_proto::v1::RoomPolicy;
-
-    use super::*;
-
-    #[test]
-    fn a_removal_names_the_values_that_older_nodes_keep() {
-        let policy = Some(RoomPolicy { persist: true, ..RoomPolicy::default() });
-        let said = |feature_level| unwiped_values_note(&Room { feature_level, policy, ..Room::default() }, true);
-        assert!(said(VALUE_WIPES_LEVEL - 1).is_some_and(|said| said.contains("may stay there")));
-        assert_eq!(said(VALUE_WIPES_LEVEL), None);
-        assert_eq!(said(STATE_LEVEL - 1), None);
-    }
 }

@@ -4,7 +4,6 @@ use unibus_client::e2e::GivenHistory;
 use unibus_client::state::Entry;
 use unibus_client::{AddedMember, Client, Reason};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::GAPS_LEVEL;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, RoomRole, StateKind};
@@ -88,13 +87,11 @@ pub async fn remove(cx: &Context, member: Member) -> Result<ChangedMember> {
     cx.confirm(&consequence, user.as_str())?;
     let queue = client.room(subject).await.ok().filter(|room| room.until_acked);
     let unfinished = if queue.is_some() { unfinished_consumers(client, subject, user).await } else { None };
-    let keeps_jobs = queue.is_some_and(|room| room.feature_level >= GAPS_LEVEL);
-    let period = if keeps_jobs { "until the consumer is removed" } else { "for only one more hour" };
     let done = client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"))?;
     for name in unfinished.unwrap_or_default() {
         cx.warn(WarningCode::JobsLeft.with(format!(
-            "consumer {name} of {user} has unfinished jobs, which the work queue keeps {period}\nto take them \
-             over: unibusctl consumer put {subject} {name}, and then: unibusctl consumer remove {subject} {name} \
+            "consumer {name} of {user} has unfinished jobs, which the work queue keeps until the consumer is \
+             removed\nto take them over: unibusctl consumer put {subject} {name}, and then: unibusctl consumer remove {subject} {name} \
              --owner {user}"
         )));
     }
@@ -261,7 +258,7 @@ fn with_unknown_user_remedy(failure: Failure, user: &Handle) -> Failure {
     if [ErrorCode::UserNotFound.as_str(), ErrorCode::DeviceNotFound.as_str()].contains(&failure.code.as_str()) {
         return failure.remedy(format!("unibusctl user add {user} --key {user}.pub"));
     }
-    if Reason::InvitationPending.is_in(&failure.message) {
+    if failure.reasons.has(Reason::InvitationPending) {
         return failure.remedy("`unibusctl user invitation list` shows whether the user has joined");
     }
     failure

@@ -2,11 +2,9 @@
 //! them. A single check removes its room, whereas `check --loop` keeps its own for reuse.
 
 use unibus_client::{Client, Error};
-use unibus_proto::feature::REMOVALS_LEVEL;
 use unibus_proto::id::DeviceId;
-use unibus_proto::limits::PAGE_MAX;
-use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Room, RoomPolicy, RoomRetention, RoomRole};
+use unibus_proto::subject::Subject;
+use unibus_proto::v1::{RoomPolicy, RoomRetention};
 
 const MINUTE_MS: u64 = 60_000;
 /// The retention limits of the temporary room of `unibusctl check`. A check sends one message at a time, but the limits
@@ -57,10 +55,9 @@ pub fn bench_policy() -> RoomPolicy {
     RoomPolicy { persist: true, retention: Some(BENCH_RETENTION), ..RoomPolicy::default() }
 }
 
-/// Returns whether the cluster's policy forbids a plaintext room under any of `subjects`. The policy is read from the
-/// cluster's status, because nodes of every version support that request.
+/// Returns whether the cluster's policy forbids a plaintext room under any of `subjects`.
 pub async fn must_encrypt(client: &Client, subjects: &[Subject]) -> Result<bool, Error> {
-    let policy = client.status(None).await?.policy.unwrap_or_default();
+    let policy = client.policy().await?;
     Ok(subjects.iter().any(|subject| !policy.allows_plaintext(subject)))
 }
 
@@ -77,31 +74,9 @@ fn is_bench_room(subject: &str) -> bool {
     is_time && !number.is_empty() && number.bytes().all(|c| c.is_ascii_digit())
 }
 
-/// Removes the room of a check that has ended. If any node is too old to remove rooms, the room stays and the next
-/// check reuses it. Errors are ignored, because the check does not depend on the removal.
+/// Removes the room of a check that has ended. Errors are ignored, because the next check reuses a room that stays.
 pub async fn remove(client: &Client, subject: &Subject) {
-    let Ok(status) = client.status(None).await else { return };
-    if status.nodes.iter().all(|node| node.feature_level >= REMOVALS_LEVEL) {
-        let _ = client.remove_room(subject).await;
-    }
-}
-
-/// Sets a retention limit on this user's check rooms that earlier versions created without one. Errors are ignored,
-/// because the check does not depend on the limit.
-pub async fn limit_unbounded_rooms(client: &Client) {
-    let filter: SubjectFilter = "check.>".parse().expect("a filter");
-    let Ok((rooms, _)) = client.list_rooms_page(Some(&filter), PAGE_MAX, "").await else { return };
-    for room in &rooms {
-        let Some(of) = CheckRoom::of(&room.subject).filter(|_| is_unbounded(room)) else { continue };
-        let Ok(subject) = room.subject.parse::<Subject>() else { continue };
-        let retention = of.policy().retention;
-        let _ = client.update_room_policy(&subject, |policy| RoomPolicy { retention, ..policy }).await;
-    }
-}
-
-/// Returns whether the room has no retention limit and the caller, as its admin, could set one.
-pub fn is_unbounded(room: &Room) -> bool {
-    room.own_role() == RoomRole::Admin && room.policy.is_some_and(|policy| policy.retention.is_none())
+    client.remove_room(subject).await.ok();
 }
 
 #[cfg(test)]

@@ -100,7 +100,7 @@ pub async fn create(cx: &Context, input: NewRoom) -> Result<CreatedRoom> {
         if failure.code == ErrorCode::AlreadyExists.as_str() {
             return failure.remedy(format!("unibusctl room info {subject}"));
         }
-        if Reason::PlaintextForbidden.is_in(&failure.message) {
+        if failure.reasons.has(Reason::PlaintextForbidden) {
             return failure.remedy("run the command without --plaintext and --sign");
         }
         failure

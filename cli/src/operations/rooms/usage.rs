@@ -18,7 +18,7 @@ pub async fn list(
     while rooms.len() < limit {
         let wanted = (limit - rooms.len()).min(PAGE_MAX as usize) as u32;
         let (page, next) = match client.room_usage_page(filter, wanted, &token).await {
-            Err(error) if matches!(error.code, ErrorCode::Forbidden | ErrorCode::VersionSkew) => return Ok(None),
+            Err(error) if error.code == ErrorCode::Forbidden => return Ok(None),
             page => page?,
         };
         rooms.extend(page);

@@ -153,8 +153,7 @@ pub enum CheckCommand {
         before_help = "Examples:
   unibusctl check cert
   unibusctl check cert --days 30,10",
-        after_help = "Next: unibusctl cert rotate --plan DIR, on the machine that has the folder from `unibus-node \
-                      plan`"
+        after_help = "Next: unibus-node plan --renew certificates, and then unibus-node install cluster.toml"
     )]
     Cert {
         /// Report a warning or a critical result if a certificate expires in fewer than this many days

@@ -53,12 +53,9 @@ pub enum CertCommand {
     /// The exit code is 1 if a certificate expires in less than 21 days.
     #[command(
         before_help = "Examples:\n  unibusctl cert status\n  unibusctl cert status --json",
-        after_help = "Next: unibusctl cert rotate --plan DIR, on the machine that has the folder from `unibus-node \
-                      plan`"
+        after_help = "Next: unibus-node plan --renew certificates, and then unibus-node install cluster.toml"
     )]
     Status,
-    #[allow(missing_docs)]
-    Rotate(CertRotateArgs),
     #[allow(missing_docs)]
     SignRestore(CertSignRestoreArgs),
 }
@@ -85,32 +82,6 @@ pub struct CertSignRestoreArgs {
     /// backup began
     #[arg(long, value_name = "DURATION|TIME", value_parser = time::moment)]
     pub since: Moment,
-    /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
-    #[arg(long, value_name = "DIR", default_value = "plan")]
-    pub plan: PathBuf,
-}
-
-/// Renews the nodes' certificates, one node at a time and without a restart
-///
-/// Run it on the machine that has the folder written by `unibus-node plan`, because the certificate authorities are in
-/// that folder. Each node makes new keys, which never leave it, and clients stay connected. If you are replacing the
-/// certificate authorities themselves with `unibus-node plan --renew`, run this command after each step of that
-/// procedure.
-#[derive(Debug, clap::Args)]
-#[command(
-    before_help = "Examples:
-  unibusctl cert rotate --plan plan/
-  unibusctl cert rotate n2",
-    after_help = "Next: unibusctl cert status"
-)]
-pub struct CertRotateArgs {
-    /// Nodes whose certificates to renew; by default all
-    #[arg(value_name = "NODE")]
-    pub nodes: Vec<String>,
-    /// Issue the new certificates for the nodes' current keys instead of new keys. Use this if a node cannot write its
-    /// key files
-    #[arg(long)]
-    pub keep_keys: bool,
     /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
     #[arg(long, value_name = "DIR", default_value = "plan")]
     pub plan: PathBuf,

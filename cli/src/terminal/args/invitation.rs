@@ -33,9 +33,8 @@ pub struct InviteArgs {
     /// Time for which the token is valid; at most 30d
     #[arg(long, value_name = "DURATION", default_value = EXPIRES_DEFAULT, value_parser = parse::positive_duration)]
     pub expires: Duration,
-    /// Allow an invitation to an encrypted room whose members may still use clients of version 0.1. Those old clients
-    /// permanently refuse the room once somebody has joined it by invitation
-    #[arg(long)]
+    /// Has no effect
+    #[arg(long, hide = true)]
     pub new_clients_only: bool,
 }
 

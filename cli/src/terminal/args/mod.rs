@@ -62,7 +62,7 @@ pub use blob::BlobCommand;
 pub use catalogue::{catalogue, is_catalogue_requested};
 pub use chat::ChatArgs;
 pub use check::{CheckArgs, CheckCommand};
-pub use cluster::{CertCommand, CertRotateArgs, CertSignRestoreArgs, StatusArgs};
+pub use cluster::{CertCommand, CertSignRestoreArgs, StatusArgs};
 pub use console::ConsoleArgs;
 pub use consumer::{ConsumeArgs, ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadLetterCommand};
 pub use device::{DeviceArgs, DeviceCommand, DeviceDetailsArgs, IdentityCommand, IdentityNewArgs};
@@ -77,7 +77,7 @@ pub use kv::{
 };
 pub use lock::{LockArgs, LockCommand};
 pub use mcp::McpArgs;
-pub use node::{JoinTokenArgs, JoinTokenCommand, NodeArgs, NodeCommand, NodeMoveArgs, NodeSparesArgs};
+pub use node::{NodeArgs, NodeCommand, NodeMoveArgs, NodeSparesArgs};
 pub use org::ApplyArgs;
 pub use people::{HandOverArgs, RekeyArgs, UserAddArgs, UserCommand};
 pub use policy::{PlaintextCommand, PolicyCommand};

@@ -1,12 +1,9 @@
 //! Arguments and help pages of `node`.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{Subcommand, value_parser};
 use unibus_proto::input::address;
-
-use crate::base::parse;
 
 /// Subcommands of `unibusctl node`.
 #[derive(Debug, Subcommand)]
@@ -34,13 +31,6 @@ pub enum NodeCommand {
         after_help = "Next: unibusctl node list"
     )]
     Add(NodeArgs),
-    /// Creates tokens that let new hosts join the cluster as nodes
-    #[command(
-        subcommand,
-        before_help = "Examples:\n  unibusctl node join-token create --out n4.token",
-        after_help = "Next: on the new host: unibus-node join FILE"
-    )]
-    JoinToken(JoinTokenCommand),
     /// Prepares a node for maintenance: moves the leadership of its Raft groups to other nodes, and prevents the node
     /// from becoming a leader until you run `node undrain`
     ///
@@ -84,76 +74,34 @@ pub enum NodeCommand {
     },
 }
 
-/// Subcommands of `unibusctl node join-token`.
-#[derive(Debug, Subcommand)]
-pub enum JoinTokenCommand {
-    #[allow(missing_docs)]
-    Create(JoinTokenArgs),
-}
-
-/// Creates a join token, waits for a host to use it, and adds that host as a node
+/// Records the new addresses of a node in the cluster
 ///
-/// Run this command on the machine that has the folder written by `unibus-node plan`, because the certificate
-/// authorities in that folder must sign the new host's keys. The token works for one host, and only while this command
-/// is running. Keep it secret: anybody who has it can join as a node.
+/// `unibus-node install` runs this command when a host in cluster.toml has changed. The node must already answer at the
+/// new address, with a certificate for it. The command is safe to repeat.
 #[derive(Debug, clap::Args)]
 #[command(
-    before_help = "Examples:
-  unibusctl node join-token create --out n4.token
-  unibusctl node join-token create --replaces n3 --out n4.token
-  unibusctl node join-token create | ssh n4 unibus-node join - --no-run",
-    after_help = "Next: on the new host: unibus-node join n4.token"
-)]
-pub struct JoinTokenArgs {
-    /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
-    #[arg(long, value_name = "DIR", default_value = "plan")]
-    pub plan: PathBuf,
-    /// The new node's name; by default the next free one, such as n4
-    #[arg(long)]
-    pub name: Option<String>,
-    /// Replace this existing node with the new one. The existing node may be still running or permanently down
-    #[arg(long, value_name = "NODE")]
-    pub replaces: Option<String>,
-    /// Lifetime of the token
-    #[arg(long, value_parser = parse::positive_duration, value_name = "DURATION", default_value = "1h")]
-    pub expires: Duration,
-    /// Output file for the token (mode 0600); by default the token is printed as the first line of standard output
-    #[arg(long, value_name = "FILE")]
-    pub out: Option<PathBuf>,
-}
-
-/// Changes the address of a node, after its host got another IP address or DNS name
-///
-/// The node keeps its data, and must already be running at the new address. The command announces the address to the
-/// other nodes and the clients, gives the node a certificate for the new host, and updates the plan (the folder written
-/// by `unibus-node plan`). Run the command on the machine that has that folder. It is safe to repeat.
-#[derive(Debug, clap::Args)]
-#[command(
+    group = clap::ArgGroup::new("change").required(true).multiple(true),
     before_help = "Examples:
   unibusctl node move n3 --host 10.0.0.9
-  unibusctl node move n1=10.0.1.1 n2=10.0.1.2 n3=10.0.1.3
-  unibusctl node move n3 --peer-host 192.168.0.9",
+  unibusctl node move n3 --client-port 7500",
     after_help = "Next: unibusctl status"
 )]
 pub struct NodeMoveArgs {
-    /// Name or id of the node. To move several nodes, write each as NODE=HOST, or as NODE=HOST,PEER_HOST
-    #[arg(value_name = "NODE", required = true)]
-    pub which: Vec<String>,
+    /// Name or id of the node
+    #[arg(value_name = "NODE")]
+    pub which: String,
     /// New DNS name or IP address of the node. The other nodes use it too, unless the node has a separate peer host
-    #[arg(long, value_parser = address::host)]
+    #[arg(long, value_parser = address::host, group = "change")]
     pub host: Option<String>,
     /// New DNS name or IP address at which the other nodes reach the node, if it differs from --host
-    #[arg(long, value_name = "HOST", value_parser = address::host)]
+    #[arg(long, value_name = "HOST", value_parser = address::host, group = "change")]
     pub peer_host: Option<String>,
     /// New TCP port at which clients reach the node
-    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..), group = "change")]
     pub client_port: Option<u16>,
     /// New UDP port at which the other nodes reach the node
-    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..), group = "change")]
     pub peer_port: Option<u16>,
-    /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
-    #[arg(long, value_name = "DIR", default_value = "plan")]
-    pub plan: PathBuf,
 }
 
 /// Registers spare identities, with which a node rejoins the cluster by itself after losing its disk

@@ -1,7 +1,6 @@
 //! Arguments and help pages of `policy`.
 
 use clap::{ArgGroup, Subcommand};
-use unibus_proto::feature::parse_client_version;
 use unibus_proto::subject::SubjectFilter;
 
 use crate::base::parse;
@@ -9,7 +8,7 @@ use crate::base::parse;
 /// Subcommands of `unibusctl policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
-    /// Shows the cluster's quotas, its oldest client, and whether plaintext rooms may be created
+    /// Shows the cluster's quotas, and whether plaintext rooms may be created
     #[command(
         before_help = "Examples:\n  unibusctl policy show\n  unibusctl policy show --json",
         after_help = "Next: unibusctl check posture"
@@ -22,26 +21,6 @@ pub enum PolicyCommand {
         after_help = "Next: unibusctl check posture"
     )]
     Plaintext(PlaintextCommand),
-    /// Sets the oldest client that can read encrypted rooms (cluster admins only)
-    ///
-    /// With 0.4, publishers encrypt faster, in a format that older clients cannot read. Older readers of encrypted
-    /// rooms then get an error that tells them to upgrade. The command first lists the devices that have signed in with
-    /// an older client in the last 30 days. A change applies only to later messages.
-    #[command(
-        before_help = "Examples:
-  unibusctl policy oldest-client 0.4 --dry-run
-  unibusctl policy oldest-client 0.4
-  unibusctl policy oldest-client any",
-        after_help = "Next: unibusctl policy show"
-    )]
-    OldestClient {
-        /// `0.4`, or `any`, which is the default of every cluster
-        #[arg(value_name = "VERSION", value_parser = parse_client_version)]
-        oldest: u32,
-        /// Only list the older clients, without changing the policy
-        #[arg(long)]
-        dry_run: bool,
-    },
     /// Limits the size of rooms, or the number of rooms per user (cluster admins only)
     ///
     /// A room that reaches its quota deletes nothing. Instead, its publishers wait until the room has space again, and

@@ -21,9 +21,6 @@ import (
 type recipient struct {
 	name *v1.DeviceName
 	key  []byte
-	// bundle is nil for a user key.
-	bundle       *v1.DeviceBundle
-	needsLetters bool
 	// expiresMs is 0 for a key that does not expire.
 	expiresMs uint64
 }
@@ -180,7 +177,6 @@ func (k *Keys) verifyAudience(
 		shown[member.GetUser().GetHandle()] = member
 	}
 	own := k.identity.Device
-	isGuest := r.current(own.User).role == noRole
 
 	found := &audience{roster: r, stored: answer.KeyringId, endChanges: k.ends.changes.Load()}
 	var hashed []byte
@@ -201,8 +197,6 @@ func (k *Keys) verifyAudience(
 		hashed = binary.BigEndian.AppendUint32(hashed, uint32(len(devices.recipients)))
 		for _, to := range devices.recipients {
 			hashed = append(hashed, to.key...)
-			// Letters travel only between members.
-			to.needsLetters = !isGuest && to.bundle != nil && containsBytes(member.LetterDevices, to.name.DeviceId)
 			found.recipients = append(found.recipients, to)
 		}
 	}
@@ -281,7 +275,7 @@ func (k *Keys) verifyDevices(user string, shown *v1.GetDeviceListResponse) (*dev
 		}
 		if signed.IsLive(bundle, nowMs()) {
 			name := &v1.DeviceName{User: user, DeviceId: bundle.DeviceId}
-			live[string(bundle.DeviceId)] = recipient{name: name, key: bundle.Curve25519Key, bundle: bundle, expiresMs: bundle.ExpiresMs}
+			live[string(bundle.DeviceId)] = recipient{name: name, key: bundle.Curve25519Key, expiresMs: bundle.ExpiresMs}
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(live)) {

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"unibus/internal/fault"
@@ -41,13 +40,6 @@ func (k *Keys) fetchCreation(ctx context.Context, subject, id string) (*creation
 	request := &v1.GetRoomCreationRequest{Room: names.ByID(id), Root: k.Root()}
 	answer, err := v1.NewTrustServiceClient(k.conn).GetRoomCreation(ctx, request)
 	entry := answer.GetCreation()
-	if errors.Is(err, fault.VersionSkew) {
-		var page *v1.ReadRosterResponse
-		page, err = v1.NewRoomServiceClient(k.conn).ReadRoster(ctx, &v1.ReadRosterRequest{Room: request.Room, PageSize: 1})
-		if len(page.GetEntries()) > 0 {
-			entry = page.Entries[0]
-		}
-	}
 	if err != nil {
 		return nil, err
 	}

@@ -38,15 +38,14 @@ var cluster = signed.Cluster("a cluster's id..")
 type world struct {
 	grpc.ClientConnInterface
 	*testing.T
-	authority    *ecdsa.PrivateKey
-	users        map[string]*Keys
-	policy       *v1.RoomPolicy
-	entries      []*v1.RosterEntry
-	epoch        uint64
-	history      uint64
-	oldestClient uint32
-	notices      []*v1.RestoreNotice
-	keyrings     map[hash]*v1.StoredKeyring
+	authority *ecdsa.PrivateKey
+	users     map[string]*Keys
+	policy    *v1.RoomPolicy
+	entries   []*v1.RosterEntry
+	epoch     uint64
+	history   uint64
+	notices   []*v1.RestoreNotice
+	keyrings  map[hash]*v1.StoredKeyring
 
 	alice, bob, eve *Keys
 }
@@ -155,8 +154,6 @@ func (w *world) Invoke(_ context.Context, _ string, request, answer any, _ ...gr
 	}
 	return nil
 }
-
-func (w *world) OldestClientLevel() uint32 { return w.oldestClient }
 
 func (w *world) writer(keys *Keys) *Writer { return must(keys.NewWriter(w.Context(), roomID)) }
 

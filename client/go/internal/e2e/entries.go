@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/cipher"
 	"crypto/ed25519"
-	"errors"
 	"slices"
 
 	"golang.org/x/crypto/chacha20poly1305"
@@ -298,10 +297,7 @@ func (k *Keys) ShareState(ctx context.Context, room string) (int, error) {
 	given := 0
 	for request := (&v1.FindMissingWrapsRequest{RoomId: []byte(room)}); ; {
 		page, err := v1.NewStateServiceClient(k.conn).FindMissingWraps(ctx, request)
-		if errors.Is(err, fault.VersionSkew) {
-			// While a node does not know the call, the cluster has no state.
-			return given, nil
-		} else if err != nil || len(page.Keyrings) == 0 {
+		if err != nil || len(page.Keyrings) == 0 {
 			return given, err
 		}
 		last := signed.Sum(page.Keyrings[len(page.Keyrings)-1].GetKeyring().GetKeyring().GetPayload())

@@ -186,7 +186,7 @@ func (r *Reader) openFiring(ctx context.Context, room *readRoom, e Entry, opened
 	fired := occurrence{[16]byte(sum[:]), timeMs}
 	var place firedAt
 	refusal, err = r.withRoster(ctx, room, e, func(current *roster) Refusal {
-		place = firedAt{history.Dated(current.history, e.TimeMs, e.Level), e.Sequence}
+		place = firedAt{history.Dated(current.history, e.TimeMs), e.Sequence}
 		if r.firings.isReplay(fired, place) {
 			return Replay
 		}

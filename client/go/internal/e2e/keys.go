@@ -34,17 +34,10 @@ const (
 
 func nowMs() uint64 { return uint64(time.Now().UnixMilli()) }
 
-// Conn is a connection to a cluster.
-type Conn interface {
-	grpc.ClientConnInterface
-	// OldestClientLevel returns the level of the oldest client that must be able to read new messages.
-	OldestClientLevel() uint32
-}
-
 // Keys holds a device's identity and what the device has verified. It is safe for concurrent use. Room ids are
 // strings of 16 bytes.
 type Keys struct {
-	conn        Conn
+	conn        grpc.ClientConnInterface
 	cluster     signed.Cluster
 	identity    *signed.Identity
 	proof       *v1.ActorProof
@@ -77,7 +70,7 @@ type roomState struct {
 }
 
 // New returns the keys of a device. It refuses a cluster that the trust file does not name.
-func New(conn Conn, cluster signed.Cluster, given *credentials.Credentials, trust *Trust) (*Keys, error) {
+func New(conn grpc.ClientConnInterface, cluster signed.Cluster, given *credentials.Credentials, trust *Trust) (*Keys, error) {
 	k := &Keys{
 		conn:        conn,
 		cluster:     cluster,

@@ -24,10 +24,6 @@ type ownKeyring struct {
 	state    *roomState
 	audience *audience
 	ring     *keyring
-	// hasLetters is set if some reader runs a client without keyrings.
-	hasLetters bool
-	// clientLevel is the level that a client needs to be given the keyring.
-	clientLevel uint32
 
 	// untilMs is the time at which the first reader expires.
 	untilMs    uint64
@@ -48,9 +44,12 @@ func (k *Keys) newOwnKeyring(ctx context.Context, room string, isForState bool) 
 		return nil, NoKeyrings(o.audience.roster.subject)
 	}
 	o.audience.terms.IsForState = isForState
-	o.hasLetters = slices.ContainsFunc(o.audience.recipients, func(to recipient) bool { return to.needsLetters })
-	o.clientLevel = o.allowedLevel()
-	if o.ring, err = k.deriveKeyring(o.audience.terms, o.clientLevel); err != nil {
+	var clientLevel uint32
+	if !isForState {
+		// Only messages form runs.
+		clientLevel = feature.Client
+	}
+	if o.ring, err = k.deriveKeyring(o.audience.terms, clientLevel); err != nil {
 		return nil, err
 	}
 
@@ -60,14 +59,6 @@ func (k *Keys) newOwnKeyring(ctx context.Context, room string, isForState bool) 
 		}
 	}
 	return o, nil
-}
-
-// allowedLevel returns the client level that the cluster's policy now allows for this keyring.
-func (o *ownKeyring) allowedLevel() uint32 {
-	if o.audience.terms.IsForState || o.hasLetters || o.keys.conn.OldestClientLevel() < feature.Runs {
-		return 0
-	}
-	return feature.Runs
 }
 
 // storeForSchedule stores a keyring for one schedule with one body. Later members are given the keyrings of current

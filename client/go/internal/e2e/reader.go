@@ -52,9 +52,8 @@ type Entry struct {
 	Sequence    uint64
 	IsEphemeral bool
 	Message     *v1.StoredMessage
-	// TimeMs is the log time of the entry, and Level is the cluster's feature level. Both may be unknown.
+	// TimeMs is the log time of the entry, or 0 if it is unknown.
 	TimeMs uint64
-	Level  uint32
 }
 
 // place puts a message that is not stored after all stored ones.

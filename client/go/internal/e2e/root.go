@@ -33,7 +33,7 @@ type certificate struct {
 func (k *Keys) fetchCertificate(ctx context.Context, key hash) (certificate, error) {
 	request := &v1.GetCertificatesRequest{Root: k.Root(), KeyFingerprint: key[:]}
 	answer, err := v1.NewTrustServiceClient(k.conn).GetCertificates(ctx, request)
-	if err != nil && !errors.Is(err, fault.VersionSkew) {
+	if err != nil {
 		return certificate{}, fault.Harmless(err)
 	}
 	return k.verifyCertificate(ctx, key, answer)

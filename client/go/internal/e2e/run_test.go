@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"bytes"
 	"encoding/hex"
 	"encoding/json"
 	"os"
@@ -12,7 +11,6 @@ import (
 	"golang.org/x/crypto/chacha20poly1305"
 	"google.golang.org/protobuf/proto"
 
-	"unibus/internal/feature"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -60,12 +58,6 @@ func TestRunsMatchTheSharedVectors(t *testing.T) {
 	}
 }
 
-func worldWithRuns(t *testing.T, policy *v1.RoomPolicy) *world {
-	w := newWorld(t, policy)
-	w.oldestClient = feature.Runs
-	return w
-}
-
 func numbered(count int) (drafts []Draft) {
 	for i := range count {
 		drafts = append(drafts, Draft{Body: []byte(strconv.Itoa(i))})
@@ -97,7 +89,7 @@ func atSequence(e Entry, sequence uint64) Entry {
 }
 
 func TestRunsOfEveryLengthAreReadAndCountedByMessages(t *testing.T) {
-	w := worldWithRuns(t, stored())
+	w := newWorld(t, stored())
 	reader := w.alice.NewReader()
 	writer := w.writer(w.bob)
 	total := 0
@@ -127,42 +119,8 @@ func TestRunsOfEveryLengthAreReadAndCountedByMessages(t *testing.T) {
 	}
 }
 
-func TestAWriterFollowsThePolicyOnTheOldestClient(t *testing.T) {
-	w := newWorld(t, stored())
-	levelOf := func(ring *keyring) uint32 {
-		content := &v1.Keyring{}
-		must(0, signed.Peek(ring.document, content))
-		return content.ClientLevel
-	}
-	writer := w.writer(w.bob)
-	secret := writer.ring.secret
-	for _, level := range []uint32{feature.Runs, 0} {
-		w.oldestClient = level
-		if writer.IsCurrent() {
-			t.Errorf("policy %d: the earlier writer is still current", level)
-		}
-		writer = w.writer(w.bob)
-		isRun := sealedOf(sealMany(writer, 11, 2)[0]).Run != nil
-		if !writer.IsCurrent() || levelOf(writer.ring) != level || isRun != (level > 0) {
-			t.Errorf("policy %d: found current %v, level %d, run %v", level, writer.IsCurrent(), levelOf(writer.ring), isRun)
-		}
-		if !bytes.Equal(writer.ring.secret, secret) {
-			t.Errorf("policy %d: the keyring has another secret", level)
-		}
-	}
-
-	w.oldestClient = feature.Runs
-	if level := levelOf(must(w.bob.newOwnKeyring(t.Context(), roomID, true)).ring); level != 0 {
-		t.Errorf("the keyring of the state has the level %d, expected 0", level)
-	}
-	writer.hasLetters = true
-	if !writer.IsCurrent() {
-		t.Error("the policy has ended a writer that needs letters")
-	}
-}
-
 func TestNeitherANodeNorAMemberChangesAMessageOfARun(t *testing.T) {
-	w := worldWithRuns(t, stored())
+	w := newWorld(t, stored())
 	writer := w.writer(w.bob)
 	run := sealMany(writer, 11, 5)
 	other := sealMany(writer, 16, 5)
@@ -280,7 +238,7 @@ func TestASenderCannotBreakTheFormOfARun(t *testing.T) {
 }
 
 func TestMessagesOfARunAreNeitherReorderedNorReplayed(t *testing.T) {
-	w := worldWithRuns(t, stored())
+	w := newWorld(t, stored())
 	reader := w.alice.NewReader()
 	writer := w.writer(w.bob)
 	run := sealMany(writer, 11, 6)
@@ -297,7 +255,7 @@ func TestMessagesOfARunAreNeitherReorderedNorReplayed(t *testing.T) {
 }
 
 func TestACopiedSessionIsDetectedAcrossRuns(t *testing.T) {
-	w := worldWithRuns(t, stored())
+	w := newWorld(t, stored())
 	reader := w.alice.NewReader()
 	run := sealMany(w.writer(w.bob), 11, 2)
 	w.reads(reader, run[0], "0")
@@ -309,7 +267,7 @@ func TestACopiedSessionIsDetectedAcrossRuns(t *testing.T) {
 }
 
 func TestAHiddenMessageOfARunIsNoticed(t *testing.T) {
-	w := worldWithRuns(t, stored())
+	w := newWorld(t, stored())
 	writer := w.writer(w.bob)
 	run := must(writer.Seal(numbered(3)...))
 	writer.NoteStored(run[2].Slot, 13)
@@ -328,7 +286,7 @@ func TestAHiddenMessageOfARunIsNoticed(t *testing.T) {
 }
 
 func TestEphemeralMessagesOfARunAreShownOnce(t *testing.T) {
-	w := worldWithRuns(t, &v1.RoomPolicy{Encrypt: true})
+	w := newWorld(t, &v1.RoomPolicy{Encrypt: true})
 	reader := w.alice.NewReader()
 	run := sealMany(w.writer(w.bob), 0, 2)
 	w.reads(reader, run[1], "1")

@@ -269,7 +269,7 @@ func (k *Keys) checkPlaintext(ctx context.Context, c claim, source pinSource, fo
 	created, err := k.fetchCreation(ctx, c.subject, c.id)
 	switch {
 	case fault.IsGone(err):
-		// Older nodes do not show the creation to the holder of a publish grant.
+		// Without a creation, nothing proves who has made the room.
 	case err != nil:
 		return err
 	case created.Policy.Encrypt:

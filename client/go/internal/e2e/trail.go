@@ -5,10 +5,8 @@ import (
 	"crypto/ecdsa"
 	"crypto/x509"
 	"encoding/binary"
-	"errors"
 	"slices"
 
-	"unibus/internal/fault"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -70,7 +68,7 @@ func isInPeriod(notice *v1.RestoreNotice, timeMs uint64) bool {
 // notices returns the notices of restores that the cluster's client authority has signed.
 func (k *Keys) notices(ctx context.Context) ([]*v1.RestoreNotice, error) {
 	listed, err := v1.NewRestoreServiceClient(k.conn).ListRestores(ctx, &v1.ListRestoresRequest{})
-	if err != nil && !errors.Is(err, fault.VersionSkew) {
+	if err != nil {
 		return nil, err
 	}
 	isForged := func(notice *v1.RestoreNotice) bool { return !isSignedNotice(notice, k.cluster, k.authorities) }

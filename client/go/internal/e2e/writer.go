@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"slices"
@@ -10,8 +9,6 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"unibus/internal/fault"
-	"unibus/internal/feature"
-	"unibus/internal/names"
 	"unibus/internal/olm"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
@@ -23,8 +20,7 @@ const (
 	// The first messages of a session carry its ticket, so that a short-lived publisher leaves no ticket behind.
 	ticketCarriers = 32
 	// A body of this size is encrypted faster beside the Megolm message than inside it.
-	attachedBytesMin  = 2 << 10
-	devicesPerRequest = 250
+	attachedBytesMin = 2 << 10
 )
 
 // Writer encrypts the messages of one publisher under a keyring. Its Megolm session exists only in memory. It is not
@@ -62,7 +58,7 @@ func (k *Keys) NewWriter(ctx context.Context, room string) (*Writer, error) {
 		}
 		if err = own.put(ctx); err == nil {
 			w := &Writer{ownKeyring: own}
-			return w, w.startSession(ctx)
+			return w, w.startSession()
 		} else if !errors.Is(err, fault.EpochStale) {
 			return nil, err
 		}
@@ -70,7 +66,7 @@ func (k *Keys) NewWriter(ctx context.Context, room string) (*Writer, error) {
 	return nil, keepsChanging(room)
 }
 
-func (w *Writer) startSession(ctx context.Context) (err error) {
+func (w *Writer) startSession() (err error) {
 	if w.session, err = olm.NewOutbound(); err != nil {
 		return err
 	}
@@ -88,77 +84,18 @@ func (w *Writer) startSession(ctx context.Context) (err error) {
 	w.ticket = w.ring.ticket(w.session.ID, key)
 
 	w.untilMs = min(w.untilMs, nowMs()+sessionAgeMaxMs)
-	var byLetter []recipient
-	for _, to := range w.audience.recipients {
-		if to.needsLetters {
-			byLetter = append(byLetter, to)
-		}
-	}
-	for part := range slices.Chunk(byLetter, devicesPerRequest) {
-		if err := w.sendLetters(ctx, part, key); err != nil {
-			return err
-		}
-	}
 	return nil
 }
 
-// sendLetters gives the session's key to devices that know no keyrings, each in a new Olm session. A device without
-// a valid one-time key does not hold up the others.
-func (w *Writer) sendLetters(ctx context.Context, recipients []recipient, key *v1.SessionKey) error {
-	k := w.keys
-	service := v1.NewKeyServiceClient(k.conn)
-	room := names.ByID(w.audience.roster.room)
-	claim := &v1.ClaimKeysRequest{RequestId: signed.Random(16), Room: room}
-	for _, to := range recipients {
-		claim.Devices = append(claim.Devices, to.name)
-	}
-	claimed, err := service.ClaimKeys(ctx, claim)
-	if err != nil {
-		return err
-	}
-	oneTimeKeys := map[string]*v1.Signed{}
-	for _, found := range claimed.Keys {
-		oneTimeKeys[string(found.GetDevice().GetDeviceId())] = found.Key
-	}
-
-	send := &v1.SendMailRequest{RequestId: signed.Random(16), Room: room}
-	for _, to := range recipients {
-		oneTime := &v1.OneTimeKey{}
-		err := k.cluster.Verify(oneTimeKeys[string(to.name.DeviceId)], oneTime, to.bundle.Ed25519Key)
-		if err != nil || oneTime.User != to.name.User || !bytes.Equal(oneTime.DeviceId, to.name.DeviceId) {
-			continue
-		}
-		letter := signed.Encode(&v1.DeviceLetter{
-			To:      to.name,
-			ToKey:   to.bundle.Ed25519Key,
-			From:    &v1.DeviceName{User: k.identity.Device.User, DeviceId: k.identity.Device.DeviceId},
-			UserKey: k.proof.UserKey,
-			Bundle:  k.proof.Bundle,
-			Content: &v1.DeviceLetter_SessionKey{SessionKey: key},
-		})
-		if ciphertext, err := olm.Seal(k.identity.CurveSecret, to.key, oneTime.Key, letter); err == nil {
-			send.Mail = append(send.Mail, &v1.OutgoingMail{To: to.name, Ciphertext: ciphertext})
-		}
-	}
-	if len(send.Mail) > 0 {
-		_, err = service.SendMail(ctx, send)
-	}
-	return err
-}
-
-// IsCurrent reports whether the writer may encrypt more messages. A change of the policy on the oldest client ends it.
+// IsCurrent reports whether the writer may encrypt more messages.
 func (w *Writer) IsCurrent() bool {
-	return w.isCurrent() && w.count < sessionMessagesMax && w.clientLevel == w.allowedLevel()
+	return w.isCurrent() && w.count < sessionMessagesMax
 }
 
-// Seal encrypts messages, as runs if the keyring allows it. The caller must publish them in this order.
+// Seal encrypts messages, as runs if there are enough of them. The caller must publish them in this order.
 func (w *Writer) Seal(drafts ...Draft) ([]SealedMessage, error) {
-	perIndex := 1
-	if w.clientLevel >= feature.Runs {
-		perIndex = runMessagesMax
-	}
 	all := make([]SealedMessage, 0, len(drafts))
-	for group := range slices.Chunk(drafts, perIndex) {
+	for group := range slices.Chunk(drafts, runMessagesMax) {
 		content := w.newContent()
 		var bodies []*v1.SealedBody
 		if len(group) < runMessagesMin {
@@ -218,13 +155,10 @@ func (w *Writer) encodeNext(sealed *v1.SealedBody) []byte {
 	sealed.KeyringId = w.ring.id[:]
 	sealed.InMemory = true
 
-	alwaysCarries := w.hasLetters || !w.audience.roster.policy.Persist
+	alwaysCarries := !w.audience.roster.policy.Persist
 	if alwaysCarries || w.count <= ticketCarriers {
 		sealed.Ticket = w.ticket
 		sealed.KeepsTicket = !alwaysCarries && w.count == ticketCarriers
-	}
-	if w.hasLetters {
-		sealed.History = &w.audience.roster.history
 	}
 	return signed.Encode(sealed)
 }

@@ -129,7 +129,7 @@ var advice = map[Code]struct {
 	UnknownProducer:  {AfterRepair, "publish the message again"},
 	IDReused:         {Never, "publish it with another ID, or add the option KeepFirst if the first message should win"},
 	RoomClosed:       {Never, "create the room again, or look up its successor with Bus.Room"},
-	VersionSkew:      {Never, "upgrade the nodes or this SDK, whichever is older"},
+	VersionSkew:      {Never, "upgrade the nodes first, and then this SDK, to the same release"},
 	OutOfRange:       {AfterRepair, "start at a sequence between the room's floor and head"},
 	RateLimited:      {Safe, wait},
 	QuotaExceeded:    {Never, "stay within the limit that the message names: remove or close what is no longer needed"},

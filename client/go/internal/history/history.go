@@ -2,8 +2,6 @@
 // a restore. A dated one also has the time of the position's entry, by which the nodes notice a rollback of all disks.
 package history
 
-import "unibus/internal/feature"
-
 const (
 	// The low bits of a dated history hold its time. They suffice until the year 2109.
 	timeBits = 42
@@ -11,10 +9,9 @@ const (
 	restoreTags = 2_000_000
 )
 
-// Dated combines a plain history with the time of an entry. It returns the plain history if the time is 0, or if the
-// cluster's feature level is too low.
-func Dated(plain, timeMs uint64, level uint32) uint64 {
-	if level < feature.Rollbacks || timeMs == 0 || timeMs>>timeBits != 0 {
+// Dated combines a plain history with the time of an entry. It returns the plain history if the time is 0.
+func Dated(plain, timeMs uint64) uint64 {
+	if timeMs == 0 || timeMs>>timeBits != 0 {
 		return plain
 	}
 	return tagOf(plain)<<timeBits | timeMs

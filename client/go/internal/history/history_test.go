@@ -2,8 +2,6 @@ package history
 
 import (
 	"testing"
-
-	"unibus/internal/feature"
 )
 
 // The numbers are those of the test in proto/src/position.rs.
@@ -11,7 +9,7 @@ const restore, timeMs = 1_800_000_000_123, 1_800_000_500_000
 
 func TestDatedHistoriesAgreeWithRust(t *testing.T) {
 	for plain, expected := range map[uint64]uint64{0: 6_198_047_011_104, restore: 551_555_814_388_000} {
-		dated := Dated(plain, timeMs, feature.Rollbacks)
+		dated := Dated(plain, timeMs)
 		if dated != expected || TimeMs(dated) != timeMs {
 			t.Errorf("history %d: found %d with the time %d, expected %d", plain, dated, TimeMs(dated), expected)
 		}
@@ -21,10 +19,8 @@ func TestDatedHistoriesAgreeWithRust(t *testing.T) {
 	}
 }
 
-func TestAHistoryStaysPlainWithoutATimeOrTheLevel(t *testing.T) {
-	for _, found := range []uint64{Dated(restore, 0, feature.Rollbacks), Dated(restore, timeMs, feature.Rollbacks-1)} {
-		if found != restore || TimeMs(found) != 0 {
-			t.Errorf("found %d with the time %d, expected %d", found, TimeMs(found), uint64(restore))
-		}
+func TestAHistoryStaysPlainWithoutATime(t *testing.T) {
+	if found := Dated(restore, 0); found != restore || TimeMs(found) != 0 {
+		t.Errorf("found %d with the time %d, expected %d", found, TimeMs(found), uint64(restore))
 	}
 }

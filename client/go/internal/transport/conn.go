@@ -53,30 +53,15 @@ type Conn struct {
 	// isRefused keeps an idle program with revoked credentials from signing in again and again.
 	isRefused atomic.Bool
 	// clockMs is the nodes' time at epoch.
-	clockMs      atomic.Int64
-	level        atomic.Uint32
-	oldestClient atomic.Uint32
-	retries      atomic.Uint64
-	trouble      chan struct{}
+	clockMs atomic.Int64
+	retries atomic.Uint64
+	trouble chan struct{}
 
 	mu      sync.Mutex
 	cluster signed.Cluster
 	nodes   []*node
 	byID    map[uint64]*node
 }
-
-// Level returns the highest feature level that a node has reported, with a token or with a room.
-func (c *Conn) Level() uint32 { return c.level.Load() }
-
-// NoteLevel records a feature level that a node has reported.
-func (c *Conn) NoteLevel(level uint32) {
-	for known := c.level.Load(); known < level && !c.level.CompareAndSwap(known, level); {
-		known = c.level.Load()
-	}
-}
-
-// OldestClientLevel returns the cluster's policy on the oldest client, as of the latest sign-in. It can also fall.
-func (c *Conn) OldestClientLevel() uint32 { return c.oldestClient.Load() }
 
 // New returns a connection that signs in with its first call.
 func New(given *credentials.Credentials, patience time.Duration, dial ...grpc.DialOption) (*Conn, error) {

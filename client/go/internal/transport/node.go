@@ -175,7 +175,7 @@ func (n *node) note(e *fault.Error) {
 // Failure converts an error as nodes report it. cause is empty if the node has named none.
 func Failure(code, cause, message, outcome string) *fault.Error {
 	e := fault.New(fault.Code(code), "%s", message)
-	if fault.CauseOf(cause, message) == fault.TooManyConnections {
+	if fault.Cause(cause) == fault.TooManyConnections {
 		e.Remedy = "raise `limits.user_connections` in the nodes' configuration, or run fewer processes as this user"
 	}
 	if outcome == "unknown" {

@@ -102,7 +102,7 @@ func (c *Conn) signIn(ctx context.Context, n *node, isFirst bool) (*token, error
 		IssuedMs:    challenge.NowMs,
 		ExpiresMs:   challenge.NowMs + lifetimeMs,
 		NodeId:      challenge.NodeId,
-		ClientLevel: feature.Runs,
+		ClientLevel: feature.Client,
 	}, c.identity.Signer)}
 	if isFirst {
 		bundle := c.identity.Proof(cluster).Bundle
@@ -116,8 +116,12 @@ func (c *Conn) signIn(ctx context.Context, n *node, isFirst bool) (*token, error
 		return nil, err
 	}
 
-	c.NoteLevel(answer.FeatureLevel)
-	c.oldestClient.Store(answer.OldestClientLevel)
+	// An older node would ignore the fields that it does not know, so no other code may be reached with one.
+	if answer.FeatureLevel < feature.Feature {
+		const problem = "sign in: the cluster has the feature level %d, expected %d, which this SDK needs"
+		err := fault.New(fault.VersionSkew, problem, answer.FeatureLevel, feature.Feature)
+		return nil, fault.Advise(err, "upgrade all nodes to this SDK's release first, and end any hold of their level")
+	}
 	topology := &v1.GetTopologyResponse{}
 	if proto.Unmarshal(answer.Topology, topology) == nil {
 		c.learn(n, topology)

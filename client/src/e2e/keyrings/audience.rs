@@ -6,17 +6,16 @@ use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
 use unibus_machine::mutants;
 use unibus_proto::ended::KeyId;
-use unibus_proto::id::{DeviceId, Handle, RoomId};
+use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{INVITEES_MAX, ROOM_MEMBERS_MAX};
 use unibus_proto::signed::{sha256, stand_in_device};
-use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
     AudienceMember, DeviceBundle, GetAudienceRequest, GetAudienceResponse, KeyringTerms, RoomInvitationProof,
 };
 
 use super::keyring::ReaderKey;
-use crate::e2e::letters::recipients::{Recipient, ReportedMember, active_recipients};
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use crate::e2e::letters::recipients::ReportedMember;
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use crate::e2e::trust::roster::Roster;
 use crate::transport::platform::Platform;
@@ -38,9 +37,6 @@ pub(in crate::e2e) struct Audience {
     /// The readers of the room's messages: the members' devices, and the open invitations if the room shares its
     /// history.
     pub readers: Vec<ReaderKey>,
-    /// The readers' devices that may run an older client without keyrings, and so need each session key in a letter (a
-    /// device-to-device message).
-    pub letter_readers: Vec<Recipient>,
     /// The id of the keyring that this device stored last, according to the nodes.
     pub stored_keyring_id: Bytes,
     /// The number of times that the client had learnt ends of keys when the readers were verified.
@@ -135,7 +131,6 @@ impl<P: Platform> Sealer<P> {
 
         let mut hashed = Vec::new();
         let mut readers = Vec::new();
-        let mut letter_readers = Vec::new();
         for devices in admitted {
             let member = shown[devices.user.as_str()];
             let own = devices.readers(member.devices.as_ref().map_or(&[][..], |answer| &answer.user_key))?;
@@ -143,8 +138,6 @@ impl<P: Platform> Sealer<P> {
             hashed.extend((own.len() as u32).to_be_bytes());
             hashed.extend(own.iter().flat_map(|reader| reader.key));
             readers.extend(own);
-            let needs_letters = |to: &Recipient| member.letter_devices.iter().any(|id| id[..] == to.device.0[..]);
-            letter_readers.extend(active_recipients(room, devices).filter(needs_letters));
         }
 
         let roster = &state.rosters[&room];
@@ -164,10 +157,6 @@ impl<P: Platform> Sealer<P> {
         }
 
         let writer = self.client.identity().device_name();
-        if state.rosters[&room].role_and_key_at(&writer.user, u64::MAX).is_none() {
-            // Letters travel only between members, and the clients that need them refuse a guest's messages.
-            letter_readers.clear();
-        }
         let terms = KeyringTerms {
             room_id: room.to_bytes(),
             user: writer.user,
@@ -178,15 +167,7 @@ impl<P: Platform> Sealer<P> {
             audience_hash: Bytes::copy_from_slice(&sha256(&hashed)),
             is_for_state: false,
         };
-        Ok(Audience {
-            room,
-            terms,
-            state_readers,
-            readers,
-            letter_readers,
-            stored_keyring_id: answer.keyring_id,
-            known_end_changes,
-        })
+        Ok(Audience { room, terms, state_readers, readers, stored_keyring_id: answer.keyring_id, known_end_changes })
     }
 
     /// Verifies the devices that a node has returned (`shown`) for a member of the signed roster. Returns `None` for a
@@ -209,18 +190,5 @@ impl<P: Platform> Sealer<P> {
         let devices = VerifiedDevices::read(cluster, user.clone(), answer, self.client.core.platform.wall_ms())?;
         let devices = devices.unwrap_or_else(|| VerifiedDevices::none(user, sha256(&answer.user_key)));
         Ok(ReportedMember::new(about, ReplacedKey::read(cluster, about), devices, fingerprint))
-    }
-
-    /// Returns the members' devices that may run a client of version 0.1. Such a client cannot use the room's keyrings
-    /// (keys stored on the nodes), so each session key must be sent to it directly, which slows publishing. Returns an
-    /// empty list for a room without keyrings.
-    #[doc(hidden)]
-    pub async fn letter_readers(&self, subject: &Subject) -> Result<Vec<(Handle, DeviceId)>, Error> {
-        let room = self.client.room(subject).await?;
-        let mut state = self.state.lock().await;
-        let id = self.verify_room(&mut state, subject, &room, LookupPurpose::Read).await?;
-        let Some(id) = id.filter(|_| room.keyrings) else { return Ok(Vec::new()) };
-        let audience = self.read_audience(&mut state, id).await?;
-        Ok(audience.letter_readers.into_iter().map(|to| (to.user, to.device)).collect())
     }
 }

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::signed::sha256;
@@ -287,9 +286,7 @@ impl<P: Platform> Sealer<P> {
             );
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
-        if room.feature_level >= STATE_LEVEL {
-            self.share_state(&mut state, id).await?;
-        }
+        self.share_state(&mut state, id).await?;
 
         let roster = &state.rosters[&id];
         if cursor.unopened_roster_events.iter().any(|head| is_and_was_member(roster, user, head, false)) {

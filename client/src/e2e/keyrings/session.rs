@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use unibus_proto::feature::RUNS_LEVEL;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{DeviceName, SealedBody};
 
@@ -48,11 +47,9 @@ pub(crate) struct KeyringSession {
 
 impl<P: Platform> RoomSealer<P> {
     /// Begins an encryption session that is kept only in memory, and whose key is encrypted with this device's keyring
-    /// for the room. Returns `None` if the room has no keyrings, or if a reader runs an older client that must be sent
-    /// each key directly.
+    /// for the room. Returns `None` if the room has no keyrings.
     pub async fn begin_session(&self, is_stored: bool, now_ms: u64) -> Result<Option<KeyringSession>, Error> {
-        let writer = self.sealer.current_writing_keyring(self.room).await?;
-        let Some(writer) = writer.filter(|writer| writer.letter_readers.is_empty()) else { return Ok(None) };
+        let Some(writer) = self.sealer.current_writing_keyring(self.room).await? else { return Ok(None) };
 
         let client = &self.sealer.client;
         let terms = writer.keyring.terms();
@@ -71,8 +68,8 @@ impl<P: Platform> RoomSealer<P> {
         }))
     }
 
-    /// Makes the session unusable if another program of this device has seen a newer roster, or if the cluster's policy
-    /// on the oldest client has changed. Checks at most once per [`STORE_CHECK_INTERVAL`].
+    /// Makes the session unusable if another program of this device has seen a newer roster. Checks
+    /// at most once per [`STORE_CHECK_INTERVAL`].
     pub async fn recheck_session(&self, session: &mut KeyringSession) -> Result<(), Error> {
         let now = self.sealer.client.core.platform.now();
         if now - session.store_checked_at >= STORE_CHECK_INTERVAL {
@@ -88,7 +85,7 @@ impl<P: Platform> RoomSealer<P> {
         self.sealer.retire_writing_keyring(self.room, &session.writer);
     }
 
-    /// Encrypts one message, or several as a run if the session [allows that](KeyringSession::allows_runs). Returns the
+    /// Encrypts one message, or several as a run. Returns the
     /// encrypted messages with their places in the session.
     pub fn seal(
         &self,
@@ -135,16 +132,9 @@ impl KeyringSession {
         }
     }
 
-    /// Returns whether the session's keyring is given only to readers that can open runs.
-    pub fn allows_runs(&self) -> bool {
-        self.writer.client_level >= RUNS_LEVEL
-    }
-
     /// Returns whether the session may seal more messages.
     pub fn is_usable(&self, now_ms: u64) -> bool {
-        self.sealed_count < SESSION_MESSAGES_MAX
-            && self.outbound.is_recent(now_ms)
-            && self.writer.allows_in_memory_session(now_ms)
+        self.sealed_count < SESSION_MESSAGES_MAX && self.outbound.is_recent(now_ms) && self.writer.is_usable(now_ms)
     }
 
     /// Records that the session's message at `place` was stored at `sequence` in the room. Later messages carry

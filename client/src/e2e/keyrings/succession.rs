@@ -1,7 +1,6 @@
 //! Passes a member's keyrings on to a successor, and accepts a new room in place of one that was removed for lack of an
 //! admin.
 
-use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
@@ -9,6 +8,7 @@ use unibus_proto::v1::{Consumer, RoomMember, RoomRole};
 
 use super::giving::{KeyringCursor, roster_event_of};
 use super::keyring::Keyring;
+use crate::Reason;
 use crate::e2e::messages::signed::signed_pin_record_name;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::trust::pins::room_pin_record_name;
@@ -111,9 +111,7 @@ impl<P: Platform> Sealer<P> {
             );
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
-        if found.feature_level >= STATE_LEVEL {
-            self.share_state(&mut state, room).await?;
-        }
+        self.share_state(&mut state, room).await?;
 
         let roster = &state.rosters[&room];
         let may_read = |keyring: &Keyring| {
@@ -148,7 +146,7 @@ impl<P: Platform> Sealer<P> {
         if roster.subject() != subject.as_str() || !(policy.encrypt || policy.sign) {
             let message =
                 format!("{subject}: room {id} was not created as it is described, so {NODE_LIES}; use another node");
-            return Err(Error::new(ErrorCode::Corrupt, message));
+            return Err(Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies));
         }
         let members = roster.member_list();
         Ok(Some(Replacement { members, is_encrypted: policy.encrypt, new: Some((id, roster)), ..plaintext }))

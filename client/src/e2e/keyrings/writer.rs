@@ -3,18 +3,16 @@
 //! changes. A writer does not rely on that refusal, though: it retires a keyring as soon as this device has seen a
 //! later roster.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use unibus_proto::feature::RUNS_LEVEL;
+use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
 
 use super::audience::Audience;
 use super::keyring::{Keyring, KeyringWrapper, ReaderKey};
-use crate::e2e::letters::recipients::Recipient;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::ended::load_ended_keys;
 use crate::e2e::trust::roster::Roster;
@@ -31,13 +29,6 @@ const KEYRING_STORE_ATTEMPTS_MAX: u32 = 16;
 /// The keyring with which this device publishes in one room, after it was stored on the nodes.
 pub(in crate::e2e) struct WritingKeyring {
     pub keyring: Keyring,
-    /// The ids of the devices that can open the keyring.
-    pub readers: BTreeSet<String>,
-    /// The devices that run an older client without keyrings, and so must be sent each session key in a
-    /// device-to-device message (a letter).
-    pub letter_readers: Vec<Recipient>,
-    /// The level of the oldest clients to which the nodes give the keyring; 0 for all.
-    pub client_level: u32,
     /// The time at which the first of the keyring's readers expires, in milliseconds since the Unix epoch.
     first_expiry_ms: u64,
     /// The hash of the newest membership event that may have taken a right away (the [anchor](Roster::anchor)), at the
@@ -51,10 +42,9 @@ pub(in crate::e2e) struct WritingKeyring {
 }
 
 impl WritingKeyring {
-    /// Returns whether a publisher may use this keyring with a session that is never saved to disk. That requires that
-    /// the keyring is still current, that no reader needs keys sent directly, and that no reader's device has expired.
-    pub fn allows_in_memory_session(&self, now_ms: u64) -> bool {
-        self.letter_readers.is_empty() && now_ms < self.first_expiry_ms && !self.is_retired.load(Ordering::Relaxed)
+    /// Returns whether a publisher may use this keyring: it is still current, and no reader's device has expired.
+    pub fn is_usable(&self, now_ms: u64) -> bool {
+        now_ms < self.first_expiry_ms && !self.is_retired.load(Ordering::Relaxed)
     }
 
     fn retire(&self) {
@@ -92,20 +82,13 @@ impl<P: Platform> Sealer<P> {
         }
     }
 
-    /// Returns the level of the oldest clients for which a new keyring must encrypt, by the cluster's policy.
-    fn client_level_for(&self, letter_readers: &[Recipient]) -> u32 {
-        let uses_runs = letter_readers.is_empty() && self.client.core.oldest_client_level() >= RUNS_LEVEL;
-        if uses_runs { RUNS_LEVEL } else { 0 }
-    }
-
-    /// Returns whether a keyring follows the policy on the oldest client, and no key is known to have ended since.
+    /// Returns whether no key is known to have ended since a keyring was made.
     fn is_up_to_date(&self, writer: &WritingKeyring) -> bool {
-        writer.client_level == self.client_level_for(&writer.letter_readers)
-            && writer.known_end_changes == self.client.core.ends.lock().changes()
+        writer.known_end_changes == self.client.core.ends.lock().changes()
     }
 
     /// Retires a keyring if the key store shows that another program of this device has since seen a roster change that
-    /// may remove a reader, or the end of a key, or if the cluster's policy on the oldest client has changed.
+    /// may remove a reader, or the end of a key.
     pub(in crate::e2e) async fn retire_keyring_if_outdated(
         &self,
         room: RoomId,
@@ -146,7 +129,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Fetches a room's current readers, and stores this device's keyring for those readers on the nodes, unless it is
     /// there already. Returns `None` if the room has no keyrings, because its keys travel only from device to device.
-    pub(in crate::e2e) async fn renew_writing_keyring(
+    async fn renew_writing_keyring(
         &self,
         state: &mut SealerState,
         room: RoomId,
@@ -174,9 +157,8 @@ impl<P: Platform> Sealer<P> {
     }
 
     async fn store_keyring(&self, audience: Audience, anchor: Option<[u8; 32]>) -> Result<Arc<WritingKeyring>, Error> {
-        let Audience { room, terms, readers, letter_readers, stored_keyring_id, known_end_changes, .. } = audience;
-        let client_level = self.client_level_for(&letter_readers);
-        let keyring = self.derive_keyring(room, terms, client_level)?;
+        let Audience { room, terms, readers, stored_keyring_id, known_end_changes, .. } = audience;
+        let keyring = self.derive_keyring(room, terms, CLIENT_LEVEL)?;
         if stored_keyring_id != keyring.id()[..] {
             self.put_keyring(&keyring, &readers).await?;
         }
@@ -184,19 +166,9 @@ impl<P: Platform> Sealer<P> {
 
         let expiries = readers.iter().map(|reader| reader.expires_ms).filter(|at_ms| *at_ms > 0);
         let first_expiry_ms = expiries.min().unwrap_or(u64::MAX);
-        let readers = readers.iter().map(|reader| reader.device.to_string()).collect();
         Ok(self.cache_writing_keyring(
             room,
-            WritingKeyring {
-                keyring,
-                readers,
-                letter_readers,
-                client_level,
-                first_expiry_ms,
-                anchor,
-                known_end_changes,
-                is_retired: false.into(),
-            },
+            WritingKeyring { keyring, first_expiry_ms, anchor, known_end_changes, is_retired: false.into() },
         ))
     }
 
@@ -219,9 +191,8 @@ impl<P: Platform> Sealer<P> {
     /// cached stays in use, and any other is retired.
     fn cache_writing_keyring(&self, room: RoomId, writer: WritingKeyring) -> Arc<WritingKeyring> {
         let mut writers = self.shared.writing_keyrings.lock();
-        let needs_no_letters = |writer: &WritingKeyring| writer.letter_readers.is_empty();
         if let Some(known) = writers.remove(&room) {
-            if known.keyring.id() == writer.keyring.id() && needs_no_letters(&known) && needs_no_letters(&writer) {
+            if known.keyring.id() == writer.keyring.id() {
                 return writers.entry(room).or_insert(known).clone();
             }
             known.retire();

@@ -4,7 +4,6 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};
@@ -110,9 +109,7 @@ impl<P: Platform> Sealer<P> {
             return Ok(None);
         };
         self.read_roster(&mut state, room).await?;
-        if found.feature_level >= STATE_LEVEL {
-            self.share_state(&mut state, room).await?;
-        }
+        self.share_state(&mut state, room).await?;
         let roster = &state.rosters[&room];
         let shares = roster.policy().share_history;
         let has_keyrings = roster.may_have_keyrings();

@@ -184,7 +184,7 @@ impl OlmAccount {
         keys.sort_by_key(|(id, _)| *id);
         let fallback_key = self.account.fallback_key().iter().next().map(|(id, key)| sign(id, key, true).1);
         let one_time_keys = keys.into_iter().map(|(_, key)| key).collect();
-        let request = PublishKeysRequest { one_time_keys, fallback_key, replace: self.replaces, reads_keyrings: true };
+        let request = PublishKeysRequest { one_time_keys, fallback_key, replace: self.replaces };
         (!request.one_time_keys.is_empty() || request.fallback_key.is_some()).then_some(request)
     }
 

@@ -1,15 +1,12 @@
-//! Publishing with letters: messages are sealed with the room's outbound session, which all programs of a device share.
-//! A room with keyrings needs this while some of its readers run older clients; each message then carries a ticket for
-//! the others.
+//! Publishing in a forward-secret room: messages are sealed with the room's outbound session, which all programs of a
+//! device share, and its key travels in letters.
 //!
 //! Another program may advance or replace that session between any two transactions. So each transaction loads it
 //! anew, and uses it only if every device that may have its key is among the readers that this program has verified.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use unibus_proto::code::Outcome;
@@ -18,10 +15,8 @@ use unibus_proto::v1::SealedBody;
 
 use super::history;
 use super::recipients::Recipient;
-use super::sessions;
 use crate::e2e::RoomSealer;
 use crate::e2e::backup::room_keys;
-use crate::e2e::keyrings::writer::WritingKeyring;
 use crate::e2e::messages::attached::SplitBody;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
@@ -30,7 +25,7 @@ use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
 use crate::message::outgoing::Outgoing;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::Platform;
 use crate::{Ack, Error, ErrorCode, Message, Receipt};
 
 /// The maximum number of messages that are encrypted per commit of the key store.
@@ -68,18 +63,12 @@ pub(in crate::e2e) struct ReadersCheck {
     reader_devices: BTreeSet<String>,
     /// The id of the outbound session whose key was sent to the readers.
     session: Vec<u8>,
-    /// The keyring with which this device encrypts session keys for the checked readers. `None` if the room has no
-    /// keyrings.
-    writer: Option<Arc<WritingKeyring>>,
 }
 
 /// The state of one attempt to encrypt and publish a list of messages in order, with their key sent in letters.
 struct PublishAttempt<'a> {
     room: RoomId,
     window: &'a dyn SendWindow,
-    /// True if this program's key store is the one that receives the keys that other devices send to this device. False
-    /// if the program is an additional replica that shares the device's identity.
-    is_main_store: bool,
     /// The monotonic time at which the publish began. The age of the cached list of readers is measured at this time
     /// instead of now, because with a distant cluster the list would expire before its verification has finished.
     publish_started_at: Duration,
@@ -99,7 +88,6 @@ struct PublishAttempt<'a> {
 struct VerifiedReaders {
     /// The devices that get the session's key in an Olm message of their own (a letter).
     recipients: Vec<Recipient>,
-    writer: Option<Arc<WritingKeyring>>,
     /// The monotonic time at which the verification of the readers began. The field `session` holds the id that the
     /// room's outbound session had in the key store at that time.
     checked_at: Duration,
@@ -128,7 +116,8 @@ impl PublishAttempt<'_> {
 impl<P: Platform> RoomSealer<P> {
     /// Encrypts and publishes messages in order, and sends their session key to the reading devices in device-to-device
     /// messages (letters). Sets `acks[i]` once `messages[i]` is stored. If members leave meanwhile, the messages that
-    /// were not stored yet are encrypted again for the remaining members.
+    /// were not stored yet are encrypted again for the remaining members. If the room switches to keyrings,
+    /// the call succeeds and leaves them without an acknowledgement.
     pub async fn publish_with_letters(
         &self,
         window: &dyn SendWindow,
@@ -149,7 +138,9 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<(), Error> {
         let publish_started_at = self.client.core.platform.now();
         let mut state = self.state.lock().await;
-        let is_main_store = self.prepare_store_for_letters(&mut state, room).await?;
+        self.ensure_keys_published(&mut state).await?;
+        self.serve_key_requests(&mut state).await;
+        self.check_session_rollback(&mut state, room).await?;
 
         for _ in 0..SEAL_ATTEMPTS_MAX {
             let left: Vec<usize> = (0..messages.len()).filter(|at| acks[*at].is_none()).collect();
@@ -161,7 +152,6 @@ impl<P: Platform> Sealer<P> {
             let mut attempt = PublishAttempt {
                 room,
                 window,
-                is_main_store,
                 publish_started_at,
                 roster_height: earlier_check.map(|checked| checked.roster_height),
                 unsealed: &unsealed,
@@ -198,6 +188,9 @@ impl<P: Platform> Sealer<P> {
                 return Ok(());
             }
             state.reader_checks.remove(&room);
+            if state.rosters.get(&room).is_some_and(Roster::uses_keyrings) {
+                return Ok(());
+            }
         }
         Err(members_changed_error(room))
     }
@@ -206,42 +199,6 @@ impl<P: Platform> Sealer<P> {
     /// room is not forward secret.
     pub(in crate::e2e) async fn has_keyrings(&self, room: RoomId) -> bool {
         self.state.lock().await.rosters.get(&room).is_some_and(Roster::uses_keyrings)
-    }
-
-    /// Prepares the key store for sending session keys to other devices, and checks that the store was not rolled back.
-    /// Returns whether this store also receives the keys that are sent to this device. It returns false only in a room
-    /// with keyrings, where any number of replicas of one device may publish.
-    async fn prepare_store_for_letters(&self, state: &mut SealerState, room: RoomId) -> Result<bool, Error> {
-        let has_keyrings = state.rosters.get(&room).is_some_and(Roster::uses_keyrings);
-        if has_keyrings {
-            self.publish_one_time_keys_if_first(state).await?;
-            if !state.can_receive_letters {
-                return Ok(false);
-            }
-        }
-        self.ensure_keys_published(state).await?;
-        self.serve_key_requests(state).await;
-        self.check_session_rollback(state, room).await?;
-        Ok(true)
-    }
-
-    /// Returns the devices that need the session key in letters, and the keyring for all readers if the room has
-    /// keyrings.
-    async fn find_letter_recipients(
-        &self,
-        state: &mut SealerState,
-        attempt: &PublishAttempt<'_>,
-    ) -> Result<(Vec<Recipient>, Option<Arc<WritingKeyring>>), Error> {
-        loop {
-            if let Some(writer) = self.renew_writing_keyring(state, attempt.room).await? {
-                return Ok((writer.letter_readers.clone(), Some(writer)));
-            }
-            let recipients = self.fetch_recipients(state, attempt.room).await?;
-            if !state.rosters[&attempt.room].uses_keyrings() {
-                self.store().await?.check_lasting()?;
-                return Ok((recipients, None));
-            }
-        }
     }
 
     /// Encrypts and sends the messages of a publish attempt, until none is left or the room needs a new generation of
@@ -259,14 +216,17 @@ impl<P: Platform> Sealer<P> {
                 let checked_at = self.client.core.platform.now();
                 let before = state.rosters.get(&room).map(key_generation);
                 let session = self.read(|records| load_outbound_session_id(records, room)).await?;
-                let (recipients, writer) = self.find_letter_recipients(state, attempt).await?;
+                let recipients = self.fetch_recipients(state, room).await?;
+                if state.rosters[&room].uses_keyrings() {
+                    break;
+                }
+                self.store().await?.check_lasting()?;
                 if !attempt.receipts.is_empty() && state.rosters.get(&room).map(key_generation) != before {
                     // Messages before these were sealed for former members. If they are refused, these must not
                     // overtake them.
                     break;
                 }
-                self.seal_for_readers(state, attempt, VerifiedReaders { recipients, writer, checked_at, session })
-                    .await?;
+                self.seal_for_readers(state, attempt, VerifiedReaders { recipients, checked_at, session }).await?;
             }
             attempt.send().await?;
         }
@@ -286,13 +246,12 @@ impl<P: Platform> Sealer<P> {
         // The next chunk is sealed while this one is on its way.
         while attempt.sealed.is_empty() && !attempt.unsealed.is_empty() {
             let checked = &state.reader_checks[&room];
-            let writer = checked.writer.clone();
             let sealing = self.load_usable_session(records, &state.rosters[&room], room, &checked.reader_devices)?;
             let Some(mut sealing) = sealing.filter(|sealing| sealing.id() == checked.session) else {
                 state.reader_checks.remove(&room);
                 break;
             };
-            self.seal_next_batch(state, records, &mut sealing, writer.as_deref(), attempt);
+            self.seal_next_batch(state, records, &mut sealing, attempt);
             records.commit()?;
             attempt.try_send()?;
         }
@@ -308,22 +267,15 @@ impl<P: Platform> Sealer<P> {
         attempt: &mut PublishAttempt<'_>,
         readers: VerifiedReaders,
     ) -> Result<(), Error> {
-        let VerifiedReaders { recipients, writer, checked_at, session: session_before } = readers;
+        let VerifiedReaders { recipients, checked_at, session: session_before } = readers;
         let room = attempt.room;
         let own = self.client.identity().device_id().to_string();
-        let reader_devices: BTreeSet<String> = match &writer {
-            Some(writer) => writer.readers.clone(),
-            None => recipients.iter().map(|recipient| recipient.device.to_string()).collect(),
-        };
-        if !attempt.is_main_store {
-            self.change(|records| self.reset_replica_sessions(state, records, room, &reader_devices)).await?;
-        }
+        let reader_devices: BTreeSet<String> = recipients.iter().map(|it| it.device.to_string()).collect();
         let one_time_keys = self.claim_keys_for_new_sessions(&recipients).await?;
 
         let seal = |records: &mut Records<'_, P>| {
             let usable = self.load_usable_session(records, &state.rosters[&room], room, &reader_devices)?;
-            // A program that began a session meanwhile may know of a later removal. If it is of version 0.1.0, it
-            // goes on with whichever session it finds in the store.
+            // A program that began a session meanwhile may know of a later removal.
             let has_all_readers = usable.as_ref().is_some_and(|sealing| {
                 reader_devices.iter().all(|device| *device == own || sealing.given.first_index(device).is_some())
             });
@@ -337,49 +289,17 @@ impl<P: Platform> Sealer<P> {
 
             let mut sealing = match usable {
                 Some(sealing) => sealing,
-                None => self.begin_stored_session(state, records, room, attempt.is_main_store)?,
+                None => self.begin_stored_session(state, records, room)?,
             };
-            if writer.is_some() {
-                // Tickets give the key to every reader of the keyring.
-                let from = sealing.next_index();
-                let lacking: Vec<&String> =
-                    reader_devices.iter().filter(|it| **it != own && sealing.given.first_index(it).is_none()).collect();
-                if !lacking.is_empty() {
-                    sealing.given.due.extend(lacking.into_iter().map(|device| (device.clone(), from)));
-                    records.put(&KeyRecipients::record_name(&sealing.id()), &sealing.given);
-                }
-            }
             let letters = self.seal_letters(records, &mut sealing, &recipients, &one_time_keys)?;
-            self.seal_next_batch(state, records, &mut sealing, writer.as_deref(), attempt);
+            self.seal_next_batch(state, records, &mut sealing, attempt);
             Ok(Some((sealing.id(), letters)))
         };
         let Some((session, letters)) = self.change(seal).await? else { return Ok(()) };
 
         self.send_letters(room, &session, letters).await?;
         let roster_height = state.rosters[&room].height();
-        state.reader_checks.insert(room, ReadersCheck { checked_at, roster_height, reader_devices, session, writer });
-        Ok(())
-    }
-
-    /// Deletes the room's outbound session and all active Olm sessions, unless this program began that outbound session
-    /// and can still use it. Only an additional replica of a device calls this. Readers keep only a few Olm sessions
-    /// per device, and any number of replicas may publish, so a replica sends each key in a new Olm session.
-    fn reset_replica_sessions(
-        &self,
-        state: &SealerState,
-        records: &mut Records<'_, P>,
-        room: RoomId,
-        reader_devices: &BTreeSet<String>,
-    ) -> Result<(), Error> {
-        let session = load_outbound_session_id(records, room)?;
-        // A session from before this program may have advanced elsewhere.
-        let is_own = session.is_some() && session.as_ref() == state.replica_sessions.get(&room);
-        if is_own && self.load_usable_session(records, &state.rosters[&room], room, reader_devices)?.is_some() {
-            return Ok(());
-        }
-        sessions::delete_live_sessions(records)?;
-        records.remove(&OutboundSession::record_name(room));
-        session.iter().filter(|_| is_own).for_each(|session| records.remove(&KeyRecipients::record_name(session)));
+        state.reader_checks.insert(room, ReadersCheck { checked_at, roster_height, reader_devices, session });
         Ok(())
     }
 
@@ -395,12 +315,9 @@ impl<P: Platform> Sealer<P> {
     ) -> Result<Option<OutboundSession>, Error> {
         let now_ms = self.client.core.platform.wall_ms();
         let sealing = OutboundSession::load(records, room)?;
-        let fits_keyring = |sealing: &OutboundSession| !roster.uses_keyrings() || sealing.began_under(&roster.head());
-        Ok(sealing.filter(|sealing| sealing.history == roster.history()).filter(|sealing| {
-            sealing.is_within_limits(now_ms)
-                && sealing.is_valid_for(roster.epoch(), reader_devices)
-                && fits_keyring(sealing)
-        }))
+        Ok(sealing
+            .filter(|sealing| sealing.history == roster.history())
+            .filter(|sealing| sealing.is_within_limits(now_ms) && sealing.is_valid_for(roster.epoch(), reader_devices)))
     }
 
     /// Encrypts the next batch of an attempt's messages. They may be sent only after `records` is committed.
@@ -409,7 +326,6 @@ impl<P: Platform> Sealer<P> {
         state: &mut SealerState,
         records: &mut Records<'_, P>,
         sealing: &mut OutboundSession,
-        writer: Option<&WritingKeyring>,
         attempt: &mut PublishAttempt<'_>,
     ) {
         let room = attempt.room;
@@ -422,27 +338,15 @@ impl<P: Platform> Sealer<P> {
 
         let (chunk, rest) = attempt.unsealed.split_at(attempt.unsealed.len().min(MESSAGES_PER_COMMIT_MAX));
         attempt.unsealed = rest;
-        let keyring = writer.map(|writer| &writer.keyring);
-        let keyring_id = keyring.map(|keyring| Bytes::copy_from_slice(&keyring.id())).unwrap_or_default();
-        let ticket =
-            keyring.map(|it| it.seal_ticket(&sealing.id(), &sealing.key(), random(platform))).unwrap_or_default();
-        let in_memory = !attempt.is_main_store;
         let history = Some(sealing.history);
         let roster_height = attempt.roster_height;
         attempt.sealed.extend(chunk.iter().map(|plaintext| {
             let Message { headers, body } = plaintext.message.clone();
             let sealed = sealing.seal(&author, room, &headers, SplitBody::of(platform, body), now_ms);
-            let sealed = SealedBody {
-                keyring_id: keyring_id.clone(),
-                ticket: ticket.clone(),
-                in_memory,
-                history,
-                roster_height,
-                ..sealed
-            };
+            let sealed = SealedBody { history, roster_height, ..sealed };
             let mut outgoing = plaintext.with_body(sealed.encode_to_vec());
             // The room may have become forward secret since the message was queued.
-            if let Some(id) = outgoing.id.as_mut().filter(|_| keyring.is_none()) {
+            if let Some(id) = outgoing.id.as_mut() {
                 id.0.digest = None;
             }
             outgoing
@@ -452,24 +356,18 @@ impl<P: Platform> Sealer<P> {
         records.put(&OutboundSession::record_name(room), sealing);
     }
 
-    /// Begins a new outbound session. The main key store also saves the session's key, so that this device can read its
-    /// own messages.
+    /// Begins a new outbound session, and saves its key, so that this device can read its own messages.
     fn begin_stored_session(
         &self,
         state: &mut SealerState,
         records: &mut Records<'_, P>,
         room: RoomId,
-        is_main_store: bool,
     ) -> Result<OutboundSession, Error> {
         let identity = self.client.identity();
         let cluster = self.client.cluster_id();
         let now_ms = self.client.core.platform.wall_ms();
         let sealing = OutboundSession::new(identity, cluster, room, &state.rosters[&room], now_ms);
         records.put(&KeyRecipients::record_name(&sealing.id()), &sealing.given);
-        if !is_main_store {
-            state.replica_sessions.insert(room, sealing.id());
-            return Ok(sealing);
-        }
 
         let letter = self.empty_letter(None);
         let device_key = identity.device_key.verifying_key();
@@ -488,11 +386,10 @@ fn load_outbound_session_id<P: Platform>(records: &Records<'_, P>, room: RoomId)
     Ok(records.get::<OutboundSession>(&OutboundSession::record_name(room))?.map(|sealing| sealing.id()))
 }
 
-/// Returns the three values that identify the current generation of a room's keys. The nodes refuse an encrypted
-/// message once one of them has changed. They are the cluster's history number (which each restore changes), the room's
-/// key epoch and, in a room with keyrings, the hash of the newest membership event.
-fn key_generation(roster: &Roster) -> (u64, u64, Option<Bytes>) {
-    (roster.history(), roster.epoch(), roster.uses_keyrings().then(|| roster.head()))
+/// Returns the cluster's history number, which each restore changes, and the room's key epoch. The nodes refuse an
+/// encrypted message once one of them has changed.
+fn key_generation(roster: &Roster) -> (u64, u64) {
+    (roster.history(), roster.epoch())
 }
 
 /// Creates the `EPOCH_STALE` error for a message that was not sent because the room's members changed during every

@@ -99,9 +99,3 @@ pub(super) fn retire_all_sessions<P: Platform>(records: &mut Records<'_, P>) -> 
     }
     Ok(())
 }
-
-/// Deletes all Olm sessions except the retired ones.
-pub(super) fn delete_live_sessions<P: Platform>(records: &mut Records<'_, P>) -> Result<(), Error> {
-    records.names(LIVE_RECORD_PREFIX)?.iter().for_each(|name| records.remove(name));
-    Ok(())
-}

@@ -45,12 +45,6 @@ enum KeyGenerationResult {
     ChangedConcurrently,
 }
 
-/// Returns an upload request without keys, which only asks the nodes about the one-time keys that they hold for this
-/// device.
-fn key_pool_query() -> PublishKeysRequest {
-    PublishKeysRequest { reads_keyrings: true, ..PublishKeysRequest::default() }
-}
-
 impl<P: Platform> Sealer<P> {
     /// Publishes one-time keys, so that this device can be sent keys in letters, even while it is offline. Does nothing
     /// unless the key store is [on disk](Self::is_lasting).
@@ -62,18 +56,14 @@ impl<P: Platform> Sealer<P> {
         self.ensure_keys_published(&mut *self.state.lock().await).await
     }
 
-    /// Uploads one-time keys, unless another key store of this device has done so. Older clients need them to send this
-    /// device session keys in rooms with keyrings. Replicas that share one identity can read such rooms without
+    /// Uploads one-time keys, unless another key store of this device has done so. A room with keyrings can have messages
+    /// from when it was forward secret, whose keys come in letters. Replicas that share one identity can read it without
     /// one-time keys, and must not keep replacing each other's. Failures are only logged.
     pub(in crate::e2e) async fn publish_one_time_keys_if_first(&self, state: &mut SealerState) -> Result<(), Error> {
         if state.can_receive_letters || std::mem::replace(&mut state.has_offered_keys, true) {
             return Ok(());
         }
         if !self.is_lasting().await? {
-            // This call tells the nodes that the device reads keyrings, so that it is no longer sent letters as an
-            // older client.
-            let client = self.client.clone();
-            self.client.core.platform.spawn(Box::pin(async move { drop(client.publish_keys(key_pool_query()).await) }));
             return Ok(());
         }
 
@@ -160,7 +150,7 @@ impl<P: Platform> Sealer<P> {
     /// The Olm account keeps only one earlier fallback key, and after a restore of the cluster those messages may need
     /// it.
     async fn fetch_one_time_key_status(&self, account: &OlmAccount) -> Result<PublishKeysResponse, Error> {
-        let pool = self.client.publish_keys(key_pool_query()).await?;
+        let pool = self.client.publish_keys(PublishKeysRequest::default()).await?;
         let fallback_used = pool.fallback_used && self.client.read_mailbox(account.read, 0).await?.mail.is_empty();
         Ok(PublishKeysResponse { fallback_used, ..pool })
     }

@@ -188,11 +188,6 @@ impl OutboundSession {
         self.epoch == epoch && self.given.to.keys().chain(self.given.due.keys()).all(|device| live.contains(device))
     }
 
-    /// Returns whether the membership event with the hash `roster_hash` was the room's newest when this session began.
-    pub fn began_under(&self, roster_hash: &[u8]) -> bool {
-        self.given.cert().decode_unverified::<SessionCert>().is_ok_and(|cert| cert.roster_hash == roster_hash)
-    }
-
     /// Returns whether the session is less than a day old.
     pub fn is_recent(&self, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.created_ms) < SESSION_AGE_MAX_MS

@@ -12,6 +12,7 @@ use unibus_proto::v1::{MessageSignature, RoomRole};
 
 use super::inbound::EPHEMERAL_SKEW_MAX_MS;
 use super::reading::Opened;
+use crate::Reason;
 use crate::e2e::Refusal;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::state::firings;
@@ -98,7 +99,7 @@ impl<P: Platform> Sealer<P> {
                 "{subject}: {what}. This means that {NODE_LIES} (it is faulty or compromised), and could forge \
                  messages; use another node, and tell the cluster's admins"
             );
-            Err(Error::new(ErrorCode::Corrupt, message))
+            Err(Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies))
         };
         let is_proven = |roster: &Roster| roster.policy().sign && roster.subject() == subject.as_str();
         if is_signed != state.rosters.get(&id).is_some_and(is_proven) {

@@ -159,8 +159,7 @@ impl<P: Platform> Sealer<P> {
             Err(refusal) => return Ok(Err(refusal)),
         };
 
-        let feature_level = self.client.core.known_feature_level();
-        let place_in = |state: &SealerState| Position::of(message, state.rosters[&room].history(), feature_level);
+        let place_in = |state: &SealerState| Position::of(message, state.rosters[&room].history());
         let is_replay = |state: &mut SealerState| {
             let place = place_in(state);
             state.seen_firings.is_replay(occurrence, place)

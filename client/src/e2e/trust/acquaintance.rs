@@ -12,6 +12,7 @@ use unibus_proto::signed::{sha256, stand_in_device};
 use unibus_proto::v1::{DeviceList, GetDeviceListResponse, RestoreNotice, Signed, User};
 
 use super::trail::PinTrail;
+use crate::Reason;
 use crate::e2e::keyrings::keyring::ReaderKey;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
@@ -286,7 +287,7 @@ fn node_lie_error(user: &Handle, what: &str) -> Error {
         "devices of {user}: {what}. Either {NODE_LIES} (it is faulty or compromised), or the cluster has lost \
              data, for example in a restore from a backup; nothing was sent"
     );
-    Error::new(ErrorCode::Corrupt, message)
+    Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
 use unibus_proto::warning::WarningCode;
 
 use super::roster::Roster;
+use crate::Reason;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::store::Store;
 use crate::rpc::spare_admin::is_agent_answer_room;
@@ -140,5 +141,5 @@ fn node_lie_error(subject: &Subject, what: &str) -> Error {
         "{subject}: the room {what}. This means that {NODE_LIES} (it is faulty or compromised), so nothing was sent; \
          use another node, and tell the cluster's admins"
     );
-    Error::new(ErrorCode::Corrupt, message)
+    Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }

@@ -7,6 +7,7 @@ use unibus_proto::warning::WarningCode;
 
 use super::acquaintance::VerifiedDevices;
 use super::roster::Roster;
+use crate::Reason;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
@@ -72,7 +73,7 @@ impl<P: Platform> Sealer<P> {
              is faulty or compromised), so nothing was sent; use another node, and tell the cluster's admins",
             roster.subject()
         );
-        Err(Error::new(ErrorCode::Corrupt, message))
+        Err(Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies))
     }
 
     /// Takes the devices that have ended out of those that the nodes report for a member. Returns false if the member's

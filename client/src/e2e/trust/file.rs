@@ -12,7 +12,7 @@ use unibus_proto::v1::RoomPolicy;
 
 use super::acquaintance::{Acquaintance, VerifiedDevices};
 use super::roster::{Lineage, Roster};
-use crate::{Error, ErrorCode};
+use crate::{Error, ErrorCode, Reason};
 
 const FORMAT: &str = "unibus.trust.v1";
 
@@ -126,7 +126,7 @@ impl PinnedRoom {
 }
 
 /// Returns the advice for the error message when the nodes contradict a room or user that a trust file lists.
-pub(in crate::e2e) fn pins_remedy() -> String {
+fn pins_remedy() -> String {
     format!(
         "Nothing was sent. Either {NODE_LIES} (it is faulty or compromised), or the trust file is out of date, for \
          example after a restore from a backup. Ask an admin of the cluster. Only if they confirm the change, and \
@@ -136,8 +136,8 @@ pub(in crate::e2e) fn pins_remedy() -> String {
     )
 }
 
-fn contradiction_error(object: &str, what: &str) -> Error {
-    Error::new(ErrorCode::Corrupt, format!("{object}: {what}. {}", pins_remedy()))
+pub(super) fn contradiction_error(object: &str, what: &str) -> Error {
+    Error::new(ErrorCode::Corrupt, format!("{object}: {what}. {}", pins_remedy())).because(Reason::NodeLies)
 }
 
 fn broken_rule_error(subject: &Subject, what: &str) -> Error {

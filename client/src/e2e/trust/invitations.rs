@@ -6,11 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use unibus_machine::verify_invitation;
 use unibus_proto::ended::{End, KeyId};
-use unibus_proto::feature::INVITEES_LEVEL;
 use unibus_proto::files::{InvitationToken, Root};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
-use unibus_proto::reason::phrase::{INVITATION_PENDING, LOCKS_OUT_OLD_CLIENTS, NODE_LIES};
+use unibus_proto::reason::phrase::{INVITATION_PENDING, NODE_LIES};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
@@ -33,15 +32,12 @@ pub struct InvitationTerms {
     pub rooms: Vec<(Subject, RoomRole)>,
     /// The time for which the token is valid; at most 30 days.
     pub lifetime: Duration,
-    /// Allows invitations that lock out clients of version 0.1, which refuse an encrypted room once somebody has joined
-    /// it by invitation. If false, inviting fails for a room in which such clients may run.
-    pub new_clients_only: bool,
 }
 
 impl InvitationTerms {
     /// Creates the terms of an invitation to `rooms`, whose token is valid for `lifetime`.
     pub fn new(rooms: Vec<(Subject, RoomRole)>, lifetime: Duration) -> Self {
-        Self { rooms, lifetime, new_clients_only: false }
+        Self { rooms, lifetime }
     }
 }
 
@@ -69,7 +65,7 @@ fn node_lie_error(what: &str) -> Error {
         "{what}. This means that {NODE_LIES} (it is faulty or compromised); use another node, and tell the cluster's \
          admins"
     );
-    Error::new(ErrorCode::Corrupt, message)
+    Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }
 
 impl<P: Platform> Sealer<P> {
@@ -100,7 +96,7 @@ impl<P: Platform> Sealer<P> {
                 invitation_key: invitation.invitation_key.clone(),
                 expires_ms: invitation.expires_ms,
                 actor_user: invitation.actor_user.clone(),
-                ..self.prepare_room_invitation(subject, terms.new_clients_only).await?
+                ..self.prepare_room_invitation(subject).await?
             };
             invitation.rooms.push(Signed::sign(cluster, &room, &[&identity.device_key]));
         }
@@ -113,9 +109,7 @@ impl<P: Platform> Sealer<P> {
 
         for (subject, _) in &terms.rooms {
             let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
-            if room.feature_level >= INVITEES_LEVEL {
-                Box::pin(self.give_keyrings_to_invitee(&room, &token.user)).await?;
-            }
+            Box::pin(self.give_keyrings_to_invitee(&room, &token.user)).await?;
         }
         Ok(invitation.expires_ms)
     }
@@ -142,20 +136,13 @@ impl<P: Platform> Sealer<P> {
 
     /// Checks that the caller may invite to a room, and returns the fields of the invitation that describe the room.
     /// For an encrypted or signed room they come from its verified roster.
-    async fn prepare_room_invitation(
-        &self,
-        subject: &Subject,
-        new_clients_only: bool,
-    ) -> Result<RoomInvitation, Error> {
+    async fn prepare_room_invitation(&self, subject: &Subject) -> Result<RoomInvitation, Error> {
         let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
         if room.own_role() != RoomRole::Admin {
             let message = format!("you are not an admin of room {subject}, so you cannot invite to it");
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
         let room = Room { policy: Some(self.client.verify_chain(&room, Some(subject)).await?.policy), ..room };
-        if !new_clients_only {
-            self.check_no_older_clients(subject, &room).await?;
-        }
         // A room that is not found now must not pass for a plaintext room, which the invitee would not pin.
         let mut state = SealerState::default();
         let encrypted = self.verify_room(&mut state, subject, &room, LookupPurpose::Read).await?;
@@ -172,21 +159,6 @@ impl<P: Platform> Sealer<P> {
             is_pinned: pinned.is_some(),
             ..RoomInvitation::default()
         })
-    }
-
-    async fn check_no_older_clients(&self, subject: &Subject, room: &Room) -> Result<(), Error> {
-        let found = match self.letter_readers(subject).await?.first() {
-            Some((user, device)) => format!("device {device} of {user} has recently used such a client"),
-            None if room.policy.is_some_and(|policy| policy.encrypt) && !room.keyrings => {
-                "in a forward-secret room the members' versions are not known".into()
-            }
-            None => return Ok(()),
-        };
-        let message = format!(
-            "{LOCKS_OUT_OLD_CLIENTS} cannot use room {subject} once somebody has joined it by invitation, and {found}; \
-             nothing was changed"
-        );
-        Err(Error::new(ErrorCode::VersionSkew, message))
     }
 
     /// Returns the key of a user's unused invitation, if this client has a root under which to end it.
@@ -272,7 +244,7 @@ impl<P: Platform> Sealer<P> {
                  trusted. If {user} has become a user in another way, ask for their device id and run: unibusctl device \
                  verify ID {user}"
             );
-            Error::new(ErrorCode::Forbidden, message)
+            Error::new(ErrorCode::Forbidden, message).because(Reason::InvitationPending)
         })?;
         Ok(Some(sha256(&acceptance.user_key)))
     }

@@ -9,7 +9,6 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::warning::WarningCode;
 
 use super::roster::Roster;
-use crate::HistoryCut;
 use crate::e2e::sealer::Sealer;
 use crate::transport::platform::Platform;
 
@@ -24,18 +23,25 @@ enum Loss {
 struct ReportedLosses(Mutex<BTreeSet<Loss>>);
 
 impl<P: Platform> Sealer<P> {
-    /// Logs and broadcasts that a restore of the cluster has lost a room's newest entries, with the first lost
+    /// Warns that a restore of the cluster has lost a room's newest entries, with the first lost
     /// sequence. `history` is the cluster's history number, which each restore changes, from when this device last used
     /// the room.
     pub(super) async fn report_cut(&self, room_id: RoomId, roster: &Roster, history: u64) {
         // The room may have been removed, and the news is no reason to fail the call that has found it.
         let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
-        let cut = HistoryCut { room_id, subject: roster.subject().into(), sequence, excluded: roster.excluded() };
-        for user in &cut.excluded {
-            self.note_reported(Loss::Removal(room_id, user.clone()));
+        let subject = roster.subject();
+        let mut message = format!(
+            "{subject}: the cluster was restored since this device last used the room; any entries that the room had \
+             from sequence {sequence} on are lost"
+        );
+        for user in roster.excluded() {
+            message += &format!(
+                ". The removal of {user} was lost too, so this device gives {user} no keys, but services and other \
+                 devices do; an admin of the room should run: unibusctl room member remove {subject} {user}"
+            );
+            self.note_reported(Loss::Removal(room_id, user));
         }
-        self.client.core.warn(WarningCode::HistoryCut.with(cut.to_string()));
-        self.client.cut_events().emit(cut);
+        self.client.core.warn(WarningCode::HistoryCut.with(message));
     }
 
     /// Warns of each member in a room's roster whom this device has seen removed.

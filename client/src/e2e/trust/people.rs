@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use tokio::sync::mpsc;
 use unibus_proto::ended::{End, KeyId};
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::{DeviceId, Handle};
@@ -13,7 +12,8 @@ use unibus_proto::v1::User;
 use unibus_proto::warning::WarningCode;
 
 use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
-use super::file::pins_remedy;
+use super::file::contradiction_error;
+use crate::Reason;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
 use crate::transport::platform::Platform;
@@ -62,7 +62,7 @@ fn compared_key_mismatch_error(user: &Handle) -> Error {
          change; nothing was sent. Either {NODE_LIES}, or a restore has lost that key. Ask {user} for their device id, \
          and run: unibusctl device verify ID {user}"
     );
-    Error::new(ErrorCode::Corrupt, message)
+    Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }
 
 impl<P: Platform> Sealer<P> {
@@ -144,14 +144,6 @@ impl<P: Platform> Sealer<P> {
         Err(self.client.not_certified_error(message).await)
     }
 
-    /// Returns a channel that reports each user for whom this program's readers and publishers begin to encrypt with a
-    /// new, unverified user key. That happens if a room's admin has signed the new key, although a different key was
-    /// verified or [supplied](Self::pin_key) on this device.
-    #[doc(hidden)]
-    pub fn uncompared_keys(&self) -> mpsc::Receiver<Handle> {
-        self.shared.uncompared_key_events.watch()
-    }
-
     /// Fetches a user's devices, and verifies them against the user's signature. Returns `None` if the user has no
     /// device list yet.
     pub(in crate::e2e) async fn fetch_verified_devices(&self, user: &Handle) -> Result<Option<VerifiedDevices>, Error> {
@@ -197,9 +189,8 @@ impl<P: Platform> Sealer<P> {
             let now_ms = self.client.core.platform.wall_ms();
             let in_trust_file = self.shared.trust.user(&devices.user).filter(is_comparable);
             if let Some(what) = in_trust_file.and_then(|pin| pin.describe_contradiction(devices)) {
-                let message =
-                    format!("devices of {}: {what}, according to the trust file. {}", devices.user, pins_remedy());
-                return Err(Error::new(ErrorCode::Corrupt, message));
+                let what = format!("{what}, according to the trust file");
+                return Err(contradiction_error(&format!("devices of {}", devices.user), &what));
             }
             let comparable = before.cloned().filter(is_comparable);
             let person = match Acquaintance::check_and_update(comparable.clone(), devices, now_ms) {
@@ -253,7 +244,6 @@ impl<P: Platform> Sealer<P> {
                 "{user} has another key than the one that was compared on this device, and reads with it in rooms \
                  whose admins have added it\nask {user} for their device id, and run: unibusctl device verify ID {user}"
             )));
-            self.shared.uncompared_key_events.emit(user);
         }
         Ok(())
     }

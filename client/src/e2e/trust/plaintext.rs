@@ -9,6 +9,7 @@ use unibus_proto::subject::Subject;
 
 use super::roster::Lineage;
 use super::trail::is_in_lost_period;
+use crate::Reason;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
@@ -39,24 +40,13 @@ impl<P: Platform> Sealer<P> {
         let Some(mut former) = self.former_lineage(subject).await? else { return Ok(()) };
         former.admins.push(sha256(self.client.identity().user_key.as_bytes()));
 
-        let creation = match self.client.room_creation(subject, id).await {
-            // Older nodes do not show the creation to the holder of a publish grant.
-            Err(error) if error.code == ErrorCode::RoomNotFound => {
-                let user = &self.client.identity().handle;
-                let found = format!(
-                    "whose creator is hidden from this user until one of its admins runs `unibusctl room member add \
-                     {subject} {user}`"
-                );
-                return Err(was_encrypted_error(subject, &found));
-            }
-            creation => creation?,
-        };
+        let creation = self.client.room_creation(subject, id).await?;
         if creation.policy.encrypt {
             let message = format!(
                 "{subject}: room {id} was created encrypted, but is reported as plaintext. This means that {NODE_LIES} \
                  (it is faulty or compromised), so nothing was sent; tell the cluster's admins"
             );
-            return Err(Error::new(ErrorCode::Corrupt, message));
+            return Err(Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies));
         }
 
         let is_chosen = match creation.created_ms > former.created_ms {
@@ -101,5 +91,5 @@ fn was_encrypted_error(subject: &Subject, found: &str) -> Error {
          run `unibusctl room accept-plaintext {subject}` with this program's credentials and key store, or restart a \
          program that has no key store"
     );
-    Error::new(ErrorCode::Corrupt, message)
+    Error::new(ErrorCode::Corrupt, message).because(Reason::WasEncrypted)
 }

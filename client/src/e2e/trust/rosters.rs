@@ -23,6 +23,7 @@ use super::file::PinnedRoom;
 use super::pins::room_pin_record_name;
 use super::roster::{Lineage, Roster};
 use super::trail::{PinTrail, is_in_lost_period};
+use crate::Reason;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
@@ -126,7 +127,7 @@ impl<P: Platform> Sealer<P> {
                  faulty or compromised); use another node, and tell the cluster's admins"
             )
         };
-        roster.creation().map(drop).ok_or_else(|| Error::new(ErrorCode::Corrupt, empty()))
+        roster.creation().map(drop).ok_or_else(|| Error::new(ErrorCode::Corrupt, empty()).because(Reason::NodeLies))
     }
 
     /// Fetches and applies all remaining pages of a room's membership history, starting with the page `sent` if given.
@@ -242,7 +243,7 @@ impl<P: Platform> Sealer<P> {
                  If they confirm a restore, they can sign its notice with `unibusctl cert sign-restore`. After a restore \
                  or a rollback of all disks, you can also run: unibusctl room accept-restore {subject}"
             );
-            Error::new(ErrorCode::Corrupt, message)
+            Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
         })
     }
 }
@@ -331,7 +332,7 @@ impl RosterPins {
              differs from the one that this device saw before. This means that {NODE_LIES} (it is faulty or \
              compromised), so nothing was sent. Tell the cluster's admins, and use another node"
         );
-        Err(Error::new(ErrorCode::Corrupt, message))
+        Err(Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies))
     }
 
     fn is_ahead_of(&self, roster: &Roster) -> bool {

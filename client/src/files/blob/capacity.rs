@@ -5,7 +5,7 @@ use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::reason::phrase::{FILE_TOO_LARGE, ROOM_FULL};
 use unibus_proto::v1::{Room, RoomPolicy};
 
-use crate::{Error, ErrorCode};
+use crate::{Error, ErrorCode, Reason};
 
 /// Upper bound on the bytes that a stored message or file part takes beyond its content: for the sender, the sequence
 /// numbers, and a part's authentication tag.
@@ -38,12 +38,15 @@ pub(super) fn check_quota(room: &Room, limit: Option<u64>, name: &str, size: u64
     let (_, bytes) = stored_size(room.policy.unwrap_or_default(), name, size);
     let Some(limit) = limit.filter(|limit| room.size_bytes.saturating_add(bytes) > *limit) else { return Ok(()) };
     let Room { subject, size_bytes, .. } = room;
-    let (code, problem) = match bytes > limit {
-        true => {
-            (ErrorCode::QuotaExceeded, format!("so {FILE_TOO_LARGE} room {subject}, whose quota is {limit} bytes;"))
-        }
+    let (code, reason, problem) = match bytes > limit {
+        true => (
+            ErrorCode::QuotaExceeded,
+            Reason::FileTooLarge,
+            format!("so {FILE_TOO_LARGE} room {subject}, whose quota is {limit} bytes;"),
+        ),
         false => (
             ErrorCode::DiskFull,
+            Reason::RoomFull,
             format!(
                 "but room {subject} has {ROOM_FULL} for it, with {size_bytes} of {limit} bytes used; \
                  purge the room, or"
@@ -54,7 +57,7 @@ pub(super) fn check_quota(room: &Room, limit: Option<u64>, name: &str, size: u64
         "store the file {name:?}: found at least {size} bytes, which need {bytes} bytes with the overhead of its parts \
          and its message, {problem} ask an admin of the cluster for a larger quota"
     );
-    Err(Error::new(code, message))
+    Err(Error::new(code, message).because(reason))
 }
 
 /// Returns the number of entries that a file takes, including its message, and an upper bound on their bytes.

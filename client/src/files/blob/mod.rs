@@ -2,7 +2,7 @@
 //! of the message that names the blob get.
 //!
 //! `upload.rs` tells the nodes which parts make a blob, `capacity.rs` refuses a blob that cannot fit into its room, and
-//! `download.rs` fetches parts. For older nodes, `spool.rs` holds the parts back until the blob is known to fit.
+//! `download.rs` fetches parts. `spool.rs` holds the parts of shared history back until the blob is known to fit.
 
 mod capacity;
 mod download;
@@ -18,7 +18,6 @@ use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use futures::future::try_join;
 use prost::Message as _;
 use ring::digest;
-use unibus_proto::feature::UPLOADS_LEVEL;
 use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
 use unibus_proto::warning::WarningCode;
@@ -109,9 +108,9 @@ impl<P: Platform> Client<P> {
         self.begin_blob(room.into(), name, false).await
     }
 
-    /// Begins to write a blob. If `may_track` is set and the nodes support it, they track its upload, which the caller must
+    /// Begins to write a blob. If `is_tracked` is set and the nodes support it, they track its upload, which the caller must
     /// then complete.
-    pub(super) async fn begin_blob(&self, room: RoomKey, name: &str, may_track: bool) -> Result<BlobWriter, Error> {
+    pub(super) async fn begin_blob(&self, room: RoomKey, name: &str, is_tracked: bool) -> Result<BlobWriter, Error> {
         let (key, prefix) = (random::<P, 32>(&self.core.platform), random::<P, 19>(&self.core.platform));
         let blob = Blob {
             name: name.into(),
@@ -126,7 +125,6 @@ impl<P: Platform> Client<P> {
         let quota_bytes = quotas.limit(&publisher.room().subject, Some(policy));
         let is_ample = capacity::fits_retention(policy, name, spool::BYTES_MAX)
             && capacity::check_quota(publisher.room(), quota_bytes, name, spool::BYTES_MAX).is_ok();
-        let is_tracked = may_track && publisher.level() >= UPLOADS_LEVEL;
         let upload = is_tracked.then(|| TrackedUpload::begin(self, publisher.room()));
         let spool = (!is_ample && !is_tracked).then(Spool::default);
         Ok(BlobWriter {

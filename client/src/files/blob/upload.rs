@@ -1,5 +1,5 @@
-//! An upload that the nodes track, from feature level 14 on. They let its parts count for retention only once the file is
-//! complete, and delete the parts of an upload that ends without a file.
+//! An upload that the nodes track. They let its parts count for retention only once the file is complete, and delete
+//! the parts of an upload that ends without a file.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

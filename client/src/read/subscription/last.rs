@@ -33,7 +33,7 @@ impl<P: Platform> Client<P> {
                 track.start_tentatively(id, Sequence(room.head.saturating_add(1)));
             }
         }
-        self.open_subscription(filter, track, options, None).await
+        self.open_subscription(filter, track, options).await
     }
 
     /// Returns the sequence at which a room's last `count` messages begin.

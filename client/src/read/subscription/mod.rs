@@ -17,10 +17,8 @@
 //! when a node has delivered everything that it knows *and* each room has reached that head, so neither a lagging node
 //! nor a failover makes it end early. Messages that were stored meanwhile may be delivered too.
 //!
-//! `entry.rs` decodes the entries, `last.rs` starts at each room's last messages, and `demand.rs` limits what is
-//! downloaded for a page.
+//! `entry.rs` decodes the entries, and `last.rs` starts at each room's last messages.
 
-mod demand;
 mod entry;
 mod last;
 mod seen;
@@ -49,7 +47,6 @@ use crate::transport::link::{CallWatchdog, run_until_deadline};
 use crate::transport::nodes::{Node, StreamPermit, Target};
 use crate::transport::platform::Platform;
 use crate::{Client, ClientEvent, Error, ErrorCode, Item, Position};
-use demand::MessageDemand;
 use track::{ItemQueue, PositionTracker};
 
 /// Number of connections in a row that deliver a gap before the subscription fails. It exceeds the number of nodes (at
@@ -119,8 +116,6 @@ pub struct Subscription<P: Platform> {
     track: PositionTracker,
     /// The last sequence of each room that must be delivered before the subscription ends. Empty without `until_end`.
     end_sequences: BTreeMap<RoomId, u64>,
-    /// Limits the download if the reader wants only a few messages.
-    demand: Option<MessageDemand>,
     queue: ItemQueue,
     connection: Option<Connection>,
     /// True once a subscription with `until_end` has received everything up to its end.
@@ -158,24 +153,7 @@ impl<P: Platform> Client<P> {
         if let Some(position) = after {
             track.continue_after(position, filter.as_str());
         }
-        self.open_subscription(filter, track, options, None).await
-    }
-
-    /// Subscribes until the end of a room, but downloads little more than its next `count` messages.
-    pub(crate) async fn subscribe_to_page(
-        &self,
-        room: &SubjectFilter,
-        start: Start,
-        count: usize,
-    ) -> Result<Subscription<P>, Error> {
-        let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
-        self.open_subscription(
-            room,
-            PositionTracker::new(start, &options.resume),
-            options,
-            Some(MessageDemand::new(count)),
-        )
-        .await
+        self.open_subscription(filter, track, options).await
     }
 
     /// Subscribes to a room's new request-reply messages. The node delivers only those meant for the requester or
@@ -188,7 +166,7 @@ impl<P: Platform> Client<P> {
         let options = SubscribeOptions::default();
         let mut track = PositionTracker::new(Start::Latest, &options.resume);
         track.selector = Some(selector);
-        self.open_subscription(room, track, options, None).await
+        self.open_subscription(room, track, options).await
     }
 
     async fn open_subscription(
@@ -196,7 +174,6 @@ impl<P: Platform> Client<P> {
         filter: &SubjectFilter,
         track: PositionTracker,
         options: SubscribeOptions,
-        demand: Option<MessageDemand>,
     ) -> Result<Subscription<P>, Error> {
         let rooms = if options.until_end { self.readable_rooms(filter).await? } else { BTreeMap::new() };
         let end_sequences = rooms.into_iter().map(|(id, room)| (id, room.head)).collect();
@@ -208,7 +185,6 @@ impl<P: Platform> Client<P> {
             track,
             options,
             end_sequences,
-            demand,
             queue: ItemQueue::new(),
             connection: None,
             is_complete: false,
@@ -269,9 +245,6 @@ impl<P: Platform> Subscription<P> {
         }
         let item = self.track.take(&mut self.queue)?;
         self.failed = item.as_ref().is_err_and(|error| error.cut().is_none());
-        if let (Some(demand), Ok(Item::Message(_))) = (&mut self.demand, &item) {
-            demand.note_message();
-        }
         Some(item)
     }
 
@@ -293,21 +266,9 @@ impl<P: Platform> Subscription<P> {
         self.connection.as_ref().map(|connection| &*connection.node.address)
     }
 
-    /// Returns whether a message is still being downloaded.
-    pub(crate) fn is_downloading(&self) -> bool {
-        self.connection.as_ref().is_some_and(|connection| connection.watch.is_downloading())
-    }
-
     /// Returns a handle with which another task can observe the progress of the current stream.
     pub(crate) fn watch(&self) -> Option<CallWatchdog> {
         self.connection.as_ref().map(|connection| connection.watch.clone())
-    }
-
-    /// Returns whether an item is a request or reply that is meant for another program. Older nodes deliver such items,
-    /// which are not worth decrypting.
-    pub(crate) fn excludes(&self, item: &Item) -> bool {
-        let (Some(selector), Item::Message(message)) = (self.track.selector, item) else { return false };
-        message.ephemeral && !selector.selects(&message.headers)
     }
 
     async fn receive_next_response(&mut self, patience: Option<Duration>) -> Result<(), Error> {
@@ -407,12 +368,6 @@ impl<P: Platform> Subscription<P> {
             return Ok(());
         }
         if !self.track.has_reached(&self.end_sequences) {
-            if let Some(demand) = &mut self.demand
-                && demand.note_stream_end(self.track.positions(&self.queue))
-            {
-                self.connection = None;
-                return Ok(());
-            }
             // A room that can no longer be read has no end to wait for.
             let readable = self.client.readable_rooms(&self.filter).await?;
             self.end_sequences.retain(|room, _| readable.contains_key(room));
@@ -526,8 +481,7 @@ impl<P: Platform> Subscription<P> {
         let seat = self.core.nodes().reserve_stream(&self.core.platform, node);
         let watch = seat.link.watch();
         let rpc = Rpc::new(&watch, authorization);
-        let mut request = self.track.request(&self.filter, self.options.until_end);
-        request.entries_max = self.demand.as_ref().map_or(0, MessageDemand::entries_max);
+        let request = self.track.request(&self.filter, self.options.until_end);
         let request = rpc.request(request);
         let mut client = MessageServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
         let opening: CallFuture<_> = Box::pin(async move { client.subscribe(request).await });

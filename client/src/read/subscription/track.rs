@@ -199,7 +199,7 @@ impl PositionTracker {
                 "room {name}: the cluster was restored, and has lost the entries from sequence {cut} on, of which this \
                  subscription had reached {last}; new entries get those sequences again, so read on from sequence {cut}"
             );
-            queue.push_back(QueuedItem::Cut(Error::of_cut(cut, message)));
+            queue.push_back(QueuedItem::Cut(Error::of_cut(&name, cut, message)));
         }
         for room_id in restore.missing_room_ids {
             let room = RoomId::from_bytes(&room_id).map_err(malformed_error)?;
@@ -211,7 +211,7 @@ impl PositionTracker {
                 "room {subject}: the cluster was restored, and no longer has this room, or you may no longer read it; a \
                  room that appears under this subject is read from its beginning"
             );
-            queue.push_back(QueuedItem::Cut(Error::of_cut(0, message)));
+            queue.push_back(QueuedItem::Cut(Error::of_cut(subject, 0, message)));
         }
         Ok(true)
     }
@@ -416,7 +416,6 @@ fn skip_consecutive(chunk: &[u8], mut last: Range<usize>, mut next: u64) -> Resu
 
 #[cfg(test)]
 mod tests {
-    use unibus_proto::feature::ROLLBACKS_LEVEL;
 
     use super::*;
 
@@ -447,7 +446,7 @@ mod tests {
 
     #[test]
     fn the_plain_history_of_a_saved_position_is_no_news() {
-        let saved = Position::new(RoomId([1; 16]), 100, Sequence(7)).dated(500, ROLLBACKS_LEVEL);
+        let saved = Position::new(RoomId([1; 16]), 100, Sequence(7)).dated(500);
         let mut track = PositionTracker::new(Start::Earliest, &BTreeMap::new());
         track.continue_after(saved, "a");
         assert_eq!(resumption(&track), (Some(saved.history), 8, 500));

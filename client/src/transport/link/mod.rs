@@ -122,8 +122,7 @@ impl Link {
         self.measurements().download_rate
     }
 
-    /// Returns whether the node reports progress while it works on a call, as its last response showed. Older nodes do
-    /// not.
+    /// Returns whether the node reports progress while it works on a call, as its last response showed.
     pub fn reports_progress(&self) -> bool {
         self.measurements().reports_progress
     }

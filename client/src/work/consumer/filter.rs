@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use unibus_proto::feature::WORK_QUEUES_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
@@ -76,8 +75,6 @@ impl<P: Platform> Client<P> {
     /// Creates or changes a consumer over a filter. Each stored room that the filter selects and that the user may read
     /// gets a consumer of this name; later rooms have it from their first message on. Consumers that exist already keep
     /// their positions. Safe to repeat, and to be repeated after an error, which may leave some rooms unchanged.
-    ///
-    /// `VERSION_SKEW`: the cluster is below feature level 9, and nothing was changed.
     #[doc(hidden)]
     pub async fn put_filter_consumer(
         &self,
@@ -107,26 +104,18 @@ impl<P: Platform> Client<P> {
         self.change_filter(Kind::Remove, filter, name, ConsumerUpdate::default()).await
     }
 
-    /// Lists the user's consumers that cover a subject filter. The list is empty if the node is too old to support
-    /// them.
+    /// Lists the user's consumers that cover a subject filter.
     #[doc(hidden)]
     pub async fn filter_consumers(&self) -> Result<Vec<v1::FilterConsumer>, Error> {
-        match self.core.list_filters(&self.core.target(Target::Any), v1::ListFiltersRequest {}).await {
-            Err(error) if error.code == ErrorCode::VersionSkew => Ok(Vec::new()),
-            listed => Ok(listed?.consumers),
-        }
+        Ok(self.core.list_filters(&self.core.target(Target::Any), v1::ListFiltersRequest {}).await?.consumers)
     }
 
-    /// Combines the same-named consumers of single rooms into a consumer over `filter`, unless that exists. Returns
-    /// false if the cluster is below feature level 9.
-    pub(crate) async fn adopt_filter(&self, filter: &SubjectFilter, name: &ConsumerName) -> Result<bool, Error> {
+    /// Combines the same-named consumers of single rooms into a consumer over `filter`, unless that exists.
+    pub(crate) async fn adopt_filter(&self, filter: &SubjectFilter, name: &ConsumerName) -> Result<(), Error> {
         if self.consumers_of.is_some() {
-            return Ok(true);
+            return Ok(());
         }
-        match self.change_filter(Kind::Adopt, filter, name, ConsumerUpdate::default()).await {
-            Err(error) if error.code == ErrorCode::VersionSkew => Ok(false),
-            adopted => adopted.map(|()| true),
-        }
+        self.change_filter(Kind::Adopt, filter, name, ConsumerUpdate::default()).await
     }
 
     /// Waits up to `wait` for rooms in which a fetch would probably find a message, and returns them. The rooms in
@@ -164,10 +153,8 @@ impl<P: Platform> Client<P> {
             return Err(Error::new(ErrorCode::Invalid, message));
         }
         if let Some(rate) = update.change.rate {
-            self.check_consumer_rate(name, rate).await?;
+            self.check_consumer_rate(name, rate)?;
         }
-        // A new node would wait for the old ones before it says so.
-        self.check_level(&format!("consumer {name}"), WORK_QUEUES_LEVEL, "keep a consumer over a filter").await?;
         let request = v1::ChangeFilterRequest {
             filter: filter.to_string(),
             name: name.to_string(),

@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use unibus_proto::feature::{CONSUMER_CHANGES_LEVEL, JOBS_LEVEL, ORDERING_KEYS_LEVEL, WORK_QUEUES_LEVEL};
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::ACK_WAIT_MS_MIN;
 use unibus_proto::position::Sequence;
@@ -119,7 +118,7 @@ impl<P: Platform> Clone for Consumer<P> {
 impl<P: Platform> Client<P> {
     /// Returns a client whose consumer calls refer to the consumers of `user`. Admins of a room may do everything with
     /// those consumers except create them. Users with whom a consumer is [shared](ConsumerUpdate::share_with) may work
-    /// with it and with its dead letters. Nodes below feature level 9 refuse such calls as `INVALID`.
+    /// with it and with its dead letters.
     #[doc(hidden)]
     pub fn with_consumers_of(&self, user: Handle) -> Self {
         Self { consumers_of: (user != self.identity().handle).then(|| user.into()), ..self.clone() }
@@ -194,12 +193,6 @@ impl<P: Platform> Client<P> {
         moves: bool,
     ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
         let room = room.into();
-        if !key.is_empty() {
-            self.check_level(&format!("consumer {name}"), ORDERING_KEYS_LEVEL, "keep messages in order by a key")
-                .await?;
-        } else if self.consumers(room.clone()).await?.into_iter().any(|known| known.name == name.as_str()) {
-            self.require_partial_change_support(name).await?;
-        }
         let request = v1::PutConsumerRequest {
             room: Some(room.wire()),
             name: self.consumer_name(name),
@@ -248,7 +241,6 @@ impl<P: Platform> Client<P> {
         name: &ConsumerName,
         change: v1::PutConsumerRequest,
     ) -> Result<(v1::Consumer, v1::PutConsumerResponse), Error> {
-        self.require_partial_change_support(name).await?;
         let room = Some(room.wire());
         let name = self.consumer_name(name);
         let request = v1::PutConsumerRequest { room, name, keeps_unset: true, must_exist: true, ..change };
@@ -342,8 +334,7 @@ impl<P: Platform> Client<P> {
         self.core.explain_delivery(&self.core.target(Target::Any), request).await
     }
 
-    /// Shares an existing consumer with these users, who replace those it was shared with before. Needs feature level
-    /// 9.
+    /// Shares an existing consumer with these users, who replace those it was shared with before.
     pub async fn share_consumer(
         &self,
         room: impl Into<RoomKey>,
@@ -351,42 +342,26 @@ impl<P: Platform> Client<P> {
         users: &[Handle],
     ) -> Result<v1::Consumer, Error> {
         let sharing = Some(v1::Sharing { users: users.iter().map(Handle::to_string).collect() });
-        self.check_level(&format!("consumer {name}"), WORK_QUEUES_LEVEL, "share a consumer").await?;
         let change = v1::PutConsumerRequest { sharing, ..v1::PutConsumerRequest::default() };
         Ok(self.change_existing_consumer(room.into(), name, change).await?.0)
     }
 
     /// Limits the deliveries of an existing consumer, for all its workers together. A count of 0 removes the limit.
-    ///
-    /// The error is `VERSION_SKEW` if the cluster is below feature level 13. Nothing has changed then.
     pub async fn set_consumer_rate(
         &self,
         room: impl Into<RoomKey>,
         name: &ConsumerName,
         rate: v1::Rate,
     ) -> Result<v1::Consumer, Error> {
-        self.check_consumer_rate(name, rate).await?;
+        self.check_consumer_rate(name, rate)?;
         let change = v1::PutConsumerRequest { rate: Some(rate), ..v1::PutConsumerRequest::default() };
         Ok(self.change_existing_consumer(room.into(), name, change).await?.0)
     }
 
     /// Fails if the cluster would refuse this rate, so that a caller can find out before it creates the consumer.
     #[doc(hidden)]
-    pub async fn check_consumer_rate(&self, name: &ConsumerName, rate: v1::Rate) -> Result<(), Error> {
-        let step = format!("consumer {name}");
-        rate.check().map_err(|why| Error::new(ErrorCode::Invalid, format!("{step}: {why}")))?;
-        self.check_level(&step, JOBS_LEVEL, "limit the rate of a consumer").await
-    }
-
-    /// Checks that all nodes can change single settings of a consumer. An older node would replace all settings
-    /// instead.
-    async fn require_partial_change_support(&self, name: &ConsumerName) -> Result<(), Error> {
-        self.check_level(
-            &format!("consumer {name}"),
-            CONSUMER_CHANGES_LEVEL,
-            "change individual settings of a consumer or move it",
-        )
-        .await
+    pub fn check_consumer_rate(&self, name: &ConsumerName, rate: v1::Rate) -> Result<(), Error> {
+        rate.check().map_err(|why| Error::new(ErrorCode::Invalid, format!("consumer {name}: {why}")))
     }
 
     /// Lists the caller's consumers of a room, ordered by name.
@@ -400,8 +375,7 @@ impl<P: Platform> Client<P> {
     /// the most work in any room.
     ///
     /// `of_all_users` adds the consumers of other users. Cluster admins see those in every room that they may read, and
-    /// other users in the rooms that they administer. An older node leaves them out, and refuses a call without a room
-    /// as `INVALID`.
+    /// other users in the rooms that they administer.
     #[doc(hidden)]
     pub async fn list_consumers(
         &self,
@@ -493,7 +467,6 @@ impl<P: Platform> Consumer<P> {
         let ends = platform.now() + wait;
         loop {
             let left = ends.saturating_sub(platform.now());
-            // An older node is silent while it waits.
             let wait = left.min(self.core.config.attempt_timeout.min(self.core.config.patience) / 2);
             request.wait_ms = wait.as_millis() as u64;
             let answer = self.fetch_once(request.clone()).await?;

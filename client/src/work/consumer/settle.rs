@@ -110,8 +110,7 @@ impl<P: Platform> Consumer<P> {
         self.report_by_sequence(held, Report::delayed(Outcome::Release, delay)).await
     }
 
-    /// Ends the retry delay of the waiting messages in a range, so that they can be delivered at once. Needs feature
-    /// level 9.
+    /// Ends the retry delay of the waiting messages in a range, so that they can be delivered at once.
     pub async fn hasten(&self, range: Range<Sequence>) -> Result<(), Error> {
         let count = u32::try_from(range.end.0.saturating_sub(range.start.0)).unwrap_or(u32::MAX);
         let due =

@@ -12,6 +12,7 @@ use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 use unibus_client::ErrorCode;
+use unibus_client::proto::feature::FEATURE_LEVEL;
 use unibus_client::proto::id::RoomId;
 use unibus_client::proto::v1;
 
@@ -123,8 +124,8 @@ impl v1::auth_service_server::AuthService for Server {
         state.sign_ins += 1;
         Ok(Response::new(v1::SignInResponse {
             token: Some(v1::Token { claims: Some(signed) }),
-            topology: Default::default(),
-            feature_level: 0,
+            topology: prost::Message::encode_to_vec(&self.topology(&state)).into(),
+            feature_level: FEATURE_LEVEL - u32::from(state.is_of_older_release),
             oldest_client_level: 0,
         }))
     }
@@ -135,6 +136,22 @@ impl v1::auth_service_server::AuthService for Server {
     }
 }
 
+impl Server {
+    fn topology(&self, state: &super::State) -> v1::GetTopologyResponse {
+        let endpoint = |&node_id: &u64| v1::NodeEndpoint {
+            node_id,
+            name: format!("n{node_id}"),
+            client_address: format!("n{node_id}:1"),
+        };
+        v1::GetTopologyResponse {
+            cluster_id: CLUSTER.to_bytes(),
+            nodes: state.nodes.keys().map(endpoint).collect(),
+            leaders: vec![v1::GroupLeader { group: 1, leader: state.leader }],
+            node_id: self.node,
+        }
+    }
+}
+
 #[tonic::async_trait]
 impl v1::cluster_service_server::ClusterService for Server {
     async fn get_topology(
@@ -142,18 +159,7 @@ impl v1::cluster_service_server::ClusterService for Server {
         request: Request<v1::GetTopologyRequest>,
     ) -> Result<Response<v1::GetTopologyResponse>, Status> {
         self.admit(request.metadata())?;
-        let state = self.cluster.lock();
-        let endpoint = |&node_id: &u64| v1::NodeEndpoint {
-            node_id,
-            name: format!("n{node_id}"),
-            client_address: format!("n{node_id}:1"),
-        };
-        Ok(Response::new(v1::GetTopologyResponse {
-            cluster_id: CLUSTER.to_bytes(),
-            nodes: state.nodes.keys().map(endpoint).collect(),
-            leaders: vec![v1::GroupLeader { group: 1, leader: state.leader }],
-            node_id: self.node,
-        }))
+        Ok(Response::new(self.topology(&self.cluster.lock())))
     }
 
     async fn get_status(&self, _: Request<v1::GetStatusRequest>) -> Result<Response<v1::GetStatusResponse>, Status> {
@@ -172,13 +178,6 @@ impl v1::cluster_service_server::ClusterService for Server {
     }
 
     async fn read_audit(&self, _: Request<v1::ReadAuditRequest>) -> Result<Response<v1::ReadAuditResponse>, Status> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn renew_certificates(
-        &self,
-        _: Request<v1::RenewCertificatesRequest>,
-    ) -> Result<Response<v1::RenewCertificatesResponse>, Status> {
         Err(Status::unimplemented(""))
     }
 

@@ -110,6 +110,7 @@ pub struct State {
     /// Number of clients; seeds the randomness of each.
     pub clients: u64,
     pub sign_ins: u32,
+    pub is_of_older_release: bool,
     /// Number of reads of a room.
     pub room_reads: u32,
     /// Number of requests that have released a producer.

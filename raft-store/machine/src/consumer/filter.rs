@@ -4,7 +4,6 @@
 //! It examines [`SWEEP_ROOMS_MAX`] rooms in the log entry that starts it, and as many in each later tick.
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::WORK_QUEUES_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::{FILTERS_MAX, FILTERS_PER_USER_MAX, HEADER_NAME_BYTES_MAX};
 use unibus_proto::log::{FilterChange, filter_change::Kind};
@@ -19,6 +18,7 @@ use super::{ConsumerId, delete_consumer_rows, new_consumer_row, rate, save_consu
 use crate::apply::Machine;
 use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::{self, Key, ordinal};
+use crate::level::WORK_QUEUES_LEVEL;
 use crate::mutants;
 use crate::room::{access, closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};

@@ -2,7 +2,6 @@
 //! before the messages are copied, so that no worker gets a finished job. It then advances to its saved position, one
 //! page of unfinished jobs at a time.
 
-use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_LETTERS_MAX, DELAY_MS_MAX, DELIVERIES_MAX, HEADER_NAME_BYTES_MAX};
 use unibus_proto::log::ConsumerRestore;
@@ -20,6 +19,7 @@ use super::{
 use crate::apply::Machine;
 use crate::fields::{invalid, parse, require, require_at_most, room_not_found};
 use crate::key::Key;
+use crate::level::JOBS_LEVEL;
 use crate::room::{closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};

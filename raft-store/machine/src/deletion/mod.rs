@@ -5,10 +5,10 @@ pub(crate) mod erase;
 pub(crate) mod rewrite;
 pub(crate) mod wipe;
 
-use unibus_proto::feature::WIPES_LEVEL;
 use unibus_proto::v1::Reject;
 
 use crate::fields::{invalid, require};
+use crate::level::WIPES_LEVEL;
 use crate::rows::Rows;
 use crate::step::Step;
 

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use unibus_proto::feature::VALUE_WIPES_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::WIPE_DELAY_MAX;
 use unibus_proto::log::WipeDone;
@@ -17,6 +16,7 @@ use super::{erase, require_wipes_level, rewrite};
 use crate::apply::Machine;
 use crate::fields::{invalid, require};
 use crate::key::{ordinal, range_of_room};
+use crate::level::VALUE_WIPES_LEVEL;
 use crate::room::retention::min_nonzero;
 use crate::room::timeline;
 use crate::rows::Rows;

@@ -6,7 +6,6 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::ROLLBACKS_LEVEL;
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::{DEVICES_PER_REQUEST_MAX, MAIL_BYTES_MAX, MAILBOX_BYTES_MAX, MAILBOX_LETTERS_MAX};
 use unibus_proto::log::{MailSend, MailTaken};
@@ -16,6 +15,7 @@ use unibus_proto::v1::{DeviceName, Mail, OutgoingMail, Reject, SendMailResponse,
 use crate::e2e::keys::{parse_device, parse_live_device};
 use crate::fields::require_at_most;
 use crate::key::{self, Key, ordinal};
+use crate::level::ROLLBACKS_LEVEL;
 use crate::meta::recovery;
 use crate::mutants;
 use crate::request::run_once_per_request;

@@ -3,7 +3,6 @@
 
 use prost::Message;
 use unibus_proto::audit::hash;
-use unibus_proto::feature::client_version;
 use unibus_proto::limits::AUDIT_ENTRIES_MAX;
 use unibus_proto::log::{
     CertificatePut, ClusterFound, GrantChange, InvitationPut, InvitationWithdraw, KeyEndPut, NodeAdd, NodeDrain,
@@ -101,7 +100,7 @@ audited!(PolicySet, |it| "policy.plaintext", {
         (true, exceptions) => format!("forbid except {}", exceptions.join(" ")),
     }
 });
-audited!(OldestClientSet, |it| "policy.oldest-client", client_version(it.level));
+audited!(OldestClientSet, |it| "policy.oldest-client", super::oldest_client::client_version(it.level));
 audited!(QuotaSet, |it| "policy.quota", {
     let limit = |limit: u64| if limit == 0 { "none".into() } else { limit.to_string() };
     match it.change.as_ref().and_then(|change| change.quota.as_ref()) {

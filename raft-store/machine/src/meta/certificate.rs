@@ -6,7 +6,6 @@
 use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::ended::KeyId;
-use unibus_proto::feature::KEY_ENDS_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{CERTIFICATE_FILTERS_MAX, CERTIFICATE_LINKS_MAX, CERTIFICATE_PATHS_MAX};
 use unibus_proto::log::CertificatePut;
@@ -25,6 +24,7 @@ use crate::certificate::{
 use crate::fields::{invalid, parse_hash, reject, require};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
+use crate::level::KEY_ENDS_LEVEL;
 use crate::meta::key_end::{self, read_end};
 use crate::meta::user;
 use crate::request::run_audited_once;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{FEATURE_LEVEL, FIRST_LEVEL, KEYRINGS_LEVEL, RUNS_LEVEL};
+use unibus_proto::feature::{FEATURE_LEVEL, FIRST_LEVEL};
 use unibus_proto::id::{ClusterId, DirectoryId, NodeId};
 use unibus_proto::limits::{NODES_MAX, SHARDS_MAX};
 use unibus_proto::log::{BackupStored, ClusterInit, FeatureLevel, PlannedNode};
@@ -13,6 +13,7 @@ use unibus_proto::v1::{NodeState, Reject};
 use crate::deletion::wipe;
 use crate::fields::{invalid, parse_public_key, reject, require, require_at_most};
 use crate::key::{Key, ordinal, range_of_kind};
+use crate::level::{KEYRINGS_LEVEL, RUNS_LEVEL};
 use crate::meta::{invitation, node};
 use crate::room::retention;
 use crate::rows::{self, Rows};

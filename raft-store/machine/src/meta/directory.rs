@@ -1,7 +1,6 @@
 //! The room directory in meta. It reserves ids and subjects; the room's shard then creates the room.
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::QUOTAS_LEVEL;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::limits::ROOMS_MAX;
 use unibus_proto::log::{RoomActivate, RoomReply, RoomReserve};
@@ -11,6 +10,7 @@ use unibus_proto::v1::{ActorProof, Reject, Right, Signed, UserStatus};
 use crate::event::Event;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
+use crate::level::QUOTAS_LEVEL;
 use crate::meta::{certificate, policy, quota, user};
 use crate::room::access::{AccessTarget, Standing, decide};
 use crate::room::roster::{Creation, verify_create};

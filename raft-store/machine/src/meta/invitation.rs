@@ -4,7 +4,6 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::ENDED_INVITATIONS_LEVEL;
 use unibus_proto::id::{ClusterId, DeviceId, Handle};
 use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
 use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw};
@@ -15,6 +14,7 @@ use crate::apply::Machine;
 use crate::fields::{invalid, parse, parse_public_key, reject, require, require_at_most};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
+use crate::level::ENDED_INVITATIONS_LEVEL;
 use crate::meta::device::verify_bundle;
 use crate::meta::{audit, certificate, user};
 use crate::request::run_audited_once;

@@ -1,17 +1,16 @@
-//! The policy on the oldest client, and the record of the devices that still sign in with an older one.
+//! Replays the policy on the oldest client, and its record of sign-ins. Only the logs of 0.4.0 have these commands.
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::RUNS_LEVEL;
-use unibus_proto::id::{DeviceId, Handle};
+use unibus_proto::id::DeviceId;
 use unibus_proto::limits::DEVICES_MAX;
 use unibus_proto::log::{OlderClientSeen, OldestClientSet};
 use unibus_proto::row::{ClusterRow, OlderClientsRow, OlderSignIn};
 use unibus_proto::v1::Reject;
 
-use crate::apply::Machine;
 use crate::fields::{invalid, reject, require};
 use crate::invariants::{self, check_each_row, ensure};
-use crate::key::{self, Key, ordinal};
+use crate::key::{Key, ordinal};
+use crate::level::RUNS_LEVEL;
 use crate::meta::user;
 use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
@@ -22,44 +21,12 @@ const RECORD_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 /// Time for which a recorded sign-in counts. It is long enough to include a job that runs every few weeks.
 const RECORD_KEPT_MS: u64 = 30 * RECORD_INTERVAL_MS;
 
-impl<R: Rows> Machine<R> {
-    /// Returns the level of the oldest client that can read new encrypted messages; 0 stands for any client. Call it
-    /// only on the cluster's metadata group.
-    pub fn oldest_client_level(&self) -> u32 {
-        self.cluster().map_or(0, |cluster| cluster.oldest_client_level)
-    }
-
-    /// Returns whether a sign-in of this device with an older client should be recorded now. Call it only on the
-    /// cluster's metadata group.
-    pub fn is_older_client_due(&self, user: &Handle, device: DeviceId, now_ms: u64) -> bool {
-        let is_recent =
-            |it: &OlderSignIn| it.device_id == device.0[..] && now_ms.saturating_sub(it.seen_ms) < RECORD_INTERVAL_MS;
-        self.cluster().is_some_and(|cluster| cluster.feature_level >= RUNS_LEVEL)
-            && !load_sign_ins(&self.rows, user.as_str()).iter().any(is_recent)
-    }
-
-    /// Lists up to `limit` users in ascending order, starting after `after`, each with the sign-ins of older clients
-    /// that still count. Call it only on the cluster's metadata group.
-    pub fn older_clients(&self, after: Option<&Handle>, limit: usize, now_ms: u64) -> Vec<(Handle, Vec<OlderSignIn>)> {
-        let (first, to) = key::range_of_kind(ordinal::OLDER_CLIENTS);
-        let from = after.map_or(first, |user| key::after(&Key::OlderClients(user.as_str())));
-        let mut users = Vec::new();
-        for (place, value) in self.rows.scan(&from, &to, limit) {
-            let Some(Key::OlderClients(user)) = Key::parse(&place) else { continue };
-            let Ok(user) = user.parse::<Handle>() else { continue };
-            let mut sign_ins = rows::decode::<OlderClientsRow>(&place, value).sign_ins;
-            sign_ins.retain(|it| still_counts(it, now_ms));
-            users.push((user, sign_ins));
-        }
-        users
-    }
-
-    /// Returns the time since which [`older_clients`](Self::older_clients) covers the sign-ins. A recovery or a restore
-    /// may have lost some. Call it only on the cluster's metadata group.
-    pub fn older_clients_since_ms(&self, now_ms: u64) -> u64 {
-        let began_ms = self.cluster().map_or(now_ms, |cluster| cluster.older_clients_since_ms);
-        let restored_ms = self.group_row().restores.last().map_or(0, |restore| restore.at_ms);
-        began_ms.max(restored_ms).max(now_ms.saturating_sub(RECORD_KEPT_MS))
+/// Returns the name that the audit log gives to a level of the policy.
+pub(crate) fn client_version(level: u32) -> String {
+    match level {
+        0 => "any".into(),
+        RUNS_LEVEL => "0.4".into(),
+        _ => format!("level {level}"),
     }
 }
 

@@ -9,7 +9,6 @@
 //! be invalid. A room's *cut* is the first sequence that it assigns afterwards. The room records the cut when it stores
 //! that entry, because retention may delete the entry before a client asks.
 
-use unibus_proto::feature::{RESTORES_LEVEL, ROLLBACKS_LEVEL};
 use unibus_proto::id::RoomId;
 use unibus_proto::log::{FeatureLevel, Recovery, RestoreNoticePut};
 use unibus_proto::position::DatedHistory;
@@ -18,6 +17,7 @@ use unibus_proto::v1::{Position, Reject, RestoreNotice};
 
 use crate::apply::Machine;
 use crate::fields::invalid;
+use crate::level::{RESTORES_LEVEL, ROLLBACKS_LEVEL};
 use crate::meta::audit;
 use crate::meta::cluster;
 use crate::meta::grant;

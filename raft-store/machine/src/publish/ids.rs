@@ -9,7 +9,6 @@
 //! `apply` never refuses an id for lack of space, because the refusal would consume the producer's message number.
 //! Instead, a node slows the publishers down before it proposes their messages ([`Machine::takes_ids`]).
 
-use unibus_proto::feature::{BATCH_IDS_LEVEL, IDS_LEVEL};
 use unibus_proto::id::{Handle, ProducerId, RoomId};
 use unibus_proto::limits::{
     MESSAGE_ID_BYTES_MAX, MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX, SHARD_IDS_MAX,
@@ -67,14 +66,9 @@ pub fn check_id(id: &MessageId) -> Result<(), Reject> {
     require_at_most(id.alias.len(), MESSAGE_ID_BYTES_MAX, "bytes of an id's alias")
 }
 
-/// Returns the lowest feature level that supports every field that `id` uses.
-pub fn id_level(id: &MessageId) -> u32 {
-    if id.batch_size > 0 || id.digest.is_some() || !id.alias.is_empty() { BATCH_IDS_LEVEL } else { IDS_LEVEL }
-}
-
 /// Builds the individual id of the message at `index` of a batch, for clusters below [`BATCH_IDS_LEVEL`], which have no
 /// ids for whole batches.
-pub fn line_id(batch: &str, index: u32) -> String {
+fn line_id(batch: &str, index: u32) -> String {
     format!("{batch} line {}", u64::from(index) + 1)
 }
 

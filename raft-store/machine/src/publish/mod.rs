@@ -19,7 +19,6 @@ use std::collections::btree_map::Entry;
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{KEYRINGS_LEVEL, LETTER_ROSTERS_LEVEL, REPLIES_LEVEL};
 use unibus_proto::id::{DeviceId, Handle, ProducerId, RoomId};
 use unibus_proto::limits::{
     BATCH_MESSAGES_MAX, BODY_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX,
@@ -37,6 +36,7 @@ use crate::consumer;
 use crate::e2e::keyring::{KeyringUseCache, takes_guests};
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
+use crate::level::{KEYRINGS_LEVEL, LETTER_ROSTERS_LEVEL, REPLIES_LEVEL};
 use crate::meta::recovery;
 use crate::mutants;
 use crate::publish::answers::PriorAnswer;

@@ -10,7 +10,6 @@
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::REMOVED_ROOM_LIFETIME;
 use unibus_proto::log::RoomForget;
@@ -21,6 +20,7 @@ use crate::consumer;
 use crate::event::Event;
 use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_producers, range_of_room};
+use crate::level::SUCCESSION_LEVEL;
 use crate::meta::{audit, directory};
 use crate::mutants;
 use crate::room::access;

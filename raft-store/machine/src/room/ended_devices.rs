@@ -2,13 +2,13 @@
 //! time of an event, so only the roster itself can tell members which events a revoked device has signed too late.
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::KEY_ENDS_LEVEL;
 use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::row::GroupRow;
 use unibus_proto::v1::{Reject, RosterEvent, RosterOp};
 
 use crate::fields::{reject, require};
 use crate::key::Key;
+use crate::level::KEY_ENDS_LEVEL;
 use crate::mutants;
 use crate::rows::{self, Rows};
 

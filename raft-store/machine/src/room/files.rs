@@ -8,7 +8,6 @@
 use std::ops::Range;
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::UPLOADS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::{RESUMABLE_UPLOAD_IDLE_MAX, UPLOAD_IDLE_MAX};
 use unibus_proto::log::UploadChange;
@@ -23,6 +22,7 @@ use crate::backlog;
 use crate::consumer;
 use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_kind};
+use crate::level::UPLOADS_LEVEL;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 

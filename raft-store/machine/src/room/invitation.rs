@@ -5,7 +5,6 @@
 //! expired or was withdrawn.
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::INVITATIONS_LEVEL;
 use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::limits::INVITATION_EVENTS_MAX;
 use unibus_proto::row::{GroupRow, RoomRow, RosterRow};
@@ -16,6 +15,7 @@ use unibus_proto::v1::{
 
 use crate::fields::{invalid, parse, parse_hash, reject, require, room_not_found};
 use crate::key::Key;
+use crate::level::INVITATIONS_LEVEL;
 use crate::meta::device::verify_bundle;
 use crate::room::{access, closing, ended_devices, roster};
 use crate::rows::{self, Rows};

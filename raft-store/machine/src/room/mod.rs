@@ -18,7 +18,6 @@ pub(crate) mod spans;
 pub(crate) mod timeline;
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::GUESTS_LEVEL;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::log::{RoomCreate, RoomReply, RosterAppend, RosterReply};
 use unibus_proto::position::Sequence;
@@ -30,6 +29,7 @@ use crate::e2e::keyring::invitees;
 use crate::event::Event;
 use crate::fields::{reject, require};
 use crate::key::Key;
+use crate::level::GUESTS_LEVEL;
 use crate::room::roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
 use crate::room::timeline::Appender;
 use crate::rows::{self, Rows};

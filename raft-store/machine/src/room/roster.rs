@@ -5,7 +5,6 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::SIGNED_ROOMS_LEVEL;
 use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::limits::{ROOM_MEMBERS_MAX, ROSTER_ENTRY_BYTES_MAX};
 use unibus_proto::position::Sequence;
@@ -17,6 +16,7 @@ use unibus_proto::v1::{ActorProof, Reject, RoomPolicy, RoomRetention, RoomRole, 
 use crate::e2e::keyring::uses_keyrings;
 use crate::fields::{invalid, parse, parse_hash, parse_public_key, reject, require, require_at_most, room_not_found};
 use crate::key::Key;
+use crate::level::SIGNED_ROOMS_LEVEL;
 use crate::meta::device::{VerifiedDevice, verify_bundle};
 use crate::room::access;
 use crate::room::closing;

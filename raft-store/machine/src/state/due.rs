@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::ENTRY_BYTES_TARGET;
 use unibus_proto::log::StateTick;
@@ -18,6 +17,7 @@ use super::fired::REWIND_MIN_MS;
 use super::{RoomState, entry_size_bytes, history, schedule, suspension, writers};
 use crate::apply::Machine;
 use crate::key::{Key, ordinal, range_of};
+use crate::level::SUCCESSION_LEVEL;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 

@@ -2,7 +2,6 @@
 //! moves back to the present, and later skips the recorded occurrences. Readers would refuse a second firing of an
 //! occurrence as a replay.
 
-use unibus_proto::feature::REWINDS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::SCHEDULE_REWIND_MIN;
 use unibus_proto::row::{FiredRow, FiredRun};
@@ -10,6 +9,7 @@ use unibus_proto::v1::{StateEntry, Timetable};
 
 use super::due;
 use crate::key::Key;
+use crate::level::REWINDS_LEVEL;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 

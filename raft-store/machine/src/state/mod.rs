@@ -19,7 +19,6 @@ mod write;
 mod writers;
 
 use prost::Message;
-use unibus_proto::feature::STATE_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::log::Recovery;
 use unibus_proto::row::{GroupRow, RoomStateRow, SkippedRevisionsRow, StateSize};
@@ -36,6 +35,7 @@ use crate::e2e::keyring;
 use crate::event::Event;
 use crate::fields::{invalid, require};
 use crate::key::{Key, ordinal, range_of_kind, range_of_room};
+use crate::level::STATE_LEVEL;
 use crate::mutants;
 use crate::room::retention::DeletionBudget;
 use crate::rows::{self, Rows};

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use unibus_proto::feature::ORPHANED_LOCKS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::{CLOCK_SKEW_MAX, LOCK_TTL_MAX};
 use unibus_proto::log::{LocksOrphaned, OrphanedLock};
@@ -18,6 +17,7 @@ use super::{due, entry_key, is_expired};
 use crate::apply::Machine;
 use crate::fields::parse;
 use crate::key::{Key, range_of};
+use crate::level::ORPHANED_LOCKS_LEVEL;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 

@@ -4,7 +4,6 @@
 //! one log entry cannot finish the review, it stores its position as a deadline, and the next tick continues.
 
 use bytes::Bytes;
-use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::ENTRY_BYTES_TARGET;
 use unibus_proto::row::{RoomRow, RoomStateRow, StateSize};
@@ -13,6 +12,7 @@ use unibus_proto::v1::{Quotas, StateEntry, StateKind};
 use super::{RoomState, due, entry_key, keyring_of, schedule};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
+use crate::level::SUCCESSION_LEVEL;
 use crate::room::{access, closing};
 use crate::rows::{self, Rows};
 use crate::step::Step;

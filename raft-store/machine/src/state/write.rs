@@ -3,7 +3,6 @@
 //! be encrypted or signed as the room requires; the room must have space.
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{KEPT_EXPIRIES_LEVEL, STATE_LEVEL};
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::{
     LOCK_TTL_MAX, ROOM_STATE_BYTES_MAX, ROOM_STATE_ENTRIES_MAX, SHARD_STATE_BYTES_MAX, SHARD_STATE_ENTRIES_MAX,
@@ -24,6 +23,7 @@ use super::{
 use crate::e2e::keyring;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
+use crate::level::{KEPT_EXPIRIES_LEVEL, STATE_LEVEL};
 use crate::mutants;
 use crate::publish::id_reused_error;
 use crate::publish::ids::{IdKind, ScopedId};

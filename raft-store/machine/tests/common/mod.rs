@@ -198,7 +198,9 @@ impl Log {
     /// A shard at the newest feature level.
     pub fn newest_shard() -> Self {
         let mut log = Self::shard();
-        log.apply(Command::FeatureLevel(unibus_proto::log::FeatureLevel { level: unibus_machine::FEATURE_LEVEL }));
+        log.apply(Command::FeatureLevel(unibus_proto::log::FeatureLevel {
+            level: unibus_proto::feature::FEATURE_LEVEL,
+        }));
         log
     }
 

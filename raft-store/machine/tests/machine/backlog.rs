@@ -1,8 +1,8 @@
 //! Backlogs count the entries that a worker will get.
 
 use proptest::prelude::*;
-use unibus_machine::FEATURE_LEVEL;
 use unibus_machine::key::ordinal;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{ConsumerPut, FeatureLevel, PublishGroup, RoomPurge};
 use unibus_proto::v1::settlement::Outcome;

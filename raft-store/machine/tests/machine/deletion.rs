@@ -116,7 +116,7 @@ fn deletions_from_before_the_upgrade_are_wiped_too() {
     log.apply(purge(1));
     assert_eq!(log.machine.group_row().wipes, None);
     log.refused(erase("alice", 0));
-    log.apply(Command::FeatureLevel(FeatureLevel { level: unibus_machine::WIPES_LEVEL }));
+    log.apply(Command::FeatureLevel(FeatureLevel { level: unibus_machine::level::WIPES_LEVEL }));
     assert!(log.machine.needs_wipe(log.at_ms));
 }
 

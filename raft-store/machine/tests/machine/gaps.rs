@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use unibus_machine::Limits;
-use unibus_proto::feature::GAPS_LEVEL;
+use unibus_machine::level::GAPS_LEVEL;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{ConsumerAck, ConsumerPut, ConsumerRemove, FeatureLevel, RoomCreate, RoomPurge, Tick};
 use unibus_proto::row::RoomRow;

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
+use unibus_machine::level::ENDED_INVITATIONS_LEVEL;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::ENDED_INVITATIONS_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{FeatureLevel, InvitationAccept, InvitationPut, InvitationWithdraw, RosterAppend, UserChange};

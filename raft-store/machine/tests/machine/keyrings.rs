@@ -2,13 +2,17 @@
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_machine::{GUESTS_LEVEL, KEYRINGS_LEVEL};
-use unibus_proto::feature::ENDED_INVITATIONS_LEVEL;
+use unibus_machine::Rows;
+use unibus_machine::key::Key;
+use unibus_machine::level::ENDED_INVITATIONS_LEVEL;
+use unibus_machine::level::{GUESTS_LEVEL, KEYRINGS_LEVEL};
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::{BODY_BYTES_MAX, KEYRINGS_PER_DAY_MAX, LETTERS_GRACE, SEAL_BYTES_MAX};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
 use unibus_proto::log::*;
+use unibus_proto::row::KeyPoolRow;
+use unibus_proto::row::WriterRow;
 use unibus_proto::v1::*;
 
 use crate::common::{CLUSTER, Log, PLAIN, Person, derive, publish, room_id, short};
@@ -355,11 +359,11 @@ fn short_lived_publishers_leave_no_key_rows() {
 fn a_user_has_a_daily_quota_of_keyrings() {
     let mut scene = Scene::new();
     let first = scene.put();
-    let place = unibus_machine::key::Key::Writer(room_id(ROOM), "alice").encode();
+    let place = Key::Writer(room_id(ROOM), "alice").encode();
     let rows = scene.log.machine.rows_mut();
-    let writer = unibus_proto::row::WriterRow::decode(unibus_machine::Rows::get(rows, &place).unwrap()).unwrap();
-    let full = unibus_proto::row::WriterRow { keyrings: KEYRINGS_PER_DAY_MAX, ..writer };
-    unibus_machine::Rows::put(rows, place, full.encode_to_vec().into());
+    let writer = WriterRow::decode(Rows::get(rows, &place).unwrap()).unwrap();
+    let full = WriterRow { keyrings: KEYRINGS_PER_DAY_MAX, ..writer };
+    Rows::put(rows, place, full.encode_to_vec().into());
 
     let (_, another) = scene.keyring(&scene.alice, "others");
     assert_eq!(scene.log.refused(Command::KeyringPut(another.clone())).code, "QUOTA_EXCEEDED");
@@ -373,7 +377,7 @@ fn messages_keys_and_schedules_each_have_their_own_quota_of_keyrings() {
     use unibus_proto::row::WriterRow;
 
     let max = KEYRINGS_PER_DAY_MAX;
-    let newest = unibus_machine::FEATURE_LEVEL;
+    let newest = unibus_proto::feature::FEATURE_LEVEL;
     for (level, [keyrings, state_keyrings, schedule_keyrings], refused) in [
         (newest, [max, 0, 0], [true, false, false]),
         (newest, [0, max, 0], [false, true, false]),
@@ -383,11 +387,11 @@ fn messages_keys_and_schedules_each_have_their_own_quota_of_keyrings() {
         let mut scene = Scene::new();
         scene.log.answer(Command::FeatureLevel(FeatureLevel { level }));
         scene.put();
-        let place = unibus_machine::key::Key::Writer(room_id(ROOM), "alice").encode();
+        let place = Key::Writer(room_id(ROOM), "alice").encode();
         let rows = scene.log.machine.rows_mut();
-        let writer = WriterRow::decode(unibus_machine::Rows::get(rows, &place).unwrap()).unwrap();
+        let writer = WriterRow::decode(Rows::get(rows, &place).unwrap()).unwrap();
         let used = WriterRow { keyrings, state_keyrings, schedule_keyrings, ..writer };
-        unibus_machine::Rows::put(rows, place, used.encode_to_vec().into());
+        Rows::put(rows, place, used.encode_to_vec().into());
 
         let uses = [("message", false, false), ("key", true, false), ("schedule", true, true)];
         let found = uses.map(|(audience, is_for_state, is_for_schedule)| {
@@ -421,8 +425,12 @@ fn a_device_gets_letters_until_it_has_run_only_new_clients_for_a_month() {
             ..Default::default()
         }));
     };
-    let needs_letters =
-        |scene: &Scene, after_ms| !scene.log.machine.letter_devices(&bob, scene.log.at_ms + after_ms).is_empty();
+    let needs_letters = |scene: &Scene, after_ms| {
+        let device = DeviceId::from_bytes(&name(&scene.bob).unwrap().device_id).unwrap();
+        let stored = scene.log.machine.rows().get(&Key::KeyPool("bob", device).encode()).unwrap();
+        let pool = KeyPoolRow::decode(stored).unwrap();
+        !pool.reads_keyrings || scene.log.at_ms + after_ms < pool.letters_until_ms
+    };
     let grace_ms = LETTERS_GRACE.as_millis() as u64;
 
     sign_in(&mut scene, true);
@@ -488,7 +496,7 @@ fn an_invitation_gets_wraps_until_it_is_withdrawn_or_expires() {
     let by_member = invite(&scene, Some(&scene.bob));
     let withdrawal = invite(&scene, None);
     assert_eq!(scene.log.refused(by_admin.clone()).code, "VERSION_SKEW");
-    scene.log.answer(Command::FeatureLevel(FeatureLevel { level: unibus_machine::INVITEES_LEVEL }));
+    scene.log.answer(Command::FeatureLevel(FeatureLevel { level: unibus_machine::level::INVITEES_LEVEL }));
     assert_eq!(scene.log.refused(by_member).code, "FORBIDDEN");
     assert!(!takes_wrap(&mut scene, "before"));
 

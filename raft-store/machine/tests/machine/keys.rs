@@ -7,8 +7,8 @@ use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use proptest::prelude::*;
 use prost::Message;
+use unibus_machine::level::ROLLBACKS_LEVEL;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::ROLLBACKS_LEVEL;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply as CommandReply;
 use unibus_proto::log::{

@@ -1,7 +1,7 @@
 //! The policy against plaintext rooms, and signed rooms.
 
-use unibus_machine::FEATURE_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;

@@ -1,6 +1,6 @@
 //! Quotas, and purges by an admin of the cluster.
 
-use unibus_machine::QUOTAS_LEVEL;
+use unibus_machine::level::QUOTAS_LEVEL;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::GroupId;
 use unibus_proto::log::proposal::Command;

@@ -1,8 +1,9 @@
 //! Documents and commands that must be refused, by cause; and the results of the views.
 
 use bytes::Bytes;
-use unibus_machine::{FEATURE_LEVEL, Machine, MemoryRows, RosterCheck, verify_bundle, verify_create, verify_roster};
+use unibus_machine::{Machine, MemoryRows, RosterCheck, verify_bundle, verify_create, verify_roster};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{ClusterId, GroupId, Handle, NodeId};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply as CommandReply;

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
+use unibus_machine::level::WIPES_LEVEL;
 use unibus_machine::{FLOORS_MAX, GAPS_MAX, Gaps, Omissions};
-use unibus_proto::feature::WIPES_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::log::{Proposal, RoomRange, RoomSequence, SegmentRewrite, WipeDone, proposal::Command, reply::Reply};
 use unibus_proto::position::Sequence;

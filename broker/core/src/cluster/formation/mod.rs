@@ -47,8 +47,8 @@ pub enum FormationError {
     #[error(
         "data directory {}: this directory is new or was wiped. Node {formed_by} reports that the cluster already \
          exists and that node {node} used another directory. A node that has lost its data must not vote under its \
-         old id. Put the lost directory back, or create a new node with `unibus-node plan --add NEW --host HOST` and \
-         run `unibusctl node replace {node} --with NEW`. The other nodes keep working as long as they are a majority",
+         old id. Put the lost directory back, or list a new node in cluster.toml, run `unibus-node plan \
+         cluster.toml`, start that node, and run `unibusctl node replace {node} --with NEW`. The other nodes keep working as long as they are a majority",
         path.display()
     )]
     NotOurs {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use prost::Message;
 use unibus_machine::{healing_obstacle, spare_holder};
-use unibus_proto::feature::SPARES_LEVEL;
 use unibus_proto::id::{DirectoryId, GroupId, NodeId};
 use unibus_proto::log::{NodeHeal, proposal::Command};
 use unibus_proto::peer::inquiry_response::Stage;
@@ -92,12 +91,6 @@ fn choose_spare<E: Env>(
         return Err(format!(
             "a spare, but {name} lost its disk before the cluster had its first admin and its spares. The cluster \
              holds no data yet: empty the data directories of all nodes, and start them again"
-        ));
-    }
-    if shards.feature_level() < SPARES_LEVEL {
-        return Err(format!(
-            "an admin to replace {name} with `unibus-node plan --add` and `unibusctl node replace`: it lost its disk \
-             before all nodes were upgraded, so it has no spares"
         ));
     }
     Err(format!(

@@ -92,13 +92,12 @@ impl<E: Env> BlankNode<'_, E> {
             tracing::warn!(spare = spare.node_id, "the data directory is blank; rejoining the cluster as a spare");
             return Ok(NodeId(spare.node_id));
         }
-        // An earlier version offers nothing, but refuses a used id when the node asks to join.
-        if self.join && (is_offered(planned.0) || answers.has_outdated_node()) {
+        if self.join && is_offered(planned.0) {
             return Ok(planned);
         }
 
         let has_cluster = answers.responses().any(|response| response.stage() == Stage::Formed);
-        if has_cluster || registry.version > 0 || answers.has_outdated_node() || answers.failed_on_certificates() {
+        if has_cluster || registry.version > 0 || answers.failed_on_certificates() {
             return Err(answers.describe_wait_reason());
         }
         self.check_may_form_cluster(answers).map(|()| planned)

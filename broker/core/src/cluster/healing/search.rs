@@ -14,7 +14,7 @@ use unibus_proto::peer::stream_open::Purpose;
 use unibus_proto::peer::{Inquiry, InquiryResponse, InquiryStream, Registry};
 use unibus_raft_store::Identity;
 use unibus_raft_store::env::{Env, FrameRx, FrameTx, Lane, Net, sleep, timeout};
-use unibus_raft_store::obstacle::{Cause, Refusal};
+use unibus_raft_store::obstacle::Cause;
 use unibus_raft_store::stream::{StreamError, open_stream};
 
 use super::Provisions;
@@ -66,8 +66,6 @@ pub(super) enum InquiryFailure {
     OtherId,
     #[error("fails the TLS handshake")]
     Untrusted,
-    #[error("runs an earlier version")]
-    Outdated,
     #[error("refuses: {0}")]
     Refused(String),
 }
@@ -76,7 +74,6 @@ impl From<StreamError> for InquiryFailure {
     fn from(error: StreamError) -> Self {
         tracing::debug!(%error, "a node was not reached under one of its ids");
         match (Cause::of_stream(&error), error) {
-            (Cause::Refused(Refusal::UnknownPurpose), _) => Self::Outdated,
             (_, StreamError::Refused { why, .. }) => Self::Refused(why),
             (Cause::OtherId, _) => Self::OtherId,
             (Cause::Untrusted, _) => Self::Untrusted,
@@ -188,11 +185,6 @@ impl InquiryAnswers {
         self.responses().filter_map(|response| response.registry.as_ref()).max_by_key(|registry| registry.version)
     }
 
-    /// Returns true if one of the other nodes runs a version that is too old to support spare identities.
-    pub(super) fn has_outdated_node(&self) -> bool {
-        self.0.values().any(|answer| matches!(answer, Err(InquiryFailure::Outdated)))
-    }
-
     /// Returns true if certificates are the reason why no node has responded.
     pub(super) fn failed_on_certificates(&self) -> bool {
         self.responses().next().is_none()
@@ -205,13 +197,6 @@ impl InquiryAnswers {
             return format!(
                 "the cluster's current bundle ({}): this node's bundle belongs to another cluster, or has other \
                  authorities or expired certificates. Deploy the newest bundle to all nodes",
-                self.describe_nodes()
-            );
-        }
-        if self.has_outdated_node() {
-            return format!(
-                "an admin to replace this node with `unibus-node plan --add` and `unibusctl node replace`, because \
-                 spares work only after all nodes have been upgraded ({})",
                 self.describe_nodes()
             );
         }

@@ -90,8 +90,9 @@ impl<E: Env> Members<E> {
             Some(row) if directory_of(row) != DirectoryId::from_bytes(&node.directory_id).ok() => {
                 join_refusal(format!(
                     "node {peer} is a member with another directory: the data directory that it uses now is new or was \
-                 wiped, and a node that has lost its data must not vote under its old id. Create a new node with \
-                 `unibus-node plan --add NEW --host HOST`, then run `unibusctl node replace {peer} --with NEW`"
+                 wiped, and a node that has lost its data must not vote under its old id. List a new node in \
+                 cluster.toml, run `unibus-node plan cluster.toml`, start that node, and run \
+                 `unibusctl node replace {peer} --with NEW`"
                 ))
             }
             Some(_) => {

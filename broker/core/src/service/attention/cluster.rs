@@ -3,7 +3,6 @@
 
 use std::sync::atomic::Ordering;
 
-use unibus_proto::feature::{BACKUP_TIMES_LEVEL, CERTIFICATES_LEVEL};
 use unibus_proto::v1::{NodeState, NodeStatus};
 use unibus_raft_store::env::Env;
 
@@ -61,7 +60,7 @@ impl<E: Env> Service<E> {
         // The audit log begins with the first user.
         let installed_ms = || self.shards().meta().view(|machine| machine.audit(0, 1).pop()).map(|entry| entry.time_ms);
         let age_ms = self.now_ms().saturating_sub(if backup_ms > 0 { backup_ms } else { installed_ms()? });
-        (self.shards().feature_level() >= BACKUP_TIMES_LEVEL && age_ms > BACKUP_AGE_MAX_MS).then(|| Finding {
+        (age_ms > BACKUP_AGE_MAX_MS).then(|| Finding {
             kind: FindingKind::Backup,
             audience: Visibility::AdminsOnly,
             object: String::new(),
@@ -69,13 +68,13 @@ impl<E: Env> Service<E> {
                 0 => "the cluster has no record of a complete backup".into(),
                 _ => format!("the last complete backup is {} old", format_rough_duration(age_ms)),
             },
-            remedy: "run `unibusctl backup create DIR` every day, with a unibusctl that is as new as the nodes".into(),
+            remedy: "run `unibusctl backup create DIR` every day".into(),
         })
     }
 
     fn missing_root_finding(&self) -> Option<Finding> {
         let lacks_root = self.shards().meta().view(|machine| machine.root()).is_none();
-        (self.shards().feature_level() >= CERTIFICATES_LEVEL && lacks_root).then(|| Finding {
+        lacks_root.then(|| Finding {
             kind: FindingKind::NoRoot,
             audience: Visibility::AdminsOnly,
             object: String::new(),
@@ -119,8 +118,6 @@ fn expiry_findings(nodes: &[NodeStatus], now_ms: u64) -> Vec<Finding> {
         let expires_ms = node.certificates.iter().map(|certificate| certificate.expires_ms).min()?;
         let remedy = if node.bundle.is_some() {
             format!("run `unibus-node plan --renew certificates`, and then {INSTALL_COMMAND}")
-        } else if expires_ms > now_ms {
-            "run `unibusctl cert rotate` on the machine that has the folder from `unibus-node plan`".into()
         } else {
             "run `unibus-node plan --out plan/ --renew certificates`, and copy the node's *.crt and *.key files from \
              that folder to its host"

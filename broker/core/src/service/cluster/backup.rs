@@ -10,7 +10,7 @@ use futures::future::join_all;
 use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use unibus_proto::code::{ErrorCode, Retry};
-use unibus_proto::feature::{BACKUP_TIMES_LEVEL, FEATURE_LEVEL};
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{BackupStored, proposal::Command};
 use unibus_proto::v1::create_backup_response::Part;
@@ -92,10 +92,8 @@ impl<E: Env> Service<E> {
     pub async fn record_backup(&self, caller: &Caller, request: RecordBackupRequest) -> Outcome<RecordBackupResponse> {
         self.shards().barrier(GroupId::META).await?;
         self.check_may_back_up(caller)?;
-        if self.shards().feature_level() >= BACKUP_TIMES_LEVEL {
-            let stored = BackupStored { time_ms: request.time_ms, now_ms: self.shards().checked_time_ms()? };
-            self.shards().propose_and_see(GroupId::META, Command::BackupStored(stored)).await?;
-        }
+        let stored = BackupStored { time_ms: request.time_ms, now_ms: self.shards().checked_time_ms()? };
+        self.shards().propose_and_see(GroupId::META, Command::BackupStored(stored)).await?;
         Ok(RecordBackupResponse {})
     }
 

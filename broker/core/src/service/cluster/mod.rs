@@ -6,11 +6,10 @@ pub(super) mod bundle;
 pub(super) mod feature_level;
 pub(super) mod groups;
 pub(super) mod nodes;
-pub(super) mod oldest_client;
 mod pace;
 mod policy;
 pub(super) mod problems;
-mod renewal;
+mod sign_key;
 mod spares;
 pub(super) mod verify;
 

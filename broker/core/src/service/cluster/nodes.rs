@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use unibus_machine::{is_superseded, spare_holder};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::NODE_MOVES_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::input::address;
 use unibus_proto::log::{NodeAdd, NodeDrain, NodeMove, NodeRemove, PlannedNode, proposal::Command};
@@ -83,8 +82,6 @@ impl<E: Env> Service<E> {
         self.shards().barrier(GroupId::META).await?;
         let node_id = id_of(&self.find_node_row(what, &request.node)?).0;
 
-        self.raise_feature_level().await;
-        self.require_feature_level(what, NODE_MOVES_LEVEL).await?;
         let moved = NodeMove {
             request_id: request.request_id,
             node_id,
@@ -140,7 +137,12 @@ impl<E: Env> Service<E> {
     }
 
     async fn propose_node_change(&self, command: Command, node: u64) -> Outcome<NodeInfo> {
-        self.shards().propose_and_see(GroupId::META, command).await?;
+        // The audit log hashes the state machine's refusals, so their remedies cannot change there.
+        let with_current_remedy = |failure: Failure| Failure {
+            message: failure.message.replace("unibus-node plan --add", "unibus-node install"),
+            ..failure
+        };
+        self.shards().propose_and_see(GroupId::META, command).await.map_err(with_current_remedy)?;
         let row = self.node_rows().into_iter().find(|row| id_of(row) == NodeId(node));
         Ok(row.map(|row| self.node_info(row)).unwrap_or_default())
     }

@@ -1,7 +1,7 @@
 //! Reads and sets the cluster's policy, and lists the existing plaintext rooms, which remain even if the policy forbids
 //! new ones.
 
-use unibus_proto::feature::POLICY_LEVEL;
+use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::log::{PolicySet, proposal::Command};
@@ -19,7 +19,7 @@ impl<E: Env> Service<E> {
     pub async fn get_policy(&self) -> Outcome<GetPolicyResponse> {
         self.shards().barrier(GroupId::META).await?;
         let policy = self.shards().meta().view(|machine| machine.cluster()?.policy);
-        Ok(GetPolicyResponse { policy, oldest_client_level: self.oldest_client_level() })
+        Ok(GetPolicyResponse { policy, oldest_client_level: CLIENT_LEVEL })
     }
 
     /// Replaces the cluster's policy. Only admins may call this.
@@ -28,7 +28,6 @@ impl<E: Env> Service<E> {
         let admin = self.admin_permit(caller, STEP).await?;
         let SetPolicyRequest { request_id, policy } = request;
         check::parse_request_id(&request_id)?;
-        self.enable_feature_level(STEP, POLICY_LEVEL).await?;
         let set = PolicySet { request_id, policy, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::PolicySet(set)).await?;
         Ok(SetPolicyResponse {})

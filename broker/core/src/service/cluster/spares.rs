@@ -2,14 +2,12 @@
 
 use bytes::Bytes;
 use unibus_machine::spare_holder;
-use unibus_proto::feature::SPARES_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{ClusterFound, SparesSet, proposal::Command};
 use unibus_proto::principal::Principal;
 use unibus_proto::v1::{NodeSpares, SetSparesRequest, SetSparesResponse};
 use unibus_raft_store::env::Env;
 
-use super::feature_level::describe_hold;
 use crate::cluster::healing::FirstAdmin;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
@@ -21,8 +19,6 @@ impl<E: Env> Service<E> {
         let admin = self.admin_permit(caller, what).await?;
         let SetSparesRequest { request_id, nodes } = request;
         check::parse_request_id(&request_id)?;
-        self.raise_feature_level().await;
-        self.require_feature_level(what, SPARES_LEVEL).await?;
 
         let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
         let set = SparesSet { request_id, nodes, actor: admin.actor(), origin: self.audit_origin(admin) };
@@ -46,14 +42,8 @@ impl<E: Env> Service<E> {
         let principal = Principal::User(check::parse_handle(&admin.handle).map_err(failed)?);
         let meta = self.shards().meta();
         if meta.view(|machine| machine.users(None, 1).is_empty()) {
-            if meta.is_leader() && meta.view(|machine| machine.cluster().is_some()) {
-                self.raise_feature_level().await;
-            }
-            if self.shards().feature_level() < SPARES_LEVEL {
-                return Err(match describe_hold(&self.status().nodes) {
-                    Some(holding) => format!("the first admin, who cannot be added while {holding}"),
-                    None => "all nodes to be running, so that the first admin can be added".into(),
-                });
+            if !self.shards().is_at_base_level(GroupId::META) {
+                return Err("all nodes to be running, so that the first admin can be added".into());
             }
             let found = ClusterFound {
                 handle: admin.handle.clone(),

@@ -3,7 +3,6 @@
 use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::ended::KeyId;
-use unibus_proto::feature::{CERTIFICATES_LEVEL, KEY_ENDS_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::log::{CertificatePut, proposal::Command};
@@ -40,8 +39,6 @@ impl<E: Env> Service<E> {
             subject.parse::<Subject>()?;
         }
 
-        let is_for_end = !ending_key_ids.is_empty() || !subject.is_empty();
-        self.enable_feature_level(STEP, if is_for_end { KEY_ENDS_LEVEL } else { CERTIFICATES_LEVEL }).await?;
         let put = CertificatePut {
             request_id,
             link: Some(link),

@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use unibus_proto::feature::KEYRINGS_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::LEASE;
 use unibus_proto::log::{AccessChanged, AccessSettled, proposal::Command};
@@ -64,8 +63,7 @@ impl<E: Env> Service<E> {
         known: &AccessRow,
     ) -> Result<GroupPosition, String> {
         let AccessRow { version, status, role, key_fingerprint, grants, user_key } = known.clone();
-        let is_home = self.shards().feature_level() >= KEYRINGS_LEVEL
-            && matches!(principal, Principal::User(user) if self.shards().of_user(user) == shard);
+        let is_home = matches!(principal, Principal::User(user) if self.shards().of_user(user) == shard);
         let principal = principal.to_string();
         let changed = AccessChanged { principal, version, status, role, key_fingerprint, grants, user_key, is_home };
         match self.shards().propose(shard, Command::AccessChanged(changed)).await {

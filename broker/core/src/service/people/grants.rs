@@ -1,7 +1,6 @@
 //! Grants, and explanations of access decisions.
 
 use prost::Message;
-use unibus_proto::feature::BACKUP_RIGHT_LEVEL;
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{GrantChange, proposal::Command, reply::Reply};
@@ -41,9 +40,6 @@ impl<E: Env> Service<E> {
         let change = GrantChange { actor: admin.actor(), origin: self.audit_origin(admin), ..change };
         check::parse_request_id(&change.request_id)?;
         let principal: Principal = change.principal.parse()?;
-        if change.grant.as_ref().is_some_and(|grant| grant.rights().any(|right| right == Right::Backup)) {
-            self.require_feature_level("the right to back up", BACKUP_RIGHT_LEVEL).await?;
-        }
         let (index, reply) = self.shards().propose(GroupId::META, Command::GrantChange(change)).await?;
         self.shards().wait_applied(GroupId::META, index, PROPOSE_PATIENCE).await?;
         match reply {

@@ -7,7 +7,6 @@ use futures::future::join_all;
 use prost::Message;
 use unibus_machine::verify_invitation;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{ENDED_INVITATIONS_LEVEL, INVITATIONS_LEVEL, INVITEES_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_DEFAULT;
 use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw, InviteeSet, proposal::Command};
@@ -47,7 +46,6 @@ impl<E: Env> Service<E> {
         if signer != device {
             return Err(Failure::forbidden(format!("invitation: it is signed by device {signer}, expected {device}")));
         }
-        self.enable_feature_level(STEP, INVITATIONS_LEVEL).await?;
         let user = check::parse_handle(&document.user)?;
         let earlier = self.invited_rooms(&user).await?;
         let put =
@@ -126,7 +124,6 @@ impl<E: Env> Service<E> {
         let WithdrawInvitationRequest { request_id, user } = request;
         check::parse_request_id(&request_id)?;
         let handle = check::parse_handle(&user)?;
-        self.enable_feature_level(STEP, INVITATIONS_LEVEL).await?;
         let earlier = self.invited_rooms(&handle).await?;
         let withdraw = InvitationWithdraw { request_id, user, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::InvitationWithdraw(withdraw)).await?;
@@ -158,9 +155,6 @@ impl<E: Env> Service<E> {
         user: &Handle,
         mut earlier: BTreeMap<RoomId, RoomInvitationProof>,
     ) -> Outcome<()> {
-        if self.shards().feature_level() < INVITEES_LEVEL {
-            return Ok(());
-        }
         let current = self.invited_rooms(user).await?;
         earlier.extend(current.clone());
         let mut proposals = Vec::new();
@@ -281,7 +275,6 @@ impl<E: Env> Service<E> {
             return Err(room.not_found());
         }
         self.check_invitation_after_barrier(&row).await?;
-        self.enable_feature_level("join a room by invitation", INVITATIONS_LEVEL).await?;
         let shard = self.shard_for_outsider(room).ok_or_else(|| room.not_found())?;
         let invited: RoomInvitation = check::require_signed("invitation", &proof.invitation)?.decode_unverified()?;
         let id = RoomId::from_bytes(&invited.room_id)?;
@@ -300,9 +293,6 @@ impl<E: Env> Service<E> {
     pub(in crate::service) async fn delete_ended_invitees(&self, cursors: &mut BTreeMap<GroupId, RoomId>) {
         for shard in self.shards().ids().filter(|group| !group.is_meta()) {
             let Ok(replica) = self.shards().group(shard) else { continue };
-            if replica.view(|machine| machine.group_row().feature_level) < ENDED_INVITATIONS_LEVEL {
-                continue;
-            }
             for _ in 0..ROOMS_PER_ROUND_MAX {
                 let after = cursors.remove(&shard);
                 let Some(room) = replica.view(|machine| machine.next_room_with_invitees(after)) else { break };

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use prost::Message;
 use unibus_machine::passes_through;
 use unibus_proto::ended::{End, KeyId};
-use unibus_proto::feature::KEY_ENDS_LEVEL;
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::log::{KeyEndPut, proposal::Command};
 use unibus_proto::signed::sha256;
@@ -36,7 +35,6 @@ impl<E: Env> Service<E> {
         check::require_signed("end", &end)?;
         super::certificates::check_issuer_is_caller(device, issuer.as_ref())?;
 
-        self.enable_feature_level(STEP, KEY_ENDS_LEVEL).await?;
         let proof = Some(KeyEndProof { end, issuer, path: None });
         let put = KeyEndPut { request_id, proof, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::KeyEndPut(put)).await?;
@@ -114,8 +112,7 @@ impl<E: Env> Service<E> {
         let fingerprint = sha256(&user.user_key);
         let revoked = self.ended_devices(&handle).into_iter().filter(|ended| ended.reason() == DeviceEnd::Revoked);
         let revoked: Vec<_> = revoked.map(|ended| KeyId::of_device(&fingerprint, &ended.device_id)).collect();
-        self.shards().feature_level() >= KEY_ENDS_LEVEL
-            && self.shards().meta().view(|machine| machine.lacks_key_end(user, &revoked))
+        self.shards().meta().view(|machine| machine.lacks_key_end(user, &revoked))
     }
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::KEYRINGS_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::DEVICES_PER_REQUEST_MAX;
 use unibus_proto::log::{
@@ -42,17 +41,11 @@ impl<E: Env> Service<E> {
         for signed in request.one_time_keys.iter().chain(&request.fallback_key) {
             signed.verify::<OneTimeKey>(cluster, &[&bundle.ed25519_key])?;
         }
-        let PublishKeysRequest { one_time_keys, fallback_key, replace, reads_keyrings } = request;
-        let reads_keyrings = reads_keyrings && self.enable_keyrings().await?;
+        let PublishKeysRequest { one_time_keys, fallback_key, replace } = request;
         let device = Some(device_name(user, device));
-        let publish = KeysPublish { device, one_time_keys, fallback_key, replace, reads_keyrings };
+        let publish = KeysPublish { device, one_time_keys, fallback_key, replace, reads_keyrings: true };
         match self.shards().propose_and_see(self.shards().of_user(user), Command::KeysPublish(publish)).await? {
-            (_, Reply::Keys(reply)) if reads_keyrings => Ok(reply),
-            (_, Reply::Keys(reply)) => {
-                // Writers must learn that this device needs letters. The leader of meta completes what is missing.
-                self.rotate_epochs_if_pending(user).await;
-                Ok(reply)
-            }
+            (_, Reply::Keys(reply)) => Ok(reply),
             (_, other) => Err(unexpected_reply("publish keys", &other)),
         }
     }
@@ -192,9 +185,6 @@ impl<E: Env> Service<E> {
     pub async fn put_backup(&self, caller: &Caller, request: PutBackupRequest) -> Outcome<PutBackupResponse> {
         let (user, _) = caller.user()?;
         let PutBackupRequest { version, keys } = request;
-        if keys.iter().any(|key| key.is_keyring) {
-            self.require_feature_level("keyrings in a key backup", KEYRINGS_LEVEL).await?;
-        }
         let put = Command::BackupPut(BackupPut { user: user.to_string(), version, keys });
         self.shards().propose(self.shards().of_user(user), put).await?;
         Ok(PutBackupResponse {})

@@ -5,7 +5,6 @@ pub mod auth;
 mod certificates;
 pub(super) mod challenges;
 pub(super) mod devices;
-pub(super) mod enrollment;
 pub(super) mod fence;
 pub(super) mod grants;
 mod invitations;

@@ -8,7 +8,7 @@ use parking_lot::MutexGuard;
 use prost::Message as _;
 use unibus_machine::verify_bundle;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::FORWARDED_SIGN_INS_LEVEL;
+use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId};
 use unibus_proto::limits::{CLOCK_SKEW_MAX, TOKEN_LIFETIME_MAX};
 use unibus_proto::peer::{node_request::Request, node_response::Response};
@@ -82,12 +82,6 @@ impl<E: Env> Service<E> {
     async fn forward_sign_in(&self, giver: NodeId, request: SignInRequest) -> Outcome<SignInResponse> {
         self.check_running()?;
         let name = self.name_of(giver);
-        if self.shards().feature_level() < FORWARDED_SIGN_INS_LEVEL {
-            return Err(Failure::unauthenticated(format!(
-                "sign-in: {name} issued the challenge, and no other node can accept it while the nodes run different \
-                 versions; sign in at {name}, or ask for a new challenge from this node"
-            )));
-        }
         let _permit = self.inner.forwarded_sign_in_permits.try_acquire().map_err(|_| {
             let message = format!(
                 "sign-in: this node must forward the sign-in to {name}, which issued the challenge, but \
@@ -142,7 +136,6 @@ impl<E: Env> Service<E> {
         }
         let bundle = self.find_device_bundle(&user, device).await?;
         let signed_in = self.countersign_token(signed, &bundle).await?;
-        self.note_sign_in(&user, device, claims.client_level);
         Ok(signed_in)
     }
 
@@ -240,8 +233,8 @@ impl<E: Env> Service<E> {
         Ok(SignInResponse {
             token: Some(Token { claims: Some(claims) }),
             topology: self.topology().encode_to_vec().into(),
-            feature_level: self.shards().feature_level(),
-            oldest_client_level: self.oldest_client_level(),
+            feature_level: self.shards().served_level(),
+            oldest_client_level: CLIENT_LEVEL,
         })
     }
 

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use prost::Message;
 use unibus_machine::verify_key_change;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::REKEY_LEVEL;
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{UserAdd, UserChange, UserRekey, proposal::Command, reply::Reply};
@@ -108,7 +107,6 @@ impl<E: Env> Service<E> {
                 change.actor_user
             )));
         }
-        self.require_feature_level("change the key of a user", REKEY_LEVEL).await?;
         let request_id = request.request_id;
         let rekey = UserRekey {
             request_id: request_id.clone(),

@@ -6,12 +6,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::{KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search, other_key};
+use unibus_machine::{KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search, other_key, uses_keyrings};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
-use unibus_proto::feature::{
-    CONSUMER_CHANGES_LEVEL, CONSUMERS_LEVEL, FETCH_IDS_LEVEL, JOBS_LEVEL, ORDERING_KEYS_LEVEL,
-};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_MAX, FETCH_WAIT_MAX, PAGE_BYTES_MAX};
 use unibus_proto::log::{
@@ -28,6 +25,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 
+use super::keyrings::require_client_level;
 use crate::service::check::unexpected_reply;
 use crate::service::permit::{Action, Permit, Refusal, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
@@ -170,15 +168,14 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns true if a work queue must keep, rather than delete, the jobs that the caller makes a consumer skip. They
-    /// are kept if the caller asks for that (`is_wanted`) or may not purge the room, provided that all nodes support
-    /// keeping them.
+    /// are kept if the caller asks for that (`is_wanted`) or may not purge the room.
     fn must_keep_skipped_jobs(
         &self,
         AuthorizedConsumer { permit, actor, .. }: &AuthorizedConsumer,
         is_wanted: bool,
     ) -> bool {
         let may_purge = self.decide_action(actor, permit, Action::Purge).is_ok();
-        (is_wanted || !may_purge) && self.shards().feature_level() >= JOBS_LEVEL
+        is_wanted || !may_purge
     }
 
     /// Creates a consumer, or changes an existing one.
@@ -186,28 +183,9 @@ impl<E: Env> Service<E> {
         let mut target =
             self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Manage).await?;
         validate_key_header(&target.name, &request.key_header)?;
-        self.require_feature_level("consumers", CONSUMERS_LEVEL).await?;
         // "Latest" refers to what is committed now.
         target.permit = self.linearizable_permit(caller, &RoomLookup::Id(target.permit.room), Action::Read).await?;
         let must_exist = request.must_exist || target.user != target.actor;
-        if request.sharing.is_some() {
-            self.enable_work_queues(&format!("consumer {}: sharing", target.name)).await?;
-        }
-        if request.rate.is_some() {
-            self.enable_feature_level(&format!("consumer {}: a rate", target.name), JOBS_LEVEL).await?;
-        }
-        if request.clears || must_exist || request.paused.is_some() {
-            self.require_feature_level(
-                &format!("consumer {}: resetting or pausing", target.name),
-                CONSUMER_CHANGES_LEVEL,
-            )
-            .await?;
-        }
-        if !request.key_header.is_empty() {
-            self.require_feature_level(&format!("consumer {}: ordering by key", target.name), ORDERING_KEYS_LEVEL)
-                .await?;
-        }
-        let is_partial = (request.keeps_unset || request.moves) && self.supports_partial_change(&target).await?;
         let start = match request.start.and_then(|start| start.from) {
             Some(start) => start,
             None if target.permit.row.until_acked => From::Earliest(Earliest {}),
@@ -218,8 +196,8 @@ impl<E: Env> Service<E> {
             consumer: target.to_consumer_ref(),
             settings: request.settings,
             next_sequence,
-            keeps_unset: is_partial && request.keeps_unset,
-            moves: is_partial && request.moves,
+            keeps_unset: request.keeps_unset,
+            moves: request.moves,
             clears: request.clears,
             paused: request.paused,
             must_exist,
@@ -239,28 +217,6 @@ impl<E: Env> Service<E> {
             }
             (_, other) => Err(unexpected_reply("consumer put", &other)),
         }
-    }
-
-    /// Returns true if every node supports changing single settings of a consumer. Otherwise fails if the consumer
-    /// exists, because an older node would replace all its settings, and returns false for a new consumer, where that
-    /// makes no difference.
-    async fn supports_partial_change(
-        &self,
-        AuthorizedConsumer { permit, user, name, .. }: &AuthorizedConsumer,
-    ) -> Outcome<bool> {
-        if self.shards().feature_level() >= CONSUMER_CHANGES_LEVEL {
-            return Ok(true);
-        }
-        let known = self.shards().group(permit.shard)?.view(|machine| machine.consumers(permit.room, user));
-        if !known.iter().any(|consumer| consumer.name == name.as_str()) {
-            return Ok(false);
-        }
-        self.require_feature_level(
-            &format!("consumer {name}: changing individual settings or the position of an existing consumer"),
-            CONSUMER_CHANGES_LEVEL,
-        )
-        .await?;
-        Ok(true)
     }
 
     /// Lists the consumers of one room, or, without a room, those with the largest backlogs in all rooms. The list has
@@ -447,8 +403,6 @@ impl<E: Env> Service<E> {
     /// Delivers a consumer's next messages to a worker. If there are none, waits up to the request's `wait_ms` for one.
     pub async fn fetch(&self, caller: &Caller, request: FetchRequest) -> Outcome<FetchResponse> {
         let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed, prefetch } = request;
-        let confirmed = confirmed && self.shards().feature_level() >= JOBS_LEVEL;
-        let fetch_id = self.fetch_id_for_log(fetch_id);
         let bytes_max = if bytes_max == 0 { PAGE_BYTES_MAX } else { PAGE_BYTES_MAX.min(bytes_max as usize) };
         if !(1..=BATCH_MESSAGES_MAX as u32).contains(&count_max) {
             let why = format!(
@@ -458,7 +412,10 @@ impl<E: Env> Service<E> {
             return Err(Failure::invalid(why));
         }
         let target = self.authorize_consumer(caller, room.as_ref(), &name, ConsumerAction::Work).await?;
-        self.check_worker_level(caller, &target.permit.row)?;
+        if uses_keyrings(&target.permit.row) {
+            // The worker would fail at a job's keyring, and use up one of the job's deliveries at each restart.
+            require_client_level(caller)?;
+        }
         let ends = now::<E>() + Duration::from_millis(wait_ms).min(FETCH_WAIT_MAX);
         if wait_ms == 0 {
             // A caller that does not wait gets everything committed before its request.
@@ -506,40 +463,20 @@ impl<E: Env> Service<E> {
         Ok(response)
     }
 
-    /// Returns `fetch_id` if all nodes support fetch ids in log entries, and otherwise 0.
-    fn fetch_id_for_log(&self, fetch_id: u64) -> u64 {
-        if self.shards().feature_level() >= FETCH_IDS_LEVEL { fetch_id } else { 0 }
-    }
-
     /// Settles delivered messages: acknowledges them, asks for a retry, or gives them up.
     pub async fn ack(&self, caller: &Caller, request: AckRequest) -> Outcome<AckResponse> {
         let target =
             self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Work).await?;
-        if request.settlements.iter().any(|settlement| settlement.outcome() == Became::Due) {
-            self.enable_work_queues(&format!("consumer {}: ending the pause before a retry", target.name)).await?;
-        }
         self.propose_ack(&target, request).await
     }
 
     async fn propose_ack(&self, target: &AuthorizedConsumer, request: AckRequest) -> Outcome<AckResponse> {
-        let AckRequest { mut settlements, mut reasons, fetch_id, history, skips, unreadable, long_delays, .. } =
-            request;
-        let fetch_id = self.fetch_id_for_log(fetch_id);
-        let waits = self.shards().feature_level() >= CONSUMER_CHANGES_LEVEL;
+        let AckRequest { mut settlements, reasons, fetch_id, history, skips, unreadable, long_delays, .. } = request;
         for settlement in &mut settlements {
-            settlement.waits = waits;
-            // An older node would hand the message out again at once, in a loop.
-            if !waits && settlement.outcome() == Became::Release && settlement.delay_ms > 0 {
-                settlement.set_outcome(Became::Nak);
-            }
-        }
-        if !waits {
-            reasons.clear();
+            settlement.waits = true;
         }
 
         let AuthorizedConsumer { permit, actor, user, name } = target;
-        let knows_jobs = self.shards().feature_level() >= JOBS_LEVEL;
-        let unreadable = unreadable && knows_jobs;
         let mut set_aside = Vec::new();
         if unreadable && settlements.len() <= BATCH_MESSAGES_MAX {
             // This node must know the membership and the sharing under which another node has delivered the jobs.
@@ -559,7 +496,7 @@ impl<E: Env> Service<E> {
             unreadable,
             set_aside: set_aside.clone(),
             member_since: target.member_since().filter(|_| unreadable).unwrap_or(0),
-            long_delays: long_delays && knows_jobs,
+            long_delays,
         };
         match self.shards().propose(permit.shard, Command::ConsumerAck(ack)).await {
             Ok((_, Reply::Settled(settled))) => Ok(AckResponse { set_aside, ..settled }),

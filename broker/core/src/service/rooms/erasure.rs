@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::WIPES_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::log::{MessageErase, proposal::Command};
 use unibus_proto::peer::{WipeQuery, Wiped, node_request::Request, node_response::Response};
@@ -31,7 +30,6 @@ impl<E: Env> Service<E> {
         let permit =
             self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Moderate).await?;
         self.check_erasable(&permit, sequence).await?;
-        self.enable_feature_level("erasing messages", WIPES_LEVEL).await?;
 
         let erase = MessageErase { room_id: permit.room.to_bytes(), user: user.to_string(), sequence };
         self.shards().propose_and_see(permit.shard, Command::MessageErase(erase)).await?;
@@ -81,7 +79,6 @@ impl<E: Env> Service<E> {
             }
             (found, _) => found?.0,
         };
-        self.enable_feature_level("wiping deleted messages", WIPES_LEVEL).await?;
 
         // Large deletions take several ticks, and the wipe must begin after the last one. The client asks again.
         let shard = self.shards().group(permit.shard)?;
@@ -99,7 +96,6 @@ impl<E: Env> Service<E> {
         caller.user()?;
         let Wipe { shard, number } = request.wipe.ok_or_else(|| Failure::invalid("wipe: not set"))?;
         self.shards().group(GroupId(shard))?;
-        self.require_feature_level("wiping deleted messages", WIPES_LEVEL).await?;
         // A node that has just joined may have the bytes too.
         self.shards().barrier(GroupId::META).await?;
 

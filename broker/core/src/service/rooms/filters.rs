@@ -8,7 +8,6 @@ use futures::future::{select_all, try_join_all};
 use tokio::task::yield_now;
 use unibus_machine::{Machine, Rows};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::FETCH_WAIT_MAX;
 use unibus_proto::log::{FilterChange, filter_change, proposal::Command};
@@ -105,10 +104,6 @@ impl<E: Env> Service<E> {
             Kind::Unspecified => return Err(Failure::invalid("kind: not set, expected put, adopt, change or remove")),
         };
         validate_key_header(&named.name, &request.key_header)?;
-        self.enable_work_queues("consumers over a filter").await?;
-        if request.change.as_ref().is_some_and(|change| change.rate.is_some()) {
-            self.enable_feature_level(&format!("consumer {}: a rate", named.name), JOBS_LEVEL).await?;
-        }
         self.shards().barriers(self.room_shards()).await?;
         if request.kind() == Kind::Adopt && self.all_shards_have_consumer(&named) {
             return self.wait_until_all_rooms_updated(&named).await.map(|()| ChangeFilterResponse {});

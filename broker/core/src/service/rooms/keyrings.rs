@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use unibus_machine::verify_keyring;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{KEYRINGS_LEVEL, RUNS_LEVEL};
+use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::{PAGE_DEFAULT, PAGE_MAX, WRAPS_PER_REQUEST_MAX};
 use unibus_proto::log::{WrapsAdd, proposal::Command};
@@ -19,7 +19,6 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::Env;
 
 use super::require_actor_proof;
-use crate::service::cluster::oldest_client::require_client_level;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
@@ -96,14 +95,7 @@ impl<E: Env> Service<E> {
     }
 
     fn audience_member(&self, user: &Handle) -> Outcome<AudienceMember> {
-        let home = self.shards().group(self.shards().of_user(user))?;
-        let now_ms = self.now_ms();
-        let letter_devices = home.view(|machine| machine.letter_devices(user, now_ms));
-        Ok(AudienceMember {
-            user: Some(self.require_local_user(user)?),
-            devices: Some(self.local_device_list(user)?),
-            letter_devices: letter_devices.iter().map(|device| device.to_bytes()).collect(),
-        })
+        Ok(AudienceMember { user: Some(self.require_local_user(user)?), devices: Some(self.local_device_list(user)?) })
     }
 
     /// Stores a keyring of the caller's device: the secret that protects its session keys in a room, encrypted for each
@@ -120,10 +112,6 @@ impl<E: Env> Service<E> {
             )));
         }
         let permit = self.permit(caller, &RoomLookup::Id(keyring.room), Action::Publish).await?;
-        self.require_feature_level("keyrings", KEYRINGS_LEVEL).await?;
-        if keyring.terms.is_for_state {
-            self.enable_state_feature(permit.shard).await?;
-        }
         self.drop_wraps_for_unknown_devices(&permit, &mut request.wraps).await?;
         let stored = self.shards().propose_and_see(permit.shard, Command::KeyringPut(request)).await;
         stored.map_err(|failure| self.advise_if_no_admin(permit.shard, permit.room, failure))?;
@@ -135,7 +123,6 @@ impl<E: Env> Service<E> {
     pub async fn add_wraps(&self, caller: &Caller, request: AddWrapsRequest) -> Outcome<AddWrapsResponse> {
         let (user, device) = caller.user()?;
         let permit = self.permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
-        self.require_feature_level("keyrings", KEYRINGS_LEVEL).await?;
         let mut wraps = request.wraps;
         self.drop_wraps_for_unknown_devices(&permit, &mut wraps).await?;
         let giver = Some(DeviceName { user: user.to_string(), device_id: device.to_bytes() });
@@ -241,13 +228,29 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Returns `found`, unless its keyring asks for a newer client than the caller's. A level that no policy can name
-/// counts as the highest one that it can, so that a writer cannot stop current readers.
+/// Returns `found`, unless its keyring is for runs and the caller's client cannot read them.
 fn refuse_older_client(caller: &Caller, found: GetKeyringResponse) -> Outcome<GetKeyringResponse> {
     let signed = found.keyring.as_ref().and_then(|stored| stored.keyring.as_ref());
     let level = signed.and_then(|signed| signed.decode_unverified::<Keyring>().ok()).map_or(0, |it| it.client_level);
-    require_client_level(caller, level.min(RUNS_LEVEL))?;
+    if level > caller.client_level() {
+        require_client_level(caller)?;
+    }
     Ok(found)
+}
+
+/// Fails with `VERSION_SKEW` if the caller's client cannot read rooms with keyrings. Clients show the message, and
+/// neither retry the call nor wait for a key.
+pub(super) fn require_client_level(caller: &Caller) -> Outcome<()> {
+    let found = caller.client_level();
+    if found >= CLIENT_LEVEL {
+        return Ok(());
+    }
+    let (user, device) = caller.user()?;
+    let message = format!(
+        "read an encrypted room: device {device} of {user} has signed in with a client of level {found}, expected \
+         {CLIENT_LEVEL}; upgrade this program's unibus SDK, or unibusctl, to the version of the nodes"
+    );
+    Err(Failure::new(ErrorCode::VersionSkew, message))
 }
 
 pub(super) fn parse_optional_id(what: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt};
 use tracing::field::Empty;
-use unibus_machine::{StoredDelivery, check_id, id_level};
+use unibus_machine::{StoredDelivery, check_id};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{deleted, expired, expires_ms};
-use unibus_proto::feature::{REPLIES_LEVEL, TTL_LEVEL, UPLOADS_LEVEL, WIPES_LEVEL};
 use unibus_proto::id::{GroupId, Handle, ProducerId, RoomId};
 use unibus_proto::limits::{
-    BATCH_MESSAGES_MAX, MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, ROOM_IDS_MAX,
+    BATCH_MESSAGES_MAX, MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, PRODUCERS_PER_USER_MAX,
+    ROOM_IDS_MAX,
 };
 use unibus_proto::log::{PublishGroup, UploadChange, proposal::Command};
 use unibus_proto::position::Sequence;
@@ -52,18 +52,9 @@ impl<E: Env> Service<E> {
         let (user, _) = caller.user()?;
         let room = RoomId::from_bytes(&request.room_id)?;
         let permit = self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?;
-        self.enable_uploads(permit.shard).await?;
         let change = UploadChange { room_id: request.room_id, user: user.to_string(), change: request.upload_change };
         self.shards().propose(permit.shard, Command::UploadChange(change)).await?;
         Ok(PublishResponse { request: request.request, ..PublishResponse::default() })
-    }
-
-    /// Fails unless a shard knows which parts make a file, or can be raised to that feature level.
-    async fn enable_uploads(&self, shard: GroupId) -> Outcome<()> {
-        if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= UPLOADS_LEVEL {
-            return Ok(());
-        }
-        self.enable_feature_level("uploads", UPLOADS_LEVEL).await
     }
 
     /// Looks up which message ids a room has stored for the caller, who needs the right to publish. The read is
@@ -119,11 +110,8 @@ impl<E: Env> Service<E> {
             None => self.permit(caller, &RoomLookup::Id(room), Action::Publish).await?,
         };
         self.check_signatures(caller, &permit, &request)?;
-        if request.ttl_ms > 0 {
-            self.require_feature_level("messages with a time to live", TTL_LEVEL).await?;
-        }
-        if let Some(level) = request.messages.iter().filter_map(|message| message.id.as_deref()).map(id_level).max() {
-            self.check_message_ids_allowed(&permit, level).await?;
+        if request.messages.iter().any(|message| message.id.is_some()) {
+            self.check_message_ids_allowed(&permit)?;
         }
         if Self::is_ephemeral(&permit) {
             if request.ttl_ms > 0 {
@@ -144,20 +132,10 @@ impl<E: Env> Service<E> {
             |message: &OutgoingMessage| message.part && message.upload.is_none_or(|upload| upload.id == 0);
         if permit.row.until_acked && request.messages.iter().any(is_loose_part) {
             return Err(Failure::invalid(format!(
-                "publish: {} is a work queue (`--retain work`) and cannot store files from this client, or while a node \
-                 is outdated; upgrade them, or upload the file to another room and publish its id to the work queue",
+                "publish: {} is a work queue (`--retain work`) and cannot store the parts of a file without an upload; \
+                 name an upload, or store the file in another room and publish its id to the work queue",
                 permit.row.subject
             )));
-        }
-        if request.messages.iter().any(|message| message.upload.is_some()) {
-            self.enable_uploads(permit.shard).await?;
-        }
-        if request.messages.iter().any(|message| message.reply_to.is_some()) {
-            self.raise_shard_if_below(permit.shard, REPLIES_LEVEL).await?;
-        }
-        if request.ttl_ms > 0 {
-            // Below this level, a shard does not record which segment files have expiring messages, so wipes skip them.
-            self.raise_shard_if_below(permit.shard, WIPES_LEVEL).await?;
         }
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);
         let mut ttl_ms = request.ttl_ms;
@@ -178,8 +156,8 @@ impl<E: Env> Service<E> {
             opened_ms: request.opened_ms,
             first_number: request.first_number,
             messages: request.messages,
-            producers_max: if request.first_number == 1 { self.producers_max() } else { 0 },
-            kept_ms: self.producer_kept_ms(request.kept_ms),
+            producers_max: if request.first_number == 1 { PRODUCERS_PER_USER_MAX } else { 0 },
+            kept_ms: request.kept_ms,
             ttl_ms,
         };
         let queued = match self.room_size_limit(&permit.row).filter(|_| !is_question) {
@@ -205,14 +183,13 @@ impl<E: Env> Service<E> {
         Ok(stored.right_future())
     }
 
-    /// Checks that a room can remember more message ids, and that the cluster has the feature level that they need.
-    pub(super) async fn check_message_ids_allowed(&self, permit: &Permit, level: u32) -> Outcome<()> {
+    /// Checks that a room can remember more message ids.
+    pub(super) fn check_message_ids_allowed(&self, permit: &Permit) -> Outcome<()> {
         let subject = &permit.row.subject;
         if Self::is_ephemeral(permit) {
             let message = format!("publish: {subject} is ephemeral and remembers no ids; publish without an id");
             return Err(Failure::invalid(message));
         }
-        self.require_feature_level("messages with an id", level).await?;
         if self.shards().group(permit.shard)?.view(|machine| machine.takes_ids(permit.room)) {
             return Ok(());
         }

@@ -25,7 +25,6 @@ pub(super) mod workers;
 use prost::Message;
 use unibus_machine::{RosterCheck, uses_keyrings, verify_create, verify_roster};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{GUESTS_LEVEL, REMOVALS_LEVEL, ROOM_POLICIES_LEVEL, SIGNED_ROOMS_LEVEL, UNTIL_ACKED_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::{RosterAppend, proposal::Command, reply::Reply};
@@ -55,15 +54,7 @@ impl<E: Env> Service<E> {
         let actor = require_actor_proof(&request.actor)?;
         let creation = verify_create(self.inner.parts.identity.cluster, event, actor)?;
         self.check_caller_is_event_author(caller, &creation.creator, creation.device.id, actor).await?;
-        self.check_policy_supported(&creation.policy, creation.until_acked).await?;
-        if creation.policy.sign {
-            self.enable_feature_level("signed rooms", SIGNED_ROOMS_LEVEL).await?;
-        }
-        let document: RosterEvent = event.decode_unverified()?;
-        if document.keyrings() {
-            self.enable_keyrings().await?;
-        }
-        self.enable_guests(&document).await?;
+        check_queue_is_stored(&creation.policy, creation.until_acked)?;
         let created = self.run_room_creation(creation.room, &creation.subject, event, actor).await?;
         let permit = self.permit(caller, &RoomLookup::Id(creation.room), Action::Read).await?;
         Ok(CreateRoomResponse { room: Some(self.describe_room(&permit)), created })
@@ -195,9 +186,6 @@ impl<E: Env> Service<E> {
         // A retry of the event by which its author left must still be answered.
         let leaves = document.op() == RosterOp::Leave && document.subject_user == user.as_str();
         let closes = document.op() == RosterOp::Close;
-        if closes {
-            self.require_feature_level("removing rooms", REMOVALS_LEVEL).await?;
-        }
         let shard = match &document.invitation {
             Some(proof) => self.require_accepted_invitation(user, &wanted, proof).await?,
             None => match self.permit(caller, &wanted, Action::Read).await {
@@ -216,17 +204,9 @@ impl<E: Env> Service<E> {
             self.check_added_member(&document).await?;
         }
         if let Some(policy) = &document.policy {
-            self.check_policy_supported(policy, document.until_acked()).await?;
+            check_queue_is_stored(policy, document.until_acked())?;
         }
-        if document.keyrings() {
-            self.enable_keyrings().await?;
-        }
-        self.enable_guests(&document).await?;
-        let append = RosterAppend {
-            event: Some(event.clone()),
-            actor: Some(actor.clone()),
-            until_acked: self.supports_until_acked(),
-        };
+        let append = RosterAppend { event: Some(event.clone()), actor: Some(actor.clone()), until_acked: true };
         let sequence = match self.shards().propose_and_see(shard, Command::RosterAppend(append)).await? {
             (_, Reply::Roster(reply)) => reply.sequence,
             (_, other) => return Err(unexpected_reply("roster", &other)),
@@ -251,44 +231,6 @@ impl<E: Env> Service<E> {
         }
         self.shards().barrier(shard).await?;
         check()?.map(drop).map_err(Failure::from)
-    }
-
-    /// Returns true if every node supports rooms that keep their messages until these are acknowledged.
-    pub(in crate::service) fn supports_until_acked(&self) -> bool {
-        self.shards().feature_level() >= UNTIL_ACKED_LEVEL
-    }
-
-    /// If the event allows guests in an encrypted room, enables that feature. Fails unless every node supports it.
-    async fn enable_guests(&self, event: &RosterEvent) -> Outcome<()> {
-        if event.guests() {
-            self.enable_feature_level("encrypted rooms with guests", GUESTS_LEVEL).await
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Fails if a room's settings need a feature that some node does not support. Also fails if an ephemeral room,
-    /// which stores nothing, should keep messages until they are acknowledged (`until_acked`).
-    async fn check_policy_supported(&self, policy: &RoomPolicy, until_acked: bool) -> Outcome<()> {
-        if until_acked {
-            self.require_feature_level("rooms that keep messages until they are acknowledged", UNTIL_ACKED_LEVEL)
-                .await?;
-            if !policy.persist {
-                return Err(Failure::invalid(
-                    "policy: until_acked keeps messages until they are acknowledged, but an ephemeral room \
-                         stores no messages; do not set until_acked, or use a stored room",
-                ));
-            }
-        }
-        match policy {
-            RoomPolicy { encrypt: true, persist: false, .. } => {
-                self.require_feature_level("encrypted ephemeral rooms", ROOM_POLICIES_LEVEL).await
-            }
-            RoomPolicy { share_history: true, .. } => {
-                self.require_feature_level("rooms that share their history", ROOM_POLICIES_LEVEL).await
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Checks that the caller is the author of a roster event: `actor` is the caller's user, `device` is one of that
@@ -346,4 +288,15 @@ fn require_actor_proof(actor: &Option<ActorProof>) -> Outcome<&ActorProof> {
              of the user who signed the request",
         )
     })
+}
+
+/// Fails if an ephemeral room, which stores nothing, should keep messages until they are acknowledged.
+fn check_queue_is_stored(policy: &RoomPolicy, until_acked: bool) -> Outcome<()> {
+    if until_acked && !policy.persist {
+        return Err(Failure::invalid(
+            "policy: until_acked keeps messages until they are acknowledged, but an ephemeral room stores no messages; \
+             do not set until_acked, or use a stored room",
+        ));
+    }
+    Ok(())
 }

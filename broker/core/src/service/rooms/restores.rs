@@ -3,7 +3,6 @@
 
 use unibus_machine::mutants;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::log::{ConsumerRestore, RestoreNoticePut, proposal::Command};
 use unibus_proto::position::DatedHistory;
@@ -45,7 +44,6 @@ impl<E: Env> Service<E> {
         let consumer = request.consumer.unwrap_or_default();
         let user: Handle = consumer.user.parse()?;
         let name: ConsumerName = consumer.name.parse()?;
-        self.enable_feature_level("restoring a consumer", JOBS_LEVEL).await?;
         self.shards().barrier(GroupId::META).await?;
         if self.shards().meta().view(|machine| machine.user(&user)).is_none() {
             let message = format!("restore consumer {name}: there is no user {user}; an admin can add that user");
@@ -147,7 +145,6 @@ impl<E: Env> Service<E> {
                 signatures.len()
             )));
         }
-        // A cluster with a history has level 9, so all its nodes know the command.
         if self.list_restores().await?.history == 0 {
             return Err(Failure::invalid("restore notice: the cluster has recorded no restore, so it needs no notice"));
         }

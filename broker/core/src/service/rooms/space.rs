@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::QUOTAS_LEVEL;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::{PublishGroup, QuotaSet, proposal::Command};
@@ -51,7 +50,6 @@ impl<E: Env> Service<E> {
         let admin = self.admin_permit(caller, STEP).await?;
         let SetQuotaRequest { request_id, change } = request;
         check::parse_request_id(&request_id)?;
-        self.enable_feature_level(STEP, QUOTAS_LEVEL).await?;
         let set = QuotaSet { request_id, change, actor: admin.actor(), origin: self.audit_origin(admin) };
         self.shards().propose_and_see(GroupId::META, Command::QuotaSet(set)).await?;
         Ok(SetQuotaResponse {})

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use unibus_machine::check_write;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{BATCH_IDS_LEVEL, KEPT_EXPIRIES_LEVEL, STATE_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::{LOCK_TTL_MIN, PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
 use unibus_proto::log::{LockRenew, StateWrite, proposal::Command, reply::Reply};
@@ -28,18 +27,6 @@ use crate::service::{Caller, Failure, Outcome, Service, check};
 const WATCH_WAIT_MAX: Duration = Duration::from_secs(4);
 
 impl<E: Env> Service<E> {
-    /// Enables keys, locks and schedules in a shard. Fails unless every node supports them.
-    pub(super) async fn enable_state_feature(&self, shard: GroupId) -> Outcome<()> {
-        self.enable_level_in_shard(shard, "keys, locks and schedules", STATE_LEVEL).await
-    }
-
-    async fn enable_level_in_shard(&self, shard: GroupId, what: &str, level: u32) -> Outcome<()> {
-        if self.shards().group(shard)?.view(|machine| machine.group_row().feature_level) >= level {
-            return Ok(());
-        }
-        self.enable_feature_level(what, level).await
-    }
-
     /// Returns the statistics of each shard's keys, locks and schedules, from the local replicas.
     pub fn state_sizes(&self) -> Vec<(GroupId, ShardState)> {
         let of_shard = |shard| {
@@ -58,13 +45,10 @@ impl<E: Env> Service<E> {
         let terms = request.content.as_ref().and_then(|content| content.terms.as_ref());
         let duration_ms = if request.keep_expiry { 0 } else { terms.map_or(0, duration_ms_of) };
         let lag_ms = self.shards().check_clocks_allow_duration(shard, duration_ms)?;
-        if request.keep_expiry {
-            self.enable_level_in_shard(shard, "puts that keep an expiry", KEPT_EXPIRIES_LEVEL).await?;
-        }
         if request.id.is_some() {
             let permit =
                 self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
-            self.check_message_ids_allowed(&permit, BATCH_IDS_LEVEL).await?;
+            self.check_message_ids_allowed(&permit)?;
         }
 
         let room = RoomId::from_bytes(&request.room_id)?;
@@ -106,7 +90,6 @@ impl<E: Env> Service<E> {
     /// shard.
     async fn writable_shard(&self, caller: &Caller, room: &[u8]) -> Outcome<GroupId> {
         let shard = self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(room)?), Action::Publish).await?.shard;
-        self.enable_state_feature(shard).await?;
         Ok(shard)
     }
 
@@ -115,7 +98,6 @@ impl<E: Env> Service<E> {
         let kind = validate_state_kind(request.kind())?;
         kind.check_name(&request.name).map_err(Failure::invalid)?;
         let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
-        self.enable_state_feature(permit.shard).await?;
         let read = || self.read_state(caller, &permit, |machine| machine.state_entry(permit.room, kind, &request.name));
 
         let mut answer = read()?;

@@ -3,7 +3,6 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::SUCCESSION_LEVEL;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::{ConsumerHandOver, ConsumerRef, RoomFree, proposal::Command};
@@ -108,7 +107,6 @@ impl<E: Env> Service<E> {
         check::parse_handle(&user)?;
         name.parse::<ConsumerName>()?;
         self.require_local_user(&check::parse_handle(&successor)?)?;
-        self.enable_feature_level("handing consumers over", SUCCESSION_LEVEL).await?;
 
         let consumer = Some(ConsumerRef { room_id: permit.room.to_bytes(), user, name });
         let command = ConsumerHandOver { consumer, successor, actor: actor.to_string() };
@@ -127,7 +125,6 @@ impl<E: Env> Service<E> {
         };
         let shard = GroupId(entry.shard);
         self.shards().barrier(shard).await?;
-        self.enable_feature_level("removing rooms without a working admin", SUCCESSION_LEVEL).await?;
 
         let free = RoomFree { room_id: request.room_id, actor: admin.actor(), origin: self.audit_origin(admin) };
         // An earlier attempt may have closed the room already.

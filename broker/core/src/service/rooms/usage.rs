@@ -3,7 +3,6 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{QUOTAS_LEVEL, REMOVALS_LEVEL};
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::{RoomPurge, RoomReclaim, proposal::Command};
@@ -101,14 +100,12 @@ impl<E: Env> Service<E> {
 
         let room_id = permit.room.to_bytes();
         let command = if let Some(admin) = operator {
-            self.enable_feature_level("purging the rooms of other users", QUOTAS_LEVEL).await?;
             let before_sequence = before_sequence.min(permit.row.next_sequence);
             let reclaim =
                 RoomReclaim { room_id, before_sequence, actor: admin.actor(), origin: self.audit_origin(admin) };
             self.shards().propose(GroupId::META, Command::RoomReclaim(reclaim.clone())).await?;
             Command::RoomReclaim(reclaim)
         } else {
-            self.require_feature_level("purging rooms", REMOVALS_LEVEL).await?;
             Command::RoomPurge(RoomPurge { room_id, user: user.to_string(), before_sequence })
         };
         self.shards().propose_and_see(permit.shard, command).await?;

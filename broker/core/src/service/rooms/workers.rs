@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::{ConsumerName, Handle, NodeId, RoomId};
 use unibus_proto::peer::{Worker, WorkerQuery, WorkerReport, node_request::Request, node_response::Response};
 use unibus_proto::subject::{SubjectFilter, matches};
@@ -133,7 +132,7 @@ impl<E: Env> Service<E> {
     pub(in crate::service) async fn collect_workers(&self, room: Option<RoomId>) -> Option<WorkerIndex> {
         let peers = self.shards().peers();
         let reachable: Vec<NodeId> = peers.ids().into_iter().filter(|peer| peers.is_reachable(*peer)).collect();
-        if self.shards().feature_level() < JOBS_LEVEL || 2 * (reachable.len() + 1) <= self.nodes().len() {
+        if 2 * (reachable.len() + 1) <= self.nodes().len() {
             return None;
         }
         let query = WorkerQuery { room_id: room.map(|room| room.to_bytes()).unwrap_or_default() };

@@ -292,7 +292,7 @@ impl Cluster {
             let why = match cluster.open(id, env, config, key).await {
                 Ok(node) => {
                     cluster.serve(id, domain, &node);
-                    node.fault().await
+                    node.fault().await.to_string()
                 }
                 Err(error) if cluster.disk(id).is_some_and(|disk| disk.is_filled()) => {
                     // A start needs a little space. `Run::fill` starts the node again once there is some.

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use unibus_client::e2e::Sealer;
+use unibus_client::internal::open_sealed;
 use unibus_client::proto::files::Identity;
 use unibus_client::state::{RoomState, StateError, When};
 use unibus_client::{Client, Item, Message, Publisher, RoomSettings, Start, SubscribeOptions, TokioPlatform};
-use unibus_proto::feature::RUNS_LEVEL;
-use unibus_proto::id::RoomId;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
 use unibus_sim::clients::backups;
@@ -121,8 +120,6 @@ async fn play(config: &CanaryConfig, stage: &mut Stage, report: &mut CanaryRepor
     let mut random = Random::stream(config.seed, "canary", 0);
     let [sealed, plain] = [(); 2].map(|()| word(&mut random));
     let keys = tempfile::tempdir_in(&config.floor.dir).map_err(|error| format!("make a directory: {error}"))?;
-    // The members learn this policy when they sign in, and then publish runs in the room with keyrings.
-    stage.client().set_oldest_client(RUNS_LEVEL).await.map_err(|error| format!("raise the oldest client: {error}"))?;
     let (alice, bob) = (Member::join(stage, "alice", &keys).await?, Member::join(stage, "bob", &keys).await?);
     let rooms = Rooms::make(&alice, &bob).await?;
     for at in 0..stage.floor.nodes.len() {
@@ -240,15 +237,14 @@ impl Member {
     }
 }
 
-/// The three rooms, and the member who publishes there.
-struct Rooms<'a> {
-    speaker: &'a Member,
-    sealed: Vec<(Publisher, RoomId)>,
+/// A publisher for each of the three rooms.
+struct Rooms {
+    sealed: Vec<Publisher>,
     plain: Publisher,
 }
 
-impl<'a> Rooms<'a> {
-    async fn make(speaker: &'a Member, listener: &Member) -> Result<Self, String> {
+impl Rooms {
+    async fn make(speaker: &Member, listener: &Member) -> Result<Self, String> {
         let failed = |error| format!("make the rooms: {error}");
         let [letters, keyrings, plain] = [LETTERS, KEYRINGS, PLAIN].map(|it| it.parse::<Subject>().expect("a subject"));
         let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };
@@ -261,10 +257,9 @@ impl<'a> Rooms<'a> {
             speaker.client.add_member(subject, &listener.identity.handle, RoomRole::Member).await.map_err(failed)?;
             // From here on the listener has keys with which it can be sent letters.
             listener.sealer.resolve(subject).await.map_err(failed)?;
-            let room = speaker.sealer.resolve(subject).await.map_err(failed)?.ok_or("the room is not encrypted")?;
-            sealed.push((speaker.client.publisher(subject).open().await.map_err(failed)?, room));
+            sealed.push(open_sealed(&speaker.sealer, subject).await.map_err(failed)?);
         }
-        Ok(Self { speaker, sealed, plain: speaker.client.publisher(&plain).open().await.map_err(failed)? })
+        Ok(Self { sealed, plain: speaker.client.publisher(&plain).open().await.map_err(failed)? })
     }
 
     /// Publishes each word to its rooms.
@@ -275,12 +270,11 @@ impl<'a> Rooms<'a> {
             let say = |word: &str| -> Vec<Message> {
                 numbers.clone().map(|number| format!("{number} {word}").repeat(REPEATED).into()).collect()
             };
-            for (publisher, room) in &self.sealed {
-                self.speaker.sealer.publish(publisher, *room, &say(sealed)).await.map_err(failed)?;
-            }
             let mut receipts = Vec::new();
-            for message in say(plain) {
-                receipts.push(self.plain.enqueue(message).await.map_err(failed)?);
+            for (publisher, word) in self.sealed.iter().map(|it| (it, sealed)).chain([(&self.plain, plain)]) {
+                for message in say(word) {
+                    receipts.push(publisher.enqueue(message).await.map_err(failed)?);
+                }
             }
             futures::future::try_join_all(receipts).await.map_err(failed)?;
         }

@@ -34,9 +34,6 @@ pub const INVITE: Action = Action {
             .help("Lowercase letters, digits, dots, dashes and underscores."),
         ROOMS,
         Field::option("expires", "Valid for").example(EXPIRES_DEFAULT).help("At most 30d."),
-        Field::flag("new-clients-only", "All members of these rooms have upgraded")
-            .help("Clients of version 0.1 refuse an encrypted room once somebody has joined it by invitation.")
-            .advanced(),
     ],
     next: Some(|_| "invitations".into()),
     shows_bodies: true,
@@ -64,7 +61,6 @@ fn parse_invite(values: &Values) -> Result<NewInvitation> {
             Some(expires) => expires,
             None => parse::positive_duration(EXPIRES_DEFAULT).map_err(Failure::usage)?,
         },
-        new_clients_only: values.flag("new-clients-only"),
     })
 }
 

@@ -13,7 +13,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::stop::interrupted;
 use crate::base::time::format_duration;
-use crate::operations::rooms::own_rooms::{self, CheckRoom, is_unbounded, limit_unbounded_rooms};
+use crate::operations::rooms::own_rooms::{self, CheckRoom};
 use crate::session::{During, Session, bus, publisher_on};
 use crate::terminal::args::{CheckArgs, Global};
 
@@ -46,7 +46,7 @@ impl Verdict {
     /// Rates a failed check: `Critical` if the cluster is at fault, and `Unknown` if this machine or a quota is.
     fn of_failure(failure: &Failure) -> Self {
         let here = ["LOCAL", "USAGE", "INTERRUPTED"].contains(&failure.code.as_str());
-        let is_quota = Reason::TooManyRooms.is_in(&failure.message) || Reason::RoomFull.is_in(&failure.message);
+        let is_quota = failure.reasons.has(Reason::TooManyRooms) || failure.reasons.has(Reason::RoomFull);
         if here || is_quota { Self::Unknown } else { Self::Critical }
     }
 
@@ -215,7 +215,7 @@ impl SingleCheck<'_> {
 /// Finds or creates the room of a single check, like [`ensure_room`], and also returns the bus with which to use it.
 ///
 /// The returned bus holds encryption keys in memory, because each check creates a new room, and frequent checks would
-/// fill the device's key store. It uses the key store only for an encrypted room without keyrings, as on older nodes.
+/// fill the device's key store. It uses the key store only for an encrypted room without keyrings.
 async fn open_room(client: &Client, wanted: CheckRoom) -> Result<(Unibus, Subject, CheckRoom)> {
     let on_disk = bus(client.clone())?;
     let in_memory = on_disk.clone().keys_in_memory();
@@ -250,7 +250,6 @@ async fn ensure_room_with_retention(client: &Client, room: CheckRoom) -> Result<
     let subject = room.subject(client.identity().device_id());
     let settings = RoomSettings::new(room.policy()).private(true);
     match client.room(&subject).await {
-        Ok(found) if is_unbounded(&found) => {}
         Ok(_) => return Ok(subject),
         Err(error) if error.code == ErrorCode::RoomNotFound => {
             match client.create_room_with(&subject, settings).await {
@@ -262,7 +261,6 @@ async fn ensure_room_with_retention(client: &Client, room: CheckRoom) -> Result<
         }
         Err(error) => return Err(error.into()),
     }
-    limit_unbounded_rooms(client).await;
     Ok(subject)
 }
 

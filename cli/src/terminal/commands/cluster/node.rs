@@ -3,14 +3,14 @@
 use serde_json::{Value, json};
 use unibus_proto::v1::{ListNodesResponse, NodeInfo, NodeState};
 
-use super::{join_token, node_move, node_spares};
+use super::{node_move, node_spares};
 use crate::base::exit::Result;
 use crate::base::output::{Column, Output, hex};
 use crate::base::time::rfc3339;
 use crate::operations::Context;
 use crate::operations::cluster::node::{self, Change, ChangedNode, state_name};
 use crate::session::During;
-use crate::terminal::args::{Global, JoinTokenCommand, NodeArgs, NodeCommand};
+use crate::terminal::args::{Global, NodeArgs, NodeCommand};
 use crate::terminal::context;
 
 const COLUMNS: [Column<'_>; 10] = [
@@ -33,15 +33,11 @@ pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<
     match command {
         NodeCommand::List { all } => print_node_list(&client.list_nodes().await.during("list nodes")?, *all, out),
         NodeCommand::Add(args) => apply_node_change(cx, args, Change::Add, out).await,
-        NodeCommand::JoinToken(JoinTokenCommand::Create(args)) => join_token::create(cx, args, out).await,
         NodeCommand::Drain(args) => apply_node_change(cx, args, Change::Drain, out).await,
         NodeCommand::Undrain(args) => apply_node_change(cx, args, Change::Undrain, out).await,
         NodeCommand::Move(args) => {
-            for (at, planned) in node_move::prepare_moves(args, credentials).await?.into_iter().enumerate() {
-                let moved = node_move::run(planned, &args.plan, credentials, global, out).await;
-                let moved = moved.map_err(|failure| if at > 0 { failure.partly() } else { failure })?;
-                print_changed_node(&ChangedNode { node: moved, outcome: "it is ready at its new addresses" }, out)?;
-            }
+            let moved = node_move::run(client, args, credentials, global, out).await?;
+            print_changed_node(&ChangedNode { node: moved, outcome: "it is ready at its new addresses" }, out)?;
             out.notify(
                 "note: credential bundles keep the former addresses; update them with `unibusctl service refresh`",
             );

@@ -7,7 +7,7 @@ use serde_json::json;
 use unibus_client::Client;
 use unibus_proto::v1::{NodeInfo, NodeSpares, NodeState, Spare};
 
-use super::signer;
+use super::plan_folder;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::operations::cluster::node::is_member;
@@ -20,7 +20,7 @@ const STEP: &str = "register the spares";
 /// each node has left.
 pub async fn run(client: &Client, args: &NodeSparesArgs, out: Output) -> Result<()> {
     // Withdrawing is urgent after a leak, and the plan may be offline.
-    let inventory = (args.newest != Some(0)).then(|| signer::read_inventory(&args.plan)).transpose()?;
+    let inventory = (args.newest != Some(0)).then(|| plan_folder::read_inventory(&args.plan)).transpose()?;
     let nodes = latest_node_per_name(client.list_nodes().await.during(STEP)?.nodes);
     let lists = match &inventory {
         Some(inventory) => spares_to_register(client, inventory, &nodes, args)?,
@@ -73,7 +73,7 @@ fn latest_node_per_name(mut nodes: Vec<NodeInfo>) -> Vec<NodeInfo> {
 /// `unibus-node plan` has written. Fails if that folder is outdated, belongs to another cluster, or lists no spares.
 fn spares_to_register(
     client: &Client,
-    inventory: &signer::PlanInventory,
+    inventory: &plan_folder::PlanInventory,
     nodes: &[NodeInfo],
     args: &NodeSparesArgs,
 ) -> Result<Vec<NodeSpares>> {

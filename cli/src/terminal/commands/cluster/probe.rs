@@ -233,10 +233,8 @@ async fn check_consumer(
 /// Picks from `all` the consumer called `name` that belongs to `user`. If `user` is `None`, it prefers the consumer of
 /// the signed-in user `own`, and otherwise takes the only consumer with that name.
 fn choose_consumer(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, own: &str) -> Result<Consumer> {
-    // Earlier versions list only the caller's consumers, and leave the user empty.
-    let user_of = |consumer: &Consumer| if consumer.user.is_empty() { own.into() } else { consumer.user.clone() };
     let mut named: Vec<Consumer> = all.into_iter().filter(|consumer| consumer.name == name.as_str()).collect();
-    let users: Vec<String> = named.iter().map(user_of).collect();
+    let users: Vec<String> = named.iter().map(|consumer| consumer.user.clone()).collect();
     let wanted = user.unwrap_or(own);
     match (users.iter().position(|user| user == wanted), &users[..]) {
         (Some(at), _) => Ok(named.swap_remove(at)),
@@ -257,12 +255,7 @@ fn choose_consumer(all: Vec<Consumer>, name: &ConsumerName, user: Option<&str>, 
 
 /// Rates a consumer's backlog and dead letters against `limits`. `age` is the age of its oldest unfinished message.
 fn rate_backlog(consumer: &Consumer, room: &Room, age: Duration, limits: ConsumerThresholds) -> ProbeResult {
-    // Versions that do not name the user do not count the backlog either.
-    let undelivered = match consumer.user.is_empty() {
-        true => (room.head + 1).saturating_sub(consumer.next_sequence.max(room.floor)),
-        false => consumer.undelivered,
-    };
-    let waiting = undelivered + u64::from(consumer.waiting);
+    let waiting = consumer.undelivered + u64::from(consumer.waiting);
     let dead = u64::from(consumer.dead);
     let in_hand = u64::from(consumer.unacked.saturating_sub(consumer.waiting));
     let metrics = vec![
@@ -352,12 +345,8 @@ fn rate_node(node: &NodeStatus) -> (Verdict, String) {
 fn check_certificates(nodes: &[NodeStatus], days: Thresholds<u64>) -> Result<ProbeResult> {
     let all = nodes.iter().flat_map(|node| node.certificates.iter().map(move |it| (node, it, days_left(it))));
     let first = all.clone().min_by_key(|(_, it, _)| it.expires_ms);
-    let (node, it, left) = first.ok_or_else(|| {
-        Failure::local(
-            "check cert: no node has reported its certificates: the nodes are down, or run an earlier version of \
-             unibus",
-        )
-    })?;
+    let (node, it, left) = first
+        .ok_or_else(|| Failure::local("check cert: no node has reported its certificates, so the nodes may be down"))?;
     let mut verdict = match left {
         left if left < days.critical => Verdict::Critical,
         left if days.warning.is_some_and(|warning| left < warning) => Verdict::Warning,
@@ -431,13 +420,6 @@ mod tests {
         assert_eq!(of(Some(bounds(Some(12), 13)), None).verdict, Verdict::Warning);
         assert_eq!(of(Some(bounds(None, 12)), None).verdict, Verdict::Critical);
         assert_eq!(of(None, Some(bounds(None, 0))).verdict, Verdict::Critical);
-
-        let unlimited = ConsumerThresholds { waiting: None, oldest: None, dead: None };
-        assert_eq!(
-            rate_backlog(&of_user(""), &room, age, unlimited).value["waiting"],
-            95,
-            "an earlier version of the node"
-        );
     }
 
     #[test]
@@ -450,7 +432,6 @@ mod tests {
         assert_eq!(of(vec![of_user("alice")], None, "nagios").as_deref(), Ok("alice"));
         assert!(of(all(), None, "nagios").unwrap_err().contains("several users (alice, bob) have a consumer"));
         assert!(of(all(), Some("carol"), "bob").unwrap_err().contains("carol has no visible consumer"));
-        assert_eq!(of(vec![of_user("")], None, "bob").as_deref(), Ok(""), "an earlier version of the node");
     }
 
     #[test]

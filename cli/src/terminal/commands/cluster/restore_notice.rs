@@ -12,7 +12,7 @@ use unibus_proto::restore;
 use unibus_proto::v1::RestoreNotice;
 use zeroize::Zeroizing;
 
-use super::signer;
+use super::plan_folder;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::time::{Disambiguation, now_ms, rfc3339};
@@ -25,7 +25,7 @@ const STEP: &str = "sign the notice of the restore";
 /// Runs `cert sign-restore`: signs a notice of the period whose changes were lost when the cluster was restored from a
 /// backup, and stores the notice on the nodes. Devices need this notice to accept that the changes are gone.
 pub async fn sign_restore_notice(args: &CertSignRestoreArgs, global: &Global, out: Output) -> Result<()> {
-    signer::require_plan_folder(&args.plan)?;
+    plan_folder::require_plan_folder(&args.plan)?;
     // The period goes by the clock of this machine, so that no node can widen it.
     let lost_until_ms = now_ms();
     let since = args.since.resolve(lost_until_ms, Disambiguation::First);

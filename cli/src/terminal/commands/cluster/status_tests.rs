@@ -50,7 +50,7 @@ fn healthy_cluster_reads_at_a_glance() {
     assert_eq!(rows[0][..5], ["n1", "ready", "1", "1,200", "100"]);
     assert_eq!(rows[2][..5], ["n3", "ready", "0", "1,298", "2"]);
     assert_eq!(group_rows(&status)[1][..5], ["s1", "n2", "3", "1000", "900/1000/1000"]);
-    let screen = render_status_screen(&status, &Attention::Unsupported, true, None);
+    let screen = render_status_screen(&status, &Attention::Unknown, true, None);
     assert!(screen.contains("NODE") && screen.contains("GROUP") && screen.contains("5.0 MiB"), "{screen}");
 }
 
@@ -66,7 +66,7 @@ fn headline_and_tables_fit_80_columns() {
             .iter_mut()
             .flat_map(|node| &mut node.replicas)
             .for_each(|replica| replica.state_hash = hash.into());
-        let screen = render_status_screen(&status, &Attention::Unsupported, true, Some(80));
+        let screen = render_status_screen(&status, &Attention::Unknown, true, Some(80));
         assert!(screen.lines().all(|line| line.chars().count() <= 80), "{screen}");
         assert_eq!(
             screen.lines().next().is_some_and(|line| line.ends_with("replicas agree")),
@@ -81,7 +81,7 @@ fn problems_come_first() {
     let mut status = healthy();
     status.problems.push("n3 is unreachable: one more loss stops writes".into());
     status.nodes[2].reachable = false;
-    let screen = render_status_screen(&status, &Attention::Unsupported, false, None);
+    let screen = render_status_screen(&status, &Attention::Unknown, false, None);
     let mut lines = screen.lines();
     assert!(lines.next().is_some_and(|line| line.contains("NOT OK - 2 of 3 nodes ready")), "{screen}");
     assert!(lines.next().is_some_and(|line| line.starts_with("  ! n3 is unreachable")), "{screen}");

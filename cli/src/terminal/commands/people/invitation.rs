@@ -14,12 +14,7 @@ use crate::terminal::context;
 
 /// Runs `user invite`, which creates an invitation and prints its token.
 pub async fn invite(args: &InviteArgs, global: &Global, out: Output) -> Result<()> {
-    let input = NewInvitation {
-        handle: args.handle.clone(),
-        rooms: args.rooms.clone(),
-        expires: args.expires,
-        new_clients_only: args.new_clients_only,
-    };
+    let input = NewInvitation { handle: args.handle.clone(), rooms: args.rooms.clone(), expires: args.expires };
     let invited = invitation::invite(&context(global, out)?, input).await?;
     let token = invited.text();
     let expires = rfc3339(invited.expires_ms);

@@ -230,8 +230,11 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_is_named_in_the_remedy() {
-        let remedy =
-            |situation| to_join_failure(Error { situation, ..Error::new(ErrorCode::Unreachable, "x") }).remedy.unwrap();
+        let remedy = |situation| {
+            let mut error = Error::new(ErrorCode::Unreachable, "x");
+            error.situation = situation;
+            to_join_failure(error).remedy.unwrap()
+        };
         assert!(remedy(Situation::WrongTime).starts_with("set the clock of this machine, which shows 2"));
         assert_eq!(remedy(Situation::Plain), RETRY_REMEDY);
     }

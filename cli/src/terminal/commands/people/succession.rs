@@ -280,10 +280,7 @@ async fn readmit_with_new_key(client: &Client, card: &PublicCard) -> Result<Hand
     let user = &card.handle;
     let readmitted = Box::pin(bus(client.clone())?.readmit(user, sha256(&card.user_key))).await;
     let mut done = with_retry_remedy(readmitted, &format!("readmit {user}"))?;
-    let rooms = match list(client, user).await {
-        Err(failure) if failure.code == ErrorCode::VersionSkew.as_str() => Vec::new(),
-        rooms => rooms?,
-    };
+    let rooms = list(client, user).await?;
     for room in rooms.iter().filter(|room| room.has_earlier_key) {
         let subject = room.subject.parse::<Subject>().ok();
         if let Some(subject) = subject.filter(|subject| done.left.iter().all(|(other, _)| other != subject)) {

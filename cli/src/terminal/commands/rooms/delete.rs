@@ -19,7 +19,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 pub async fn report_deletion(client: &Client, deleted: Deleted, wait: bool, out: Output) -> Result<()> {
     let Deleted { subject, room_id, part } = &deleted;
     let (thing, value, done) = match part {
-        DeletedPart::Room(_) => (
+        DeletedPart::Room => (
             "room_removed",
             json!({ "id": room_id.to_string(), "subject": subject.as_str() }),
             format!("room {subject} is removed and cannot be read"),

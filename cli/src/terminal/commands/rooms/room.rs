@@ -2,9 +2,8 @@
 
 use serde_json::{Value, json};
 use unibus_client::Client;
-use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{Room, RoomRole, RoomUsage};
+use unibus_proto::v1::{Room, RoomUsage};
 
 use super::delete::report_deletion;
 use super::member;
@@ -12,7 +11,6 @@ use super::own_role::{self, AdminWarning};
 use crate::base::exit::Result;
 use crate::base::output::{Column, FIELD_VALUE_COLUMNS, Output, bytes, count, hex, thousands};
 use crate::base::time::rfc3339;
-use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::people::succession;
 use crate::operations::rooms::settings::{self, NewRoom, RetentionChange, RoomUpdate};
@@ -224,12 +222,8 @@ async fn print_room_info(client: &Client, subject: &Subject, out: Output) -> Res
     let quota = quotas.of_room(subject.as_str());
     let is_full = quotas.limit(subject.as_str(), room.policy).is_some_and(|limit| room.size_bytes > limit);
     let mark = own_role::admin_warning(client, &room).await;
-    let letter_readers = list_devices_without_keyrings(client, subject, &room, out).await?;
     if out.json {
-        let reader =
-            |(user, device): &(Handle, DeviceId)| json!({ "user": user.as_str(), "device": device.to_string() });
         let mut value = room_json_with_warnings(&room, mark);
-        value["letter_readers"] = letter_readers.map(|readers| readers.iter().map(reader).collect::<Vec<_>>()).into();
         value["quota"] =
             quota.map(|it| json!({ "filter": it.filter, "room_bytes": it.size_bytes, "full": is_full })).into();
         if let Some(admins) = admins {
@@ -257,31 +251,7 @@ async fn print_room_info(client: &Client, subject: &Subject, out: Output) -> Res
     rows.extend(quota.map(|it| row("quota", format!("{}, set for {}{state}", bytes(it.size_bytes), it.filter))));
     rows.extend(admins.map(|admins| row("admins", admins.join(", "))));
     rows.extend(kind_of_keys(&room).map(|kind| row("keys", kind.into())));
-    for (user, device) in letter_readers.unwrap_or_default() {
-        rows.push(row("letters to", format!("device {device} of {user}, which uses a client without keyrings")));
-    }
     out.table(&FIELD_VALUE_COLUMNS, &rows)
-}
-
-/// Lists the members' devices whose client cannot use keyrings (the room's encryption secrets as stored on the nodes).
-/// Publishers must send each session key to each of these devices separately.
-///
-/// Returns `None` if the room has no keyrings, the caller is no member, or the lookup fails.
-async fn list_devices_without_keyrings(
-    client: &Client,
-    subject: &Subject,
-    room: &Room,
-    out: Output,
-) -> Result<Option<Vec<(Handle, DeviceId)>>> {
-    if !room.keyrings || room.own_role() == RoomRole::Unspecified {
-        return Ok(None);
-    }
-    // People run `room info` when a room does not work, so a failure here must not hide the rest of the output.
-    let found = sealer(client.clone())?.letter_readers(subject).await;
-    if let Err(error) = &found {
-        out.warn(WarningCode::StepFailed.with(format!("cannot list the devices that get letters: {}", error.message)));
-    }
-    Ok(found.ok())
 }
 
 /// Converts a room's settings and state to the JSON object that `--json` prints.
@@ -333,7 +303,7 @@ fn format_room_policy(room: &Room) -> String {
 
 #[cfg(test)]
 mod tests {
-    use unibus_proto::v1::RoomPolicy;
+    use unibus_proto::v1::{RoomPolicy, RoomRole};
 
     use super::*;
 

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use unibus_proto::feature::ENDED_INVITATIONS_LEVEL;
 use unibus_proto::row::{GroupRow, KeyringRow, TicketRow, WrapRow, WriterRow};
 use unibus_proto::v1::RoomInvitationProof;
 
 use crate::invariants::{Result, check_each_row, count_rows, ensure};
 use crate::key::{Key, ordinal};
+use crate::level::ENDED_INVITATIONS_LEVEL;
 use crate::rows::{self, Rows};
 
 pub(crate) fn check_invariants<R: Rows>(rows: &R) -> Result {

@@ -5,7 +5,6 @@
 //! who has joined therefore stays until the user's device has taken the keyrings over.
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::{ENDED_INVITATIONS_LEVEL, INVITEES_LEVEL};
 use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
 use unibus_proto::limits::INVITEES_MAX;
 use unibus_proto::log::InviteeSet;
@@ -18,6 +17,7 @@ use crate::apply::Machine;
 use crate::deletion::wipe;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::{self, Key, ordinal};
+use crate::level::{ENDED_INVITATIONS_LEVEL, INVITEES_LEVEL};
 use crate::room::{closing, epoch, invitation};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};

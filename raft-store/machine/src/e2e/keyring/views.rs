@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use unibus_proto::feature::KEYRINGS_LEVEL;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
-use unibus_proto::row::{KeyPoolRow, KeyringRow, RevocationRow, TicketRow, WrapRow, WriterRow};
+use unibus_proto::row::{KeyringRow, RevocationRow, TicketRow, WrapRow, WriterRow};
 use unibus_proto::v1::StoredKeyring;
 
 use super::decode_keyring_terms;
 use crate::apply::Machine;
-use crate::e2e::keys;
 use crate::key::{self, Key, ordinal};
+use crate::level::KEYRINGS_LEVEL;
 use crate::rows::{self, Rows};
 
 impl<R: Rows> Machine<R> {
@@ -77,19 +76,6 @@ impl<R: Rows> Machine<R> {
     pub fn newest_keyring(&self, room: RoomId, user: &Handle, device: DeviceId) -> Option<Bytes> {
         let writer: WriterRow = rows::get(&self.rows, &Key::Writer(room, user.as_str()))?;
         Some(writer.newest.into_iter().find(|newest| newest.device_id == device.0[..])?.keyring_id)
-    }
-
-    /// Lists the devices of a user to whose mailboxes publishers must still send each session key, because these
-    /// devices may run a client that cannot read keyrings. Call it on the user's shard.
-    pub fn letter_devices(&self, user: &Handle, now_ms: u64) -> Vec<DeviceId> {
-        let (from, to) = key::range_of(&[&[ordinal::KEY_POOL], user.as_str().as_bytes(), &[0]].concat());
-        let in_need = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
-            Key::KeyPool(_, device) => {
-                keys::needs_letters(&rows::decode::<KeyPoolRow>(&key, row), now_ms).then_some(device)
-            }
-            _ => None,
-        };
-        self.rows.scan(&from, &to, usize::MAX).into_iter().filter_map(in_need).collect()
     }
 
     /// Returns whether the user's pending [revocation](Self::revocation) affects only rooms with keyrings. Call it on

@@ -5,7 +5,6 @@ use std::collections::{BTreeSet, VecDeque};
 
 use unibus_client::Client;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::JOBS_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::v1::{Delivery, SavedConsumer, SavedJob, delivery::Entry};
@@ -32,18 +31,9 @@ pub async fn create_paused<'a>(
     is_empty: bool,
     omissions: &mut Omissions,
 ) -> Result<Vec<&'a SavedConsumer>> {
-    let level = client.room(copy).await.during("look up the new room")?.feature_level;
     let mut held = Vec::new();
     for consumer in &saved.consumers {
         let name = qualified_name(consumer);
-        if level < JOBS_LEVEL {
-            omissions.note(
-                "consumer",
-                "whose workers will repeat finished jobs, because not all nodes are upgraded",
-                &name,
-            );
-            continue;
-        }
         match client.hold_consumer(copy, consumer, is_empty).await {
             Err(error) if error.code == ErrorCode::UserNotFound => {
                 omissions.note("consumer", "whose user is missing", &name)

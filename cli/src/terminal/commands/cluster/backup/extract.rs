@@ -19,7 +19,6 @@ use unibus_client::internal::{import_messages, import_part};
 use unibus_client::state::{Entry as StateEntry, StateKind};
 use unibus_client::{Client, Error, Importer, Reader, Received, RoomSettings};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::UPLOADS_LEVEL;
 use unibus_proto::files::data_dir;
 use unibus_proto::id::{DeviceId, ProducerId, RoomId};
 use unibus_proto::position::Sequence;
@@ -95,8 +94,6 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     if policy.encrypt && room == new {
         Box::pin(members::vouch_for_copy(&client, new, id, &roster, out)).await?;
     }
-    let level = client.room(id).await.during(format!("read {new}"))?.feature_level;
-    let files = if level >= UPLOADS_LEVEL { files } else { SavedFiles::default() };
     let importer = open_importer(&client, new, &producer_name(&saved, &unreadable, &files)).await?;
     let known = importer.published_before();
     let done = if known == 0 { find_completed_copy(&client, new, &saved, &unreadable).await? } else { None };

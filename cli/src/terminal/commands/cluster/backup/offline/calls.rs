@@ -11,6 +11,7 @@ use unibus_client::internal::{SavedAnswers, SavedCluster};
 use unibus_client::{Error, ErrorCode};
 use unibus_machine::{Machine, MemoryRows};
 use unibus_proto::delivery::DeliveryBatch;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::{PAGE_BYTES_MAX, PAGE_DEFAULT, TOKEN_LIFETIME_MAX};
 use unibus_proto::v1::subscribe_response::Item;
@@ -82,7 +83,7 @@ impl BackupContents {
             }),
             "AuthService/SignIn" => encode(v1::SignInResponse {
                 token: Some(v1::Token { claims: decode::<v1::SignInRequest>(request)?.claims }),
-                feature_level: self.feature_level,
+                feature_level: FEATURE_LEVEL,
                 ..v1::SignInResponse::default()
             }),
             "RoomService/GetRoom" => {

@@ -48,7 +48,6 @@ pub enum RoomPart {
 /// The rooms of a backup that one command reads, with the rows that are needed to verify them.
 pub struct BackupContents {
     pub cluster: ClusterId,
-    pub feature_level: u32,
     /// The ids under which keyrings are wrapped for the reader.
     pub readers: [DeviceId; 2],
     pub meta: Machine<MemoryRows>,
@@ -131,7 +130,7 @@ impl BackupContents {
 
         out.hint(format!("reading backup {name}"));
         let readers = [reader.device_id(), stand_in_device(reader.user_key.as_bytes())];
-        Ok(Self { cluster: cluster_of(&record), feature_level, readers, meta, shards, rooms })
+        Ok(Self { cluster: cluster_of(&record), readers, meta, shards, rooms })
     }
 }
 

@@ -1,27 +1,22 @@
-//! The policy on the oldest client: the list of older clients, and the refusals that they get.
+//! The refusals that clients get if they cannot read runs.
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_broker_core::service::{Caller, Failure};
+use unibus_broker_core::service::Failure;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::RUNS_LEVEL;
+use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::v1::*;
 
-use crate::cluster::{CLUSTER, Cluster, User, by_subject, claims, eventually_async, sign_in_with_list, unique};
-use crate::simulation::{now_ms, simulate};
+use crate::cluster::{CLUSTER, Cluster, User, by_subject, claims, sign_in_with_list, unique};
+use crate::simulation::simulate;
 
-/// Signs the user's device in again without stating a level. Also returns the policy that the sign-in reports.
+/// Signs the user's device in again without stating a level. Also returns the level for which the sign-in tells it to encrypt.
 async fn as_older_client(user: &User) -> (User, u32) {
     let claims = TokenClaims { client_level: 0, ..claims(&user.service, &user.identity) };
     let signed_in = user.service.sign_in(sign_in_with_list(&user.identity, &claims)).await.unwrap();
     let mut older = user.clone();
     older.caller = user.service.authenticate(&signed_in.token.unwrap().encode_to_vec()).await.unwrap();
     (older, signed_in.oldest_client_level)
-}
-
-async fn set_policy(user: &User, level: u32) {
-    let request = SetOldestClientRequest { request_id: unique(16), level };
-    user.service.set_oldest_client(&Caller::Local, request).await.unwrap();
 }
 
 async fn create_encrypted(user: &User, subject: &str) -> Room {
@@ -74,16 +69,13 @@ fn an_older_reader_is_told_to_upgrade_and_keeps_all_else() {
         let sealed = create_encrypted(&alice, "sealed").await;
         let plain = alice.create("plain").await;
         let earlier = put_keyring(&alice, &sealed, 0).await;
-        let (older, policy) = as_older_client(&alice).await;
-        assert_eq!(policy, 0);
-        assert_eq!(fetch_refusal(&older, &sealed).await, None);
+        let (older, level) = as_older_client(&alice).await;
+        assert_eq!(level, CLIENT_LEVEL);
 
-        set_policy(&alice, RUNS_LEVEL).await;
-        let later = put_keyring(&alice, &sealed, RUNS_LEVEL).await;
-        assert_eq!(as_older_client(&alice).await.1, RUNS_LEVEL);
+        let later = put_keyring(&alice, &sealed, CLIENT_LEVEL).await;
         let refusal = finds_keyring(&older, &sealed, &later).await.unwrap_err();
         assert_eq!(refusal.code, ErrorCode::VersionSkew);
-        assert!(refusal.message.contains("or unibusctl, to 0.4 or newer"), "{refusal}");
+        assert!(refusal.message.contains("or unibusctl, to the version of the nodes"), "{refusal}");
         assert_eq!(fetch_refusal(&older, &sealed).await, Some(ErrorCode::VersionSkew));
         assert!(finds_keyring(&older, &sealed, &earlier).await.unwrap());
         assert_eq!(fetch_refusal(&older, &plain).await, None);
@@ -91,38 +83,5 @@ fn an_older_reader_is_told_to_upgrade_and_keeps_all_else() {
         assert_eq!(fetch_refusal(&alice, &sealed).await, None);
         let invented = put_keyring(&alice, &sealed, u32::MAX).await;
         assert!(finds_keyring(&alice, &sealed, &invented).await.unwrap(), "a writer cannot lock current readers out");
-
-        set_policy(&alice, 0).await;
-        assert_eq!(as_older_client(&alice).await.1, 0);
-        assert_eq!(fetch_refusal(&older, &sealed).await, None);
-        assert_eq!(finds_keyring(&older, &sealed, &later).await.unwrap_err().code, ErrorCode::VersionSkew);
-    });
-}
-
-#[test]
-fn older_clients_are_listed_by_every_node_for_one_log_entry() {
-    simulate(async {
-        let mut cluster = Cluster::start(3).await;
-        let began_ms = now_ms();
-        cluster.service(1).settle_level().await.unwrap();
-        let alice = cluster.user("alice", 1).await;
-        cluster.user("bob", 1).await;
-        let service = &alice.service;
-        let local = &Caller::Local;
-        let list = || service.list_older_clients(local, ListOlderClientsRequest::default());
-        assert!(list().await.unwrap().clients.is_empty());
-
-        as_older_client(&alice).await;
-        eventually_async("alice is recorded", || async { !list().await.unwrap().clients.is_empty() }).await;
-        let first = list().await.unwrap();
-        as_older_client(&alice).await;
-        cluster.restart(2).await;
-
-        let restarted = cluster.service(2);
-        let found = restarted.list_older_clients(local, ListOlderClientsRequest::default()).await.unwrap();
-        assert_eq!(found, first, "the second sign-in is not recorded");
-        let [client] = &found.clients[..] else { panic!("{found:?}") };
-        assert_eq!((client.user.as_str(), &client.device_id), ("alice", &alice.identity.device_id().to_bytes()));
-        assert!(found.since_ms <= client.seen_ms && found.since_ms.abs_diff(began_ms) < 60_000, "{found:?}");
     });
 }

@@ -1,20 +1,13 @@
-//! Reads the plan folder that `unibus-node plan` has written, and signs node keys with the folder's certificate
-//! authorities by running `unibus-node admit`.
+//! Reads the plan folder that `unibus-node plan` has written.
 
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::path::Path;
 
-use prost::Message;
 use serde::Deserialize;
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
 use unibus_proto::input::text;
-use unibus_proto::v1::{NodeAdmission, NodeApplication, Spare};
+use unibus_proto::v1::Spare;
 
 use crate::base::exit::{Failure, Result};
 
-const SIGNER_PROGRAM: &str = "unibus-node";
 /// Path of the file that lists the nodes, relative to the folder that `unibus-node plan` has written.
 const NODES_FILE: &str = "ca/nodes.toml";
 
@@ -33,7 +26,7 @@ pub fn require_plan_folder(plan: &Path) -> Result<()> {
     ))
 }
 
-/// A node's id, name and addresses, as recorded in the folder that `unibus-node plan` has written.
+/// A node's id and name, as recorded in the folder that `unibus-node plan` has written.
 #[derive(Clone, Debug, Deserialize)]
 pub struct PlannedNode {
     /// The node's original id. A node that has rejoined after losing its disk runs under the id of a spare identity
@@ -41,10 +34,6 @@ pub struct PlannedNode {
     pub id: u64,
     /// The node's name.
     pub name: String,
-    /// The address at which other nodes reach this node, as `host:port`.
-    pub peer: String,
-    /// The address at which clients reach this node, as `host:port`.
-    pub client: String,
     #[serde(default)]
     replaced: bool,
     /// The identities under which the node can rejoin after losing its disk, used or not, oldest first.
@@ -99,52 +88,4 @@ pub fn read_inventory(plan: &Path) -> Result<PlanInventory> {
         }
     }
     Ok(PlanInventory { cluster: file.cluster, nodes: file.node })
-}
-
-/// Saves the new addresses of `node` in the folder `plan`, which `unibus-node plan` has written.
-pub async fn record_move(plan: &Path, node: &PlannedNode) -> Result<()> {
-    run_admit_subcommand("update the plan", plan, &["--moved", &node.name, &node.peer, &node.client], &[])
-        .await
-        .map(drop)
-}
-
-/// Issues certificates for the public keys in a node's `application`, using the certificate authorities in the folder
-/// `plan`.
-pub async fn sign_node_keys(plan: &Path, options: &[&str], application: &NodeApplication) -> Result<NodeAdmission> {
-    let admission = run_admit_subcommand("sign the keys", plan, options, &application.encode_to_vec()).await?;
-    NodeAdmission::decode(&*admission).map_err(|_| {
-        Failure::local(format!("{}: its version differs from the version of unibusctl", signer_path().display()))
-    })
-}
-
-/// Runs `unibus-node admit`, and returns its output.
-async fn run_admit_subcommand(step: &str, plan: &Path, options: &[&str], input: &[u8]) -> Result<Vec<u8>> {
-    let program = signer_path();
-    let failed = |error: std::io::Error| {
-        let failure = Failure::local(format!("{step}: run {}: {error}", program.display()));
-        match error.kind() {
-            ErrorKind::NotFound => failure.remedy("install unibus-node in the same directory as unibusctl"),
-            _ => failure,
-        }
-    };
-    let mut command = Command::new(&program);
-    command.arg("admit").arg("--plan").arg(plan).args(options);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut signer = command.spawn().map_err(failed)?;
-    if let Some(mut stdin) = signer.stdin.take() {
-        stdin.write_all(input).await.map_err(failed)?;
-    }
-    let output = signer.wait_with_output().await.map_err(failed)?;
-    if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
-        let why = why.trim().trim_start_matches(SIGNER_PROGRAM).trim_start_matches(": ");
-        return Err(Failure::local(format!("{step}: {why}")));
-    }
-    Ok(output.stdout)
-}
-
-/// Returns the path of `unibus-node`: the one next to this executable if it exists, or else the one in `PATH`.
-fn signer_path() -> PathBuf {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(SIGNER_PROGRAM));
-    beside.filter(|path| path.exists()).unwrap_or_else(|| SIGNER_PROGRAM.into())
 }

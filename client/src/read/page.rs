@@ -1,7 +1,4 @@
-//! Reads pages of stored messages without decrypting them. A node finds each page and checks its start. For nodes that
-//! cannot do so, `older_nodes.rs` builds the page from a subscription.
-
-mod older_nodes;
+//! Reads pages of stored messages without decrypting them. A node finds each page and checks its start.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -135,7 +132,7 @@ impl StoredPage {
     /// position.
     pub fn first_position(&self) -> Position {
         match self.time_of(self.first.sequence) {
-            Some(time_ms) => self.first.dated(time_ms, self.room.feature_level),
+            Some(time_ms) => self.first.dated(time_ms),
             None => self.boundary_at(self.first.sequence),
         }
     }
@@ -151,7 +148,7 @@ impl StoredPage {
         let boundary = self.first.at(sequence);
         let requested = || self.requested.filter(|position| position.sequence == sequence)?.time_ms();
         let time_ms = self.time_of(boundary.previous().sequence).or_else(requested);
-        boundary.dated(time_ms.unwrap_or(0), self.room.feature_level)
+        boundary.dated(time_ms.unwrap_or(0))
     }
 
     /// Returns the time of the entry at `sequence`, if that is the page's first or last item or the room's head.
@@ -302,13 +299,8 @@ impl<P: Platform> Client<P> {
 
     /// Reads as much of a page as a node finds in one call.
     pub(crate) async fn scan(&self, room: &RoomKey, query: PageQuery) -> Result<StoredPage, Error> {
-        // A node that knows no pages refuses this count, so its answer cannot be mistaken for one about the page.
-        let count_max = u32::MAX;
         let request =
-            v1::FetchRangeRequest { room: Some(room.wire()), from_sequence: 0, count_max, page: Some(query.wire()) };
-        match self.core.fetch_range(&self.core.target(Target::Any), request).await {
-            Err(error) if error.code == ErrorCode::Invalid => Box::pin(self.scan_by_subscription(room, query)).await,
-            response => StoredPage::decode(room, query, response?),
-        }
+            v1::FetchRangeRequest { room: Some(room.wire()), from_sequence: 0, count_max: 0, page: Some(query.wire()) };
+        StoredPage::decode(room, query, self.core.fetch_range(&self.core.target(Target::Any), request).await?)
     }
 }

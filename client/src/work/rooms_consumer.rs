@@ -1,7 +1,5 @@
 //! Fetches from all rooms that a filter selects, each of which has a consumer of the same name. Order and positions
-//! apply per room. The nodes report which rooms have work; in older clusters, `polling.rs` asks each room instead.
-
-mod polling;
+//! apply per room. The nodes report which rooms have work.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +8,6 @@ use std::time::Duration;
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::SubjectFilter;
 
-use self::polling::PollingConsumer;
 use super::consumer::{FetchAnswer, FetchSize, OpenFetch};
 use crate::transport::platform::Platform;
 use crate::transport::retries;
@@ -28,16 +25,9 @@ pub struct RoomsConsumer<P: Platform = TokioPlatform> {
     client: Client<P>,
     filter: SubjectFilter,
     name: ConsumerName,
-    discovery: WorkDiscovery<P>,
+    /// The rooms with work that were not fetched from yet; `None` before the first fetch.
+    reported_rooms: Option<VecDeque<RoomId>>,
     pub(crate) open_fetch: Arc<OpenFetch<P>>,
-}
-
-enum WorkDiscovery<P: Platform> {
-    /// It is not known yet whether the cluster supports consumers over filters.
-    Unknown,
-    /// The nodes report which rooms have work. The queue holds the reported rooms that were not fetched from yet.
-    ByNodes(VecDeque<RoomId>),
-    Polling(Box<PollingConsumer<P>>),
 }
 
 type FetchedBatch<P> = Option<(Consumer<P>, FetchAnswer)>;
@@ -52,7 +42,7 @@ impl<P: Platform> Client<P> {
             client: self.clone(),
             filter: filter.clone(),
             name,
-            discovery: WorkDiscovery::Unknown,
+            reported_rooms: None,
             open_fetch: Arc::default(),
         }
     }
@@ -80,31 +70,17 @@ impl<P: Platform> RoomsConsumer<P> {
         size: FetchSize,
         wait: Duration,
     ) -> Result<FetchedBatch<P>, Error> {
-        let Self { client, filter, name, discovery, open_fetch } = self;
+        let Self { client, filter, name, reported_rooms, open_fetch } = self;
+        if reported_rooms.is_none() {
+            client.adopt_filter(filter, name).await?;
+        }
+        let rooms = reported_rooms.get_or_insert_default();
+
         let platform = &client.core.platform;
         let ends = platform.now() + wait;
         let mut misses = 0;
         let mut named = Vec::new();
         loop {
-            let rooms = match discovery {
-                WorkDiscovery::ByNodes(rooms) => rooms,
-                WorkDiscovery::Polling(polling) => {
-                    let found = polling.fetch(size.count_max, wait).await?;
-                    return Ok(found
-                        .map(|(consumer, messages)| (consumer, FetchAnswer { messages, ..FetchAnswer::default() })));
-                }
-                WorkDiscovery::Unknown => {
-                    *discovery = match client.adopt_filter(filter, name).await? {
-                        true => WorkDiscovery::ByNodes(VecDeque::new()),
-                        false => WorkDiscovery::Polling(Box::new(PollingConsumer::new(
-                            client.clone(),
-                            filter.clone(),
-                            name.clone(),
-                        ))),
-                    };
-                    continue;
-                }
-            };
             if let Some(found) = fetch_from_next_room(client, name, open_fetch, rooms, size).await? {
                 return Ok(Some(found));
             }
