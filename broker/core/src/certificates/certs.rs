@@ -14,7 +14,6 @@ use rcgen::{
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use unibus_proto::id::{ClusterId, NodeId};
-use unibus_proto::signed::sha256;
 use x509_parser::extensions::GeneralName;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -193,25 +192,29 @@ impl Authority {
     /// Issues a certificate for a node's peer port, with a new key.
     pub fn issue_peer(&self, cluster: ClusterId, node: NodeId, validity: Validity) -> Result<Issued, CertError> {
         let key = new_key()?;
-        let cert_pem = self.certify_peer(cluster, node, validity, &key, None)?;
+        let cert_pem = self.certify_peer(cluster, node, validity, &key)?;
         Ok(Issued { cert_pem, key_pem: key.serialize_pem().into() })
     }
 
     /// Issues a certificate, in PEM, for the key of a node's peer port. It is valid for both TLS client and server
-    /// authentication. `trust` is the [`trust_name`] of the authorities that the node must trust from now on.
+    /// authentication.
     pub fn certify_peer(
         &self,
         cluster: ClusterId,
         node: NodeId,
         validity: Validity,
         key: &impl PublicKeyData,
-        trust: Option<String>,
     ) -> Result<String, CertError> {
-        let dns = [Some(peer_server_name(cluster, node)), trust].into_iter().flatten();
+        let dns = peer_server_name(cluster, node).try_into().map(SanType::DnsName);
         let uri = peer_uri(cluster, node).try_into().map(SanType::URI);
-        let san = dns.map(|name| name.try_into().map(SanType::DnsName)).chain([uri]);
         let usages = [ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-        self.issue_leaf_certificate(&format!("node {node} of {cluster}"), san.collect(), &usages, validity, key)
+        self.issue_leaf_certificate(
+            &format!("node {node} of {cluster}"),
+            [dns, uri].into_iter().collect(),
+            &usages,
+            validity,
+            key,
+        )
     }
 
     /// Issues a certificate for a server that is reached under `names`, with a new key.
@@ -287,14 +290,6 @@ pub fn peer_uri(cluster: ClusterId, node: NodeId) -> String {
 /// The DNS name in a node's peer certificate, and the server name that its peers ask for.
 pub fn peer_server_name(cluster: ClusterId, node: NodeId) -> String {
     format!("node-{node}.{cluster}.unibus")
-}
-
-/// Returns a DNS name that contains a hash of the peer and client CA files (PEM). A peer certificate with this name
-/// vouches for those files: a node accepts new authorities only if an authority that it already trusts vouches for
-/// them.
-pub fn trust_name(cluster: ClusterId, peer_ca: &[u8], client_ca: &[u8]) -> String {
-    let hash = sha256(&[sha256(peer_ca), sha256(client_ca)].concat());
-    format!("trust-{}.{cluster}.unibus", hex::encode(&hash[..16]))
 }
 
 /// Returns the node that a peer certificate identifies. Fails unless it has exactly one well-formed URI.

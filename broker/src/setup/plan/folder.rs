@@ -196,14 +196,12 @@ pub(super) fn certify_host(
         }
     }
     let validity = Validity::leaf(now);
-    let [peer_trust, client_trust] = [peer_ca, client_ca].map(|ca| ca.trusted_pem().as_bytes());
-    let trust = certs::trust_name(cluster, peer_trust, client_trust);
     // The authorities first: a node that loads the files one by one must trust a new authority before others see its
     // certificates.
     Ok([
         ("peer-ca.crt", peer_ca.trusted_pem().into()),
         ("client-ca.crt", client_ca.trusted_pem().into()),
-        ("peer.crt", peer_ca.certify_peer(cluster, node, validity, peer_key, Some(trust))?),
+        ("peer.crt", peer_ca.certify_peer(cluster, node, validity, peer_key)?),
         ("client.crt", client_ca.certify_server(&names, validity, client_key)?),
     ])
 }

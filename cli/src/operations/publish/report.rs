@@ -224,8 +224,8 @@ impl Report {
             }
             (Some(failure), _) if self.is_producer_reused_with_other_input(input) => {
                 failure.remedy(match input.producer {
-                    Some(_) => "publish different input under another --producer name",
-                    None => "publish different input without --resume",
+                    Some(_) => "leave out the lines that the earlier run has stored, and use another --producer name",
+                    None => "leave out the lines that the earlier run has stored, and omit --resume",
                 })
             }
             (Some(failure), _) => self.with_resume_advice(failure, input, again),
