@@ -221,6 +221,22 @@ fn all_nodes_move_at_once_when_their_old_addresses_are_gone() {
     assert_eq!(site.ok("unibusctl pub a.b two >&2 && unibusctl sub a.b --from earliest --until-end --raw"), "onetwo");
     assert_eq!(site.attention(), [""; 0]);
     assert_eq!(site.ok(INSTALL), "3 of 3 nodes are ready\n");
+    assert_eq!(
+        site.ok("unibusctl profile show | grep -o '127.0.0.[0-9]*' | sort | xargs"),
+        "127.0.0.21 127.0.0.22 127.0.0.23\n"
+    );
+
+    // A host that is lost does not keep the others from moving.
+    for number in 21..=23 {
+        site.ok(&stop_command(number));
+    }
+    site.ok("rm -r hosts/127.0.0.23; for n in 1 2; do mv hosts/127.0.0.2$n hosts/127.0.0.$n; done");
+    site.ok("sed -i -E 's/127.0.0.2([12])/127.0.0.\\1/' cluster.toml");
+    site.refuses(&format!("{INSTALL} --yes"), "these hosts got no bundle");
+    site.ok("unibusctl node remove n3 --yes");
+    site.list(&[1, 2], "");
+    assert_eq!(site.ok(INSTALL), "2 of 2 nodes are ready\n");
+    assert_eq!(site.home.read("a.b"), "onetwo");
 }
 
 #[test]

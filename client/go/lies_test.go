@@ -22,7 +22,6 @@ import (
 	"unibus/internal/credentials"
 	"unibus/internal/e2e"
 	"unibus/internal/names"
-	"unibus/internal/publish"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )

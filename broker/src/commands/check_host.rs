@@ -212,7 +212,7 @@ fn check_open_files() -> CheckResult {
         (false, true) => (
             Verdict::Warning,
             format!(
-                "this shell allows only {hard} open files; the systemd unit written by `unibus-node plan` raises \
+                "this shell allows only {hard} open files; the package's systemd unit raises \
                      the limit"
             ),
         ),

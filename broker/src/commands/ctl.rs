@@ -81,13 +81,14 @@ impl Ctl {
         ))
     }
 
-    /// Adds the addresses of nodes to the profile, which may have no other that still answers.
-    pub fn add_to_profile(&self, addresses: &[String]) -> Result<(), String> {
-        let mut profile = self.profile.clone();
-        profile.nodes.extend(addresses.iter().filter(|it| !self.profile.nodes.contains(it)).cloned());
-        if profile.nodes == self.profile.nodes {
+    /// Adds the addresses `new` to the profile, which may have no other that still answers, and removes those in `gone`.
+    pub fn update_profile(&self, new: &[String], gone: &[String]) -> Result<(), String> {
+        if new.is_empty() {
             return Ok(());
         }
+        let mut profile = self.profile.clone();
+        profile.nodes.retain(|address| !gone.contains(address) && !new.contains(address));
+        profile.nodes.extend_from_slice(new);
         let path = files::profile_path(&files::config_dir().unwrap_or_default(), &self.profile_name);
         profile.save(&path).map_err(|error| error.to_string())
     }
@@ -98,17 +99,18 @@ impl Ctl {
     }
 
     fn attempt(&self, arguments: &[&str]) -> Result<String, Reported> {
-        let uncoded = |message: String| Reported { code: String::new(), message };
+        let uncoded = |message: String| Reported { message, ..Reported::default() };
         let mut command = Command::new(&self.program);
         command.args(["--profile", &self.profile_name, "--yes"]).args(arguments).stdin(Stdio::null());
         let output = command.output().map_err(|error| uncoded(format!("run {}: {error}", self.program.display())))?;
         let said = String::from_utf8_lossy(&output.stderr);
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         if output.status.success() {
             said.lines().filter(|line| line.starts_with("warning:")).for_each(|line| eprintln!("{line}"));
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+            return Ok(printed);
         }
         let last = said.lines().last().and_then(|line| serde_json::from_str(line).ok());
-        Err(last.unwrap_or_else(|| uncoded(said.trim().to_owned())))
+        Err(Reported { printed, ..last.unwrap_or_else(|| uncoded(said.trim().to_owned())) })
     }
 
     /// Returns the reason if the cluster answers, but refuses the profile's user. Waiting does not mend that.
@@ -124,8 +126,11 @@ impl Ctl {
     }
 
     fn ask<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T, String> {
-        let answer = self.run(&[&["--json", "--timeout", QUESTION_TIMEOUT], arguments].concat())?;
-        serde_json::from_str(&answer).map_err(|_| "unibusctl is older than unibus-node".into())
+        match self.attempt(&[&["--json", "--timeout", QUESTION_TIMEOUT], arguments].concat()) {
+            Ok(answer) => serde_json::from_str(&answer).map_err(|_| "unibusctl is older than unibus-node".into()),
+            // `status` fails for a cluster that has problems, which it describes all the same.
+            Err(reported) => serde_json::from_str(&reported.printed).map_err(|_| reported.message),
+        }
     }
 
     /// Asks the cluster for its nodes. The error says why there is no answer from the plan's cluster.
@@ -186,10 +191,13 @@ impl Ctl {
 }
 
 /// A failure that `unibusctl --json` reports.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 struct Reported {
     code: String,
     message: String,
+    /// The standard output of the command.
+    #[serde(skip)]
+    printed: String,
 }
 
 /// Returns the names of the user's profiles, beginning with those that `unibusctl` would choose.

@@ -117,6 +117,8 @@ impl Changes {
             let command = ["node", "move", &to.name, "--host", &to.host, "--peer-host", to.peer_host_or_host()];
             wait(&format!("{} at its new address", to.name), || ctl.run(&command))?;
         }
+        let former: Vec<String> = self.moved.iter().map(|(_, from)| from.clone()).collect();
+        ctl.update_profile(&self.new_client_addresses(), &former)?;
         if !self.moved.is_empty() {
             eprintln!("note: credential bundles keep the former addresses until you run `unibusctl service refresh`");
         }

@@ -62,7 +62,7 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     let changes = Changes::find(&list, view.as_ref(), out)?;
     hosts.require_reached(&changes.names())?;
     changes.confirm(args)?;
-    ctl.add_to_profile(&changes.new_client_addresses())?;
+    ctl.update_profile(&changes.new_client_addresses(), &[])?;
     changes.update_plan(&list, out)?;
     update_trusted_authorities(&ctl, out)?;
 

@@ -68,7 +68,7 @@ pub(crate) fn follow_cluster(members: &[Member], out: &Path) -> Result<Vec<Strin
             Some(member) if (&member.peer_address, &member.client_address) != (&node.peer, &node.client) => {
                 node.peer.clone_from(&member.peer_address);
                 node.client.clone_from(&member.client_address);
-                changes.push(format!("{} has moved to {}", node.name, node.client));
+                changes.push(format!("the cluster has {} at {}", node.name, node.client));
             }
             None if !own.is_empty() => {
                 node.replaced = true;

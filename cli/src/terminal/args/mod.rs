@@ -356,7 +356,7 @@ pub enum Command {
         after_help = "Next: unibusctl status --groups"
     )]
     Group(GroupCommand),
-    /// Shows and renews the nodes' TLS certificates
+    /// Shows the nodes' TLS certificates
     #[command(
         subcommand,
         before_help = "Examples:
@@ -462,7 +462,7 @@ More for the cluster:
   console      Serves a web console on this machine: see the cluster, read rooms and repair work in a browser
   top          Shows nodes, rooms, consumers and connected users, the busiest first
   node         Lists, drains, moves, adds, removes and replaces the nodes of the cluster
-  cert         Shows and renews the nodes' TLS certificates
+  cert         Shows the nodes' TLS certificates
   config       Shows the configuration of a running node
   policy       Shows and changes the cluster's policy: quotas, and whether plaintext rooms are allowed
   audit        Shows and verifies the audit log, a hash-chained record of admin actions

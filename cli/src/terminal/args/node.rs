@@ -82,8 +82,7 @@ pub enum NodeCommand {
 #[command(
     group = clap::ArgGroup::new("change").required(true).multiple(true),
     before_help = "Examples:
-  unibusctl node move n3 --host 10.0.0.9
-  unibusctl node move n3 --client-port 7500",
+  unibusctl node move n3 --host 10.0.0.9",
     after_help = "Next: unibusctl status"
 )]
 pub struct NodeMoveArgs {

@@ -40,7 +40,10 @@ fn describe_difference(bundled: &[PlanNode], rows: &[NodeRow]) -> Option<String>
         let name = &member.name;
         let Some(listed) = find(member.node_id) else { return Some(format!("lacks node {name}")) };
         if listed.peer_address != member.peer_address {
-            return Some(format!("has {name} at {}, which has moved to {}", listed.peer_address, member.peer_address));
+            return Some(format!(
+                "has {name} at {}, but the cluster has it at {}",
+                listed.peer_address, member.peer_address
+            ));
         }
         if row.spares.iter().any(|spare| find(spare.node_id).is_none()) {
             return Some(format!("lacks spares of {name}"));
@@ -89,6 +92,9 @@ mod tests {
         assert_eq!(difference(&[n1.clone(), gone]), "still has node n2, which was removed");
         assert_eq!(difference(&[n1.clone(), row(4, "n4", "n4:1", NodeState::Voter)]), "lacks node n4");
         assert_eq!(difference(&[NodeRow { spares: vec![spare], ..n1 }]), "lacks spares of n1");
-        assert_eq!(difference(&[row(1, "n1", "x:1", NodeState::Draining)]), "has n1 at n1:1, which has moved to x:1");
+        assert_eq!(
+            difference(&[row(1, "n1", "x:1", NodeState::Draining)]),
+            "has n1 at n1:1, but the cluster has it at x:1"
+        );
     }
 }
