@@ -87,7 +87,7 @@ func TestADeviceThatTheRosterEndsGetsNoKey(t *testing.T) {
 	isNew := func(bundle *v1.Signed) bool { return !proto.Equal(bundle, first) }
 	laptop := &v1.DeviceBundle{}
 	done(signed.Peek(withLaptop.Bundles[slices.IndexFunc(withLaptop.Bundles, isNew)], laptop))
-	s.bob.ctl("device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
+	s.bob.ctlExiting(3, "device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
 
 	s.showBob(func(bob *v1.AudienceMember) { bob.Devices = withLaptop })
 	puts := ok(s.attempt(s.diskless()))

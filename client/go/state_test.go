@@ -422,7 +422,7 @@ func TestSubscribersAndWorkersOpenFirings(t *testing.T) {
 func TestCronExpressionsMeanTheSameAsInRust(t *testing.T) {
 	s := newScene(t, Plaintext())
 	state := ok(s.room.State(s.ctx))
-	expressions := []string{"@daily", "0 0 */2 * mon", "0 0 13 * */2", "0 0 *,1 jan-mar/2 7", "1-9/4 * 1 * +FRI-SUN"}
+	expressions := []string{"@daily", "0 0 */2 * +mon", "0 0 13 * +*/2", "0 0 *,1 jan-mar/2 +7", "1-9/4 * 1 * +FRI-SUN"}
 	for _, expression := range expressions {
 		s.alice.ctl("schedule", "put", s.room.Subject(), "rust", "--cron", expression, "--zone", "Europe/Berlin")
 		ok(state.Schedule(s.ctx, "go", Cron(expression, "Europe/Berlin"), nil))

@@ -65,7 +65,7 @@ check("npm pack takes the library that cargo builds, and stops if cargo fails", 
   await symlink(join(process.cwd(), "node_modules"), join(source, "node_modules"));
 
   // A small addon stands in for the library, and a script for cargo.
-  const built = await compile("libunibus", FUTURE_ADDON.replace("999", "1"));
+  const built = await compile("libunibus", FUTURE_ADDON.replace("999", "2"));
   const cargo = join(home, "tools/cargo");
   await mkdir(dirname(cargo));
   const pack = async (script: string): Promise<string> => {
